@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from peer.core.validation import Validation
+
 Tensors = dict[str, Tensor]
 """Parameter name → tensor, in the model's own order."""
 
@@ -59,6 +61,9 @@ class State:
     round: outer steps done. step: inner steps done since this peer's first round.
     origin: hash of the run's initial weights, the same for all peers of a run.
     fixed: frozen parameters and buffers of the model; also not copies.
+    validation: the latest measurement; the weights may have been trained further since.
+    generation: identifies the organizer's latest rollback that this state descends from; 0 without one.
+    started_s: Unix time, by this machine's clock, at which the training of this model began.
     """
 
     weights: Tensors
@@ -70,6 +75,9 @@ class State:
     cursor: Cursor = field(default_factory=Cursor)
     origin: str = ""
     fixed: Tensors = field(default_factory=dict)
+    validation: Validation | None = None
+    generation: int = 0
+    started_s: float = 0.0
 
 
 @contextmanager
@@ -98,6 +106,12 @@ def l2_norm(tensor: Tensor) -> float:
     """Return the L2 norm, added up row by row: one float32 sum over a whole embedding is off by 1e-3."""
     rows = torch.linalg.vector_norm(tensor, dim=-1).cpu()  # MPS has no float64
     return float(torch.linalg.vector_norm(rows, dtype=torch.float64))
+
+
+def all_finite(tensors: Mapping[str, Tensor]) -> bool:
+    """Return whether no element is NaN or infinite. Allocates no tensor of a parameter's size."""
+    extremes = (torch.stack(torch.aminmax(tensor.detach())) for tensor in tensors.values() if tensor.numel())
+    return all(bool(each.isfinite().all()) for each in extremes)
 
 
 def shapes_of(tensors: Mapping[str, Tensor]) -> dict[str, tuple[int, ...]]:

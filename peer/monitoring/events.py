@@ -89,6 +89,7 @@ class Round:
     relayed_bytes: bytes that this peer has passed on between others since the start
     discovery_bytes: most bytes that finding other peers can have sent and received since the start; 0 if unknown
     others_loss: median of the losses that the other live peers give, null if none does
+    epoch: completed passes over this peer's shard; with several sources, the highest number
     """
 
     kind: ClassVar[str] = "round"
@@ -114,6 +115,28 @@ class Round:
     relayed_bytes: int = 0
     discovery_bytes: int = 0
     others_loss: float | None = None
+    epoch: int = 0
+
+
+@dataclass(frozen=True)
+class Evaluation:
+    """The loss on the validation set was measured.
+
+    round: outer steps done
+    epoch: as in the event `round`
+    loss: validation loss, nats per token
+    best_loss: lowest validation loss so far
+    best_round: round at which that was measured
+    seconds: wall time of the measurement
+    """
+
+    kind: ClassVar[str] = "validation"
+    round: int
+    epoch: int
+    loss: float
+    best_loss: float
+    best_round: int
+    seconds: float
 
 
 @dataclass(frozen=True)
@@ -222,7 +245,8 @@ class ReachabilityChange:
 class Alarm:
     """A lasting problem has begun or ended.
 
-    what: "divergence" (the peers' weights are too far apart) or "saving" (no checkpoint can be written)
+    what: "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
+        "overfitting" (validation loss rises while training loss falls) or "loss-spike" (validation loss has jumped)
     on: true when the problem begins, false when it ends
     detail: explanation, and what to do about it
     value: of "divergence" the median over the last 8 exchanges, else null
@@ -274,6 +298,25 @@ class StateSync:
 
 
 @dataclass(frozen=True)
+class StateDecision:
+    """The peer decided whether to replace its training state by another one.
+
+    round: outer steps done, after the decision
+    source: origin of the other state: a donor's peer id, "anchor" or "checkpoint"
+    replaced: whether the peer continues from the other state's weights
+    reason: one word, listed in docs/protocol.md
+    detail: explanation, with the measured losses
+    """
+
+    kind: ClassVar[str] = "state-decision"
+    round: int
+    source: str
+    replaced: bool
+    reason: str
+    detail: str
+
+
+@dataclass(frozen=True)
 class Pause:
     """The peer saved its state and left the swarm for a while.
 
@@ -318,7 +361,20 @@ class Stop:
 
 
 Event = (
-    Start | Round | Exchange | Skip | Plan | ReachabilityChange | Alarm | Checkpoint | StateSync | Pause | Resume | Stop
+    Start
+    | Round
+    | Evaluation
+    | Exchange
+    | Skip
+    | Plan
+    | ReachabilityChange
+    | Alarm
+    | Checkpoint
+    | StateSync
+    | StateDecision
+    | Pause
+    | Resume
+    | Stop
 )
 EVENTS: tuple[type[Event], ...] = Event.__args__
 
