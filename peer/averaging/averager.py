@@ -15,8 +15,8 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from peer.averaging.delta_queue import DeltaQueue
@@ -41,6 +41,7 @@ from peer.core.exchange_protocol import Initiator, Responder
 from peer.core.negotiation import EXCHANGE_ID_BYTES, MAX_COMPUTE_MS, Terms
 from peer.core.peer_sampling import is_fresh
 from peer.core.peer_selection import Member, choose_partner
+from peer.core.replacement import StateSummary, check_partner
 from peer.core.warm_start import exchange_seed, initial_bases, updated_warm_starts
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
@@ -88,7 +89,7 @@ class Averager:
         self._one_ended = asyncio.Event()
         self._updating_warm_starts = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._leaving = False
+        self._leaving = self._suspended = False
 
     # ------------------------------------------------------------------ an active period
 
@@ -120,6 +121,16 @@ class Averager:
         """End all open exchanges without a delta."""
         for exchange in self._open:
             exchange.abandon()
+
+    @contextmanager
+    def suspend(self) -> Iterator[None]:
+        """End all open exchanges, and begin none meanwhile."""
+        self._suspended = True
+        try:
+            self.abandon()
+            yield
+        finally:
+            self._suspended = False
 
     def abandon_refused(self) -> None:
         """End the exchanges with peers that may no longer take part."""
@@ -164,7 +175,7 @@ class Averager:
         """Begin an exchange if one is due; False if there is no partner."""
         plan = self._planner.plan
         self._stats.planned(plan, self.link, self._progress.round)
-        if self._leaving or self._pending >= MAX_ACTIVE or len(self._open) >= MAX_OPEN:
+        if self._leaving or self._suspended or self._pending >= MAX_ACTIVE or len(self._open) >= MAX_OPEN:
             return True
         if self._schedule.spent(plan.round_bytes) or not self._schedule.due(plan.exchanges, len(self._active)):
             return True
@@ -180,8 +191,13 @@ class Averager:
         busy_with = {exchange.partner for exchange in self._open}
         members, now_s = self._members.live, self._members.now()
         members = [member for member in members if is_fresh(member, now_s)] or members
+        own = self._progress.summary
+        checked = [(each, check_partner(own, each.summary)) for each in members if each.peer_id not in busy_with]
+        refusals = [refusal for _, refusal in checked if refusal is not None]
+        if refusals and len(refusals) == len(checked):
+            return refusals[0]
         return choose_partner(
-            [member for member in members if member.peer_id not in busy_with],
+            [member for member, refusal in checked if refusal is None],
             self._members.peer_id,
             self._progress.round,
             self._run.exchange.max_lag + self._schedule.rounds_in(self._members.record_age_s),
@@ -201,7 +217,9 @@ class Averager:
             self._stats.scores.record_way(partner.peer_id, is_relayed)
             wish = self._negotiator.preferred_terms(partner.peer_id, self._pending, is_relayed)
             sent_s = time.monotonic()
-            await exchange.stream.send(Message(offer=self._negotiator.offer(exchange_id, wish)), ANSWER_S)
+            offer = self._negotiator.offer(exchange_id, wish)
+            offer.summary.CopyFrom(self._progress.summary.to_wire())
+            await exchange.stream.send(Message(offer=offer), ANSWER_S)
             answer = await _receive_answer(exchange.stream)
             exchange.rtt_s = time.monotonic() - sent_s
             exchange.partner_round, exchange.retry_after_s = answer.round, answer.retry_after_ms / 1000
@@ -286,9 +304,14 @@ class Averager:
             return Refusal("shunned", "this peer was sent too much that it had to refuse; ask others")
         if offer.exchange_id in self._outcomes:
             return Refusal("replayed", "an exchange of this id took place before; draw a new one")
+        try:
+            if (refusal := check_partner(self._progress.summary, StateSummary.from_wire(offer.summary))) is not None:
+                return refusal
+        except ProtocolError as error:
+            return Refusal(error.reason, error.detail)
         with_initiator = [exchange for exchange in self._active if exchange.partner == offer.peer_id]
         offering = any(each.protocol is None and each.role == "initiator" for each in with_initiator)
-        busy = self._pending >= MAX_ACTIVE or (bool(with_initiator) and not offering)
+        busy = self._suspended or self._pending >= MAX_ACTIVE or (bool(with_initiator) and not offering)
         return self._negotiator.decide(offer, busy, offering, self._pending + 1)
 
     async def answer_inquiry(self, stream: Stream, inquiry: Inquiry) -> None:

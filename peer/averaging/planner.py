@@ -119,6 +119,7 @@ class ExchangeSchedule:
     def _begin_round(self) -> None:
         if self._round != self._progress.round:
             self._round, self._done = self._progress.round, 0
+            self._last = self._last and min(self._last, self._round)  # rounds can go down
 
 
 class Planner:

@@ -1,16 +1,10 @@
-"""Which partner to offer an exchange next, and when to catch up with the others.
+"""Which partner to offer an exchange next, and which donor to ask first.
 
 All decisions are local and follow from records, counters and a time that are passed in.
 
 Partner choice: of the live peers within max_lag rounds that are not resting after a failure, the one whose last
 exchange was longest ago; at random among those without one. Two peers that exchanged a moment ago have little left to
 average.
-
-Catching up: a peer more than max_lag rounds behind the median has been left behind and downloads a newer state. If only
-a minority is ahead, it may be faster for a while, or dishonest. But two swarms that trained apart and found each other
-would stay apart for ever. So after max_lag rounds out of reach a peer tries the minority's state, and keeps it if it is
-no worse than its own. The next attempt is some rounds later, so that one fast peer does not keep the others from
-training.
 """
 
 from __future__ import annotations
@@ -21,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Protocol
 
+from peer.core.replacement import StateSummary
 from peer.errors import Refusal
 
 BUSY_REST_S = 0.5
@@ -37,25 +32,23 @@ FIRST_BAN_S, LONGEST_BAN_S = 30.0, 86_400.0
 RELAYED_EVERY = 8
 """One exchange in so many is with a peer that needs a relay, if there are others: the way may have changed."""
 
-ATTEMPT_LAGS = 4
-"""Rounds between two attempts to take a minority's state, in units of max_lag."""
-
 
 # ------------------------------------------------------------------ members
 
 
 @dataclass(frozen=True)
 class Claims:
-    """What a peer's record says about its training; unverified, for display.
+    """What a peer's record says about its training; unverified.
 
     loss: mean of the last round, nats per token. up_bits_per_s: the highest upload rate measured lately, or the user's
-    limit if that is lower. partners: peer ids of its open exchanges. None: unknown.
+    limit if that is lower. partners: peer ids of its open exchanges. None: unknown. state: see `Member.summary`.
     """
 
     loss: float | None = None
     tokens_per_s: float | None = None
     up_bits_per_s: float | None = None
     partners: tuple[str, ...] = ()
+    state: StateSummary = field(default_factory=StateSummary)
 
 
 @dataclass(frozen=True)
@@ -84,6 +77,15 @@ class Member:
         """Whether others can dial this peer, as far as its record says."""
         return any("/" not in address for address in self.addresses)
 
+    @property
+    def summary(self) -> StateSummary:
+        """What the peer says about its training state."""
+        return replace(self.claims.state, round=self.round)
+
+    def with_summary(self, summary: StateSummary) -> Member:
+        """Return this member with a more recent summary."""
+        return replace(self, round=summary.round, claims=replace(self.claims, state=summary))
+
 
 # ------------------------------------------------------------------ rounds
 
@@ -92,36 +94,6 @@ def median_round(members: Sequence[Member], round: int) -> int:
     """Return the lower median round of the other live peers; `round` if there are none."""
     rounds = sorted(member.round for member in members)
     return rounds[(len(rounds) - 1) // 2] if rounds else round
-
-
-def is_behind(members: Sequence[Member], round: int, max_lag: int) -> bool:
-    """Return whether a peer at this round is more than max_lag rounds behind the median of the other live peers.
-
-    With the median, a dishonest minority cannot make a peer discard its state.
-    """
-    return median_round(members, round) - round > max_lag
-
-
-def check_round(members: Sequence[Member], round: int, max_lag: int) -> Refusal | None:
-    """Return why a peer or a state cannot be at this round, given the rounds of all peers; None if it can.
-
-    The bound is 2 max_lag + 1 above the median: records are some seconds old, so one round more is possible.
-    """
-    middle = median_round(members, round)
-    if round <= middle + 2 * max_lag + 1:
-        return None
-    return Refusal("lag", f"it says round {round}, and the median of all peers is {middle}")
-
-
-def round_to_rejoin(members: Sequence[Member], donor: str, found: int, own: int, max_lag: int) -> int:
-    """Return the round at which a peer continues after a download from a donor, whose state was of round `found`.
-
-    The others have trained on during the download, so it is the donor's present round or the median, whichever is
-    later, and never earlier than the peer's own round. The donor's record may exceed the median by max_lag at most.
-    """
-    now = next((member.round for member in members if member.peer_id == donor), found)
-    others = median_round(members, found)
-    return max(own, others, min(now, others + max_lag))
 
 
 def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> list[tuple[Member, Refusal | None]]:
@@ -145,26 +117,22 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
     return [(member, check(member.round)) for member in _most_advanced_first(found, own_id)]
 
 
-def rank_donors(
-    members: Iterable[Member], own_id: str, round: int, max_lag: int
-) -> list[tuple[Member, Refusal | None]]:
-    """Return the reachable peers ahead of this round, most advanced first, each with the reason not to trust its round.
+def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
+    """Return the reachable donors, most advanced first; those far ahead of the median come last.
 
     Ties are ordered by a hash of both peer ids, so that joiners spread over the donors. A donor with less than half of
     the median upload rate is ranked as if it were max_lag rounds earlier, and so is one that cannot be dialled.
     """
-    others = [member for member in members if member.peer_id != own_id]
-    ahead = [member for member in others if member.round > round and member.addresses]
-    rates = [member.claims.up_bits_per_s for member in ahead if member.claims.up_bits_per_s is not None]
-    slow = median(rates) / 2 if rates else 0.0
+    donors = [member for member in members if member.addresses]
+    rates = [member.claims.up_bits_per_s for member in donors if member.claims.up_bits_per_s is not None]
+    slow, max_round = median(rates) / 2 if rates else 0.0, median_round(donors, 0) + 2 * max_lag + 1
 
-    def rank(member: Member) -> int:
+    def rank(member: Member) -> tuple[bool, int]:
         rate = member.claims.up_bits_per_s
         is_slow = rate is not None and rate < slow
-        return member.round - max_lag * (is_slow + (not member.is_dialled))
+        return member.round <= max_round, member.round - max_lag * (is_slow + (not member.is_dialled))
 
-    ordered = sorted(_most_advanced_first(ahead, own_id), key=rank, reverse=True)
-    return [(member, check_round(others, member.round, max_lag)) for member in ordered]
+    return sorted(_most_advanced_first(donors, own_id), key=rank, reverse=True)
 
 
 def _most_advanced_first(members: Iterable[Member], own_id: str) -> list[Member]:
@@ -334,41 +302,3 @@ def _too_far(members: Sequence[Member], round: int, max_lag: int) -> Refusal:
         f"the nearest of {len(members)} live peers is at round {nearest}, this one at {round}, max_lag is {max_lag}"
     )
     return Refusal("lag", f"{detail}; {advice}")
-
-
-# ------------------------------------------------------------------ catching up
-
-
-class CatchUpPolicy:
-    """Decides when a peer takes over the state of peers that are too far ahead to exchange with.
-
-    max_lag: rounds that may lie between partners.
-    """
-
-    def __init__(self, max_lag: int) -> None:
-        self._max_lag = max_lag
-        self._since: int | None = None
-        self._rejected: set[str] = set()
-
-    def is_behind(self, members: Sequence[Member], round: int) -> bool:
-        """Return whether a peer at this round is too far behind the median."""
-        return is_behind(members, round, self._max_lag)
-
-    def find_donors(self, members: Sequence[Member], round: int) -> list[Member]:
-        """Return the peers whose state to take over at this round, if any; to be called in every round."""
-        ahead = [member for member in members if member.round - round > self._max_lag]
-        if self.is_behind(members, round):
-            return ahead
-        if not ahead:
-            self._since = None
-        elif self._since is None:
-            self._since = round
-        if self._since is None or round - self._since < self._max_lag:
-            return []
-        return [member for member in ahead if member.addresses and member.peer_id not in self._rejected]
-
-    def record_attempt(self, round: int, rejected: str | None = None) -> None:
-        """Delay the next attempt. rejected: the donor whose state was worse than the peer's own, if any."""
-        self._since = round + (ATTEMPT_LAGS - 1) * self._max_lag
-        if rejected is not None:
-            self._rejected.add(rejected)

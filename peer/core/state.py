@@ -79,6 +79,11 @@ class State:
     generation: int = 0
     started_s: float = 0.0
 
+    @property
+    def shared_weights(self) -> Tensors:
+        """The weights that a donor serves: the anchor, except in the first round, when that is still untrained."""
+        return self.anchor if self.round else self.weights
+
 
 @contextmanager
 def on_device(tensor: Tensor, device: torch.device) -> Iterator[Tensor]:

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass
+
+TOLERANCE = 0.05
+"""A validation loss up to 5 % above the best one raises no alarm."""
+
+SPIKE = 0.2
+"""A rise by 20 % is a spike: since the last measurement, or since the best one if the training loss is high, too."""
 
 
 @dataclass(frozen=True)
@@ -10,7 +17,7 @@ class Validation:
     """One measurement of the validation loss.
 
     Attributes:
-        loss: Mean cross-entropy in nats per token; finite.
+        loss: Mean cross-entropy in nats per token.
         round: Outer steps done when it was measured.
         dataset: Hash of the validation set. Losses are comparable only if their datasets are equal.
     """
@@ -18,3 +25,36 @@ class Validation:
     loss: float
     round: int
     dataset: str
+
+
+class ValidationMonitor:
+    """Tracks the best validation loss, and raises alarms when the loss moves away from it.
+
+    Args:
+        best: The best measurement before a restart.
+        latest: The last one before a restart.
+
+    Attributes:
+        best: The lowest loss so far on the current validation set.
+        alarms: Those that are on: "loss-spike" and "overfitting". Both end within `TOLERANCE` of the best loss.
+    """
+
+    def __init__(self, best: Validation | None = None, latest: Validation | None = None) -> None:
+        self.best = best
+        self.alarms = frozenset[str]()
+        self._recent = deque([] if latest is None else [latest.loss], maxlen=3)
+
+    def add(self, validation: Validation, training_loss: float) -> Validation:
+        """Record a measurement together with the latest training loss (NaN if unknown), and return the best one."""
+        loss = validation.loss
+        if self.best is None or self.best.dataset != validation.dataset or loss < self.best.loss:
+            self.best = validation
+        previous = self._recent[-1] if self._recent else loss
+        self._recent.append(loss)
+        if loss <= (1 + TOLERANCE) * self.best.loss:
+            self.alarms = frozenset()
+        elif loss > (1 + SPIKE) * (self.best.loss if training_loss >= self.best.loss else previous):
+            self.alarms |= {"loss-spike"}
+        elif training_loss < self.best.loss < self._recent[0] < previous < loss:
+            self.alarms |= {"overfitting"}
+        return self.best

@@ -66,6 +66,8 @@ class RequestServer:
             await _refuse(stream, inactive)
         elif message.HasField("offer"):
             await self._averager.answer_offer(stream, message.offer)
+        elif message.HasField("summary_request"):
+            await self._state.serve_summary(stream)
         elif message.HasField("state_request"):
             await self._state.serve(stream, message.state_request)
         else:

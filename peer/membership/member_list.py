@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from peer.core.peer_sampling import LIFE_S, MAX_PER_PARTNER, PeerSample, SwarmSize, greatest_age_s, refresh_interval_s
+from peer.core.replacement import StateSummary
+from peer.core.validation import Validation
 from peer.errors import Refusal
 from peer.membership.access_list import AccessList
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any
@@ -58,8 +60,12 @@ def read(path: Path) -> PeerList | None:
 
 def _member(found: dict[str, Any]) -> Member:
     claims = found["claims"]
-    claims = Claims(**{**claims, "partners": tuple(claims["partners"])})
+    claims = Claims(**{**claims, "partners": tuple(claims["partners"]), "state": _summary(claims["state"])})
     return Member(**{**found, "addresses": tuple(found["addresses"]), "claims": claims})
+
+
+def _summary(found: dict[str, Any]) -> StateSummary:
+    return StateSummary(**{**found, "validation": found["validation"] and Validation(**found["validation"])})
 
 
 TICK_S = 1.0

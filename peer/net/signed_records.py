@@ -11,6 +11,7 @@ import re
 
 from google.protobuf.message import DecodeError
 
+from peer.core.replacement import StateSummary
 from peer.errors import ConfigError, ProtocolError
 from peer.identity import PUBLIC_KEY_BYTES, SIGNATURE_BYTES, Identity, peer_id_of, verify
 from peer.net.addresses import location_of, parse_address, parse_multiaddr, with_key
@@ -44,6 +45,7 @@ def sign_record(member: Member, identity: Identity) -> bytes:
         expires_s=member.expires_s,
         node=member.node,
         swarm_size=member.swarm_size,
+        summary=claims.state.to_wire(),
         **{name: getattr(claims, name) for name in _MEASURES if _is_plausible(name, getattr(claims, name))},
         partners=[partner for partner in claims.partners if _PEER_ID.fullmatch(partner)],
     ).SerializeToString()
@@ -74,7 +76,7 @@ def open_record(data: bytes) -> Member:
         raise ProtocolError("bad-record", "its signature is wrong")
     _check(record)
     measures = {name: getattr(record, name) for name in _MEASURES if record.HasField(name)}
-    claims = Claims(**measures, partners=tuple(record.partners))
+    claims = Claims(**measures, partners=tuple(record.partners), state=StateSummary.from_wire(record.summary))
     addresses = tuple(with_key(signed.public_key, place) for place in record.addresses)
     return Member(
         run_id=record.run_id,

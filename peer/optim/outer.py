@@ -78,6 +78,12 @@ def _add(target: Tensor, term: Tensor, factor: float) -> None:
         target.add_(term, alpha=factor)
 
 
+def extrapolate_anchor(outer: Outer, state: State) -> Tensors:
+    """Return where the momentum alone carries the anchor over all later outer steps: θ + η γ² / (1 − γ) m."""
+    factor = outer.eta * outer.gamma**2 / (1 - outer.gamma)
+    return {name: anchor.add(state.outer["momentum"][name], alpha=factor) for name, anchor in state.anchor.items()}
+
+
 def pair_weight(alpha: float, at_once: int = 1) -> float:
     """Return w, by which both sides scale a delta, for a peer with `at_once` open exchanges: α/2 for a single one."""
     return alpha / (at_once + 1)

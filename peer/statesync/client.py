@@ -19,7 +19,7 @@ import mmap
 import os
 import shutil
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from math import prod
 from pathlib import Path
 
@@ -28,8 +28,9 @@ from google.protobuf.message import DecodeError
 
 from peer.config.run import Manifest
 from peer.core.peer_selection import Member
+from peer.core.replacement import StateSummary
 from peer.core.state import Cursor, State
-from peer.errors import ProtocolError, Refusal, Unreachable, refusal_from_peer
+from peer.errors import ProtocolError, Unreachable, refusal_from_peer
 from peer.membership.member_list import MemberList
 from peer.models.causal_lm import match_config
 from peer.net.base import Stream
@@ -37,7 +38,7 @@ from peer.optim.lordo import invalid_state
 from peer.statesync.server import MAX_CHUNK_BYTES, PIECE_BYTES, PROTOCOL, SILENCE_S, SNAPSHOT_S, locate_tensor
 from peer.system import files
 from peer.system.cpu import run_uncancellable
-from peer.wire.peer_pb2 import Message, StateChunk, StateHeader, StateRequest
+from peer.wire.peer_pb2 import Message, StateChunk, StateHeader, StateRequest, SummaryRequest
 
 MIN_TRIES = 3
 PAUSE_S, MAX_PAUSE_S = 0.5, 5.0
@@ -54,12 +55,18 @@ Content = bytearray | mmap.mmap
 Progress = Callable[[Member, int, int], None]
 """(donor, downloaded bytes, total bytes)"""
 
-CheckRound = Callable[[int], Awaitable[Refusal | None]]
-"""Returns why a state cannot be of this round, or None."""
 
-
-async def accept_any_round(round: int) -> None:
-    """Trust the donor's round."""
+async def request_summary(members: MemberList, member: Member) -> StateSummary:
+    """Return the current summary of a member's state; raises `Unreachable` or `ProtocolError`."""
+    stream = await members.dial(member)
+    try:
+        await stream.send(Message(summary_request=SummaryRequest()), SILENCE_S)
+        answer = await stream.receive(SILENCE_S)
+    finally:
+        await stream.close()
+    if answer is None or not answer.HasField("summary"):
+        raise Unreachable("the peer does not serve its state now")
+    return StateSummary.from_wire(answer.summary)
 
 
 class PartialDownload:
@@ -205,9 +212,7 @@ class Download:
     """Downloads a state from one donor; after a lost connection it resumes while the donor keeps the snapshot.
 
     expected: names and shapes of its tensors, see `peer.statesync.server.state_layout`. origin: hash of the initial
-    weights that the state must stem from; None accepts any. least_round: smallest round that is of use. partial: an
-    earlier download to resume. check_round: called with the state's round before any tensor is downloaded. untrained:
-    this peer has the run's initial weights, but state of a first round is of use if the donor has trained on it.
+    weights that the state must stem from; None accepts any. partial: an earlier download to resume.
 
     size_bytes: of the whole state. kept_bytes: part of it that an earlier process downloaded. tokens: number of tokens
     that the donor has trained on, as it says.
@@ -218,14 +223,10 @@ class Download:
         run: Manifest,
         expected: dict[str, tuple[int, ...]],
         origin: str | None,
-        least_round: int,
         partial: PartialDownload | None = None,
-        check_round: CheckRound = accept_any_round,
-        untrained: bool = False,
     ) -> None:
-        self._run, self._expected, self._origin, self._least_round = run, expected, origin, least_round
-        self._partial, self._check_round = partial or PartialDownload(), check_round
-        self._untrained = untrained
+        self._run, self._expected, self._origin = run, expected, origin
+        self._partial = partial or PartialDownload()
         self._weights_only = not any(name.startswith("outer/") for name in expected)
         self.size_bytes = sum(4 * prod(shape) for shape in expected.values())
         self.tokens = self.kept_bytes = 0
@@ -246,14 +247,11 @@ class Download:
 
     async def _resume(self, members: MemberList, donor: Member, progress: Progress) -> State:
         partial = self._partial
-        is_known = partial.donor == donor.peer_id and partial.header.round >= self._least_round
+        is_known = partial.donor == donor.peer_id and partial.header.generation == donor.summary.generation
         request = StateRequest(
             protocol=PROTOCOL,
             run_id=self._run.run_id,
             peer_id=members.peer_id,
-            round=max(0, self._least_round - 1),
-            empty=self._least_round <= 0 and not self._untrained,
-            untrained=self._untrained,
             weights_only=self._weights_only,
             snapshot_id=partial.header.snapshot_id if is_known else "",
             first_chunk=partial.chunks if is_known else 0,
@@ -263,8 +261,6 @@ class Download:
             await stream.send(Message(state_request=request), SILENCE_S)
             header = (await self._receive(stream, SNAPSHOT_S)).state_header
             self._check(header)
-            if (refusal := await self._check_round(header.round)) is not None:
-                raise ProtocolError(refusal.reason, refusal.detail)
             partial.begin(donor.peer_id, header)
             while partial.next_bytes:
                 progress(donor, partial.size_bytes, self.size_bytes)
@@ -296,9 +292,6 @@ class Download:
             raise ProtocolError("malformed", f"the donor's chunks have {header.chunk_bytes} bytes")
         if len(header.hashes) != -(-self.size_bytes // header.chunk_bytes):
             raise ProtocolError("malformed", "the donor's number of hashes does not fit its size")
-        if not self._least_round <= header.round <= self._run.rounds:
-            rounds = f"{self._least_round} to {self._run.rounds}"
-            raise ProtocolError("malformed", f"the donor's state is of round {header.round}; expected {rounds}")
 
     async def _receive_chunk(self, stream: Stream) -> bytearray:
         """Receive the next chunk. Pieces must have full size, or a donor could trickle bytes for ever."""
@@ -326,5 +319,5 @@ class Download:
             raise ProtocolError("malformed", f"the donor's inner optimizer state is invalid: {flaw}")
         if not match_config(state.fixed, state.origin):
             raise ProtocolError("origin", "the donor's frozen parameters or buffers are not those of the run")
-        state.weights = state.anchor
+        state.weights, state.generation = state.anchor, header.generation
         return state

@@ -52,9 +52,6 @@ MAX_READERS, MAX_SNAPSHOTS = 8, 2
 
 CLEANUP_INTERVAL_S = 1.0
 
-FIRST_ROUND = 0.25
-"""Part of the first round after which a donor gives its present weights as its anchor, instead of the initial ones."""
-
 _STOPPING = Refusal("stopping", "this peer is leaving the swarm; ask another one")
 _BUSY = Abort(reason="busy", detail="this peer serves as many downloads as it can; ask another one, or later")
 
@@ -103,12 +100,13 @@ class Snapshot:
 
     header: of the whole snapshot. weights: header of its beginning, the anchor and fixed tensors. readers: peer ids,
     one for each open stream. last_read_s: end of the last download. disconnected_s: peer id → time of losing a reader.
-    Times are those of the monotonic clock.
+    Times are those of the monotonic clock. revision: that of the trainer when the copy was taken.
     """
 
     header: StateHeader
     tensors: list[Tensor]
     last_read_s: float
+    revision: int
     weights: StateHeader = field(default_factory=StateHeader)
     readers: list[str] = field(default_factory=list)
     disconnected_s: dict[str, float] = field(default_factory=dict)
@@ -166,7 +164,7 @@ class StateServer:
 
     async def serve(self, stream: IncomingStream, request: StateRequest) -> None:
         """Send the header and the requested chunks; raises `Unreachable` if the joiner is lost."""
-        refused = self._refuse(request, await self._current_round())
+        refused = self._refuse(request)
         if refused:
             await stream.send(Message(abort=refused), SILENCE_S)
             return
@@ -185,6 +183,10 @@ class StateServer:
         finally:
             snapshot.readers.remove(stream.peer_id)
             snapshot.last_read_s = time.monotonic()
+
+    async def serve_summary(self, stream: Stream) -> None:
+        """Send the current summary of the state; raises `Unreachable` if the caller is lost."""
+        await stream.send(Message(summary=self._loop.trainer.summary.to_wire()), SILENCE_S)
 
     async def run(self) -> None:
         """Serve until cancelled, which ends the current downloads."""
@@ -223,20 +225,11 @@ class StateServer:
                 piece = StateChunk(index=index, payload=payload[first : first + PIECE_BYTES])
                 await stream.send(Message(state_chunk=piece), SILENCE_S)
 
-    async def _current_round(self) -> int:
-        return await self._loop.run_between_steps(lambda state: state.round, SNAPSHOT_S)
-
-    def _is_well_into_first_round(self, round: int) -> bool:
-        return round == 0 and self._loop.trainer.fraction >= FIRST_ROUND
-
-    def _refuse(self, request: StateRequest, round: int) -> Abort | None:
+    def _refuse(self, request: StateRequest) -> Abort | None:
         if request.protocol != PROTOCOL:
             return Abort(reason="protocol", detail=f"we speak protocol {PROTOCOL}; the older side must upgrade")
         if request.run_id != self._run.run_id:
             return Abort(reason="run", detail=f"this is run {self._run.run_id}; join with the same manifest")
-        is_new = round > request.round or (request.untrained and self._is_well_into_first_round(round))
-        if not (is_new or request.empty or request.weights_only):
-            return Abort(reason="level", detail=f"we are at round {round}, no further than you")
         return None
 
     async def _choose(self, wanted: str, reader: str) -> Snapshot | None:
@@ -253,7 +246,7 @@ class StateServer:
         if len({other for each in self.snapshots for other in each.readers} - {reader}) >= MAX_READERS:
             return None
         newest = self.snapshots[-1] if self.snapshots else None
-        if newest is None or await self._is_outdated(newest):
+        if newest is None or self._is_outdated(newest):
             self.snapshots = [each for each in self.snapshots if each.in_use]  # before copying a new one
             if len(self.snapshots) == MAX_SNAPSHOTS or any(reader in each.readers for each in self.snapshots):
                 return None
@@ -262,32 +255,31 @@ class StateServer:
         newest.readers.append(reader)
         return newest
 
-    async def _is_outdated(self, snapshot: Snapshot) -> bool:
+    def _is_outdated(self, snapshot: Snapshot) -> bool:
         """Return whether a new download needs a newer snapshot; one in use may lag by some rounds, to save memory."""
         lag = self._run.exchange.max_lag // 2 if snapshot.in_use else 0
-        return await self._current_round() - snapshot.header.round > lag
+        trainer = self._loop.trainer
+        return snapshot.revision != trainer.revision or trainer.round - snapshot.header.round > lag
 
     async def _take_snapshot(self) -> Snapshot:
-        def copy(state: State) -> tuple[int, str, int, dict[str, Tensor]]:
-            found = {}
-            given = replace(state, anchor=state.weights) if self._is_well_into_first_round(state.round) else state
+        def copy(state: State) -> Snapshot:
+            copies, shared = {}, replace(state, anchor=state.shared_weights)
             for name in state_layout(self._run, shapes_of(state.anchor), shapes_of(state.fixed)):
-                tensors, key = locate_tensor(given, name)
-                found[name] = tensors[key].detach().to("cpu", torch.float32, copy=True)
-            return state.round, state.origin, state.step, found
+                tensors, key = locate_tensor(shared, name)
+                copies[name] = tensors[key].detach().to("cpu", torch.float32, copy=True).contiguous()
+            size_bytes = sum(tensor.nbytes for tensor in copies.values())
+            header = StateHeader(
+                snapshot_id=secrets.token_hex(16),
+                round=state.round,
+                generation=state.generation,
+                origin=state.origin,
+                tensors=[TensorEntry(name=name, shape=tensor.shape) for name, tensor in copies.items()],
+                size_bytes=size_bytes,
+                chunk_bytes=chunk_size(size_bytes),
+                tokens=state.step * self._run.tokens_per_step,
+            )
+            return Snapshot(header, list(copies.values()), time.monotonic(), self._loop.trainer.revision)
 
-        round, origin, steps, tensors = await self._loop.run_between_steps(copy, SNAPSHOT_S)
-        entries = [TensorEntry(name=name, shape=tensor.shape) for name, tensor in tensors.items()]
-        size_bytes = sum(4 * tensor.numel() for tensor in tensors.values())
-        header = StateHeader(
-            snapshot_id=secrets.token_hex(16),
-            round=round,
-            origin=origin,
-            tensors=entries,
-            size_bytes=size_bytes,
-            chunk_bytes=chunk_size(size_bytes),
-            tokens=steps * self._run.tokens_per_step,
-        )
-        snapshot = Snapshot(header, [tensor.contiguous() for tensor in tensors.values()], time.monotonic())
+        snapshot = await self._loop.run_between_steps(copy, SNAPSHOT_S)
         await asyncio.to_thread(snapshot.compute_hashes)
         return snapshot

@@ -1,122 +1,206 @@
-"""Where a peer's training state comes from: its own checkpoint, another peer, or the run's initial weights.
+"""Where a peer's training state comes from: its own checkpoints, another peer, or the run's initial weights.
 
-A joiner, or a peer that was away for too long, downloads a donor's anchor, outer momentum and round, and continues with
-weights = anchor. Of the inner optimizer it gets the low-rank part; AdamW's moments, twice the size of the model, start
-at zero.
+`peer.core.replacement` makes the decisions, and this module carries them out:
+
+    records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
+
+A download has the donor's anchor, outer momentum and the low-rank part of its inner optimizer. AdamW's moments, twice
+the size of the model, restart at zero.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import replace
 from typing import NamedTuple
 
-from peer.config.run import Manifest
 from peer.core.peer_sampling import is_fresh
-from peer.core.peer_selection import CatchUpPolicy, Member, check_round, is_behind, rank_donors, round_to_rejoin
-from peer.core.state import State, shapes_of
-from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
+from peer.core.peer_selection import Member, rank_donors
+from peer.core.replacement import (
+    Decision,
+    DonorBackoff,
+    RecoveryPolicy,
+    StateSummary,
+    SwarmView,
+    decide_replacement,
+    find_donors,
+)
+from peer.core.state import State, all_finite, shapes_of
+from peer.core.validation import Validation, ValidationMonitor
+from peer.data.sampler import Ints
+from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.monitoring import events as event_types
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Skip
-from peer.statesync.client import Download, PartialDownload, accept_any_round
+from peer.monitoring.events import Skip, StateDecision
+from peer.net.base import cancel_tasks
+from peer.optim.outer import extrapolate_anchor, initial_momentum
+from peer.statesync.client import Download, PartialDownload, request_summary
 from peer.statesync.server import state_layout
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from peer.system.cpu import run_uncancellable
 from peer.training.loop import TrainingLoop
 from peer.units import duration
 
 MAX_DONORS = 8
-"""Donors asked in one search. If the most advanced ones have nothing newer, the others hardly do."""
+"""Peers that are asked in one search."""
 
-BUSY_PAUSE_S, MAX_BUSY_PAUSE_S = 1.0, 60.0
-"""Pause before asking again when all donors were busy; doubled each time."""
+SUMMARY_TIMEOUT_S = 5.0
+"""Time for peers to send their current summaries. For slower ones the record in the DHT counts."""
 
-FAILED_PAUSE_S, MAX_FAILED_PAUSE_S = 1.0, 60.0
-"""The same for a peer that trains meanwhile."""
+FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 60.0
+"""Pause between searches; doubled each time until there is nothing to search for."""
 
-RECORD_POLL_S = 0.5
-"""Interval of reading the others' records while these may not show yet how far they are, or which peers have died."""
+DOWNLOAD_SHARE = 0.2
+"""Largest share of the time that repeated downloads take during training."""
 
 SEARCHES, SEARCH_PAUSE_S = 10, 3.0
-"""Searches for other peers by a peer that has nothing to start from."""
+"""Searches by a peer that has no weights to start from."""
 
+VALIDATION_SET_TIMEOUT_S = 30.0
 PROGRESS_S = 2.0
 
 logger = logging.getLogger(__name__)
 
 
-class Found(NamedTuple):
-    """A downloaded state, and the peer id of its donor."""
+class Candidate(NamedTuple):
+    """A downloaded state and its donor."""
 
     state: State
-    donor: str
+    donor: Member
 
 
 class StateSync:
-    """Finds the state to start from, and a newer one whenever this peer has fallen behind."""
+    """Finds the state to start from, and replaces it whenever the rule says so.
 
-    def __init__(self, run: Manifest, members: MemberList, loop: TrainingLoop, home: Home, events: EventLog) -> None:
-        self._run, self._members, self._loop, self._home, self._events = run, members, loop, home, events
+    Args:
+        suspend_exchanges: Entered while the state is replaced, since open exchanges refer to the old weights.
+    """
+
+    def __init__(
+        self,
+        members: MemberList,
+        loop: TrainingLoop,
+        home: Home,
+        events: EventLog,
+        suspend_exchanges: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
+        self._members, self._loop, self._home, self._events = members, loop, home, events
+        self._trainer, self._run, self._suspend_exchanges = loop.trainer, loop.trainer.run, suspend_exchanges
         state = loop.trainer.state
-        self._layout = state_layout(run, shapes_of(state.anchor), shapes_of(state.fixed))
-        self._policy = CatchUpPolicy(run.exchange.max_lag)
+        self._layout = state_layout(self._run, shapes_of(state.anchor), shapes_of(state.fixed))
+        self._backoff, self._recovery = DonorBackoff(), RecoveryPolicy()
         self._download: PartialDownload | None = None
-        self._busy = 0
-        self._implausible = set[str]()
-        self._unreachable: dict[str, float] = {}  # donor → expiry of the record with which it could not be reached
-        self._pause_s, self._next_s = FAILED_PAUSE_S, 0.0
-        self._progress_s = 0.0
+        self._generation = 0
+        self._pause_s, self._next_s, self._progress_s, self._download_s = FIRST_PAUSE_S, 0.0, 0.0, 0.0
+        self.busy_donors = 0
+        """Donors that declined the last search because they serve other peers."""
 
-    # ------------------------------------------------------------------ before training
+    # ------------------------------------------------------------------ checkpoints
 
-    async def load_checkpoint(self) -> bool:
-        """Continue from this home's checkpoint, if there is one."""
-        resumed = await asyncio.to_thread(checkpoint.load, self._home.path, self._run.run_id)
-        if resumed is None:
-            return False
-        for warning in resumed.warnings:
-            logger.warning(warning)
-        self._loop.trainer.load_state(resumed.state)
-        age = duration(resumed.age_s)
-        logger.info("resuming at round %d from a checkpoint that is %s old", self._loop.trainer.round, age)
-        return True
+    async def load_checkpoint(self, name: str | None = None) -> bool:
+        """Continue from the latest checkpoint, or from the named one; False if this home has none.
 
-    async def initial_state(self, resumed: bool, has_weights: bool) -> str:
-        """Catch up with the swarm before the first step; return where the state comes from, as `events.Start.how`.
-
-        resumed: whether a checkpoint was loaded. has_weights: whether the run's initial weights are on this machine;
-        raises `ConfigError` if neither they nor a donor are there.
+        Raises:
+            ConfigError: If the checkpoint cannot be read.
         """
-        trainer, members = self._loop.trainer, await self._members.refresh()
-        if not resumed and not has_weights:
-            await self._download_initial_weights()
-            return "caught-up"
-        if resumed and not is_behind(members, trainer.round, self._run.exchange.max_lag):
-            return "resumed"
-        if await self._catch_up(trainer.round, trainer.state.origin if resumed else self._run.init or None):
-            return "caught-up"
-        if ahead := sum(member.round > trainer.round for member in members):
-            start = "this peer's own checkpoint" if resumed else "the run's initial weights"
-            logger.info(
-                "none of %d peers that are further gave its state; starting from %s, and trying again", ahead, start
-            )
-        return "resumed" if resumed else "fresh" if members else "fresh-alone"
+        loaded = await asyncio.to_thread(checkpoint.load, self._home.path, self._run.run_id)
+        if loaded is not None:
+            for warning in loaded.warnings:
+                logger.warning(warning)
+            self._trainer.load_state(self._with_plausible_round(loaded))
+            self._loop.validator.monitor = ValidationMonitor(self._loop.checkpoints.best, loaded.state.validation)
+            age = duration(loaded.age_s)
+            logger.info("resuming at round %d from a checkpoint that is %s old", self._trainer.round, age)
+        if name is not None:
+            state = await asyncio.to_thread(self._read_checkpoint, name)
+            await self._restore(state, "checkpoint", "requested", f"--checkpoint {name} was given")
+        return loaded is not None or name is not None
 
-    async def resume(self) -> None:
-        """Catch up after a pause, if the others are too far ahead by now."""
-        trainer = self._loop.trainer
-        if is_behind(await self._members.refresh(), trainer.round, self._run.exchange.max_lag):
-            await self._catch_up(trainer.round, trainer.state.origin)
+    async def recover(self) -> None:
+        """Replace non-finite weights by the anchor, a checkpoint or a donor's state.
 
-    async def _download_initial_weights(self) -> None:
+        Raises:
+            ConfigError: If training has diverged again from each of them.
+        """
+        own = self._trainer.state
+        why = f"the weights or the loss became non-finite after round {own.round}"
+        for source in self._recovery.record_failure(own.round):
+            state = None
+            if source == "anchor":
+                state = replace(own, weights=own.anchor, outer=initial_momentum(own.anchor), inner={})
+            elif source != "donor":
+                with suppress(ConfigError):
+                    state = await asyncio.to_thread(self._read_checkpoint, source)
+            elif await self.catch_up():
+                return
+            if state is not None and all_finite(state.weights):
+                await self._restore(state, "anchor" if source == "anchor" else "checkpoint", "non-finite", why)
+                return
+        advice = f"; list the intact checkpoints with: peer checkpoints{self._home.option}"
+        raise ConfigError(
+            f"training keeps diverging: {why}, and no earlier state has helped. Check the data and the hardware, try "
+            f"--dtype fp32, or have the learning rate lowered{advice if checkpoint.newest(self._home.path) else ''}"
+        )
+
+    def _read_checkpoint(self, name: str) -> State:
+        path = checkpoint.select(self._home.path, name).path
+        try:
+            return self._with_plausible_round(checkpoint.read(path, self._run.run_id))
+        except checkpoint.DamagedCheckpoint as error:
+            raise ConfigError(f"checkpoint '{path}' cannot be read ({error}); choose another one") from error
+
+    def _with_plausible_round(self, loaded: checkpoint.LoadedCheckpoint) -> State:
+        """Return a checkpoint's state at a round that its age explains, even if the clock was set back since."""
+        state, age_s = loaded.state, max(0.0, loaded.time - loaded.state.started_s)
+        round = min(state.round, self._trainer.limits.max_round(age_s))
+        if round < state.round:
+            message = "checkpoint '%s' claims round %d, which %s of training cannot explain; using round %d"
+            logger.warning(message, loaded.path, state.round, duration(age_s), round)
+        return replace(state, round=round, started_s=min(state.started_s, time.time() - age_s))
+
+    async def _restore(self, state: State, source: str, reason: str, why: str) -> None:
+        """Continue from a state of this home."""
+        with self._suspend_exchanges():
+            await self._loop.run_exclusively(lambda _: self._loop.replace_state(state))
+        detail = f"continuing from the {source} of round {state.round}: {why}"
+        self._events.write(StateDecision(state.round, source, True, reason, detail))
+
+    async def _follow_rollback(self) -> None:
+        """Begin to follow a new rollback. The organizer's home has its checkpoint; all other peers need a donor."""
+        order = self._members.amendment.rollback
+        if order is None or order.generation <= max(self._generation, self._trainer.state.generation):
+            return
+        self._backoff, self._pause_s, self._next_s = DonorBackoff(), FIRST_PAUSE_S, 0.0
+        logger.info("the organizer has rolled the run back to round %d", order.round)
+        if self._home.rollback.exists():
+            try:
+                if checkpoint.select(self._home.path, str(self._home.rollback)).sha256 == order.sha256:
+                    state = await asyncio.to_thread(self._read_checkpoint, str(self._home.rollback))
+                    state.generation = order.generation
+                    await self._restore(state, "checkpoint", "rollback", "the organizer has rolled the run back")
+            except ConfigError as error:
+                logger.warning("the rollback has to be ordered again: %s", error)
+        self._generation = order.generation
+
+    # ------------------------------------------------------------------ other peers
+
+    async def is_run_over(self) -> bool:
+        """Return whether most live peers have finished the run."""
+        view = self._view(await self._members.refresh())
+        finished = sum(other.round >= self._trainer.rounds for other in view.candidates.values())
+        return 2 * finished > len(view.candidates)
+
+    async def download_initial_weights(self) -> None:
+        """Get a state for a run whose initial weights are not on this machine; raises `ConfigError` without a donor."""
         for _ in range(SEARCHES):
-            if await self._catch_up(-1, self._run.init):
+            if await self.catch_up():
                 return
             if self._members.is_isolated and not self._members.live:
                 break
@@ -128,158 +212,99 @@ class StateSync:
             "them with --init, or come back when others train"
         )
 
-    async def _catch_up(self, round: int, origin: str | None) -> bool:
-        """Continue from another peer's state; False if none was given. Waits as long as donors are only busy."""
-        pause_s = BUSY_PAUSE_S
-        while (found := await self.fetch(round, origin)) is None and self._busy:
-            logger.info("all %d peers that are further serve their state to others; asking again soon", self._busy)
+    async def catch_up(self) -> bool:
+        """Apply the rule before training; return whether a donor's state was taken. Waits while all donors are busy."""
+        await self._follow_rollback()
+        pause_s = FIRST_PAUSE_S
+        while (candidate := await self.fetch()) is None and self.busy_donors:
+            logger.info("all %d donors are serving other peers; asking again soon", self.busy_donors)
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))  # waiting joiners do not return all at once
-            pause_s = min(2 * pause_s, MAX_BUSY_PAUSE_S)
-        if found is None:
-            return False
-        rejoin = self._round_to_rejoin(await self._members.refresh(), found)
-        await run_uncancellable(lambda: self._loop.catch_up(found.state, rejoin))
-        return True
+            pause_s = min(2 * pause_s, MAX_PAUSE_S)
+        return candidate is not None and await self._consider(candidate)
 
-    def _round_to_rejoin(self, members: Sequence[Member], found: Found) -> int:
-        mine, max_lag = self._loop.trainer.round, self._run.exchange.max_lag
-        return round_to_rejoin(members, found.donor, found.state.round, mine, max_lag)
+    async def poll(self) -> None:
+        """Apply the rule during training. Sends nothing unless the other peers' records suggest a donor."""
+        await self._follow_rollback()
+        if not self._choose_donors(self._members.live):
+            self._pause_s = FIRST_PAUSE_S
+            if self._members.live and self._download is not None:
+                self._download.clear()
+        elif time.monotonic() >= self._next_s:
+            pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, MAX_PAUSE_S)
+            if (candidate := await self.fetch()) is not None:
+                await self._consider(candidate)
+                pause_s = max(pause_s, self._download_s / DOWNLOAD_SHARE)
+            self._next_s = time.monotonic() + pause_s * random.uniform(1.0, 1.5)
 
-    # ------------------------------------------------------------------ beside training
-
-    async def fetch_if_behind(self) -> Found | None:
-        """Return a state to continue from if the others are too far ahead; None if not, or if none was given."""
-        members, trainer = self._members.live, self._loop.trainer
-        ahead = self._policy.find_donors(members, trainer.round)
-        if not ahead:
-            if members:
-                self.discard_partial_download()
-            return None
-        if time.monotonic() < self._next_s:
-            return None
-        unproven = () if self._policy.is_behind(members, trainer.round) else ahead
-        found = await self.fetch(trainer.round, trainer.state.origin, unproven)
-        self._pause_s = FAILED_PAUSE_S if found is not None else min(2 * self._pause_s, MAX_FAILED_PAUSE_S)
-        self._next_s = time.monotonic() + self._pause_s * random.uniform(0.5, 1.5)
-        if found is None:
-            return None
-        certain = self._policy.is_behind(await self._members.refresh(), trainer.round)
-        too_far = found.state.round - trainer.round > self._run.exchange.max_lag  # training went on meanwhile
-        return found if certain or too_far else None
-
-    async def replace_state(self, found: Found) -> None:
-        """Continue from a downloaded state between two steps; if it is in doubt, only if its loss is no higher."""
-        members, trainer = self._members.live, self._loop.trainer
-        certain = self._policy.is_behind(members, trainer.round)
-
-        def replace(_: State) -> bool | None:
-            if not certain and not (verdict := trainer.is_no_worse(found.state, self._loop.guard.heldout)):
-                return verdict
-            self._loop.catch_up(found.state, self._round_to_rejoin(members, found))
-            return True
-
-        replaced = await self._loop.run_between_steps(replace, None)  # a slow peer's step takes many minutes
-        if replaced is None:  # to be tried again
-            return
-        self._policy.record_attempt(trainer.round, None if replaced else found.donor)
-        if not replaced:
-            self._events.write(Skip(found.donor, "declined", "state-sync", "its state has a higher loss than ours"))
-
-    def discard_partial_download(self) -> None:
-        """Delete what was downloaded so far: this peer has caught up by itself."""
-        self._download = self._download or PartialDownload(self._home.partial_download)
-        self._download.clear()
-
-    # ------------------------------------------------------------------ downloading
-
-    async def fetch(self, round: int, origin: str | None, unproven: Sequence[Member] = ()) -> Found | None:
-        """Download the state of the most advanced peer beyond `round` that serves it; None if there is none.
-
-        round: -1 for a peer without any weights, to which those of round 0 are new. origin: hash of this peer's initial
-        weights; a state with another one is refused, but None accepts any. unproven: ask these peers, although the
-        others' records do not confirm their round. A peer that has done no step yet also takes the state of a first
-        round that others are well into. A partial download is resumed if its donor is still there.
-        """
+    async def fetch(self) -> Candidate | None:
+        """Download the most promising state that a donor serves, resuming a partial download; None if there is none."""
         if self._download is None:
             self._download = await asyncio.to_thread(PartialDownload.resume, self._home.partial_download)
-        self._busy, asked = 0, set[str]()
-        self._implausible.clear()
-        now_s = self._members.now()
-        self._unreachable = {donor: end_s for donor, end_s in self._unreachable.items() if end_s > now_s}
-        beyond = round if round > 0 else -1  # records are some seconds old: also ask peers that seem to be at round 0
-        check = accept_any_round if unproven else self._check_round
-        donors = list(unproven) or await self._choose_donors(beyond, asked)
-        while donors:
-            for donor in donors:
-                asked.add(donor.peer_id)
-                untrained = round == 0 and self._loop.trainer.state.step == 0
-                least = 0 if untrained else round + 1
-                download = Download(self._run, self._layout, origin, least, self._download, check, untrained)
-                if (state := await self._fetch_from(donor, download)) is not None:
-                    return Found(state, donor.peer_id)
-            # if these were dead, the living may confirm others by now
-            donors = [] if unproven or len(asked) >= MAX_DONORS else await self._choose_donors(beyond, asked)
+        self.busy_donors = 0
+        members = await self._update_summaries(self._choose_donors(await self._members.refresh()))
+        for donor in self._choose_donors(members):
+            if (state := await self._fetch_from(donor, self._download)) is not None:
+                return Candidate(state, donor)
         return None
 
-    async def _choose_donors(self, round: int, asked: set[str]) -> list[Member]:
-        """Return the donors to ask next: that of the partial download, then the most advanced plausible ones.
+    def _view(self, members: list[Member]) -> SwarmView:
+        own, order = self._trainer.summary, self._members.amendment.rollback
+        others = {member.peer_id: member.summary for member in members}
+        return SwarmView(own, others, max(own.generation, order.generation if order else 0), self._trainer.limits)
 
-        If no round is plausible, the records of dead peers may be the reason; it waits until these have expired.
+    def _choose_donors(self, members: list[Member]) -> list[Member]:
+        """Return the donors to ask: that of the partial download first, probably dead and rejected ones last."""
+        wanted = {each for each in find_donors(self._view(members)) if self._backoff.is_ready(each, time.monotonic())}
+        begun, now_s = self._download.donor if self._download else "", self._members.now()
+
+        def order(donor: Member) -> tuple[bool, bool, int]:
+            return donor.peer_id != begun, not is_fresh(donor, now_s), self._backoff.rejections(donor.peer_id)
+
+        donors = [member for member in members if member.peer_id in wanted]
+        return sorted(rank_donors(donors, self._members.peer_id, self._run.exchange.max_lag), key=order)[:MAX_DONORS]
+
+    async def _update_summaries(self, first: list[Member]) -> list[Member]:
+        """Return the live members after asking some, beginning with these, for their current summaries.
+
+        Records are several seconds old and outlive their peers. Members that cannot be reached are left out.
         """
-        end_s, begun = time.monotonic() + self._members.record_age_s, self._download.donor if self._download else ""
-        while True:
-            living = self._living(await self._members.refresh())
-            ranked = rank_donors(living, self._members.peer_id, round, self._run.exchange.max_lag)
-            ranked = [(member, refusal) for member, refusal in ranked if member.peer_id not in asked]
-            plausible = [member for member, refusal in ranked if refusal is None or member.peer_id == begun]
-            if plausible or not ranked or time.monotonic() >= end_s:
-                break
-            await asyncio.sleep(RECORD_POLL_S)
-        for member, refusal in ranked[:MAX_DONORS]:
-            if refusal is not None and member not in plausible and member.peer_id not in self._implausible:
-                self._implausible.add(member.peer_id)
-                self._report_failure(member, refusal.detail)
-        return sorted(plausible, key=lambda member: member.peer_id != begun)[:MAX_DONORS]
+        live = self._members.live
+        members = {member.peer_id: member for member in (*first, *random.sample(live, len(live)))}
 
-    def _living(self, members: list[Member]) -> list[Member]:
-        """Return the members that renew their records and can be reached; all members if none does."""
-        now_s = self._members.now()
-        return [
-            member
-            for member in members
-            if is_fresh(member, now_s) and self._unreachable.get(member.peer_id) != member.expires_s
-        ] or members
+        async def update(member: Member) -> None:
+            try:
+                members[member.peer_id] = member.with_summary(await request_summary(self._members, member))
+            except (Unreachable, ProtocolError):
+                del members[member.peer_id]
 
-    async def _fetch_from(self, donor: Member, download: Download) -> State | None:
-        began_s = time.monotonic()
+        tasks = [asyncio.create_task(update(member)) for member in list(members.values())[:MAX_DONORS]]
+        try:
+            if tasks:
+                await asyncio.wait(tasks, timeout=SUMMARY_TIMEOUT_S)
+        finally:
+            await cancel_tasks(tasks)
+        return list(members.values())
+
+    async def _fetch_from(self, donor: Member, partial: PartialDownload) -> State | None:
+        origin = self._trainer.state.origin if self._trainer.summary.weights == "trained" else self._run.init or None
+        download, began_s = Download(self._run, self._layout, origin, partial), time.monotonic()
         try:
             state = await download.run(self._members, donor, self._report_progress)
-        except ProtocolError as error:
-            self._busy += error.reason == "busy"
-            if self._download is not None and self._download.donor == donor.peer_id:
-                self._download.clear()
-            if error.reason != "level":
-                self._report_failure(donor, str(error))
+        except (ProtocolError, Unreachable) as error:
+            if isinstance(error, ProtocolError):
+                if error.reason == "busy":
+                    self.busy_donors += 1
+                else:
+                    self._backoff.record(donor.peer_id, True, time.monotonic(), FIRST_PAUSE_S)
+                if partial.donor == donor.peer_id:
+                    partial.clear()
+            self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
             return None
-        except Unreachable as error:
-            self._unreachable[donor.peer_id] = donor.expires_s
-            self._report_failure(donor, str(error))
-            return None
-        seconds, fetched_bytes = time.monotonic() - began_s, download.size_bytes - download.kept_bytes
+        self._download_s, fetched_bytes = time.monotonic() - began_s, download.size_bytes - download.kept_bytes
         self._events.write(
-            event_types.StateSync(donor.peer_id, state.round, fetched_bytes, seconds, download.kept_bytes)
+            event_types.StateSync(donor.peer_id, state.round, fetched_bytes, self._download_s, download.kept_bytes)
         )
         return state
-
-    async def _check_round(self, round: int) -> Refusal | None:
-        """Return why a state cannot be of this round; waits until the others' records are fresh enough to tell."""
-        end_s, members = time.monotonic() + self._members.record_age_s, self._members.live
-        while True:
-            refusal = check_round(self._living(members), round, self._run.exchange.max_lag)
-            if refusal is None or time.monotonic() >= end_s:
-                return refusal
-            await asyncio.sleep(RECORD_POLL_S)
-            members = await self._members.refresh()
 
     def _report_progress(self, donor: Member, done_bytes: int, size_bytes: int) -> None:
         if time.monotonic() - self._progress_s > PROGRESS_S:
@@ -287,5 +312,68 @@ class StateSync:
             done = f"{done_bytes / 1e6:.0f} of {size_bytes / 1e6:.0f} MB"
             logger.info("downloading the state of peer %s: %s", donor.peer_id[:8], done)
 
-    def _report_failure(self, donor: Member, why: str) -> None:
-        self._events.write(Skip(donor.peer_id, "failed", "state-sync", why))
+    # ------------------------------------------------------------------ measuring and replacing
+
+    async def _consider(self, candidate: Candidate) -> bool:
+        """Measure a downloaded state and act on the decision; return whether it has replaced this peer's."""
+        donor = candidate.donor.peer_id
+        await asyncio.to_thread(self._loop.validator.data.windows, VALIDATION_SET_TIMEOUT_S)
+        await self._members.refresh()
+        view = self._view([candidate.donor, *await self._update_summaries([candidate.donor])])
+        with self._suspend_exchanges():
+            decision = await self._loop.run_exclusively(lambda cancelled: self._decide(candidate, view, cancelled))
+        backoff_s = max(self._download_s / DOWNLOAD_SHARE, 2 * view.limits.max_lag * self._trainer.round_s, MAX_PAUSE_S)
+        is_rejected = decision.action == "keep" and decision.reason != "unmeasured"
+        self._backoff.record(donor, is_rejected, time.monotonic(), backoff_s)
+        outcome = {
+            "replace": f"continuing at round {decision.round} with",
+            "rejoin": f"moving to the swarm's round {decision.round} without",
+            "keep": "rejected",
+        }[decision.action]
+        detail, is_replaced = (
+            f"{outcome} the weights of peer {donor[:8]}: {decision.detail}",
+            decision.action == "replace",
+        )
+        self._events.write(StateDecision(decision.round, donor, is_replaced, decision.reason, detail))
+        return is_replaced
+
+    def _decide(self, candidate: Candidate, view: SwarmView, cancelled: Callable[[], bool]) -> Decision:
+        """Measure both models on the same data, apply the rule, and carry it out; between two inner steps."""
+        state, donor, trainer = candidate.state, candidate.donor.peer_id, self._trainer
+        windows = self._loop.validator.data.windows()
+        is_validation_set = windows is not None
+        windows = windows if is_validation_set else trainer.last_batch
+        claimed = replace(view.others[donor], generation=state.generation)
+        view, measured = replace(view, own=trainer.summary, others={**view.others, donor: claimed}), None
+        if windows is not None:
+            measured = self._loop.validator.measure(state.weights, windows, cancelled)
+            if not view.needs_state:
+                view = replace(view, own=self._measure_own_weights(windows, is_validation_set, cancelled))
+        decision = decide_replacement(view, donor, measured, self._backoff.rejections(donor) > 0)
+        if decision.action == "replace":
+            if windows is not None and not view.needs_state and view.own.validation is not None:
+                self._check_momentum(state, windows, view.own.validation, cancelled)
+            state.validation = measured if is_validation_set else None
+            state.started_s = time.time() - decision.age_s
+            missed_rounds, state.round = max(0, claimed.round - state.round), decision.round
+            self._loop.replace_state(state, missed_rounds)
+        elif decision.action == "rejoin":
+            trainer.state.started_s = time.time() - decision.age_s
+            trainer.set_round(decision.round)
+        return decision
+
+    def _measure_own_weights(self, windows: Ints, record: bool, cancelled: Callable[[], bool]) -> StateSummary:
+        """Measure the weights that this peer would serve as a donor, so that like is compared with like."""
+        weights = self._trainer.state.shared_weights
+        validation = self._loop.validator.measure(weights, windows, cancelled)
+        if not math.isfinite(validation.loss):
+            return replace(self._trainer.summary, weights="missing")
+        if record:
+            self._loop.record_validation(weights, validation)
+        return replace(self._trainer.summary, validation=validation)
+
+    def _check_momentum(self, state: State, windows: Ints, own: Validation, cancelled: Callable[[], bool]) -> None:
+        """Drop a donor's momentum if it would carry its weights to a higher loss than that of the weights given up."""
+        ahead = self._loop.validator.measure(extrapolate_anchor(self._run.outer, state), windows, cancelled)
+        if not ahead.loss <= own.loss:  # also for NaN
+            state.outer = initial_momentum(state.anchor)

@@ -1,4 +1,4 @@
-"""Checks of other peers' weights and deltas by their effect on the loss."""
+"""Checks of other peers' deltas by their effect on the loss."""
 
 from __future__ import annotations
 
@@ -6,18 +6,15 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
-from threading import Thread
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
-from peer.core.state import Tensors
-from peer.errors import PeerError, Refusal, Unreachable
+from peer.errors import Refusal
 from peer.training.gradient_accumulation import GradientAccumulator
 
-FOREIGN_TOLERANCE = 0.02
-"""Accept foreign weights with up to 2 % higher loss, because ours just trained on similar data."""
+GUARD_SEQUENCES = 8
+"""Sequences of the validation set on which deltas are checked."""
 
 DELTA_TOLERANCE = 0.05
 """Keep a delta that raises the loss by up to 5 %. Deltas of honest partners some rounds behind do that, too."""
@@ -29,25 +26,6 @@ ROUNDS = 16
 """Number of recent rounds that a loss is compared with, and rounds for which deltas are checked after a jump."""
 
 logger = logging.getLogger(__name__)
-
-
-@torch.no_grad()
-def is_no_worse(gradients: GradientAccumulator, ours: Tensors, theirs: Tensors, windows: NDArray[np.int64]) -> bool:
-    """Return whether the loss with their weights is at most `FOREIGN_TOLERANCE` higher than with ours, or ours is NaN.
-
-    ours: the model's parameters; changed meanwhile, restored afterwards. Their copy is kept in main memory, so the GPU
-    needs no second model. windows: (sequences, length + 1) token ids that neither side has trained on, or hardly.
-    """
-    loss = gradients.loss(windows)
-    kept = {name: weight.detach().to("cpu", copy=True) for name, weight in ours.items()}
-    try:
-        for name, weight in ours.items():
-            weight.copy_(theirs[name])
-        found = gradients.loss(windows)
-        return math.isfinite(found) and not found > (1 + FOREIGN_TOLERANCE) * loss
-    finally:
-        for name, weight in ours.items():
-            weight.copy_(kept[name])
 
 
 AddDelta = Callable[[float], None]
@@ -66,7 +44,7 @@ class DeltaCheck:
     """Checks deltas on held-out text. windows: (sequences, length + 1) token ids, at least two sequences."""
 
     def __init__(self, gradients: GradientAccumulator, windows: NDArray[np.int64]) -> None:
-        self._gradients, self.windows = gradients, windows
+        self._gradients, self.windows = gradients, windows[:: -(-len(windows) // GUARD_SEQUENCES)]
 
     def __call__(self, add: AddDelta) -> Refusal | None:
         """Add a delta; take it back if the loss rises by more than `DELTA_TOLERANCE` and three standard errors."""
@@ -88,26 +66,15 @@ class DeltaCheck:
 class LossGuard:
     """An `ApplyDelta` that checks outliers, and all deltas for some rounds after the training loss has jumped.
 
-    make_check: reads the held-out text; raises `ConfigError` if there is too little, `Unreachable` if the source cannot
-    be read now. It runs in a thread, and until it is done no delta is checked. always: check every delta (`--guard`),
-    which waits for make_check first.
+    Args:
+        make_check: Returns None while the validation set is not available; no delta is checked then.
+        always: Check every delta (`--guard`).
     """
 
-    def __init__(self, make_check: Callable[[], DeltaCheck], always: bool) -> None:
+    def __init__(self, make_check: Callable[[], DeltaCheck | None], always: bool) -> None:
         self._make_check, self._always = make_check, always
-        self._check: DeltaCheck | None = None
-        self._fault: PeerError | None = None
         self._losses: deque[float] = deque(maxlen=ROUNDS)
         self._rounds_left = 0
-        if always:
-            self._check = make_check()
-        else:
-            self._prepare()
-
-    @property
-    def heldout(self) -> NDArray[np.int64] | None:
-        """The windows on which deltas are checked; None until they are read."""
-        return None if self._check is None else self._check.windows
 
     def record_loss(self, loss: float) -> None:
         """Record a round's training loss, in nats per token; called in the training thread."""
@@ -127,24 +94,12 @@ class LossGuard:
     def __call__(self, add: AddDelta, is_outlier: bool) -> Refusal | None:
         """Add a delta; return why it was taken back, or None."""
         suspicious = is_outlier or self._always or self._rounds_left > 0
-        if suspicious and self._check is not None:
-            return self._check(add)
-        if suspicious and isinstance(self._fault, Unreachable) and not self._preparing.is_alive():
-            self._prepare()
+        if suspicious and (check := self._make_check()) is not None:
+            return check(add)
         apply_unchecked(add, is_outlier)
         return None
 
-    def _prepare(self) -> None:
-        self._preparing = Thread(target=self._try_to_make_check, name="trial", daemon=True)
-        self._preparing.start()
-
-    def _try_to_make_check(self) -> None:
-        try:
-            self._check = self._make_check()
-        except PeerError as error:
-            self._fault = error
-
     def _consequence(self) -> str:
-        if self._check is None and self._fault is not None:
-            return f"deltas from other peers cannot be checked: {self._fault}"
+        if self._make_check() is None:
+            return "deltas from other peers cannot be checked without a validation set"
         return "deltas from other peers are now checked on held-out text, and taken back if they raise its loss"

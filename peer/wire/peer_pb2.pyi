@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Message(_message.Message):
-    __slots__ = ("offer", "answer", "layout", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "state_chunk", "run_request", "run_piece", "access_request", "access_change")
+    __slots__ = ("offer", "answer", "layout", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "state_chunk", "summary_request", "summary", "run_request", "run_piece", "access_request", "access_change")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
@@ -21,6 +21,8 @@ class Message(_message.Message):
     STATE_REQUEST_FIELD_NUMBER: _ClassVar[int]
     STATE_HEADER_FIELD_NUMBER: _ClassVar[int]
     STATE_CHUNK_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
     RUN_REQUEST_FIELD_NUMBER: _ClassVar[int]
     RUN_PIECE_FIELD_NUMBER: _ClassVar[int]
     ACCESS_REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -38,14 +40,16 @@ class Message(_message.Message):
     state_request: StateRequest
     state_header: StateHeader
     state_chunk: StateChunk
+    summary_request: SummaryRequest
+    summary: Summary
     run_request: RunRequest
     run_piece: RunPiece
     access_request: AccessRequest
     access_change: AccessChange
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., run_piece: _Optional[_Union[RunPiece, _Mapping]] = ..., access_request: _Optional[_Union[AccessRequest, _Mapping]] = ..., access_change: _Optional[_Union[AccessChange, _Mapping]] = ...) -> None: ...
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., run_piece: _Optional[_Union[RunPiece, _Mapping]] = ..., access_request: _Optional[_Union[AccessRequest, _Mapping]] = ..., access_change: _Optional[_Union[AccessChange, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("protocol", "run_id", "origin", "peer_id", "round", "exchange_id", "codec", "weight", "compute_ms", "budget_bytes")
+    __slots__ = ("protocol", "run_id", "origin", "peer_id", "round", "exchange_id", "codec", "weight", "compute_ms", "budget_bytes", "summary")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +60,7 @@ class Offer(_message.Message):
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     COMPUTE_MS_FIELD_NUMBER: _ClassVar[int]
     BUDGET_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     origin: str
@@ -66,7 +71,8 @@ class Offer(_message.Message):
     weight: float
     compute_ms: int
     budget_bytes: int
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., origin: _Optional[str] = ..., peer_id: _Optional[str] = ..., round: _Optional[int] = ..., exchange_id: _Optional[bytes] = ..., codec: _Optional[str] = ..., weight: _Optional[float] = ..., compute_ms: _Optional[int] = ..., budget_bytes: _Optional[int] = ...) -> None: ...
+    summary: Summary
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., origin: _Optional[str] = ..., peer_id: _Optional[str] = ..., round: _Optional[int] = ..., exchange_id: _Optional[bytes] = ..., codec: _Optional[str] = ..., weight: _Optional[float] = ..., compute_ms: _Optional[int] = ..., budget_bytes: _Optional[int] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("accepted", "reason", "detail", "peer_id", "round", "compute_ms", "codec", "weight", "budget_bytes", "retry_after_ms", "records")
@@ -154,30 +160,46 @@ class Outcome(_message.Message):
     result: Outcome.Result
     def __init__(self, result: _Optional[_Union[Outcome.Result, str]] = ...) -> None: ...
 
+class Summary(_message.Message):
+    __slots__ = ("round", "generation", "age_s", "untrained", "dataset", "loss", "loss_round")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    AGE_S_FIELD_NUMBER: _ClassVar[int]
+    UNTRAINED_FIELD_NUMBER: _ClassVar[int]
+    DATASET_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    LOSS_ROUND_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    generation: int
+    age_s: float
+    untrained: bool
+    dataset: str
+    loss: float
+    loss_round: int
+    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., age_s: _Optional[float] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ...) -> None: ...
+
+class SummaryRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class StateRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "peer_id", "snapshot_id", "first_chunk", "round", "weights_only", "empty", "untrained")
+    __slots__ = ("protocol", "run_id", "peer_id", "snapshot_id", "first_chunk", "weights_only")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_ID_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_CHUNK_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_ONLY_FIELD_NUMBER: _ClassVar[int]
-    EMPTY_FIELD_NUMBER: _ClassVar[int]
-    UNTRAINED_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
     peer_id: str
     snapshot_id: str
     first_chunk: int
-    round: int
     weights_only: bool
-    empty: bool
-    untrained: bool
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., snapshot_id: _Optional[str] = ..., first_chunk: _Optional[int] = ..., round: _Optional[int] = ..., weights_only: bool = ..., empty: bool = ..., untrained: bool = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., snapshot_id: _Optional[str] = ..., first_chunk: _Optional[int] = ..., weights_only: bool = ...) -> None: ...
 
 class StateHeader(_message.Message):
-    __slots__ = ("snapshot_id", "round", "origin", "tensors", "size_bytes", "chunk_bytes", "hashes", "tokens")
+    __slots__ = ("snapshot_id", "round", "origin", "tensors", "size_bytes", "chunk_bytes", "hashes", "tokens", "generation")
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
@@ -186,6 +208,7 @@ class StateHeader(_message.Message):
     CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
     HASHES_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     snapshot_id: str
     round: int
     origin: str
@@ -194,7 +217,8 @@ class StateHeader(_message.Message):
     chunk_bytes: int
     hashes: _containers.RepeatedScalarFieldContainer[bytes]
     tokens: int
-    def __init__(self, snapshot_id: _Optional[str] = ..., round: _Optional[int] = ..., origin: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., size_bytes: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., hashes: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[int] = ...) -> None: ...
+    generation: int
+    def __init__(self, snapshot_id: _Optional[str] = ..., round: _Optional[int] = ..., origin: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., size_bytes: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., hashes: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class TensorEntry(_message.Message):
     __slots__ = ("name", "shape")
@@ -300,7 +324,7 @@ class Packet(_message.Message):
     def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class Record(_message.Message):
-    __slots__ = ("protocol", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "loss", "tokens_per_s", "up_bits_per_s", "partners")
+    __slots__ = ("protocol", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "summary", "loss", "tokens_per_s", "up_bits_per_s", "partners")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -310,6 +334,7 @@ class Record(_message.Message):
     EXPIRES_S_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     SWARM_SIZE_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     UP_BITS_PER_S_FIELD_NUMBER: _ClassVar[int]
@@ -323,11 +348,12 @@ class Record(_message.Message):
     expires_s: float
     node: str
     swarm_size: float
+    summary: Summary
     loss: float
     tokens_per_s: float
     up_bits_per_s: float
     partners: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SignedRecord(_message.Message):
     __slots__ = ("record", "public_key", "signature")

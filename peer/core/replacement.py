@@ -1,0 +1,301 @@
+"""The rule by which a peer replaces its training state with that of another peer.
+
+Weights and round are decided separately, because only the weights can be verified:
+
+* **Weights are decided by measurement.** Trained weights are given up only for weights whose loss on this peer's
+  validation set is no higher, or on the organizer's signed order to roll back.
+* **The round is decided by majority.** It is the median over the peers whose models are about as good as the one that
+  is kept, ignoring rounds that the elapsed time cannot explain.
+
+What other peers publish (`StateSummary`) is unverified. It selects the states that are worth downloading
+(`find_donors`) and keeps unequal models from being averaged (`check_partner`). `decide_replacement` has the last word.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from statistics import median_high, median_low
+from typing import Literal
+
+from peer.core.validation import Validation
+from peer.errors import ProtocolError, Refusal
+from peer.wire.peer_pb2 import Summary
+
+CLEAR_MARGIN = 0.10
+"""Relative difference in validation loss beyond which two models are not averaged, and the worse one has no vote."""
+
+NOISE_MARGIN = 0.02
+"""Relative difference in validation loss below which a model is not downloaded for its quality."""
+
+CLOCK_TOLERANCE = 1.05
+MAX_ROUND = 10**9
+MAX_DONORS = 1024
+MAX_BACKOFF_S = 86_400.0
+
+
+@dataclass(frozen=True)
+class StateSummary:
+    """What a peer knows about its own training state, and tells the others.
+
+    Attributes:
+        round: Outer steps done.
+        generation: See `peer.core.state.State`.
+        age_s: Seconds since the training of this model began, including pauses.
+        validation: The latest measurement, if any.
+        weights: "initial" before any training worth keeping; "missing" if they are unavailable or not finite.
+    """
+
+    round: int = 0
+    generation: int = 0
+    age_s: float = 0.0
+    validation: Validation | None = None
+    weights: Literal["missing", "initial", "trained"] = "trained"
+
+    def to_wire(self) -> Summary:
+        """Return the protobuf message."""
+        message = Summary(
+            round=self.round, generation=self.generation, age_s=self.age_s, untrained=self.weights != "trained"
+        )
+        if (found := self.validation) is not None:
+            message.loss, message.loss_round, message.dataset = found.loss, found.round, found.dataset
+        return message
+
+    @classmethod
+    def from_wire(cls, message: Summary) -> StateSummary:
+        """Parse another peer's message; raises `ProtocolError` for values that no honest peer sends."""
+        in_range = all(0 <= value < 1e30 for value in (message.age_s, message.loss))  # False for NaN
+        if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
+            raise ProtocolError("malformed", "the state summary has values out of range")
+        validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
+        weights: Literal["initial", "trained"] = "initial" if message.untrained else "trained"
+        return cls(message.round, message.generation, message.age_s, validation, weights)
+
+
+@dataclass(frozen=True)
+class RoundLimits:
+    """Bounds on the rounds of a run.
+
+    Attributes:
+        max_lag: Largest difference between the rounds of two peers that average their weights.
+        min_round_s: Shortest possible duration of a round.
+    """
+
+    max_lag: int
+    min_round_s: float
+
+    def are_near(self, one: int, other: int) -> bool:
+        """Return whether peers at these rounds can average their weights."""
+        return abs(one - other) <= self.max_lag
+
+    def max_round(self, age_s: float) -> int:
+        """Return the highest round that a model of this age can have reached."""
+        return int(CLOCK_TOLERANCE * age_s / self.min_round_s) + self.max_lag + 1
+
+    def min_age_s(self, round: int) -> float:
+        """Return an age that explains a round."""
+        return max(0, round - self.max_lag) * self.min_round_s / CLOCK_TOLERANCE
+
+
+@dataclass(frozen=True)
+class SwarmView:
+    """The inputs of the rule.
+
+    Attributes:
+        own: This peer's state.
+        others: Peer id → summary, of the other live peers.
+        generation: That of the organizer's latest rollback; 0 without one.
+        limits: Bounds on the rounds of the run.
+    """
+
+    own: StateSummary
+    others: Mapping[str, StateSummary]
+    generation: int
+    limits: RoundLimits
+
+    @property
+    def candidates(self) -> dict[str, StateSummary]:
+        """The other peers of the current generation whose own age explains their round."""
+        return {
+            peer_id: other
+            for peer_id, other in self.others.items()
+            if other.generation == self.generation and other.round <= self.limits.max_round(other.age_s)
+        }
+
+    @property
+    def needs_state(self) -> bool:
+        """Whether this peer has no weights worth keeping."""
+        return self.own.weights != "trained" or self.own.generation < self.generation
+
+
+@dataclass(frozen=True)
+class Decision:
+    """What to do with a downloaded state.
+
+    Attributes:
+        action: "replace" continues from the donor's weights, "rejoin" from this peer's own weights at the swarm's
+            round, and "keep" changes nothing.
+        reason: One word; see docs/protocol.md.
+        detail: The reason as a clause for people.
+        round: The round at which to continue.
+        age_s: The age of the model from now on.
+    """
+
+    action: Literal["replace", "rejoin", "keep"]
+    reason: str
+    detail: str
+    round: int
+    age_s: float
+
+
+def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
+    """Return why two peers must not average their weights, which would spoil the better model; None if they may."""
+    if one.generation != other.generation:
+        return Refusal("rollback", "only one of the two peers has followed the organizer's rollback so far")
+    if _outclasses(one.validation, other.validation) or _outclasses(other.validation, one.validation):
+        detail = "the validation losses are too far apart to average; the worse model is replaced instead"
+        return Refusal("quality", detail)
+    return None
+
+
+def find_donors(view: SwarmView) -> list[str]:
+    """Return the ids of the peers whose state is worth downloading and measuring; empty in a healthy swarm."""
+    own, limits = view.own, view.limits
+    if own.weights == "missing" or own.generation < view.generation:
+        return list(view.candidates)
+    trained = {peer_id: other for peer_id, other in view.candidates.items() if other.weights == "trained"}
+    if own.weights == "initial":
+        return list(trained)
+    round, _ = _vote(view, own.validation)
+
+    def is_promising(other: StateSummary) -> bool:
+        if limits.are_near(own.round, other.round):
+            return _outclasses(other.validation, own.validation)
+        if _is_better(own.validation, other.validation, CLEAR_MARGIN):
+            return False
+        leads_back = limits.are_near(other.round, round) and not limits.are_near(own.round, round)
+        is_unknown = other.validation is not None and not _are_comparable(own.validation, other.validation)
+        return leads_back or is_unknown or _is_better(other.validation, own.validation, NOISE_MARGIN)
+
+    return [peer_id for peer_id, other in trained.items() if is_promising(other)]
+
+
+def decide_replacement(view: SwarmView, donor: str, measured: Validation | None, is_retry: bool = False) -> Decision:
+    """Decide what to do with a donor's state. The same rule applies at start, after a pause and during training.
+
+    Args:
+        view: The swarm, including the donor. ``view.own.validation`` was measured together with ``measured``.
+        donor: Peer id of the donor.
+        measured: This peer's measurement of the donor's weights; None if it has no data to measure on.
+        is_retry: Whether this donor's state was rejected before. Peers with different validation sets may each prefer
+            their own model. If the other side has not given way by then, the two models are merged by averaging.
+    """
+    own, claimed, limits = view.own, view.others[donor], view.limits
+
+    def keep(reason: str, detail: str) -> Decision:
+        return Decision("keep", reason, detail, own.round, own.age_s)
+
+    if donor not in view.candidates:
+        return keep("implausible", f"its round {claimed.round} does not fit the history of the run")
+    if measured is not None and not math.isfinite(measured.loss):
+        return keep("non-finite", "its validation loss is not finite")
+    view = replace(view, others={**view.others, donor: replace(claimed, validation=measured)})
+    round, age_s = _vote(view, measured, donor)
+    if limits.are_near(claimed.round, round) and claimed.round <= limits.max_round(age_s):
+        round = claimed.round
+    if own.generation < view.generation:
+        return Decision("replace", "rollback", "the organizer has rolled the run back", round, age_s)
+    if view.needs_state:
+        return Decision("replace", "untrained", "this peer had no trained weights", round, age_s)
+    if measured is None or own.validation is None:
+        return keep("unmeasured", "there is no data to compare the two models on yet")
+    losses = f"its validation loss is {measured.loss:.3f}, this peer's {own.validation.loss:.3f}"
+    if measured.loss <= own.validation.loss:
+        return Decision("replace", "no-worse", losses, round, age_s)
+    if is_retry and not _are_comparable(own.validation, claimed.validation):
+        view = replace(view, others={**view.others, donor: claimed})
+    elif _is_better(own.validation, measured, CLEAR_MARGIN):
+        return keep("worse", losses)
+    round, age_s = _vote(view, own.validation)
+    if limits.are_near(claimed.round, round) and not limits.are_near(own.round, round):
+        return Decision("rejoin", "majority", losses, round, age_s)
+    return keep("worse", losses)
+
+
+def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[int, float]:
+    """Return the median round and age of the peers whose models are not clearly worse than the one that is kept."""
+    own, limits = view.own, view.limits
+    has_vote = not view.needs_state and not _is_better(kept, own.validation, CLEAR_MARGIN)
+
+    def is_voter(other: StateSummary) -> bool:
+        if _are_comparable(kept, other.validation):
+            return not _is_better(kept, other.validation, CLEAR_MARGIN)
+        if limits.are_near(own.round, other.round):  # it averages with this peer, so it has the same model
+            return has_vote
+        return other.validation is not None or kept is None
+
+    voters = [other for peer_id, other in view.candidates.items() if peer_id == donor or is_voter(other)]
+    voters += [own] if has_vote else []
+    age_s = median_low(voter.age_s for voter in voters)
+    rounds = [voter.round for voter in voters if voter.round <= limits.max_round(age_s)]
+    return median_high(rounds or [own.round]), max(age_s, own.age_s)
+
+
+def _are_comparable(one: Validation | None, other: Validation | None) -> bool:
+    return one is not None and other is not None and one.dataset == other.dataset
+
+
+def _is_better(one: Validation | None, other: Validation | None, margin: float) -> bool:
+    if one is None or other is None:
+        return False
+    return one.dataset == other.dataset and (1 + margin) * one.loss < other.loss
+
+
+def _outclasses(one: Validation | None, other: Validation | None) -> bool:
+    """Return whether one model is clearly better, even if the other one's loss has fallen as 1 / round meanwhile."""
+    if one is None or other is None:
+        return False
+    progress = min(1.0, (other.round + 1) / (one.round + 1))
+    return _is_better(one, replace(other, loss=progress * other.loss), CLEAR_MARGIN)
+
+
+class DonorBackoff:
+    """Exponential backoff from donors whose state was rejected, which bounds the traffic that a false claim causes."""
+
+    def __init__(self) -> None:
+        self._rejected: dict[str, tuple[int, float]] = {}  # peer id → rejections in a row, end of the backoff
+
+    def rejections(self, donor: str) -> int:
+        """Return how often in a row a donor's state was rejected."""
+        return self._rejected.get(donor, (0, 0.0))[0]
+
+    def is_ready(self, donor: str, now_s: float) -> bool:
+        """Return whether a donor may be asked."""
+        return donor not in self._rejected or now_s >= self._rejected[donor][1]
+
+    def record(self, donor: str, is_rejected: bool, now_s: float, first_backoff_s: float) -> None:
+        """Record the outcome of a download."""
+        count, _ = self._rejected.pop(donor, (0, 0.0))
+        if is_rejected:
+            self._rejected[donor] = (count + 1, now_s + min(first_backoff_s * 2 ** min(count, 30), MAX_BACKOFF_S))
+        if len(self._rejected) > MAX_DONORS:
+            del self._rejected[next(iter(self._rejected))]
+
+
+class RecoveryPolicy:
+    """Chooses the states from which a peer with non-finite weights continues; each failure reaches further back."""
+
+    SOURCES = ("anchor", "latest", "best", "donor")
+    HEALTHY_ROUNDS = 10
+    """Rounds beyond the last failure after which training counts as recovered."""
+
+    def __init__(self) -> None:
+        self._failures = self._failed_round = 0
+
+    def record_failure(self, round: int) -> tuple[str, ...]:
+        """Count a failure at this round, and return the sources to try in order; none if the peer has to give up."""
+        if round >= self._failed_round + self.HEALTHY_ROUNDS:
+            self._failures = 0
+        self._failures, self._failed_round = self._failures + 1, max(round, self._failed_round)
+        return self.SOURCES[self._failures - 1 :]
