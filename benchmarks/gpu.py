@@ -57,10 +57,11 @@ from peer.optim.lordo import adamw
 from peer.optim.outer import initial_momentum, outer_step
 from peer.storage.home import Home
 from peer.system import gpu_usage
+from peer.training.checkpointer import Checkpointer
 from peer.training.device import Backend, choose_backend
 from peer.training.evaluation import evaluate, heldout_text
 from peer.training.gradient_accumulation import GradientAccumulator
-from peer.training.loop import CheckpointSchedule, TrainingLoop
+from peer.training.loop import TrainingLoop
 from peer.training.placement import PartwiseOptimizer, to_main_memory, trace_pass
 from peer.training.setup import set_up_training
 from peer.units import size
@@ -235,7 +236,7 @@ def beside_training(
         run = replace(Manifest.preset(model), rounds=10**6)
         config = Config(home=folder, device=str(backend.device), compile=backend.compiled)
         setup, events = set_up_training(config, run, Home(folder)), EventLog(folder / "events.jsonl")
-        checkpoints = CheckpointSchedule(folder, run.run_id, events)
+        checkpoints = Checkpointer(folder, run.run_id, events)
         loop = TrainingLoop(setup.trainer, setup.guard, checkpoints, lambda stats: None)
         training = loop.start(run.rounds, lambda: False)
         try:

@@ -133,6 +133,13 @@ def whole_link(context: click.Context, parameter: click.Parameter, parts: tuple[
     help=f"Share of the measured bandwidth that exchanges may use, 0.01 to 1.  [default: {Config.share}]",
 )
 @option(
+    "--max-disk",
+    group="Limits",
+    metavar="SIZE",
+    help="Disk budget of the checkpoints, such as 20GB. The latest, the best and the last replaced one are always "
+    "kept.  [default: two full checkpoints and ten copies of the weights; 10GB for gpt-125m]",
+)
+@option(
     "--quota",
     group="Limits",
     metavar="SIZE",

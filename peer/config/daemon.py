@@ -48,6 +48,7 @@ class Config:
     port: TCP port; the next one is used, too. 0 takes free ones. announce: HOST or HOST:PORT that other peers connect
     to; None: detected. lan: find peers on the local network.
     max_upload, max_download: bits a second; None: unlimited. quota: bytes a month, both directions; None: unlimited.
+    max_disk: disk budget of the checkpoints in bytes; None: relative to the model's size.
     hours: when to take part, by the local clock; None: always. share: of the measured bandwidth that exchanges may use.
     relay: help peers that cannot be dialled. guard: test every delta on held-out text. metrics: host and port of the
     Prometheus endpoint. web: serve a page in the browser. log: trackers, "tensorboard", "wandb" or "wandb:PROJECT".
@@ -74,6 +75,7 @@ class Config:
     max_upload: Rate | None = None
     max_download: Rate | None = None
     quota: Annotated[int, BeforeValidator(toml.from_text(units.parse_size))] | None = None
+    max_disk: Annotated[int, BeforeValidator(toml.from_text(units.parse_size))] | None = None
     hours: Annotated[DailyHours, BeforeValidator(toml.from_text(DailyHours.parse))] | None = None
     share: Annotated[float, Field(ge=0.01, le=1)] = 0.5
     guard: bool = False

@@ -46,7 +46,8 @@ from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
 from peer.system import gpu_usage
 from peer.system.cpu import run_in_thread, use_one_executor_thread
-from peer.training.loop import CheckpointSchedule, TrainingLoop
+from peer.training.checkpointer import Checkpointer
+from peer.training.loop import TrainingLoop
 from peer.training.multi_gpu import WorkerGroup
 from peer.training.setup import TrainingSetup, set_up_training
 from peer.training.trainer import RoundStats, Trainer
@@ -175,7 +176,7 @@ class Daemon:
         setup = await run_in_thread("loading", lambda: set_up_training(config, run, home, self._workers))
         self._trainer = setup.trainer
         self._availability.yield_gpu(gpu_usage.open_gpu(str(setup.trainer.device)))
-        checkpoints = CheckpointSchedule(home.path, run.run_id, events, lost=lambda: home.lost)
+        checkpoints = Checkpointer(home.path, run.run_id, events, config.max_disk, lost=lambda: home.lost)
         self.loop = TrainingLoop(setup.trainer, setup.guard, checkpoints, self._report_round)
         self.averager = Averager(config, run, self.members, self.loop, events)
         self.state_server = StateServer(run, self.loop, self.members)

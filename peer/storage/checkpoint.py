@@ -1,17 +1,19 @@
 """Checkpoints: atomic save and load of State in HOME/checkpoints/round-R-step-S-save-N/.
 
-A checkpoint is written to a temporary folder, flushed to the disk and then renamed, so it is complete or absent. It is
-never overwritten; the one with the highest N is the newest. state.safetensors holds the tensors, and state.json
+A checkpoint is written to a temporary folder, flushed and then renamed, so it is complete or absent. N counts the
+saves; rounds can decrease. A folder contains
 
-    format   3
-    run_id, origin, round, step, cursor, time (ISO-8601, UTC)
-    tensors  names in the model's order: "weights/P", "anchor/P", "outer/SLOT/P", "inner/SLOT/P", "fixed/P"
-    slots    {"outer": [...], "inner": [...]}
-    size_bytes, sha256    of state.safetensors
-    check    SHA-256 of all the other fields (as JSON with sorted keys and no spaces)
+    weights.safetensors     "weights/P", "fixed/P"
+    optimizer.safetensors   "anchor/P", "outer/SLOT/P", "inner/SLOT/P"; absent in a weights-only checkpoint
+    state.json
+        format, run_id, origin, round, step, cursor, validation, generation, started_s
+        kind, measured, time    see `peer.core.retention.CheckpointInfo`
+        slots                   {"outer": [...], "inner": [...]}
+        files                   file name → size_bytes, sha256, tensors (names in the model's order)
+        check                   SHA-256 of all the other fields (as JSON with sorted keys and no spaces)
 
-Format 2, which can still be read, calls the epoch of a cursor "lap". `format` and `check` keep their meaning in later
-formats. A checkpoint that cannot be read is not deleted for that reason.
+`format` and `check` keep their meaning in later formats. Retention only touches readable checkpoints that have a marker
+file in checkpoints/.managed/, so it never deletes a damaged one, or one that the user has copied in or renamed.
 """
 
 from __future__ import annotations
@@ -23,171 +25,63 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
-from torch import Tensor
 
-from peer.core.state import Cursor, DataCursor, State, Tensors
+from peer.core import retention
+from peer.core.state import Cursor, DataCursor, State, Tensors, all_finite
+from peer.core.validation import Validation
 from peer.errors import ConfigError
 from peer.system import files
 
-FORMAT = 3
+FORMAT = 4
 PARTS = ("weights", "anchor", "outer", "inner", "fixed")
-KEPT = 2
-"""Number of checkpoints that are kept."""
-
-TENSORS, ABOUT = "state.safetensors", "state.json"
+WEIGHTS, OPTIMIZER, ABOUT = "weights.safetensors", "optimizer.safetensors", "state.json"
+MANAGED = ".managed"
 NEW, OLD = ".new-", ".old-"
 """Name prefixes of a checkpoint while it is written, or removed."""
 
 _NAME = re.compile(r"round-\d{8,}-step-\d{8,}-save-(\d{8,})")
 
 
-@dataclass(frozen=True)
-class CheckpointEntry:
-    """Description of a checkpoint. time: Unix time. size_bytes: of the tensors."""
+@dataclass(frozen=True, kw_only=True)
+class CheckpointEntry(retention.CheckpointInfo):
+    """Description of a checkpoint on disk.
+
+    Attributes:
+        sha256: Hexadecimal digest of the weights file.
+        managed: Whether retention may delete it; false if the user has copied it in or renamed it.
+    """
 
     path: Path
     run_id: str
     round: int
     step: int
-    time: float
-    size_bytes: int
+    generation: int
+    sha256: str
+    managed: bool
 
 
-class DamagedCheckpoint(Exception):
-    """A checkpoint cannot be read; the message is the reason."""
+@dataclass(frozen=True)
+class Label:
+    """What `save` records about a state; see `peer.core.retention.CheckpointInfo`. A time of None means now."""
 
-
-def newest(home: Path) -> CheckpointEntry | None:
-    """Return the newest complete checkpoint without reading its tensors; None if there is none."""
-    return next((entry for path in checkpoint_paths(home / "checkpoints") if (entry := _entry(path)) is not None), None)
-
-
-def checkpoint_paths(folder: Path) -> list[Path]:
-    """Return the paths of all checkpoints, newest first."""
-    found = [(int(match[1]), path) for path in folder.glob("round-*") if (match := _NAME.fullmatch(path.name))]
-    return [path for _, path in sorted(found, reverse=True)]
-
-
-def next_name(folder: Path, round: int, step: int) -> str:
-    """Return the name of the next checkpoint."""
-    last = max((int(path.name.rpartition("-")[2]) for path in checkpoint_paths(folder)), default=0)
-    return f"round-{round:08d}-step-{step:08d}-save-{last + 1:08d}"
-
-
-def describe(path: Path) -> dict[str, Any]:
-    """Return the content of a checkpoint's state.json; raises `DamagedCheckpoint`."""
-    try:
-        found = json.loads((path / ABOUT).read_bytes())
-    except OSError as error:
-        raise DamagedCheckpoint(f"{ABOUT}: {error.strerror}") from error
-    except ValueError as error:
-        raise DamagedCheckpoint(f"{ABOUT} is damaged") from error
-    if not isinstance(found, dict) or found.pop("check", None) != check(found):
-        raise DamagedCheckpoint(f"{ABOUT} is damaged")
-    return found
-
-
-def verify(path: Path, about: dict[str, Any]) -> None:
-    """Check size and SHA-256 of a checkpoint's tensors against its state.json; raises `DamagedCheckpoint`."""
-    try:
-        size_bytes = (path / TENSORS).stat().st_size
-        if size_bytes != about["size_bytes"]:
-            raise DamagedCheckpoint(f"{TENSORS} has {size_bytes} bytes of {about['size_bytes']}")
-        if file_digest(path / TENSORS) != about["sha256"]:
-            raise DamagedCheckpoint(f"{TENSORS} is damaged: its SHA-256 is another")
-    except OSError as error:
-        raise DamagedCheckpoint(f"{TENSORS}: {error.strerror}") from error
-
-
-def check(about: dict[str, Any]) -> str:
-    """Return the field `check` of a state.json: the SHA-256 of all other fields."""
-    return hashlib.sha256(json.dumps(about, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
-
-
-def file_digest(path: Path) -> str:
-    """Return the SHA-256 of a file, in hexadecimal."""
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
-
-
-def parse_time(about: dict[str, Any]) -> float:
-    """Return the Unix time at which a checkpoint was written."""
-    return datetime.fromisoformat(about["time"]).timestamp()
-
-
-def remove_leftovers(home: Path) -> None:
-    """Remove files of interrupted saves. Requires the home's lock."""
-    folder = home / "checkpoints"
-    for left in [*folder.glob(f"{NEW}*"), *folder.glob(f"{OLD}*")]:
-        shutil.rmtree(left, ignore_errors=True)
-
-
-def ensure_free_space(folder: Path, size_bytes: int, run_id: str) -> None:
-    """Make sure that size_bytes can be written; raises OSError if the disk is too full.
-
-    If necessary, older checkpoints are removed first, provided that the newest one is intact.
-    """
-    free = files.free_bytes(folder)
-    if free is None or free >= size_bytes:
-        return
-    entries = [
-        entry for path in checkpoint_paths(folder) if (entry := _entry(path)) is not None and entry.run_id == run_id
-    ]
-    spare = entries[1:]
-    if not spare or free + sum(entry.size_bytes for entry in spare) < size_bytes or not _is_intact(entries[0].path):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(folder))
-    for entry in spare:
-        _remove(entry.path)
-
-
-def prune(folder: Path, run_id: str) -> None:
-    """Remove checkpoints that are older than the newest `KEPT` complete ones."""
-    whole = 0
-    for path in checkpoint_paths(folder):
-        entry = _entry(path)
-        if whole >= KEPT and (entry is None or entry.run_id == run_id):
-            try:
-                _remove(path)
-            except OSError:
-                return  # the next save tries again
-        whole += entry is not None and entry.run_id == run_id
-
-
-def _remove(path: Path) -> None:
-    """Remove a checkpoint. It is renamed first, so that it is never partly visible."""
-    shutil.rmtree(path.rename(path.with_name(f"{OLD}{path.name}")), ignore_errors=True)
-
-
-def _entry(path: Path) -> CheckpointEntry | None:
-    try:
-        found = describe(path)
-        if (path / TENSORS).stat().st_size != found["size_bytes"]:
-            return None
-    except (DamagedCheckpoint, OSError):
-        return None
-    return CheckpointEntry(path, found["run_id"], found["round"], found["step"], parse_time(found), found["size_bytes"])
-
-
-def _is_intact(path: Path) -> bool:
-    try:
-        verify(path, describe(path))
-    except DamagedCheckpoint:
-        return False
-    return True
+    kind: retention.Kind = "regular"
+    measured: bool = False
+    time: float | None = None
 
 
 @dataclass(frozen=True)
 class SavedCheckpoint:
-    """Result of `save`. size_bytes: of the tensors. seconds: wall time."""
+    """Result of `save`: the folder, the size of its tensors, and the wall time that saving took."""
 
     path: Path
     size_bytes: int
@@ -196,105 +90,389 @@ class SavedCheckpoint:
 
 @dataclass(frozen=True)
 class LoadedCheckpoint:
-    """Result of `load`. warnings: about newer checkpoints that could not be read. age_s: time since it was saved."""
+    """Result of `load` and `read`.
+
+    Attributes:
+        time: Unix time at which the state was captured.
+        warnings: One for each newer checkpoint that was skipped.
+    """
 
     state: State
     path: Path
-    warnings: tuple[str, ...]
-    age_s: float
+    time: float
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def age_s(self) -> float:
+        """Time since the state was captured."""
+        return max(0.0, time.time() - self.time)
 
 
-def save(home: Path, state: State, run_id: str) -> SavedCheckpoint:
-    """Write a checkpoint, without copying the tensors, and remove old ones. Requires the home's lock.
+class DamagedCheckpoint(Exception):
+    """A checkpoint cannot be read; the message is the reason."""
 
-    Raises OSError when the disk is full or not writable; earlier checkpoints are not changed then.
+
+class NonFiniteState(ValueError):
+    """A state was not saved because it contains NaN or infinity."""
+
+
+# ---------------------------------------------------------------- listing
+
+
+def checkpoint_paths(folder: Path) -> list[Path]:
+    """Return the paths of all checkpoints, most recently written first; renamed ones come last."""
+    found = [path for path in folder.glob("[!.]*") if _NAME.fullmatch(path.name) or os.path.exists(path / ABOUT)]
+    return sorted(found, key=lambda path: (_save_number(path), path), reverse=True)
+
+
+def entries(home: Path) -> list[CheckpointEntry]:
+    """Return all complete checkpoints, most recently written first, without reading their tensors."""
+    return [entry for path in checkpoint_paths(home / "checkpoints") if (entry := _entry(path))]
+
+
+def managed_entries(home: Path, run_id: str) -> list[CheckpointEntry]:
+    """Return the `entries` that are subject to retention."""
+    return [entry for entry in entries(home) if entry.managed and entry.run_id == run_id]
+
+
+def newest(home: Path) -> CheckpointEntry | None:
+    """Return the checkpoint to resume from, without reading its tensors; None if there is none."""
+    return min(entries(home), key=_is_copy, default=None)
+
+
+def select(home: Path, name: str) -> CheckpointEntry:
+    """Return the checkpoint that a user has named.
+
+    Args:
+        home: The peer's home.
+        name: "latest", "best", "replaced", a round, a folder in HOME/checkpoints, or the path of a checkpoint folder.
+            If several match, the most recently written one is returned.
+
+    Raises:
+        ConfigError: If none matches; the message lists those that exist.
     """
-    started_s = time.monotonic()
-    folder = home / "checkpoints"
-    name = next_name(folder, state.round, state.step)
-    place, unfinished = folder / name, folder / f"{NEW}{name}"
+    found = entries(home)
+    named = {
+        "latest": min(found, key=_is_copy, default=None),
+        "best": retention.current_best(found),
+        "replaced": next((entry for entry in found if entry.kind == "replaced"), None),
+        **{str(entry.round): entry for entry in reversed(found)},
+    }
+    if entry := named.get(name):
+        return entry
+    for path in (home / "checkpoints" / name, Path(os.path.expanduser(name))):
+        if os.path.exists(path / ABOUT):
+            try:
+                return _describe_entry(path)
+            except DamagedCheckpoint as damage:
+                raise ConfigError(f"checkpoint '{path}' cannot be read ({damage}); choose another one") from damage
+    choices = ", ".join(key for key, entry in named.items() if entry)
+    advice = f"choose one of: {choices}" if choices else "none has been saved there yet"
+    raise ConfigError(f"there is no checkpoint '{name}' in home '{home}'; {advice}")
+
+
+def describe(path: Path) -> dict[str, Any]:
+    """Return the content of a checkpoint's state.json.
+
+    Raises:
+        DamagedCheckpoint: If it cannot be read.
+        ConfigError: If a newer version of peerloom wrote it.
+    """
     try:
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        remove_leftovers(home)
-        ensure_free_space(folder, size_of(state), run_id)
-        unfinished.mkdir(mode=0o700)
-        size_bytes = _write(unfinished, state, run_id)
-        unfinished.rename(place)
-        _fsync(folder)
-    except OSError:
-        shutil.rmtree(unfinished, ignore_errors=True)
-        raise
-    prune(folder, run_id)
-    return SavedCheckpoint(place, size_bytes, time.monotonic() - started_s)
+        about = json.loads((path / ABOUT).read_bytes())
+    except OSError as error:
+        raise DamagedCheckpoint(f"{ABOUT}: {error.strerror}") from error
+    except ValueError as error:
+        raise DamagedCheckpoint(f"{ABOUT} is damaged") from error
+    if not isinstance(about, dict) or about.pop("check", None) != check(about):
+        raise DamagedCheckpoint(f"{ABOUT} is damaged")
+    if about["format"] > FORMAT:
+        raise ConfigError(
+            f"checkpoint '{path}' has format {about['format']}, and this peerloom reads format {FORMAT}; "
+            "install a newer peerloom, or give another folder with --home"
+        )
+    if about["format"] < FORMAT:
+        raise DamagedCheckpoint(f"format {about['format']} is no longer supported")
+    return about
+
+
+def check(about: dict[str, Any]) -> str:
+    """Return the field `check` of a state.json: the SHA-256 of all other fields."""
+    return hashlib.sha256(json.dumps(about, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+
+
+def _save_number(path: Path) -> int:
+    return int(match[1]) if (match := _NAME.fullmatch(path.name)) else 0
+
+
+def _is_copy(entry: CheckpointEntry | None) -> bool:
+    return entry is not None and entry.kind != "regular"
+
+
+def _entry(path: Path) -> CheckpointEntry | None:
+    try:
+        return _describe_entry(path)
+    except (DamagedCheckpoint, ConfigError):
+        return None
+
+
+def _describe_entry(path: Path) -> CheckpointEntry:
+    about, optimizer_bytes = describe(path), 0
+    with suppress(DamagedCheckpoint, KeyError):  # the weights are usable without it
+        optimizer_bytes = _verify(path / OPTIMIZER, about, checksum=False)
+    return CheckpointEntry(
+        path=path,
+        weights_bytes=_verify(path / WEIGHTS, about, checksum=False),
+        optimizer_bytes=optimizer_bytes,
+        validation=about["validation"] and Validation(**about["validation"]),
+        sha256=about["files"][WEIGHTS]["sha256"],
+        managed=os.path.exists(path.parent / MANAGED / path.name),
+        **{key: about[key] for key in ("run_id", "round", "step", "generation", "kind", "measured", "time")},
+    )
+
+
+def _verify(file: Path, about: dict[str, Any], checksum: bool = True) -> int:
+    """Check a tensor file against its state.json and return its size; raises `DamagedCheckpoint`."""
+    expected = about["files"][file.name]
+    try:
+        size_bytes = file.stat().st_size
+        if size_bytes != expected["size_bytes"]:
+            raise DamagedCheckpoint(f"{file.name} has {size_bytes} bytes of {expected['size_bytes']}")
+        if checksum and _file_digest(file) != expected["sha256"]:
+            raise DamagedCheckpoint(f"{file.name}: checksum mismatch")
+    except OSError as error:
+        raise DamagedCheckpoint(f"{file.name}: {error.strerror}") from error
+    return size_bytes
+
+
+def _file_digest(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+# ---------------------------------------------------------------- reading
 
 
 def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheckpoint | None:
-    """Return the newest readable checkpoint, on the CPU; None if there are no checkpoints.
+    """`read` the state to resume from: the latest readable checkpoint; None if there are no checkpoints.
 
-    parts: those to read into memory; the others stay empty. Raises `ConfigError` if there are checkpoints but none can
-    be read, if they belong to another run, or if a newer version of peerloom wrote them.
+    Copies of best and replaced weights are used only if no regular checkpoint can be read.
+
+    Raises:
+        ConfigError: If none can be read, if they belong to another run, or if a newer version of peerloom wrote them.
     """
-    while True:
-        paths, warnings = checkpoint_paths(home / "checkpoints"), []
-        for path in paths:
+    while paths := checkpoint_paths(home / "checkpoints"):
+        warnings, other_run = list[str](), None
+        for path in sorted(paths, key=lambda path: _is_copy(_entry(path))):
             try:
-                about = describe(path)
-                _check_run(about, path, home, run_id)
-                state = _read_state(path, about, parts)
+                if (owner := describe(path)["run_id"]) == run_id:
+                    return replace(read(path, run_id, parts), warnings=tuple(warnings))
+                other_run = owner
+                warnings.append(f"checkpoint '{path}' belongs to run {owner} and is skipped")
             except DamagedCheckpoint as damage:
-                warnings.append(f"checkpoint '{path}' cannot be read ({damage}) and is passed over")
-                continue
-            return LoadedCheckpoint(state, path, tuple(warnings), max(0.0, time.time() - parse_time(about)))
-        if not paths:
-            return None
+                warnings.append(f"checkpoint '{path}' cannot be read ({damage}) and is skipped")
+        if other_run:
+            raise ConfigError(
+                f"home '{home}' belongs to run {other_run}, not to run {run_id}; "
+                "give this run a folder of its own with --home"
+            )
         if paths == checkpoint_paths(home / "checkpoints"):  # otherwise a daemon has replaced them meanwhile
             raise ConfigError(
                 f"none of the checkpoints in '{home / 'checkpoints'}' can be read: {'; '.join(warnings)}; "
                 "put a good copy there, or move that folder away to begin anew"
             )
+    return None
+
+
+def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheckpoint:
+    """Read one checkpoint onto the CPU.
+
+    A weights-only checkpoint yields an anchor equal to the weights, zero momentum and no inner optimizer state.
+
+    Args:
+        path: The checkpoint's folder.
+        run_id: The run that it must belong to.
+        parts: The parts of the state to read; the others stay empty.
+
+    Raises:
+        DamagedCheckpoint: If it cannot be read.
+        ConfigError: If it belongs to another run, or a newer version of peerloom wrote it.
+    """
+    about = describe(path)
+    if about["run_id"] != run_id:
+        raise ConfigError(f"checkpoint '{path}' belongs to run {about['run_id']}, not to {run_id}; choose another one")
+    places = {name: DataCursor(**place) for name, place in about["cursor"]["places"].items()}
+    state = State({}, {}, {}, **{key: about[key] for key in ("round", "step", "origin", "generation", "started_s")})
+    state.cursor = Cursor(**about["cursor"] | {"places": places})
+    state.validation = about["validation"] and Validation(**about["validation"])
+    _read_tensors(path / WEIGHTS, about, {*parts, "weights"}, state)
+    if {"anchor", "outer", "inner"} & {*parts} and OPTIMIZER in about["files"] and os.path.exists(path / OPTIMIZER):
+        state.outer = {slot: {} for slot in about["slots"]["outer"] if "outer" in parts}
+        state.inner = {slot: {} for slot in about["slots"]["inner"] if "inner" in parts}
+        _read_tensors(path / OPTIMIZER, about, parts, state)
+    else:
+        if "anchor" in parts:
+            state.anchor = {name: weight.clone() for name, weight in state.weights.items()}
+        if "outer" in parts:
+            state.outer = {"momentum": {name: torch.zeros_like(weight) for name, weight in state.weights.items()}}
+    return LoadedCheckpoint(state if "weights" in parts else replace(state, weights={}), path, about["time"])
+
+
+def _read_tensors(file: Path, about: dict[str, Any], parts: Collection[str], state: State) -> None:
+    _verify(file, about)
+    try:
+        with safe_open(file, framework="pt") as tensors:
+            for key in about["files"][file.name]["tensors"]:
+                part, _, name = key.partition("/")
+                if part not in parts:
+                    continue
+                target = getattr(state, part)
+                if part in ("outer", "inner"):
+                    slot, _, name = name.partition("/")
+                    target = target[slot]
+                target[name] = tensors.get_tensor(key).clone()  # a copy instead of a view of the file
+    except (OSError, SafetensorError) as error:
+        raise DamagedCheckpoint(f"{file.name}: {error}") from error
+
+
+# ---------------------------------------------------------------- writing
+
+
+def save(
+    home: Path, state: State, run_id: str, label: Label | None = None, max_bytes: int | None = None
+) -> SavedCheckpoint:
+    """Write a checkpoint, without copying the tensors, and apply retention. Requires the home's lock.
+
+    Args:
+        home: The peer's home.
+        state: The state to save.
+        run_id: The run that it belongs to.
+        label: By default a regular checkpoint. Other kinds are weights-only.
+        max_bytes: Disk budget of all checkpoints; by default `peer.core.retention.default_budget`.
+
+    Raises:
+        NonFiniteState: If the weights or the optimizer state to be written contain NaN or infinity.
+        OSError: If the disk is full or not writable.
+    """
+    started_s, label, folder = time.monotonic(), label or Label(), home / "checkpoints"
+    if label.kind != "regular":
+        state = replace(state, anchor={}, outer={}, inner={})
+    if not (all_finite(state.weights) and all_finite(_flatten(state)[OPTIMIZER])):  # buffers may be masks with -inf
+        raise NonFiniteState(f"the state of round {state.round} is not finite")
+    number = 1 + max(map(_save_number, checkpoint_paths(folder)), default=0)
+    name = f"round-{state.round:08d}-step-{state.step:08d}-save-{number:08d}"
+    unfinished = folder / f"{NEW}{name}"
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _remove_leftovers(folder)
+        ensure_free_space(home, size_of(state), run_id)
+        unfinished.mkdir(mode=0o700)
+        size_bytes = _write(unfinished, state, run_id, label)
+        (folder / MANAGED).mkdir(exist_ok=True)
+        (folder / MANAGED / name).touch()
+        unfinished.rename(folder / name)
+        _fsync(folder)
+    except OSError:
+        shutil.rmtree(unfinished, ignore_errors=True)
+        raise
+    with suppress(OSError):  # the next save tries again
+        found = managed_entries(home, run_id)
+        default = max((retention.default_budget(each.weights_bytes, each.optimizer_bytes) for each in found), default=0)
+        _prune(found, retention.plan_retention(found, max_bytes or default))
+    return SavedCheckpoint(folder / name, size_bytes, time.monotonic() - started_s)
 
 
 def size_of(state: State) -> int:
     """Return the size in bytes of a state's checkpoint, to within some kilobytes."""
-    return sum(tensor.nbytes for tensor in _flatten(state).values())
+    return sum(tensor.nbytes for tensors in _flatten(state).values() for tensor in tensors.values())
 
 
-def _write(folder: Path, state: State, run_id: str) -> int:
-    tensors = _flatten(state)
-    path = folder / TENSORS
+def ensure_free_space(home: Path, size_bytes: int, run_id: str) -> None:
+    """Prune checkpoints, except the latest, the best and the last replaced one, until `size_bytes` can be written.
+
+    Raises:
+        OSError: If that would not free enough, or the latest checkpoint is damaged. Nothing is deleted then.
+    """
+    free = files.free_bytes(home / "checkpoints")
+    if free is None or free >= size_bytes:
+        return
+    found = managed_entries(home, run_id)
+    latest = min(found, key=_is_copy, default=None)
+    max_bytes = sum(entry.size_bytes for entry in found) + free - size_bytes
+    # The optimizer state of the previous checkpoint goes first: the next regular save would delete it anyway.
+    thinned = [entry if entry is latest else replace(entry, optimizer_bytes=0) for entry in found]
+    plan = retention.plan_retention(thinned, max_bytes)
+    if latest is None or retention.planned_bytes(thinned, plan) > max_bytes or not _is_intact(latest.path):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(home / "checkpoints"))
+    _prune(found, plan)
+
+
+def _is_intact(path: Path) -> bool:
+    try:
+        about = describe(path)
+        return all(_verify(path / name, about) for name in about["files"])
+    except DamagedCheckpoint:
+        return False
+
+
+def _prune(found: Sequence[CheckpointEntry], plan: list[list[retention.Reason]]) -> None:
+    for entry, reasons in zip(found, plan, strict=True):
+        path = entry.path
+        if not reasons:
+            path.rename(path.with_name(f"{OLD}{path.name}"))  # so that it is never partly visible
+            _remove_leftovers(path.parent)
+        elif not retention.keeps_optimizer(reasons):
+            (path / OPTIMIZER).unlink(missing_ok=True)
+
+
+def _remove_leftovers(folder: Path) -> None:
+    """Remove unfinished and pruned checkpoints, and the markers of checkpoints that no longer exist."""
+    for marker in folder.glob(f"{MANAGED}/*"):
+        if not (folder / marker.name).exists():
+            marker.unlink()
+    for left in [*folder.glob(f"{NEW}*"), *folder.glob(f"{OLD}*")]:
+        shutil.rmtree(left, ignore_errors=True)
+
+
+def _write(folder: Path, state: State, run_id: str, label: Label) -> int:
+    contents = _flatten(state)
+    if label.kind != "regular":
+        del contents[OPTIMIZER]
+    about: dict[str, Any] = {
+        "format": FORMAT,
+        "run_id": run_id,
+        **{key: getattr(state, key) for key in ("round", "step", "origin", "generation", "started_s")},
+        "cursor": asdict(state.cursor),
+        "validation": state.validation and asdict(state.validation),
+        **asdict(replace(label, time=time.time()) if label.time is None else label),
+        "slots": {"outer": list(state.outer), "inner": list(state.inner)},
+        "files": {name: _write_tensors(folder / name, tensors) for name, tensors in contents.items()},
+    }
+    (folder / ABOUT).write_text(json.dumps({**about, "check": check(about)}, indent=1) + "\n")
+    _fsync(folder / ABOUT)
+    _fsync(folder)
+    return sum(file["size_bytes"] for file in about["files"].values())
+
+
+def _write_tensors(path: Path, tensors: Tensors) -> dict[str, Any]:
     with files.system_errors(path):
         save_file({name: tensor.detach().contiguous() for name, tensor in tensors.items()}, path)
     with ThreadPoolExecutor(1) as executor:  # hashing takes about as long as flushing
         flushed = executor.submit(_fsync, path)
-        digest = file_digest(path)
+        digest = _file_digest(path)
         flushed.result()
-    about: dict[str, Any] = {
-        "format": FORMAT,
-        "run_id": run_id,
-        "origin": state.origin,
-        "round": state.round,
-        "step": state.step,
-        "cursor": asdict(state.cursor),
-        "time": datetime.now(UTC).isoformat(timespec="milliseconds"),
-        "tensors": list(tensors),
-        "slots": {"outer": list(state.outer), "inner": list(state.inner)},
-        "size_bytes": path.stat().st_size,
-        "sha256": digest,
-    }
-    text = json.dumps({**about, "check": check(about)}, indent=1)
-    (folder / ABOUT).write_text(text + "\n")
-    _fsync(folder / ABOUT)
-    _fsync(folder)
-    return int(about["size_bytes"])
+    return {"size_bytes": path.stat().st_size, "sha256": digest, "tensors": list(tensors)}
 
 
-def _flatten(state: State) -> Tensors:
-    tensors = {f"weights/{name}": tensor for name, tensor in state.weights.items()}
-    tensors |= {f"anchor/{name}": tensor for name, tensor in state.anchor.items()}
+def _flatten(state: State) -> dict[str, Tensors]:
+    """Return file name → tensors."""
+    weights = {f"weights/{name}": tensor for name, tensor in state.weights.items()}
+    weights |= {f"fixed/{name}": tensor for name, tensor in state.fixed.items()}
+    optimizer = {f"anchor/{name}": tensor for name, tensor in state.anchor.items()}
     for part, slots in (("outer", state.outer), ("inner", state.inner)):
         for slot, named in slots.items():
-            tensors |= {f"{part}/{slot}/{name}": tensor for name, tensor in named.items()}
-    return tensors | {f"fixed/{name}": tensor for name, tensor in state.fixed.items()}
+            optimizer |= {f"{part}/{slot}/{name}": tensor for name, tensor in named.items()}
+    return {WEIGHTS: weights, OPTIMIZER: optimizer}
 
 
 def _fsync(path: Path) -> None:
@@ -303,63 +481,3 @@ def _fsync(path: Path) -> None:
         os.fsync(file)
     finally:
         os.close(file)
-
-
-def _check_run(about: dict[str, Any], path: Path, home: Path, run_id: str) -> None:
-    if about["format"] > FORMAT:
-        raise ConfigError(
-            f"checkpoint '{path}' has format {about['format']}, and this peerloom reads up to {FORMAT}; "
-            "install a newer peerloom, or give another folder with --home"
-        )
-    if about["run_id"] != run_id:
-        raise ConfigError(
-            f"home '{home}' belongs to run {about['run_id']}, not to run {run_id}; "
-            "give this run a folder of its own with --home"
-        )
-
-
-def _read_state(path: Path, about: dict[str, Any], parts: Collection[str]) -> State:
-    file = path / TENSORS
-    verify(path, about)
-    try:
-        with safe_open(file, framework="pt") as tensors:
-            return _build_state(
-                about, parts, lambda name: tensors.get_tensor(name).clone()
-            )  # a copy instead of a view of the file
-    except OSError as error:
-        raise DamagedCheckpoint(f"{TENSORS}: {error.strerror}") from error
-    except SafetensorError as error:
-        raise DamagedCheckpoint(f"{TENSORS}: {error}") from error
-
-
-def _build_state(about: dict[str, Any], parts: Collection[str], tensor: Callable[[str], Tensor]) -> State:
-    whole: dict[str, Tensors] = {"weights": {}, "anchor": {}, "fixed": {}}
-    outer: dict[str, Tensors] = {slot: {} for slot in about["slots"]["outer"] if "outer" in parts}
-    inner: dict[str, Tensors] = {slot: {} for slot in about["slots"]["inner"] if "inner" in parts}
-    for full in about["tensors"]:
-        part, _, name = full.partition("/")
-        if part not in parts:
-            continue
-        if part in ("outer", "inner"):
-            slot, _, name = name.partition("/")
-            (outer if part == "outer" else inner)[slot][name] = tensor(full)
-        else:
-            whole[part][name] = tensor(full)
-    cursor = _parse_cursor(about["cursor"])
-    return State(
-        outer=outer,
-        inner=inner,
-        round=about["round"],
-        step=about["step"],
-        cursor=cursor,
-        origin=about["origin"],
-        **whole,
-    )
-
-
-def _parse_cursor(about: dict[str, Any]) -> Cursor:
-    places = {
-        name: DataCursor(**{"epoch" if key == "lap" else key: value for key, value in place.items()})
-        for name, place in about["places"].items()
-    }
-    return Cursor(about["shard"], places, about["owed"])

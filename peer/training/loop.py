@@ -11,92 +11,26 @@ import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from pathlib import Path
 from threading import Event, RLock
 from typing import TypeVar
 
 import torch
 
 from peer.core.state import State
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Alarm, Checkpoint
-from peer.storage import checkpoint
-from peer.system import files
 from peer.system.cpu import lower_priority, run_in_thread
 from peer.system.malloc import release_freed_memory
+from peer.training.checkpointer import Checkpointer
 from peer.training.loss_guard import LossGuard
 from peer.training.step_queue import StepQueue
 from peer.training.trainer import RoundStats, Trainer
 from peer.units import duration
 
 FINAL_AVERAGING_TICK_S = 0.01
-SAVING_SHARE = 0.05
-"""Saving takes at most this share of the time, so large models on slow disks are not saved every round."""
-
 SLOW_SAVE_S = 5.0
 """If the last checkpoint took longer than this, the user is told how long the final one may take."""
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
-
-
-class CheckpointSchedule:
-    """Decides when a checkpoint is due, and writes it.
-
-    A disk that refuses does not stop training: saving is tried again as often as before. An alarm is written when it
-    first fails, and when it works again. took_s: duration of the last attempt, 0 before the first. lost: whether the
-    home folder has been removed or belongs to another process by now.
-    """
-
-    def __init__(
-        self,
-        home: Path,
-        run_id: str,
-        events: EventLog,
-        clock: Callable[[], float] = time.monotonic,
-        lost: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self.took_s = 0.0
-        self._home, self._run_id, self._events, self._clock, self._lost = home, run_id, events, clock, lost
-        self._ended_s = clock()
-        self._refusal: int | None = None
-
-    @property
-    def due(self) -> bool:
-        """Whether it is time to save again."""
-        return (self._clock() - self._ended_s) * SAVING_SHARE >= self.took_s
-
-    def save(self, state: State) -> bool:
-        """Save; False when the disk refused or the home is lost, and the checkpoint before stands."""
-        if self._lost():
-            return False
-        began_s = self._clock()
-        try:
-            saved = checkpoint.save(self._home, state, self._run_id)
-        except OSError as error:
-            self._refused(error, state)
-            return False
-        finally:
-            self._ended_s = self._clock()
-            self.took_s = self._ended_s - began_s
-        self._events.write(Checkpoint(state.round, str(saved.path), saved.size_bytes, saved.seconds))
-        if self._refusal is not None:
-            self._refusal = None
-            self._events.write(Alarm("saving", False, f"round {state.round} is saved"))
-        return True
-
-    def _refused(self, error: OSError, state: State) -> None:
-        if error.errno == self._refusal:
-            return
-        self._refusal = error.errno
-        last = checkpoint.newest(self._home)
-        if last is None:
-            stands = "there is no checkpoint yet"
-        else:
-            stands = f"the checkpoint of round {last.round}, {duration(max(0.0, time.time() - last.time))} old, stands"
-        why = files.disk_error_advice(error, self._home, checkpoint.size_of(state))
-        detail = f"nothing can be saved: {why}; it is tried again round after round, and until then {stands}"
-        self._events.write(Alarm("saving", True, detail))
 
 
 class TrainingLoop:
@@ -110,7 +44,7 @@ class TrainingLoop:
         self,
         trainer: Trainer,
         guard: LossGuard,
-        checkpoints: CheckpointSchedule,
+        checkpoints: Checkpointer,
         on_round: Callable[[RoundStats], None],
     ) -> None:
         self.trainer, self.guard = trainer, guard
@@ -199,8 +133,8 @@ class TrainingLoop:
                 stats = trainer.end_round()
                 self.guard.record_loss(stats.loss)
                 self._on_round(stats)
-                if self._checkpoints.due:
-                    self._save()
+                with self._saving:
+                    self._checkpoints.save_if_due(trainer.state)
         if trainer.round >= trainer.run.rounds and final_averaging():
             self._average_without_training()
 

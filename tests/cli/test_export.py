@@ -81,7 +81,7 @@ def test_a_damaged_checkpoint_is_skipped_with_a_warning(home: Home, tmp_path: Pa
     save(home, round=2)
     entry = checkpoint.newest(home.path)
     assert entry is not None
-    os.truncate(entry.path / "state.safetensors", 1000)
+    os.truncate(entry.path / checkpoint.WEIGHTS, 1000)
     messages = collect_messages()
     assert "at round 1, a checkpoint" in export(tmp_path / "out", "--home", home.path).stdout
     assert any(f"'{entry.path}' cannot be read" in message for message in messages)

@@ -22,9 +22,10 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from peer.core.state import Cursor, DataCursor, State
+from peer.core.validation import Validation
 from peer.errors import ConfigError
 from peer.storage import checkpoint
-from peer.storage.checkpoint import LoadedCheckpoint, SavedCheckpoint
+from peer.storage.checkpoint import Label, LoadedCheckpoint, SavedCheckpoint
 from tests.support.small_disk import SmallDisk, flip_bit, limit_file_size
 
 RUN = "9f3a"
@@ -49,7 +50,8 @@ def a_state(seed: int = 0, round: int = 0, step: int = 0) -> State:
         "unused": {},
     }
     cursor = Cursor(seed, {"a.jsonl": DataCursor(1, 2, 3, 4), "hf:b/c": DataCursor(row=17)}, {"a.jsonl": 0.25})
-    return State(tensors(), tensors(), {"momentum": tensors()}, inner, round, step, cursor, "ab12")
+    state = State(tensors(), tensors(), {"momentum": tensors()}, inner, round, step, cursor, "ab12")
+    return replace(state, validation=Validation(2.5, round, "set"), generation=seed, started_s=1e9)
 
 
 def assert_equal(one: State, other: State) -> None:
@@ -67,6 +69,7 @@ def assert_equal(one: State, other: State) -> None:
         assert left.dtype == right.dtype
         assert torch.equal(left, right)
     assert (one.round, one.step, one.cursor, one.origin) == (other.round, other.step, other.cursor, other.origin)
+    assert (one.validation, one.generation, one.started_s) == (other.validation, other.generation, other.started_s)
 
 
 def load(home: Path) -> LoadedCheckpoint:
@@ -76,7 +79,7 @@ def load(home: Path) -> LoadedCheckpoint:
 
 
 def names(home: Path) -> list[str]:
-    return sorted(path.name for path in (home / "checkpoints").iterdir())
+    return sorted(path.name for path in (home / "checkpoints").iterdir() if path.name != checkpoint.MANAGED)
 
 
 def rewrite(saved: SavedCheckpoint, **changes: Any) -> None:
@@ -95,7 +98,7 @@ def test_what_is_saved_is_loaded_to_the_bit(tmp_path: Path) -> None:
     found = load(tmp_path)
     assert_equal(found.state, state)
     assert found.path == saved.path == tmp_path / "checkpoints" / "round-00000042-step-00001234-save-00000001"
-    assert saved.size_bytes == (saved.path / "state.safetensors").stat().st_size
+    assert saved.size_bytes == sum(path.stat().st_size for path in saved.path.glob("*.safetensors"))
     assert found.warnings == ()
     assert 0 <= found.age_s < 3600
 
@@ -134,7 +137,7 @@ def test_a_loaded_state_is_not_a_view_of_its_file(tmp_path: Path) -> None:
     for tensor in found.state.weights.values():
         tensor += 1
     found = load(tmp_path)
-    with (saved.path / "state.safetensors").open("r+b") as file:
+    with (saved.path / "weights.safetensors").open("r+b") as file:
         file.write(bytes(saved.size_bytes))
     assert_equal(found.state, a_state())
 
@@ -146,12 +149,12 @@ def test_only_the_parts_asked_for_are_loaded(tmp_path: Path) -> None:
     assert_equal(found.state, replace(a_state(round=3), anchor={}, outer={}, inner={}))
 
 
-def test_the_two_newest_are_kept_and_the_last_one_written_is_the_newest(tmp_path: Path) -> None:
+def test_the_two_newest_stay_complete_and_the_last_one_written_is_the_newest(tmp_path: Path) -> None:
     # A round can be saved twice, with a delta in between, and an earlier one after a damaged checkpoint was skipped.
     for seed, (round, step) in enumerate([(1, 10), (2, 20), (2, 20), (2, 23), (1, 12)]):
         checkpoint.save(tmp_path, a_state(seed, round, step), RUN)
         assert_equal(load(tmp_path).state, a_state(seed, round, step))
-    assert names(tmp_path) == [
+    assert [entry.path.name for entry in checkpoint.entries(tmp_path) if entry.optimizer_bytes] == [
         "round-00000001-step-00000012-save-00000005",
         "round-00000002-step-00000023-save-00000004",
     ]
@@ -164,7 +167,7 @@ def test_the_newest_is_described_without_its_tensors(tmp_path: Path) -> None:
     assert entry is not None
     assert (entry.path, entry.run_id, entry.round, entry.step) == (saved.path, RUN, 5, 6)
     assert entry.size_bytes == saved.size_bytes
-    os.truncate(saved.path / "state.safetensors", 9)
+    os.truncate(saved.path / "weights.safetensors", 9)
     entry = checkpoint.newest(tmp_path)
     assert entry is not None
     assert entry.round == 0
@@ -174,7 +177,7 @@ def test_what_a_cut_save_left_is_removed_by_the_next_one(tmp_path: Path) -> None
     folder = tmp_path / "checkpoints"
     for name in (".new-round-00000001-step-00000001-save-00000001", ".old-x"):
         (folder / name).mkdir(parents=True)
-        (folder / name / "state.safetensors").write_bytes(b"half")
+        (folder / name / "weights.safetensors").write_bytes(b"half")
     (folder / "notes.txt").write_text("mine")
     checkpoint.save(tmp_path, a_state(), RUN)
     assert names(tmp_path) == ["notes.txt", "round-00000000-step-00000000-save-00000001"]
@@ -193,7 +196,7 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @given(
-    file=st.sampled_from(["state.json", "state.safetensors"]),
+    file=st.sampled_from(["state.json", "weights.safetensors", "optimizer.safetensors"]),
     position=st.floats(0, 1, exclude_max=True),
     bit=st.none() | st.integers(0, 7),
 )
@@ -228,9 +231,9 @@ def test_a_damaged_checkpoint_is_passed_over_or_loads_to_the_bit(
 @pytest.mark.parametrize(
     ("damage", "words"),
     [
-        (lambda path: os.truncate(path / "state.safetensors", 8), "state.safetensors has 8 bytes of "),
-        (lambda path: flip_bit(path / "state.safetensors", -1), "its SHA-256 is another"),
-        (lambda path: (path / "state.safetensors").unlink(), "state.safetensors: No such file or directory"),
+        (lambda path: os.truncate(path / "weights.safetensors", 8), "weights.safetensors has 8 bytes of "),
+        (lambda path: flip_bit(path / "weights.safetensors", -1), "checksum mismatch"),
+        (lambda path: (path / "weights.safetensors").unlink(), "weights.safetensors: No such file or directory"),
         (lambda path: (path / "state.json").unlink(), "state.json: No such file or directory"),
         (lambda path: (path / "state.json").write_text("[1]"), "state.json is damaged"),
     ],
@@ -257,29 +260,63 @@ def test_a_checkpoint_of_another_run_is_refused(two: Path) -> None:
 def test_a_checkpoint_of_a_newer_format_is_refused_even_when_an_older_one_could_be_read(tmp_path: Path) -> None:
     checkpoint.save(tmp_path, a_state(), RUN)
     saved = checkpoint.save(tmp_path, a_state(), RUN)
-    rewrite(saved, format=4)
-    with pytest.raises(ConfigError, match=f"checkpoint '{saved.path}' has format 4, .* install a newer peerloom"):
+    rewrite(saved, format=5)
+    with pytest.raises(ConfigError, match=f"checkpoint '{saved.path}' has format 5, .* install a newer peerloom"):
         checkpoint.load(tmp_path, RUN)
 
 
-def test_a_checkpoint_of_format_2_keeps_its_place_in_the_data(tmp_path: Path) -> None:
-    saved = checkpoint.save(tmp_path, a_state(), RUN)
-    place = {"lap": 2, "unit": 0, "row": 17, "token": 5}
-    rewrite(saved, format=2, cursor={"shard": 3, "places": {"": place}, "owed": {}})
-    assert load(tmp_path).state.cursor == Cursor(3, {"": DataCursor(epoch=2, row=17, token=5)})
+@pytest.mark.parametrize("value", [torch.nan, -torch.inf])
+@pytest.mark.parametrize("part", range(4))
+def test_a_non_finite_state_is_not_written(tmp_path: Path, part: int, value: float) -> None:
+    state = a_state()
+    (state.weights, state.anchor, state.outer["momentum"], state.inner["exp_avg"])[part]["h.0.bias"][3] = value
+    with pytest.raises(checkpoint.NonFiniteState):
+        checkpoint.save(tmp_path, state, RUN)
+    assert checkpoint.load(tmp_path, RUN) is None
 
 
-def test_pruning_counts_only_complete_checkpoints_of_this_run(tmp_path: Path) -> None:
-    good = checkpoint.save(tmp_path, a_state(1, 1, 1), RUN)
-    bad = checkpoint.save(tmp_path, a_state(2, 2, 2), RUN)
-    os.truncate(bad.path / "state.safetensors", 100)
-    foreign = tmp_path / "checkpoints" / "round-00000000-step-00000000-save-00000000"
+# ---------------------------------------------------------------- retention and selection
+
+
+def test_damaged_foreign_renamed_and_restored_checkpoints_are_not_pruned(tmp_path: Path) -> None:
+    def save(round: int) -> Path:
+        return checkpoint.save(tmp_path, a_state(round=round), RUN, max_bytes=1).path
+
+    os.truncate((damaged := save(1)) / checkpoint.WEIGHTS, 100)
+    renamed = save(2).rename(damaged.with_name("mine"))
+    shutil.copytree(restored := save(3), tmp_path / "backup")
+    save(4)
+    shutil.copytree(tmp_path / "backup", restored)
+    foreign = damaged.with_name("round-00000000-step-00000000-save-00000099")
     shutil.copytree(checkpoint.save(tmp_path / "other", a_state(), "77").path, foreign)
-    third = checkpoint.save(tmp_path, a_state(3, 3, 3), RUN)
-    # The damaged one is not one of the two that are kept, and not older than both.
-    assert names(tmp_path) == sorted(path.name for path in (foreign, good.path, bad.path, third.path))
-    fourth = checkpoint.save(tmp_path, a_state(4, 4, 4), RUN)
-    assert names(tmp_path) == sorted(path.name for path in (foreign, third.path, fourth.path))
+    assert load(tmp_path).state.round == 4
+    latest = save(5)
+    assert names(tmp_path) == sorted(path.name for path in (damaged, renamed, restored, foreign, latest))
+    assert_equal(checkpoint.read(restored, RUN).state, a_state(round=3))
+    with pytest.raises(ConfigError, match="belongs to run 77"):
+        checkpoint.read(foreign, RUN)
+
+
+def test_a_thinned_checkpoint_yields_a_complete_state(tmp_path: Path) -> None:
+    first, *_ = (checkpoint.save(tmp_path, a_state(seed), RUN).path for seed in range(3))
+    weights, found = a_state().weights, checkpoint.read(first, RUN).state
+    zeros = {name: torch.zeros_like(weight) for name, weight in weights.items()}
+    assert_equal(found, replace(a_state(), anchor=weights, outer={"momentum": zeros}, inner={}))
+    assert found.anchor["a"].data_ptr() != found.weights["a"].data_ptr()
+
+
+def test_checkpoints_are_selected_by_name_and_later_copies_are_not_resumed_from(tmp_path: Path) -> None:
+    latest = checkpoint.save(tmp_path, a_state(round=5), RUN).path
+    with pytest.raises(ConfigError, match=r"choose one of: latest, 5$"):  # its validation may be stale
+        checkpoint.select(tmp_path, "best")
+    best = checkpoint.save(tmp_path, a_state(round=3), RUN, Label("best", measured=True, time=7.0)).path
+    replaced = checkpoint.save(tmp_path, a_state(round=9), RUN, Label("replaced")).path
+    backup = shutil.copytree(best, tmp_path / "backup")
+    expected = {"latest": latest, "best": best, "replaced": replaced, "3": best, best.name: best, str(backup): backup}
+    assert {name: checkpoint.select(tmp_path, name).path for name in expected} == expected
+    assert load(tmp_path).path == latest
+    assert checkpoint.newest(tmp_path) == checkpoint.select(tmp_path, "latest")
+    assert checkpoint.read(best, RUN).time == 7.0
 
 
 # ---------------------------------------------------------------- kills and full disks
@@ -300,7 +337,7 @@ def save_in_children() -> None:
                     os.kill(os.getpid(), signal.SIGKILL)
 
             sys.addaudithook(count)
-            checkpoint.save(Path(home), a_state(round=int(digits)), RUN)
+            checkpoint.save(Path(home), a_state(round=int(digits)), RUN, max_bytes=5000)
             os._exit(0)
         print("killed" if os.WIFSIGNALED(os.waitpid(pid, 0)[1]) else "saved", flush=True)
 
@@ -319,7 +356,7 @@ def test_a_kill_at_any_instant_leaves_the_previous_checkpoint_or_the_new_one(tmp
             found = load(tmp_path)
             assert found.warnings == ()
             visible = [path for path in (tmp_path / "checkpoints").iterdir() if not path.name.startswith(".")]
-            assert all(len(list(path.iterdir())) == 2 for path in visible)
+            assert all(checkpoint.read(path, RUN) for path in visible)
             assert found.state.round in (last, number)
             assert_equal(found.state, a_state(round=found.state.round))
             last = found.state.round
@@ -330,7 +367,7 @@ def test_a_kill_at_any_instant_leaves_the_previous_checkpoint_or_the_new_one(tmp
     # Kills before the rename, kills after it, and a save that had fewer system calls.
     assert seen == {("killed", False), ("killed", True), ("saved", True)}
     checkpoint.save(tmp_path, a_state(), RUN)
-    assert len(names(tmp_path)) == 2
+    assert names(tmp_path) == sorted(entry.path.name for entry in checkpoint.managed_entries(tmp_path, RUN))
 
 
 def test_a_write_that_fails_anywhere_leaves_the_previous_checkpoints_and_no_other_files(tmp_path: Path) -> None:
@@ -359,10 +396,20 @@ def test_without_room_for_a_third_checkpoint_the_oldest_is_removed_first(small_d
     assert len(names(home)) == 2
 
 
+def test_the_best_and_the_last_replaced_weights_are_not_removed_to_make_room(small_disk: SmallDisk) -> None:
+    state = State({"w": torch.ones(50_000)}, {}, {}, validation=Validation(2.0, 0, "set"))
+    for label in (Label("best", measured=True), Label("replaced"), Label()):
+        checkpoint.save(small_disk.path, state, RUN, label)
+    small_disk.fill()
+    with pytest.raises(OSError, match="No space left"):
+        save_large(small_disk.path, 1)
+    assert len(checkpoint.entries(small_disk.path)) == 3
+
+
 def test_the_only_intact_checkpoint_is_not_removed_to_make_room(small_disk: SmallDisk) -> None:
     home = small_disk.path
     save_large(home, 0)
-    flip_bit(save_large(home, 1) / checkpoint.TENSORS, -1)
+    flip_bit(save_large(home, 1) / checkpoint.WEIGHTS, -1)
     small_disk.fill()
     with pytest.raises(OSError, match="No space left"):
         save_large(home, 2)

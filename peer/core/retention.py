@@ -1,0 +1,138 @@
+"""Checkpoint retention: which checkpoints to keep within a disk budget, and why."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, TypeVar
+
+from peer.core.validation import Validation
+
+Kind = Literal["regular", "best", "replaced"]
+"""Why a checkpoint was written: to resume from, as a copy of the best weights, or before weights were given up."""
+
+Reason = Literal["latest", "previous", "best", "replaced", "history"]
+
+MAX_REPLACED = 3
+"""Number of replaced states that take precedence over the history."""
+
+DEFAULT_WEIGHT_COPIES = 10
+AGE_RATIO = 2.0
+"""A checkpoint of the history is redundant if the ages of its two neighbours differ by at most this factor."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointInfo:
+    """What retention needs to know about a checkpoint.
+
+    Attributes:
+        time: Unix time at which the state was captured.
+        weights_bytes: Size of the weights.
+        optimizer_bytes: Size of anchor and optimizer state; 0 for a weights-only checkpoint.
+        kind: Why it was written.
+        validation: The last measurement before it was captured.
+        measured: Whether `validation` is of exactly these weights. Only then can it be the best.
+    """
+
+    time: float
+    weights_bytes: int
+    optimizer_bytes: int = 0
+    kind: Kind = "regular"
+    validation: Validation | None = None
+    measured: bool = False
+
+    @property
+    def size_bytes(self) -> int:
+        """Size of all tensors."""
+        return self.weights_bytes + self.optimizer_bytes
+
+
+Info = TypeVar("Info", bound=CheckpointInfo)
+
+
+def default_budget(weights_bytes: int, optimizer_bytes: int) -> int:
+    """Return the default disk budget in bytes: two full checkpoints and `DEFAULT_WEIGHT_COPIES` weights-only ones."""
+    return 2 * (weights_bytes + optimizer_bytes) + DEFAULT_WEIGHT_COPIES * weights_bytes
+
+
+def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> list[list[Reason]]:
+    """Decide which checkpoints to keep. Rounds play no part, since they can decrease.
+
+    The latest, the best of each validation set and the last replaced one are kept even if they exceed the budget. The
+    rest of it goes to the predecessor of the latest, then to further replaced ones, then to the history.
+
+    Args:
+        checkpoints: The most recently written one first.
+        max_bytes: Disk budget.
+
+    Returns:
+        For each checkpoint the reasons to keep it; none if it is to be deleted. See also `keeps_optimizer`.
+    """
+    plan: list[list[Reason]] = [[] for _ in checkpoints]
+    regular = [index for index, each in enumerate(checkpoints) if each.kind == "regular"]
+    replaced = [index for index, each in enumerate(checkpoints) if each.kind == "replaced"]
+    previous = [index for index in regular[1:] if checkpoints[index].optimizer_bytes]
+
+    def keep(indices: Sequence[int], reason: Reason, limit_bytes: float = math.inf) -> None:
+        for index in indices:
+            plan[index].append(reason)
+            if planned_bytes(checkpoints, plan) > limit_bytes:
+                plan[index].pop()
+
+    keep(regular[:1], "latest")
+    keep([checkpoints.index(each) for each in best_by_dataset(checkpoints).values()], "best")
+    keep(replaced[:1], "replaced")
+    keep(previous[:1], "previous", max_bytes)
+    keep(replaced[1:MAX_REPLACED], "replaced", max_bytes)
+    keep(_select_history(checkpoints, plan, max_bytes - planned_bytes(checkpoints, plan)), "history")
+    return plan
+
+
+def keeps_optimizer(reasons: Sequence[Reason]) -> bool:
+    """Return whether a checkpoint that is kept for these reasons stays complete; others keep only their weights."""
+    return "latest" in reasons or "previous" in reasons
+
+
+def planned_bytes(checkpoints: Sequence[CheckpointInfo], plan: Sequence[Sequence[Reason]]) -> int:
+    """Return the disk usage after a plan has been applied."""
+    return sum(
+        each.size_bytes if keeps_optimizer(reasons) else each.weights_bytes
+        for each, reasons in zip(checkpoints, plan, strict=True)
+        if reasons
+    )
+
+
+def best_by_dataset(checkpoints: Sequence[Info]) -> dict[str, Info]:
+    """Return the checkpoint with the lowest measured loss on each validation set; the first one in case of a tie."""
+    measured = [(each.validation, each) for each in checkpoints if each.measured and each.validation]
+    best: dict[str, Info] = {}
+    for validation, each in sorted(measured, key=lambda pair: pair[0].loss):
+        best.setdefault(validation.dataset, each)
+    return best
+
+
+def current_best(checkpoints: Sequence[Info]) -> Info | None:
+    """Return the best checkpoint on the most recently used validation set; `checkpoints` are newest first."""
+    best = best_by_dataset(checkpoints)
+    datasets = (each.validation.dataset for each in checkpoints if each.validation)
+    return next((best[dataset] for dataset in datasets if dataset in best), None)
+
+
+def _select_history(checkpoints: Sequence[CheckpointInfo], plan: list[list[Reason]], max_bytes: float) -> list[int]:
+    """Return the indices of further checkpoints to keep, evenly spaced in the logarithm of their age.
+
+    Repeatedly drops the one that leaves the smallest gap, measured as the ratio of its neighbours' ages. That ratio
+    only shrinks as time passes, so a later call never misses a checkpoint that an earlier one has dropped.
+    """
+    now = max((each.time for each, reasons in zip(checkpoints, plan, strict=True) if reasons), default=0.0)
+    age_s = [1.0 + abs(now - each.time) for each in checkpoints]  # the clock may have been set back
+    history = sorted((index for index, reasons in enumerate(plan) if not reasons), key=lambda index: age_s[index])
+    while history:
+        younger = [1.0, *(age_s[index] for index in history[:-1])]
+        older = [*(age_s[index] for index in history[1:]), math.inf]
+        gaps = [old / young for young, old in zip(younger, older, strict=True)]
+        if min(gaps) > AGE_RATIO and sum(checkpoints[index].weights_bytes for index in history) <= max_bytes:
+            break
+        del history[gaps.index(min(gaps))]
+    return history

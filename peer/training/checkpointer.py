@@ -1,0 +1,199 @@
+"""When checkpoints are written: within a time and a write budget, without losing the best or any replaced weights."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from threading import Lock
+
+import torch
+
+from peer.core import retention
+from peer.core.state import State, Tensors, all_finite
+from peer.core.validation import Validation
+from peer.monitoring.event_log import EventLog
+from peer.monitoring.events import Alarm, Checkpoint
+from peer.storage import checkpoint
+from peer.storage.checkpoint import Label, SavedCheckpoint
+from peer.system import files
+from peer.units import duration
+
+SAVING_SHARE = 0.05
+"""Largest share of the time that periodic saving takes."""
+
+WRITE_BYTES_PER_S = 140e9 / 86_400
+"""Average write rate, 140 GB per day, which limits the wear of an SSD."""
+
+BURST_S = 1200.0
+"""The unused write budget of this much time can be spent at once, so short runs of small models save every round."""
+
+MAX_WAIT_S = 3600.0
+"""The write budget never delays a checkpoint by more than this."""
+
+logger = logging.getLogger(__name__)
+
+
+class SaveSchedule:
+    """Rate limiter for checkpoints, by the time that they take and the bytes that they write.
+
+    Attributes:
+        took_s: Duration of the last attempt; 0 before the first.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic, bytes_per_s: float = WRITE_BYTES_PER_S) -> None:
+        self.took_s = 0.0
+        self._clock, self._bytes_per_s = clock, bytes_per_s
+        self._time_due_s = self._bytes_due_s = clock() - BURST_S
+
+    @property
+    def due(self) -> bool:
+        """Whether both budgets allow another checkpoint."""
+        return self._clock() >= max(self._time_due_s, self._bytes_due_s)
+
+    def charge_bytes(self, size_bytes: int) -> None:
+        """Charge a write to the write budget."""
+        now_s = self._clock()
+        due_s = max(self._bytes_due_s, now_s - BURST_S) + size_bytes / self._bytes_per_s
+        self._bytes_due_s = min(due_s, now_s + MAX_WAIT_S)
+
+    @contextmanager
+    def charge_time(self) -> Iterator[None]:
+        """Charge the duration of the block to the time budget."""
+        began_s = self._clock()
+        yield
+        self.took_s = self._clock() - began_s
+        self._time_due_s = began_s + self.took_s / SAVING_SHARE
+
+
+class Checkpointer:
+    """Writes a peer's checkpoints. Thread-safe, but a state must not change during a call.
+
+    The best weights are held as a CPU copy and written with the next checkpoint. Disk errors do not stop training: an
+    alarm is raised when saving first fails, and cleared when it works again.
+
+    Args:
+        home: The peer's home.
+        run_id: The run that it trains.
+        events: Receives `Checkpoint` and `Alarm` events.
+        max_bytes: Disk budget; by default relative to the model's size.
+        lost: Returns whether the home has been removed or taken by another process; nothing is written then.
+        schedule: Decides when a checkpoint is due.
+
+    Attributes:
+        best: The lowest loss on the most recently used validation set, including earlier sessions.
+    """
+
+    def __init__(
+        self,
+        home: Path,
+        run_id: str,
+        events: EventLog,
+        max_bytes: int | None = None,
+        lost: Callable[[], bool] = lambda: False,
+        schedule: SaveSchedule | None = None,
+    ) -> None:
+        self._home, self._run_id, self._events, self._max_bytes, self._lost = home, run_id, events, max_bytes, lost
+        self._schedule, self._lock = schedule or SaveSchedule(), Lock()
+        self._errno: int | None = None
+        saved = checkpoint.managed_entries(home, run_id)
+        self._best_by_dataset = {key: entry.validation for key, entry in retention.best_by_dataset(saved).items()}
+        self._unsaved_best: dict[str, tuple[State, Label]] = {}
+        self.best: Validation | None = entry.validation if (entry := retention.current_best(saved)) else None
+
+    @property
+    def took_s(self) -> float:
+        """Duration of the last attempt to `save`; 0 before the first."""
+        return self._schedule.took_s
+
+    def record_validation(self, state: State) -> None:
+        """Note that exactly these weights were measured as `state.validation`, and copy them if they are the best."""
+        if (validation := state.validation) is None:
+            return
+        with self._lock:
+            best = self._best_by_dataset.get(validation.dataset)
+            if (best is None or validation.loss < best.loss) and all_finite(state.weights):
+                best = self._best_by_dataset[validation.dataset] = validation
+                self._unsaved_best.pop(validation.dataset, None)  # freed before the next copy is allocated
+                weights, fixed = _copy_to_cpu(state.weights), _copy_to_cpu(state.fixed)
+                copy = replace(state, weights=weights, fixed=fixed, anchor={}, outer={}, inner={})
+                self._unsaved_best[validation.dataset] = copy, Label("best", measured=True, time=time.time())
+            self.best = best
+
+    def save_if_due(self, state: State) -> bool:
+        """`save` if the budgets allow it, which they do at the first call; return whether the state was saved."""
+        return self._schedule.due and self.save(state)
+
+    def save(self, state: State) -> bool:
+        """Save the state to resume from; return False if it is not finite, the disk refused, or the home is lost."""
+        with self._lock, self._schedule.charge_time():
+            if (saved := self._write_with_best(state, "regular")) is None:
+                return False
+            self._events.write(Checkpoint(state.round, str(saved.path), saved.size_bytes, saved.seconds))
+            if self._errno is not None and not self._unsaved_best:
+                self._errno = None
+                self._events.write(Alarm("saving", False, f"round {state.round} is saved"))
+            return True
+
+    def keep_replaced(self, state: State) -> Path | None:
+        """Save weights that are about to be given up; return their folder, or None where `save` returns False."""
+        with self._lock:
+            saved = self._write_with_best(state, "replaced")
+        return saved.path if saved else None
+
+    def _write_with_best(self, state: State, kind: retention.Kind) -> SavedCheckpoint | None:
+        """Write a state and the unsaved best weights, as a single checkpoint if they are the same."""
+        same = next((key for key, (best, _) in self._unsaved_best.items() if _is_same_model(best, state)), None)
+        for dataset in [key for key in self._unsaved_best if key != same]:
+            self._write_best(dataset)
+        saved = self._write(state, Label(kind, measured=same is not None))
+        if same is not None:
+            if saved:
+                del self._unsaved_best[same]
+            else:  # the weights alone may still fit, or be finite
+                self._write_best(same)
+        return saved
+
+    def _write_best(self, dataset: str) -> None:
+        if self._write(*self._unsaved_best[dataset]):
+            del self._unsaved_best[dataset]
+
+    def _write(self, state: State, label: Label) -> SavedCheckpoint | None:
+        if self._lost():
+            return None
+        try:
+            saved = checkpoint.save(self._home, state, self._run_id, label, self._max_bytes)
+        except checkpoint.NonFiniteState as error:
+            logger.warning("%s and is not saved", error)
+            return None
+        except OSError as error:
+            self._report_disk_error(error, state)
+            return None
+        self._schedule.charge_bytes(saved.size_bytes)
+        return saved
+
+    def _report_disk_error(self, error: OSError, state: State) -> None:
+        if error.errno == self._errno:
+            return
+        self._errno = error.errno
+        last = checkpoint.newest(self._home)
+        if last is None:
+            stands = "there is no checkpoint yet"
+        else:
+            stands = f"the checkpoint of round {last.round}, {duration(max(0.0, time.time() - last.time))} old, stands"
+        why = files.disk_error_advice(error, self._home, checkpoint.size_of(state))
+        detail = f"nothing can be saved: {why}; it is tried again round after round, and until then {stands}"
+        self._events.write(Alarm("saving", True, detail))
+
+
+def _copy_to_cpu(tensors: Tensors) -> Tensors:
+    return {name: tensor.detach().to("cpu", copy=True) for name, tensor in tensors.items()}
+
+
+def _is_same_model(copy: State, state: State) -> bool:
+    return copy.validation == state.validation and all(
+        torch.equal(copy.weights[name], weight.cpu()) for name, weight in state.weights.items()
+    )
