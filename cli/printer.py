@@ -75,6 +75,8 @@ def describe(record: Record) -> str | None:
             return f"could not download the state{_peer(record['partner'], ' from ')}: {record['detail']}"
         case "skip" if record["outcome"] == "failed":
             return f"exchange{_peer(record['partner'])} failed: {record['detail']}"
+        case "amendment":
+            return f"the organizer has amended the run: {record['detail']}"
         case "alarm":
             return f"{'alarm' if record['on'] else 'alarm over'}: {record['detail']}"
         case "state-sync":

@@ -29,7 +29,7 @@ logger = logging.getLogger("peer")
 if TYPE_CHECKING:
     from peer.config.run import Manifest
     from peer.core.peer_selection import Member
-    from peer.membership.access_list import AccessList
+    from peer.membership.amendment_store import AmendmentStore
 
 _HOME = f"Data directory with the organizer's key.  [default: {HOME}]"
 
@@ -97,7 +97,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     from peer.config.run import Manifest
     from peer.data.source import parse
     from peer.data.token_files import find_paths
-    from peer.membership.access_list import create_run
+    from peer.membership.amendment_store import create_run
 
     run = Manifest.choose(config.run, config.model, config.inner, config.init)
     run = replace(run, name=name or run.name, data=replace(run.data, corpus=data or run.data.corpus))
@@ -173,11 +173,11 @@ def block(peers: tuple[str, ...], new_list: bool, **flags: Any) -> None:
 def members(**flags: Any) -> None:
     """List the peers of the run, and those that are invited or blocked."""
     run, home, bootstraps = _which(flags)
-    from peer.membership.access_list import AccessList
+    from peer.membership.amendment_store import AmendmentStore
     from peer.net.base import Network
     from peer.net.client_session import ClientOptions, client_session
 
-    access = AccessList(run, home.access_list(run.run_id) if run.organizer and home.path.is_dir() else None)
+    access = AmendmentStore(run, home.amendment(run.run_id) if run.organizer and home.path.is_dir() else None)
 
     async def work(network: Network) -> list[Member]:
         await access.refresh(network)
@@ -194,7 +194,7 @@ def members(**flags: Any) -> None:
         click.echo(f"  {line}")
 
 
-def _lines(access: AccessList, found: Sequence[Member], run: Manifest) -> Iterator[str]:
+def _lines(access: AmendmentStore, found: Sequence[Member], run: Manifest) -> Iterator[str]:
     """Yield a line for each peer that is connected or on the access list."""
     rounds = {member.peer_id: f"at round {member.round}" for member in found}
     for peer_id in sorted({*rounds, *access.rules.peers}):
@@ -206,9 +206,9 @@ def _change(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, new_lis
     """Invite or block peers, and publish the new access list."""
     run, home, bootstraps = _which(flags)
     from peer.identity import Identity
-    from peer.membership.access_list import (
+    from peer.membership.amendment_store import (
         SHORT_ID,
-        AccessList,
+        AmendmentStore,
         access_list_lock,
         change_access_list,
         first_peers,
@@ -220,7 +220,7 @@ def _change(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, new_lis
 
     key = organizer_key(home, run)
     click.get_current_context().with_resource(access_list_lock(home))
-    access = AccessList(run, home.access_list(run.run_id))
+    access = AmendmentStore(run, home.amendment(run.run_id))
 
     def change_list(connected: Collection[str]) -> None:
         ids = {resolve_peer_id(peer, {*connected, *access.rules.peers}) for peer in peers}

@@ -35,7 +35,7 @@ from peer.wire.peer_pb2 import Message, RunRequest
 
 if TYPE_CHECKING:  # these import torch, which may be what is broken
     from peer.config.run import Manifest
-    from peer.membership.access_list import AccessList
+    from peer.membership.amendment_store import AmendmentStore
 
 MIN_PYTHON = (3, 11)
 MIN_OPEN_FILES = 256
@@ -216,7 +216,7 @@ async def _check_swarm(
 
 async def _check_peers(network: Network, config: Config, home: Home, report: Callable[[Finding], None]) -> None:
     """Check access to the run, and connections to some of its peers."""
-    from peer.membership.access_list import AccessList
+    from peer.membership.amendment_store import AmendmentStore
     from peer.membership.member_list import MemberList
 
     try:
@@ -225,11 +225,11 @@ async def _check_peers(network: Network, config: Config, home: Home, report: Cal
     except PeerError as error:
         report(Finding("run", "error", str(error)))
         return
-    access = AccessList(run)
-    await access.refresh(network)
-    known = MemberList(network, run, access)
+    amendments = AmendmentStore(run)
+    await amendments.refresh(network)
+    known = MemberList(network, run, amendments)
     members = [member for member in await known.refresh() if member.peer_id != own_id]
-    report(check_run(run, access, own_id, known.count - len(known.live) + len(members)))
+    report(check_run(run, amendments, own_id, known.count - len(known.live) + len(members)))
     if members:
         calls = await asyncio.gather(*(call_peer(network, member) for member in choose_peers(members)))
         report(check_connections(calls))
@@ -273,7 +273,7 @@ async def _find_run(network: Network, config: Config) -> Manifest:
         return await fetch_run_config(network, config.link.run_id, Path(folder), RUN_TIMEOUT_S)
 
 
-def check_run(run: Manifest, access: AccessList, own_id: str, others: int) -> Finding:
+def check_run(run: Manifest, amendments: AmendmentStore, own_id: str, others: int) -> Finding:
     """Check that a peer may take part in a run, and that others do.
 
     own_id: its peer id, empty if it has none yet. others: number of other peers.
@@ -281,7 +281,7 @@ def check_run(run: Manifest, access: AccessList, own_id: str, others: int) -> Fi
     name = f"{run.name} {run.run_id}"
     if run.closed and not own_id:
         return Finding("run", "error", f"{name} is closed; send its organizer the id that this command prints: peer id")
-    if access.rules.version and (refusal := access.check(own_id)) is not None:
+    if amendments.current.version and (refusal := amendments.check(own_id)) is not None:
         return Finding("run", "error", refusal.detail)
     if not others:
         return Finding("run", "warning", f"no other peer trains {name} now, so yours would begin alone")

@@ -43,7 +43,7 @@ class Identity:
         except (ValueError, TypeError, UnsupportedAlgorithm):
             key = None
         if not isinstance(key, Ed25519PrivateKey):
-            loss = "the peer gets a new identity" if name == FILE_NAME else "its runs' access lists stay as they are"
+            loss = "the peer gets a new identity" if name == FILE_NAME else "its runs can no longer be amended"
             raise ConfigError(f"{path} is not an Ed25519 key; restore it from a copy, or move it away, and {loss}")
         with suppress(OSError):  # file system without owners, or read-only
             path.chmod(0o600)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -26,12 +26,8 @@ MAX_LISTED_PEERS = 50_000
 
 @dataclass(frozen=True)
 class AccessRules:
-    """A list. peers: ids of those invited to a closed run, or blocked in an open one.
+    """An access list. peers: ids of those invited to a closed run, or blocked in an open one."""
 
-    version: the highest one holds; 0 before there is a list.
-    """
-
-    version: int = 0
     peers: frozenset[str] = frozenset()
 
     def check(self, peer_id: str, closed: bool) -> Refusal | None:
@@ -70,9 +66,3 @@ def join_parts(parts: Iterable[bytes]) -> frozenset[str]:
     ids = b"".join(parts)
     cuts = range(0, len(ids), PEER_ID_BYTES)
     return frozenset(base64.b32encode(ids[at : at + PEER_ID_BYTES]).decode().lower() for at in cuts)
-
-
-def signed_content(run_id: str, version: int, parts: Sequence[bytes]) -> bytes:
-    """Return what the organizer signs: the run, the version, and the hash of all peer ids."""
-    ids = hashlib.sha256(b"".join(parts)).digest()
-    return b"peerloom access list v1\0" + run_id.encode() + version.to_bytes(8, "big") + ids

@@ -16,7 +16,7 @@ import shlex
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import datetime
 from statistics import median
 from typing import Any, TypeVar
@@ -26,15 +26,16 @@ from peer.averaging.averager import Averager
 from peer.config.daemon import Config
 from peer.config.join_link import JoinLink
 from peer.config.run import Manifest
+from peer.core.amendment import MAX_ROUNDS
 from peer.core.peer_selection import Claims
 from peer.daemon.availability import Availability
 from peer.daemon.request_server import ANSWER_TIMEOUT_S, RequestServer
 from peer.data.sampler import choose_shard
 from peer.errors import PeerError, Refusal
-from peer.membership.access_list import AccessList
+from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Pause, ReachabilityChange, Resume, Round, Start, Stop
+from peer.monitoring.events import Amended, Pause, ReachabilityChange, Resume, Round, Start, Stop
 from peer.net.addresses import location_of
 from peer.net.base import IncomingStream, Network, Reachability, cancel_tasks
 from peer.net.dht_time import clock_warning
@@ -78,8 +79,8 @@ class Daemon:
     ) -> None:
         self._config, self._run, self._home, self._network, self._events = config, run, home, network, events
         self._workers = workers
-        access = AccessList(run, home.access_list(run.run_id))
-        self.members = MemberList(network, run, access, home.swarm)
+        amendments = AmendmentStore(run, home.amendment(run.run_id))
+        self.members = MemberList(network, run, amendments, home.swarm)
         self._traffic = MonthlyTraffic(home.traffic)
         self._availability = Availability(config, home, self._traffic)
         self._refusal: Refusal | None = None
@@ -90,7 +91,7 @@ class Daemon:
 
         self._active = False
         self._trainer: Trainer | None = None
-        self._last_round = run.rounds
+        self._last_round = MAX_ROUNDS
         self._stats: RoundStats | None = None
         self._beside: list[asyncio.Task[None]] = []
 
@@ -125,13 +126,14 @@ class Daemon:
         if not await self._wait_until_available():
             return too_early
         saved = checkpoint.newest(self._home.path)
-        if saved is not None and saved.run_id == self._run.run_id and saved.round >= self._run.rounds:
+        rounds = self.members.amendment.last_round(self._run.rounds)
+        if saved is not None and saved.run_id == self._run.run_id and saved.round >= rounds:
             logger.info(
                 "this run is over, and its model is in this home; save it with: peer export FOLDER --home %s. "
                 "For another run, give a new folder with --home.",
                 shlex.quote(str(self._home.path)),
             )
-            return Stop(saved.round, "finished", f"all {self._run.rounds} rounds were done before")
+            return Stop(saved.round, "finished", f"all {rounds} rounds were done before")
         setup = await self._run_until(self._stopping, self._load_and_connect())
         if setup is None:
             return too_early
@@ -140,8 +142,8 @@ class Daemon:
         trainer = setup.trainer
         while True:
             await self._take_part()
-            where = f"at round {trainer.round} of {self._run.rounds}"
-            if trainer.round >= self._last_round:
+            where = f"at round {trainer.round} of {trainer.rounds}"
+            if trainer.round >= min(self._last_round, trainer.rounds):
                 return Stop(trainer.round, "finished", where)
             if self._stopping.is_set() or not await self._pause():
                 return Stop(trainer.round, "signal", where)
@@ -187,10 +189,10 @@ class Daemon:
 
     async def _start(self, setup: TrainingSetup) -> bool:
         """Join the swarm and find the state to start from; False if the peer is asked to stop meanwhile."""
-        await self.members.refresh_access()
-        access = self.members.access
+        await self.members.refresh_amendment()
+        self._apply_amendment()
         self._run_beside(
-            access.follow(self._network, lambda: self.members.live, lambda: self.averager.abandon_refused())
+            self.members.amendments.follow(self._network, lambda: self.members.live, self._apply_amendment)
         )
         if checkpoint.newest(self._home.path) is None and not await self._while_available(self._reach_bootstrap):
             return False
@@ -204,9 +206,18 @@ class Daemon:
         if not resumed:
             trainer.set_shard(self._free_shard())
         if self._config.rounds:
-            self._last_round = min(self._run.rounds, trainer.round + self._config.rounds)
+            self._last_round = trainer.round + self._config.rounds
         self._events.write(self._start_event(setup, how))
         return True
+
+    def _apply_amendment(self) -> None:
+        """Follow the newest amendment, and log it if it changes anything."""
+        trainer, amendment = self.loop.trainer, self.members.amendment
+        previous, trainer.amendment = trainer.amendment, amendment
+        if replace(previous, version=amendment.version) != amendment:
+            self.averager.abandon_refused()
+            detail = amendment.describe(self._run.rounds, self._run.inner.lr)
+            self._events.write(Amended(amendment.version, trainer.rounds, detail))
 
     async def _reach_bootstrap(self) -> bool:
         """Wait a little until a bootstrap answers."""
@@ -340,7 +351,7 @@ class Daemon:
     def _check_availability(self, now: datetime) -> Refusal | None:
         """See whether the owner, and the run's organizer, let this peer take part; if not, it leaves."""
         self._refusal = self._availability.check(now)
-        if self._refusal is None and self.members.access.refreshed:
+        if self._refusal is None and self.members.amendments.refreshed:
             self._refusal = self.members.check_access(self.members.peer_id)
         if self._refusal is not None:
             self._must_leave.set()
@@ -413,7 +424,7 @@ class Daemon:
             dtype=str(trainer.dtype).removeprefix("torch."),
             processes=1 if self._workers is None else self._workers.size,
             round=trainer.round,
-            rounds=self._run.rounds,
+            rounds=trainer.rounds,
             how=how,
             addresses=tuple(map(location_of, self._network.addresses)),
             bootstraps=self._network.bootstraps,

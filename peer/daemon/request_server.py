@@ -53,8 +53,8 @@ class RequestServer:
         inactive = self._check_active()
         if message.HasField("run_request") and (inactive is None or inactive.reason == "starting"):
             await self._run_config.serve(stream, message.run_request)  # for any caller: a joiner is on no list yet
-        elif message.HasField("access_request"):  # for any caller: it may not know yet that it is invited
-            await self._members.access.serve(stream, message.access_request)
+        elif message.HasField("amendment_request"):  # for any caller: it may not know yet that it is invited
+            await self._members.amendments.serve(stream, message.amendment_request)
         elif (refusal := await self._members.check_caller(stream.peer_id)) is not None:
             await _refuse(stream, refusal)
         elif _claimed_peer_id(message) not in (None, stream.peer_id):

@@ -15,9 +15,10 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from peer.core.amendment import Amendment
 from peer.core.peer_sampling import LIFE_S, MAX_PER_PARTNER, PeerSample, SwarmSize, greatest_age_s, refresh_interval_s
 from peer.errors import Refusal
-from peer.membership.access_list import AccessList
+from peer.membership.amendment_store import AmendmentStore
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any
 from peer.system import files
 
@@ -68,7 +69,7 @@ TICK_S = 1.0
 class MemberList:
     """Publishes this peer's record, and keeps a random sample of the live members of its run.
 
-    access: the run's access list; members that it refuses are left out. file: where the list is written for other
+    amendments: members that its access list refuses are left out. file: where the list is written for other
     processes of this machine. is_client: it takes no part; then the peer whose key it uses is a member like others.
     """
 
@@ -76,11 +77,11 @@ class MemberList:
         self,
         network: Network,
         run: Manifest,
-        access: AccessList | None = None,
+        amendments: AmendmentStore | None = None,
         file: Path | None = None,
         is_client: bool = False,
     ) -> None:
-        self.access = access or AccessList(run)
+        self.amendments = amendments or AmendmentStore(run)
         self._network, self._file = network, file
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0)
         self._sample = PeerSample[Member]("" if is_client else network.peer_id, random.Random())
@@ -91,9 +92,14 @@ class MemberList:
         return self._own.peer_id
 
     @property
+    def amendment(self) -> Amendment:
+        """The newest known amendment of the run."""
+        return self.amendments.current
+
+    @property
     def live(self) -> list[Member]:
         """The other live members that this peer knows: all of a small swarm, a random sample of a large one."""
-        return [member for member in self._sample.live(self.now()) if self.access.check(member.peer_id) is None]
+        return [member for member in self._sample.live(self.now()) if self.amendments.check(member.peer_id) is None]
 
     @property
     def knows_all(self) -> bool:
@@ -175,15 +181,15 @@ class MemberList:
 
     def check_access(self, peer_id: str) -> Refusal | None:
         """Return why a peer may not take part, as far as is known here; None if it may."""
-        return self.access.check(peer_id)
+        return self.amendments.check(peer_id)
 
     async def check_caller(self, peer_id: str) -> Refusal | None:
         """Check a peer that opened a stream. It is refused only by a list that was read after its call."""
-        return await self.access.check_caller(peer_id, self._network)
+        return await self.amendments.check_caller(peer_id, self._network)
 
-    async def refresh_access(self) -> bool:
-        """Read the access list; True if it has changed."""
-        return await self.access.refresh(self._network)
+    async def refresh_amendment(self) -> bool:
+        """Ask other peers for the amendment; True if it has changed."""
+        return await self.amendments.refresh(self._network)
 
     # ------------------------------------------------------------------
 

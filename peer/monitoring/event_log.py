@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from peer.monitoring.events import Alarm, Event, Start, record
+from peer.monitoring.events import Alarm, Amended, Event, Start, record
 from peer.monitoring.events import Record as Record
 
 LIMIT_BYTES = 8 << 20
@@ -51,6 +51,8 @@ class EventLog:
             entry = record(event, self._now())
             if isinstance(event, Start):
                 self._start = entry
+            elif isinstance(event, Amended) and self._start is not None:
+                self._start = {**self._start, "rounds": event.rounds}
             if self.lost:
                 entry = {**entry, "lost": self.lost}
             try:

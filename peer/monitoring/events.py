@@ -317,6 +317,21 @@ class StateDecision:
 
 
 @dataclass(frozen=True)
+class Amended:
+    """The peer follows a new amendment by the run's organizer. Also logged before `start` in an amended run.
+
+    version: version of the amendment
+    rounds: outer steps of the whole run from now on
+    detail: everything that is in force
+    """
+
+    kind: ClassVar[str] = "amendment"
+    version: int
+    rounds: int
+    detail: str
+
+
+@dataclass(frozen=True)
 class Pause:
     """The peer saved its state and left the swarm for a while.
 
@@ -372,6 +387,7 @@ Event = (
     | Checkpoint
     | StateSync
     | StateDecision
+    | Amended
     | Pause
     | Resume
     | Stop

@@ -132,6 +132,7 @@ _COPIED = {
         *("optimizer_bytes", "stall_s", "data_wait_s", "bad_rows", "relayed_bytes", "discovery_bytes"),
     ),
     "exchange": ("partner", "delta_norm"),
+    "amendment": ("rounds",),
     "plan": ("codec", "budget_bytes"),
     "state-sync": ("round",),
 }

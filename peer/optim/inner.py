@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from peer.core.amendment import MAX_LR, MIN_LR, Amendment
 from peer.errors import Refusal
 
 Kind = Literal["cosine", "wsd", "constant"]
@@ -27,7 +28,7 @@ class Inner:
     """
 
     optimizer: Literal["adamw", "lordo", "muon"] = "adamw"
-    lr: Annotated[float, Field(ge=1e-9, le=10)]
+    lr: Annotated[float, Field(ge=MIN_LR, le=MAX_LR)]
     beta1: Annotated[float, Field(ge=0, le=0.99999)] = 0.9
     beta2: Annotated[float, Field(ge=0, le=0.99999)] = 0.95
     epsilon: Annotated[float, Field(ge=1e-20, le=1)] = 1e-8
@@ -74,6 +75,19 @@ def lr_factor(schedule: Schedule, rounds: int, progress: float) -> float:
     share = left / length
     height = share if schedule.kind == "wsd" else (1 - math.cos(math.pi * share)) / 2
     return schedule.floor + (1 - schedule.floor) * height
+
+
+def amended_lr_factor(schedule: Schedule, rounds: int, amendment: Amendment, progress: float) -> float:
+    """Return `lr_factor` under an amendment; `rounds` is the manifest's."""
+    factor, decay = lr_factor(schedule, amendment.rounds or rounds, progress), amendment.decay
+    if decay is None:
+        return factor
+    if progress < decay.start:  # a lagging peer must not return to the rate from before an earlier decay
+        return min(factor, decay.factor)
+    floor = min(schedule.floor, decay.factor)  # early in the warm-up, the rate is below the floor
+    if progress >= decay.end:
+        return floor
+    return floor + (decay.factor - floor) * (decay.end - progress) / (decay.end - decay.start)
 
 
 def check_schedule(schedule: Schedule, rounds: int) -> Refusal | None:

@@ -224,6 +224,7 @@ class Download:
         untrained: bool = False,
     ) -> None:
         self._run, self._expected, self._origin, self._least_round = run, expected, origin, least_round
+        self._max_round = run.rounds
         self._partial, self._check_round = partial or PartialDownload(), check_round
         self._untrained = untrained
         self._weights_only = not any(name.startswith("outer/") for name in expected)
@@ -258,6 +259,8 @@ class Download:
             snapshot_id=partial.header.snapshot_id if is_known else "",
             first_chunk=partial.chunks if is_known else 0,
         )
+        # Not the end of an early finish: a donor may have passed that before the amendment reached it.
+        self._max_round = max(self._run.rounds, members.amendment.rounds or 0)
         stream = await members.dial(donor)
         try:
             await stream.send(Message(state_request=request), SILENCE_S)
@@ -296,8 +299,8 @@ class Download:
             raise ProtocolError("malformed", f"the donor's chunks have {header.chunk_bytes} bytes")
         if len(header.hashes) != -(-self.size_bytes // header.chunk_bytes):
             raise ProtocolError("malformed", "the donor's number of hashes does not fit its size")
-        if not self._least_round <= header.round <= self._run.rounds:
-            rounds = f"{self._least_round} to {self._run.rounds}"
+        if not self._least_round <= header.round <= self._max_round:
+            rounds = f"{self._least_round} to {self._max_round}"
             raise ProtocolError("malformed", f"the donor's state is of round {header.round}; expected {rounds}")
 
     async def _receive_chunk(self, stream: Stream) -> bytearray:

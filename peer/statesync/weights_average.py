@@ -169,7 +169,7 @@ def download_weights(run: Manifest, count: int, options: ClientOptions) -> Avera
 
     async def work(network: Network) -> AveragedWeights:
         members = MemberList(network, run, is_client=True)
-        await members.refresh_access()
+        await members.refresh_amendment()
         return await WeightsAverager(run, members, expected).average(count)
 
     return client_session(options, work)

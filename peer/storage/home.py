@@ -56,6 +56,7 @@ class Home:
         self.pause_file = self.path / "paused"
         self.address = self.path / "address"
         self.organizer_key = self.path / "organizer.key"
+        self.rollback = self.path / "rollback"
         self._lock: os.stat_result | None = None
 
     @property
@@ -63,9 +64,9 @@ class Home:
         """What names this home at the end of a command: " --home FOLDER", or nothing for the default one."""
         return "" if self.path == HOME.expanduser() else f" --home {shlex.quote(str(self.path))}"
 
-    def access_list(self, run_id: str) -> Path:
-        """Return the path of a run's access list; an organizer's home can have those of several runs."""
-        return self.path / f"access-list-{run_id}"
+    def amendment(self, run_id: str) -> Path:
+        """Return the path of a run's amendment; an organizer's home can have those of several runs."""
+        return self.path / f"amendment-{run_id}"
 
     def create(self) -> None:
         """Create the folder, with access for its owner alone; raises `ConfigError` if it cannot be written."""

@@ -188,7 +188,7 @@ class TrainingLoop:
         trainer = self.trainer
         if trainer.device.type == "cpu":
             lower_priority()
-        while trainer.round < last_round and not self._stopping.is_set():
+        while trainer.round < min(last_round, trainer.rounds) and not self._stopping.is_set():
             if self._unsaved:  # a state that was downloaded: not to be fetched again after a crash
                 self._unsaved = False
                 self._save()
@@ -201,7 +201,7 @@ class TrainingLoop:
                 self._on_round(stats)
                 if self._checkpoints.due:
                     self._save()
-        if trainer.round >= trainer.run.rounds and final_averaging():
+        if trainer.round >= trainer.rounds and final_averaging():
             self._average_without_training()
 
     def _average_without_training(self) -> None:

@@ -15,10 +15,11 @@ import torch
 from torch import Tensor, nn
 
 from peer.config.run import Manifest
+from peer.core.amendment import Amendment
 from peer.core.state import State, Tensors
 from peer.data.sampler import Cancelled, Ints, Reader
 from peer.models.causal_lm import fixed_tensors, trained_parameters
-from peer.optim.inner import Inner, lr_factor
+from peer.optim.inner import Inner, amended_lr_factor
 from peer.optim.lordo import Lordo, adamw, state_bytes
 from peer.optim.muon import Muon, sensitivity
 from peer.optim.outer import outer_step
@@ -82,6 +83,9 @@ class Trainer:
         placement: Placement = ON_DEVICE,
     ) -> None:
         self.run = run
+        self.amendment = Amendment()
+        """Determines `rounds` and `lr` together with the manifest; assignable from any thread."""
+
         self.model = gradients.model
         self.device, self.dtype = gradients.backend.device, gradients.backend.dtype
         self._gradients, self._reader, self._clock = gradients, reader, clock
@@ -184,6 +188,11 @@ class Trainer:
         return self.state.round
 
     @property
+    def rounds(self) -> int:
+        """Length of the run as amended."""
+        return self.amendment.last_round(self.run.rounds)
+
+    @property
     def micro_batch(self) -> int:
         """Sequences in a forward pass."""
         return self._gradients.micro_batch
@@ -216,7 +225,9 @@ class Trainer:
     @property
     def lr(self) -> float:
         """Inner learning rate at this point of the run."""
-        return self.run.inner.lr * lr_factor(self.run.schedule, self.run.rounds, self.state.round + self.fraction)
+        run, amendment = self.run, self.amendment
+        factor = amended_lr_factor(run.schedule, run.rounds, amendment, self.state.round + self.fraction)
+        return (amendment.lr or run.inner.lr) * factor
 
     def abandon(self) -> None:
         """Let the current step end early without changing the state; callable from any thread."""

@@ -169,9 +169,11 @@ class RunPage:
 
     async def run(self) -> None:
         """Read the records of the run's peers, until it is cancelled."""
-        members = MemberList(self._network, await self._find_run())
+        run = await self._find_run()
+        members = MemberList(self._network, run)
         while True:
-            await members.refresh_access()
+            await members.refresh_amendment()
+            self._rounds = members.amendment.last_round(run.rounds)
             found = await members.refresh()
             self._add(PeerList(members.now(), members.count, tuple(found)))
             await asyncio.sleep(REFRESH_S)

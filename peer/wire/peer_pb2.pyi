@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Message(_message.Message):
-    __slots__ = ("offer", "answer", "layout", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "state_chunk", "run_request", "run_piece", "access_request", "access_change")
+    __slots__ = ("offer", "answer", "layout", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "state_chunk", "run_request", "run_piece", "amendment_request", "amendment_update")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
@@ -23,8 +23,8 @@ class Message(_message.Message):
     STATE_CHUNK_FIELD_NUMBER: _ClassVar[int]
     RUN_REQUEST_FIELD_NUMBER: _ClassVar[int]
     RUN_PIECE_FIELD_NUMBER: _ClassVar[int]
-    ACCESS_REQUEST_FIELD_NUMBER: _ClassVar[int]
-    ACCESS_CHANGE_FIELD_NUMBER: _ClassVar[int]
+    AMENDMENT_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    AMENDMENT_UPDATE_FIELD_NUMBER: _ClassVar[int]
     offer: Offer
     answer: Answer
     layout: Layout
@@ -40,9 +40,9 @@ class Message(_message.Message):
     state_chunk: StateChunk
     run_request: RunRequest
     run_piece: RunPiece
-    access_request: AccessRequest
-    access_change: AccessChange
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., run_piece: _Optional[_Union[RunPiece, _Mapping]] = ..., access_request: _Optional[_Union[AccessRequest, _Mapping]] = ..., access_change: _Optional[_Union[AccessChange, _Mapping]] = ...) -> None: ...
+    amendment_request: AmendmentRequest
+    amendment_update: AmendmentUpdate
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., run_piece: _Optional[_Union[RunPiece, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("protocol", "run_id", "origin", "peer_id", "round", "exchange_id", "codec", "weight", "compute_ms", "budget_bytes")
@@ -226,7 +226,7 @@ class RunPiece(_message.Message):
     payload: bytes
     def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
 
-class AccessRequest(_message.Message):
+class AmendmentRequest(_message.Message):
     __slots__ = ("run_id", "version", "hashes")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -236,8 +236,8 @@ class AccessRequest(_message.Message):
     hashes: bytes
     def __init__(self, run_id: _Optional[str] = ..., version: _Optional[int] = ..., hashes: _Optional[bytes] = ...) -> None: ...
 
-class AccessChange(_message.Message):
-    __slots__ = ("version", "parts", "signature")
+class AmendmentUpdate(_message.Message):
+    __slots__ = ("version", "parts", "signature", "terms")
     class PartsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -248,10 +248,12 @@ class AccessChange(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    TERMS_FIELD_NUMBER: _ClassVar[int]
     version: int
     parts: _containers.ScalarMap[int, bytes]
     signature: bytes
-    def __init__(self, version: _Optional[int] = ..., parts: _Optional[_Mapping[int, bytes]] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    terms: bytes
+    def __init__(self, version: _Optional[int] = ..., parts: _Optional[_Mapping[int, bytes]] = ..., signature: _Optional[bytes] = ..., terms: _Optional[bytes] = ...) -> None: ...
 
 class DialBackRequest(_message.Message):
     __slots__ = ("port",)

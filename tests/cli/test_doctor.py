@@ -39,7 +39,7 @@ from peer.diagnostics import (
     choose_peers,
 )
 from peer.identity import Identity
-from peer.membership.access_list import AccessList, change_access_list, create_run
+from peer.membership.amendment_store import AmendmentStore, change_access_list, create_run
 from peer.monitoring.status import Status
 from peer.net.base import IncomingStream, Member, Reachability
 from peer.statesync.run_config import RunConfigServer
@@ -165,11 +165,11 @@ def test_a_wrong_clock_is_told() -> None:
 
 
 def test_a_run_needs_others_and_a_closed_one_an_invitation(tmp_path: Path) -> None:
-    assert check_run(RUN, AccessList(RUN), "", 3).level == "ok"
-    assert check_run(RUN, AccessList(RUN), "", 0).level == "warning"
+    assert check_run(RUN, AmendmentStore(RUN), "", 3).level == "ok"
+    assert check_run(RUN, AmendmentStore(RUN), "", 0).level == "warning"
     home = Home(tmp_path)
     run = create_run(home, RUN, closed=True)
-    access = AccessList(run, home.access_list(run.run_id))
+    access = AmendmentStore(run, home.amendment(run.run_id))
     key = Identity.load(home.path, home.organizer_key.name)
     change_access_list(access, run, key, [ME.peer_id], True, time.time())
     levels = {peer_id: check_run(run, access, peer_id, 3).level for peer_id in (ME.peer_id, OTHER.peer_id, "")}

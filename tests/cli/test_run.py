@@ -16,7 +16,7 @@ from peer.config.join_link import JoinLink
 from peer.config.run import Manifest
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.membership.access_list import AccessList, resolve_peer_id
+from peer.membership.amendment_store import AmendmentStore, resolve_peer_id
 from peer.storage.home import Home
 from peer.system import files
 from tests.support.process_swarm import DEADLINE_S
@@ -37,9 +37,9 @@ def run(*arguments: str) -> str:
     return done.output
 
 
-def access_list(file: str = "a.toml") -> AccessList:
+def access_list(file: str = "a.toml") -> AmendmentStore:
     manifest = Manifest.load(Path(file))
-    return AccessList(manifest, Home("home").access_list(manifest.run_id))
+    return AmendmentStore(manifest, Home("home").amendment(manifest.run_id))
 
 
 def allowed(file: str = "a.toml") -> list[bool]:

@@ -28,7 +28,7 @@ ORGANIZED = replace(RUN, organizer="00" * 32)
 async def average(hub: MemoryHub, count: int, run: Manifest = RUN, rules: AccessRules | None = None) -> AveragedWeights:
     """Average weights as a client that takes no part in the run."""
     members = MemberList(await start_client(hub, "client"), run)
-    members.access.rules = rules or AccessRules()
+    members.amendments.rules = rules or AccessRules()
     return await WeightsAverager(run, members, state_layout(run, SHAPES, weights_only=True), 0.2).average(count)
 
 
@@ -101,7 +101,7 @@ async def test_a_download_ends_when_the_client_is_blocked() -> None:
     (ann,) = await start_donors(hub, ORGANIZED, ann=10)
 
     async def block(donor: FakeDonor, message: Message) -> None:
-        donor.members.access.rules = AccessRules(1, frozenset({"client"}))
+        donor.members.amendments.rules = AccessRules(1, frozenset({"client"}))
 
     ann.fault = block
     with pytest.raises(Unreachable, match="blocked"):

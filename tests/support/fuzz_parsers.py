@@ -24,7 +24,7 @@ from peer.core.negotiation import LADDER, LocalState, Terms, agree_on_terms, che
 from peer.core.warm_start import Allocation
 from peer.errors import ConfigError, ProtocolError, Unreachable, refusal_from_peer
 from peer.identity import Identity
-from peer.membership.access_list import AccessList
+from peer.membership.amendment_store import AmendmentStore
 from peer.models import configs
 from peer.net import tls
 from peer.net.addresses import parse_address, parse_multiaddr, parse_peer, with_key
@@ -127,7 +127,7 @@ ADDRESSES = tuple(
 )
 RUN = Manifest.preset("gpt-nano")
 ORGANIZED, INVITED = RUN.sign(ME, closed=True), AccessRules(3, frozenset({ME.peer_id}))
-CHANGE = wire.AccessChange(
+CHANGE = wire.AmendmentUpdate(
     version=3, parts=INVITED.differences(b""), signature=ME.sign(signed_content(ORGANIZED.run_id, 3, INVITED.parts))
 ).SerializeToString()
 LLAMA = """{"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 2, "vocab_size": 257,
@@ -148,9 +148,9 @@ def signed(content: Message | bytes, domain: bytes = RECORD_DOMAIN) -> bytes:
     return record.SerializeToString()
 
 
-def _read_access_change(content: bytes) -> None:
-    access = AccessList(ORGANIZED)
-    if access.merge(wire.AccessChange.FromString(content)):
+def _read_amendment_update(content: bytes) -> None:
+    access = AmendmentStore(ORGANIZED)
+    if access.merge(wire.AmendmentUpdate.FromString(content)):
         assert access.rules == INVITED
 
 
@@ -204,7 +204,7 @@ PARSERS = (
     Parser("message", damaged(MESSAGES), wire.Message.FromString, (DecodeError,)),
     Parser("record", damaged([signed(RECORD)]) | worded(RECORD).map(signed), open_record),
     Parser("record inside", damaged([RECORD.SerializeToString()]).map(signed), open_record),
-    Parser("access list", damaged([CHANGE]), _read_access_change, (DecodeError,)),
+    Parser("access list", damaged([CHANGE]), _read_amendment_update, (DecodeError,)),
     Parser("link", damaged([LINK[:50], LINK]), _read_join_link, (ConfigError,)),
     Parser(
         "run",

@@ -1,4 +1,4 @@
-"""`peer.membership.access_list`: peers follow the newest list that the run's organizer has signed."""
+"""`peer.membership.amendment_store`: peers follow the newest list that the run's organizer has signed."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from peer.core.peer_selection import Member
 from peer.errors import ProtocolError
 from peer.identity import Identity, peer_id_of
 from peer.membership import access_list
-from peer.membership.access_list import ANSWER_TIMEOUT_S, AccessList
+from peer.membership.amendment_store import ANSWER_TIMEOUT_S, AmendmentStore
 from peer.monitoring.status import read_status
 from peer.net.base import IncomingStream
 from peer.storage.home import Home
-from peer.wire.peer_pb2 import AccessChange, Message
+from peer.wire.peer_pb2 import AmendmentUpdate, Message
 from tests.support.fake_donor import start_client
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
@@ -32,34 +32,34 @@ def organized_run(closed: bool) -> Manifest:
     return replace(tiny_run(rounds=1_000_000), organizer=ORGANIZER.public_key.hex(), closed=closed)
 
 
-def new_list(run: Manifest, version: int, *peers: str, file: Path | None = None) -> AccessList:
+def new_list(run: Manifest, version: int, *peers: str, file: Path | None = None) -> AmendmentStore:
     """Return a list as its organizer signs it. file: where it is kept."""
-    access = AccessList(run, file)
+    access = AmendmentStore(run, file)
     access.sign(AccessRules(version, frozenset(peers)), ORGANIZER)
     access.save()
     return access
 
 
-def signed(run: Manifest, version: int, *peers: str, by: Identity = ORGANIZER) -> AccessChange:
+def signed(run: Manifest, version: int, *peers: str, by: Identity = ORGANIZER) -> AmendmentUpdate:
     parts = AccessRules(version, frozenset(peers)).differences(b"")
     content = signed_content(run.run_id, version, list(parts.values()))
-    return AccessChange(version=version, parts=parts, signature=by.sign(content))
+    return AmendmentUpdate(version=version, parts=parts, signature=by.sign(content))
 
 
-async def publish(hub: MemoryHub, access: AccessList) -> None:
+async def publish(hub: MemoryHub, access: AmendmentStore) -> None:
     """Pass a list on as an organizer that leaves at once."""
     network = await start_client(hub, "organizer")
     assert await access.publish(network)
     await network.close()
 
 
-async def serve_list(hub: MemoryHub, name: str, run: Manifest, access: AccessList) -> MemoryNetwork:
+async def serve_list(hub: MemoryHub, name: str, run: Manifest, access: AmendmentStore) -> MemoryNetwork:
     """Start a peer that does nothing but compare its list with others."""
 
     async def serve(stream: IncomingStream) -> None:
         message = await stream.receive(ANSWER_TIMEOUT_S)
         assert message is not None
-        await access.serve(stream, message.access_request)
+        await access.serve(stream, message.amendment_request)
 
     network = MemoryNetwork(hub, name)
     await network.start(serve)
@@ -100,7 +100,7 @@ async def test_a_closed_run_accepts_a_peer_once_it_is_invited(tmp_path: Path) ->
     run = organized_run(closed=True)
     swarm = MemorySwarm(tmp_path, run)
     Home(tmp_path / ANN).create()
-    new_list(run, 1, ANN, file=Home(tmp_path / ANN).access_list(run.run_id))
+    new_list(run, 1, ANN, file=Home(tmp_path / ANN).amendment(run.run_id))
     for name in (ANN, BEN):
         swarm.join(name)
     await swarm.until(lambda: bool(swarm.events(ANN, "round")) and bool(swarm.events(BEN, "pause")))
@@ -118,7 +118,7 @@ async def test_a_peer_that_was_just_invited_is_not_refused_by_an_outdated_list(t
     run = organized_run(closed=True)
     swarm = MemorySwarm(tmp_path, run)
     Home(tmp_path / ANN).create()
-    new_list(run, 1, ANN, file=Home(tmp_path / ANN).access_list(run.run_id))
+    new_list(run, 1, ANN, file=Home(tmp_path / ANN).amendment(run.run_id))
     swarm.join(ANN)
     await swarm.until(lambda: bool(swarm.events(ANN, "round")))
     await publish(swarm.hub, new_list(run, 2, ANN, BEN))
@@ -132,9 +132,9 @@ async def test_no_older_or_foreign_list_is_accepted_also_after_a_restart(tmp_pat
     run, other_run = organized_run(closed=False), organized_run(closed=True)
     new_list(run, 5, BEN, file=tmp_path / "list")
     older, newer = signed(run, 4), signed(run, 6, CAT)
-    moved = AccessChange(version=7, parts=newer.parts, signature=newer.signature)
+    moved = AmendmentUpdate(version=7, parts=newer.parts, signature=newer.signature)
     foreign = [signed(run, 6, CAT, by=IMPOSTOR), signed(other_run, 6, CAT), moved]
-    access = AccessList(run, tmp_path / "list")
+    access = AmendmentStore(run, tmp_path / "list")
     assert not any(map(access.merge, [older, signed(run, 5), *foreign]))
     assert access.rules == AccessRules(5, frozenset({BEN}))
     assert access.merge(newer) and access.rules == AccessRules(6, frozenset({CAT}))
@@ -143,12 +143,12 @@ async def test_no_older_or_foreign_list_is_accepted_also_after_a_restart(tmp_pat
 @pytest.mark.parametrize("damage", [b"", b"\xff", b"x" * 100])
 def test_a_damaged_file_is_no_list(tmp_path: Path, damage: bytes) -> None:
     (tmp_path / "list").write_bytes(damage)
-    assert AccessList(organized_run(closed=True), tmp_path / "list").rules == AccessRules()
+    assert AmendmentStore(organized_run(closed=True), tmp_path / "list").rules == AccessRules()
 
 
 async def test_a_daemon_follows_a_list_that_a_command_has_changed_in_its_home(tmp_path: Path) -> None:
     run, network = organized_run(closed=True), await start_client(MemoryHub(), "ann")
-    of_daemon = AccessList(run, tmp_path / "list")
+    of_daemon = AmendmentStore(run, tmp_path / "list")
     assert not await of_daemon.refresh(network) and of_daemon.check(ANN) is not None
     new_list(run, 5, ANN, file=tmp_path / "list")
     assert await of_daemon.refresh(network) and of_daemon.check(ANN) is None
@@ -156,10 +156,10 @@ async def test_a_daemon_follows_a_list_that_a_command_has_changed_in_its_home(tm
 
 async def test_whoever_of_two_peers_is_behind_gets_the_newer_list(tmp_path: Path) -> None:
     run, hub = organized_run(closed=True), MemoryHub()
-    served, own = new_list(run, 2, BEN), AccessList(run, tmp_path / "list")
+    served, own = new_list(run, 2, BEN), AmendmentStore(run, tmp_path / "list")
     network = await serve_list(hub, "ben", run, served), await start_client(hub, "ann")
     assert await own.refresh(network[1]) and own.rules == served.rules
-    assert AccessList(run, tmp_path / "list").rules == served.rules
+    assert AmendmentStore(run, tmp_path / "list").rules == served.rules
     own.sign(AccessRules(3, frozenset({CAT})), ORGANIZER)
     assert await own.publish(network[1]) and served.rules == own.rules
 
@@ -178,7 +178,7 @@ class Babbler:
 async def test_a_peer_that_answers_with_no_message_does_not_end_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     run, hub = organized_run(closed=False), MemoryHub()
     await serve_list(hub, "ben", run, new_list(run, 2))
-    network, own = await start_client(hub, "ann"), AccessList(run)
+    network, own = await start_client(hub, "ann"), AmendmentStore(run)
 
     async def dial(address: str, timeout_s: float) -> Babbler:
         return Babbler()
@@ -190,7 +190,7 @@ async def test_a_peer_that_answers_with_no_message_does_not_end_the_others(monke
 async def test_an_invitation_to_10000_peers_costs_each_3_kb_and_a_joiner_gets_the_list_in_210_kb() -> None:
     run, hub = organized_run(closed=True), MemoryHub()
     peers = {peer_id_of(number.to_bytes(32)) for number in range(10_000)}
-    served, own = new_list(run, 1, *peers), AccessList(run)
+    served, own = new_list(run, 1, *peers), AmendmentStore(run)
     await serve_list(hub, "ben", run, served)
     network = await start_client(hub, "ann")
     for size_bytes, version in ((210_000, 1), (3_000, 2), (1_100, 2)):  # the list, one more peer, nothing new
@@ -206,7 +206,7 @@ async def test_an_invitation_to_10000_peers_costs_each_3_kb_and_a_joiner_gets_th
 async def test_a_change_that_one_peer_knows_reaches_all(tmp_path: Path) -> None:
     run, hub = organized_run(closed=False), MemoryHub()
     lists = [new_list(run, 1) for _ in range(20)]
-    told: list[AccessList] = []
+    told: list[AmendmentStore] = []
     async with asyncio.TaskGroup() as group:
         tasks = []
         for number, access in enumerate(lists):

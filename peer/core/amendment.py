@@ -1,0 +1,127 @@
+"""The amendment of a run: everything that its organizer has changed since signing the manifest.
+
+An amendment is cumulative, so only the newest version matters. It is not part of the run id, so the join link stays
+valid.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Annotated
+
+from pydantic import Field, TypeAdapter
+
+from peer.core.allowlist import AccessRules, join_parts
+
+MAX_ROUNDS = 10**9
+MIN_LR, MAX_LR = 1e-9, 10.0
+
+_Round = Annotated[int, Field(ge=0, le=MAX_ROUNDS)]
+
+
+@dataclass(frozen=True)
+class Rollback:
+    """An order to continue from a checkpoint of the organizer.
+
+    Attributes:
+        generation: Version of the amendment that introduced the order; increases with each rollback. Needs 64 bits.
+        round: Round of the checkpoint.
+        sha256: Hash of the checkpoint's weights.
+    """
+
+    generation: Annotated[int, Field(ge=1, lt=2**63)]
+    round: _Round
+    sha256: Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+
+
+@dataclass(frozen=True)
+class Decay:
+    """A linear decay of the learning rate to the schedule's floor, which finishes a run early.
+
+    Attributes:
+        start: Round at which the decay begins.
+        end: Round at which the decay and the run end.
+        factor: Learning rate at `start`, relative to the peak.
+    """
+
+    start: _Round
+    end: Annotated[int, Field(ge=1, le=MAX_ROUNDS)]
+    factor: Annotated[float, Field(ge=0, le=1)]
+
+
+@dataclass(frozen=True)
+class Amendment:
+    """The organizer's changes to a run. The default changes nothing.
+
+    Attributes:
+        version: The highest version is in force; 0 if none is known.
+        access: The access list.
+        rounds: Replaces the manifest's `rounds`. See `last_round` for the end of the run.
+        lr: Replaces the manifest's peak learning rate.
+        decay: Finishes the run before `rounds`.
+        rollback: The latest rollback.
+    """
+
+    version: int = 0
+    access: AccessRules = field(default_factory=AccessRules)
+    rounds: Annotated[int, Field(ge=1, le=MAX_ROUNDS)] | None = None
+    lr: Annotated[float, Field(ge=MIN_LR, le=MAX_LR)] | None = None
+    decay: Decay | None = None
+    rollback: Rollback | None = None
+
+    def last_round(self, manifest_rounds: int) -> int:
+        """Return the round at which the run ends."""
+        return self.decay.end if self.decay else self.rounds or manifest_rounds
+
+    def encode_terms(self) -> bytes:
+        """Return all fields except the version and the access list as JSON."""
+        return _JSON.dump_json(self, exclude={"version", "access"}, exclude_none=True)
+
+    @staticmethod
+    def decode(version: int, parts: Sequence[bytes], terms: bytes) -> Amendment:
+        """Assemble an amendment from the parts of its access list and the result of `encode_terms`.
+
+        Raises:
+            ValueError: If the terms are malformed or out of bounds.
+        """
+        return replace(_JSON.validate_json(terms), version=version, access=AccessRules(join_parts(parts)))
+
+    def describe(self, manifest_rounds: int, manifest_lr: float) -> str:
+        """Return what is in force, as one line."""
+        clauses = [
+            f"ends at round {self.last_round(manifest_rounds)}",
+            f"peak learning rate {self.lr or manifest_lr:g}",
+        ]
+        if self.decay:
+            clauses.append(f"final decay from round {self.decay.start}")
+        if self.rollback:
+            clauses.append(f"rollback to round {self.rollback.round} (weights {self.rollback.sha256[:8]})")
+        if self.access.peers:
+            clauses.append(f"{len(self.access.peers)} on the access list")
+        return ", ".join(clauses)
+
+
+_JSON = TypeAdapter(Amendment)
+
+
+def signed_content(run_id: str, version: int, parts: Sequence[bytes], terms: bytes) -> bytes:
+    """Return what the organizer signs: the run id, the version, the hash of the access list, and the terms."""
+    ids = hashlib.sha256(b"".join(parts)).digest()
+    return b"peerloom amendment v1\0" + run_id.encode() + version.to_bytes(8, "big") + ids + terms
+
+
+def next_version(known: int, now_s: float, confirmed: bool) -> int:
+    """Return the version of a new amendment, normally the Unix time in microseconds.
+
+    Args:
+        known: Version that the new amendment is based on; 0 if there is none.
+        now_s: Unix time.
+        confirmed: Whether another peer has confirmed that `known` is current. If not, the version stays just above
+            `known`, so that a stale copy loses against the later versions that the swarm holds.
+    """
+    now_us = int(now_s * 1e6)
+    if confirmed or not known:
+        return max(known + 1, now_us)
+    return known + 1 + now_us % 10_000  # two copies of one home should not choose the same version
