@@ -1,4 +1,4 @@
-"""peer run: create a run, and manage its access list."""
+"""peer run: create a run, and steer it with amendments."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ logger = logging.getLogger("peer")
 
 if TYPE_CHECKING:
     from peer.config.run import Manifest
+    from peer.core.amendment import Amendment
     from peer.core.peer_selection import Member
     from peer.membership.amendment_store import AmendmentStore
 
@@ -52,16 +53,18 @@ def _options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group(
     name="run",
-    short_help="Create a run, and manage its access list.",
+    short_help="Create a run, and steer it as its organizer.",
     context_settings={"max_content_width": WIDTH},
     epilog=examples(
         "peer run new our-run.toml --model gpt-125m",
         "peer run new our-run.toml --closed",
         "peer run invite hh7sxabtq3kzn5c2vw4yjd6m7pe3rua2",
+        "peer run amend --finish-in 100",
+        "peer run rollback best --lr 3e-4",
     ),
 )
 def command() -> None:
-    """Create a run, and decide which peers may take part."""
+    """Create a run, change its schedule, roll it back, and decide which peers may take part."""
 
 
 @command.command(
@@ -90,14 +93,14 @@ def command() -> None:
 def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **flags: Any) -> None:
     """Write the manifest of a new run to FILE, with your key as that of its organizer.
 
-    With it you can invite and block peers.
+    With it you can amend the run, and invite and block peers.
     """
     config = Config.load(flags)
     from peer.config.join_link import JoinLink
     from peer.config.run import Manifest
     from peer.data.source import parse
     from peer.data.token_files import find_paths
-    from peer.membership.amendment_store import create_run
+    from peer.membership.organizer import create_run
 
     run = Manifest.choose(config.run, config.model, config.inner, config.init)
     run = replace(run, name=name or run.name, data=replace(run.data, corpus=data or run.data.corpus))
@@ -137,123 +140,223 @@ def _new_file(path: Path) -> Iterator[TextIO]:
         raise ConfigError(f"cannot write '{path}': {error.strerror}; give the name of another file") from error
 
 
-_new_list = option(
-    "--new-list",
+_start_over = option(
+    "--start-over",
     is_flag=True,
-    help="Start a new access list, if no peer has the old one any more.",
+    help="Discard earlier amendments, if neither the home nor a peer has them.",
 )
 
 
 @command.command(name="invite", cls=Command, short_help="Admit peers.")
 @click.argument("peers", nargs=-1, required=True, metavar="PEER-ID...")
-@_new_list
+@_start_over
 @_options
-def invite(peers: tuple[str, ...], new_list: bool, **flags: Any) -> None:
+def invite(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
     """Admit peers to a closed run, or unblock them in an open one.
 
     `peer id` prints the id of a peer on its machine.
     """
-    _change(flags, peers, True, new_list)
+    _change_access(flags, peers, True, start_over)
 
 
 @command.command(name="block", cls=Command, short_help="Exclude peers.")
 @click.argument("peers", nargs=-1, required=True, metavar="PEER-ID...")
-@_new_list
+@_start_over
 @_options
-def block(peers: tuple[str, ...], new_list: bool, **flags: Any) -> None:
+def block(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
     """Exclude peers: within a minute the others refuse them, and they stop training.
 
     For a connected peer the first 8 characters of its id are enough.
     """
-    _change(flags, peers, False, new_list)
+    _change_access(flags, peers, False, start_over)
 
 
-@command.command(name="members", cls=Command, short_help="List the peers and the access list.")
+_lr = option("--lr", type=float, metavar="RATE", help="New peak learning rate; the schedule scales it as before.")
+_finish_in = option(
+    "--finish-in", type=int, metavar="ROUNDS", help="Decay the learning rate over this many rounds, then end the run."
+)
+
+
+@command.command(
+    name="amend",
+    cls=Command,
+    short_help="Change the length or the learning rate.",
+    epilog=examples("peer run amend --rounds 8000", "peer run amend --lr 3e-4", "peer run amend --finish-in 100"),
+)
+@option("--rounds", type=int, metavar="TOTAL", help="New length of the run; cancels --finish-in.")
+@_lr
+@_finish_in
+@_start_over
 @_options
-def members(**flags: Any) -> None:
-    """List the peers of the run, and those that are invited or blocked."""
+def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_over: bool, **flags: Any) -> None:
+    """Extend the run, change its learning rate, or finish it early. The join link stays valid.
+
+    A finished run can be extended, too; its peers continue when they are started again.
+    """
+    _check_ranges(rounds, lr, finish_in)
+    if not (rounds or lr or finish_in) or (rounds and finish_in):
+        raise ConfigError("give --lr, or one of --rounds and --finish-in")
+    from peer.membership import organizer
+    from peer.optim.inner import amended_lr_factor
+
+    def revise(run: Manifest, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
+        present = organizer.present_round(home, run, old, connected, strict=bool(finish_in))
+        new = replace(old, lr=lr or old.lr)
+        if rounds:
+            new = organizer.with_rounds(new, run, present, rounds)
+        if finish_in:
+            new = organizer.with_finish(new, run, present, finish_in)
+        before, after = (
+            (each.lr or run.inner.lr) * amended_lr_factor(run.schedule, run.rounds, each, present)
+            for each in (old, new)
+        )
+        click.echo(f"The run is at round {present}; the learning rate there is {after:.3g} (before: {before:.3g}).")
+        return new
+
+    _publish(flags, revise, start_over)
+
+
+@command.command(
+    name="rollback",
+    cls=Command,
+    short_help="Return all peers to a checkpoint.",
+    epilog=examples("peer run rollback best --lr 3e-4", "peer run rollback 1200 --finish-in 100"),
+)
+@click.argument("name", metavar="CHECKPOINT")
+@_lr
+@_finish_in
+@_start_over
+@_options
+def rollback(name: str, lr: float | None, finish_in: int | None, start_over: bool, **flags: Any) -> None:
+    """Make all peers continue from a checkpoint of this home: best, latest, a round, or a checkpoint's folder.
+
+    This home's peer has to run, because the other peers download the weights from it.
+    """
+    _check_ranges(None, lr, finish_in)
+    from peer.membership import organizer
+    from peer.storage import checkpoint
+
+    def revise(run: Manifest, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
+        entry = checkpoint.select(home.path, name)
+        new = organizer.with_rollback(replace(old, lr=lr or old.lr), run, entry.round, entry.sha256)
+        if finish_in:
+            new = organizer.with_finish(new, run, entry.round, finish_in)
+        organizer.pin_checkpoint(home, run, entry.path)
+        return new
+
+    _publish(flags, revise, start_over, needs_own_peer=True)
+
+
+@command.command(name="show", cls=Command, short_help="Show the amendment in force, and list the peers.")
+@_options
+def show(**flags: Any) -> None:
+    """Show the run's length, learning rate and latest rollback, and the connected, invited and blocked peers."""
     run, home, bootstraps = _which(flags)
     from peer.membership.amendment_store import AmendmentStore
     from peer.net.base import Network
     from peer.net.client_session import ClientOptions, client_session
 
-    access = AmendmentStore(run, home.amendment(run.run_id) if run.organizer and home.path.is_dir() else None)
+    store = AmendmentStore(run, home.amendment(run.run_id) if run.organizer and home.path.is_dir() else None)
 
     async def work(network: Network) -> list[Member]:
-        await access.refresh(network)
+        await store.refresh(network)
         return [member for member in await network.members(run.run_id, everyone=True) if member.addresses]
 
-    if bootstraps or not access.rules.version:
+    if bootstraps or not store.current.version:
         found = client_session(ClientOptions(bootstraps), work)
     else:
         found = []
-        logger.info("no node of the swarm is known yet, so this is the access list of this home")
+        logger.info("no node of the swarm is known yet, so this is the amendment in this home")
     kind = "closed" if run.closed else "open"
     click.echo(f"run {run.run_id} ({run.name}), {kind}; {counted(len(found), 'peer')} connected")
-    for line in _lines(access, found, run):
-        click.echo(f"  {line}")
-
-
-def _lines(access: AmendmentStore, found: Sequence[Member], run: Manifest) -> Iterator[str]:
-    """Yield a line for each peer that is connected or on the access list."""
+    click.echo(store.current.describe(run.rounds, run.inner.lr))
     rounds = {member.peer_id: f"at round {member.round}" for member in found}
-    for peer_id in sorted({*rounds, *access.rules.peers}):
-        refusal = access.check(peer_id)
-        yield f"{peer_id}  {rounds.get(peer_id, 'not connected')}" + ("" if refusal is None else f", {refusal.reason}")
+    for peer_id in sorted({*rounds, *store.current.access.peers}):
+        refusal = store.check(peer_id)
+        reason = "" if refusal is None else f", {refusal.reason}"
+        click.echo(f"  {peer_id}  {rounds.get(peer_id, 'not connected')}{reason}")
 
 
-def _change(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, new_list: bool) -> None:
-    """Invite or block peers, and publish the new access list."""
+def _check_ranges(rounds: int | None, lr: float | None, finish_in: int | None) -> None:
+    from peer.core.amendment import MAX_LR, MAX_ROUNDS, MIN_LR
+
+    for flag, value, low, high in (
+        ("--rounds", rounds, 1, MAX_ROUNDS),
+        ("--lr", lr, MIN_LR, MAX_LR),
+        ("--finish-in", finish_in, 1, MAX_ROUNDS),
+    ):
+        if value is not None and not low <= value <= high:
+            raise ConfigError(f"{flag} is {value}; give a number from {low} to {high}")
+
+
+def _change_access(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, start_over: bool) -> None:
+    """Invite or block peers."""
+    from peer.membership.organizer import SHORT_ID, own_peer_id, resolve_peer_id, with_access
+
+    def revise(run: Manifest, home: Home, old: Amendment, members: Sequence[Member]) -> Amendment:
+        connected = {member.peer_id for member in members}
+        ids = {resolve_peer_id(peer, connected | old.access.peers) for peer in peers}
+        if not invite and own_peer_id(home) in ids:
+            raise ConfigError(f"that is this home's own peer; stop it instead, or type: peer pause{home.option}")
+        for peer in sorted(ids):
+            if (old.access.check(peer, run.closed) is None) == invite:
+                logger.info(f"peer {peer[:SHORT_ID]} {'may' if invite else 'may not'} take part already")
+            elif connected and not invite and peer not in connected:
+                logger.info(f"peer {peer[:SHORT_ID]} is not connected; see: peer run show{home.option}")
+        return with_access(old, run, ids, invite)
+
+    _publish(flags, revise, start_over, f"{counted(len(set(peers)), 'peer')} {'invited' if invite else 'blocked'}")
+
+
+def _publish(
+    flags: dict[str, Any],
+    revise: Callable[[Manifest, Home, Amendment, Sequence[Member]], Amendment],
+    start_over: bool,
+    summary: str = "Amendment signed",
+    needs_own_peer: bool = False,
+) -> None:
+    """Fetch the newest amendment, revise, sign and publish it, and print when it takes effect."""
     run, home, bootstraps = _which(flags)
-    from peer.identity import Identity
-    from peer.membership.amendment_store import (
-        SHORT_ID,
-        AmendmentStore,
-        access_list_lock,
-        change_access_list,
-        first_peers,
-        organizer_key,
-        resolve_peer_id,
-    )
+    from peer.membership import organizer
+    from peer.membership.amendment_store import AmendmentStore
     from peer.net.base import Network
     from peer.net.client_session import ClientOptions, client_session
 
-    key = organizer_key(home, run)
-    click.get_current_context().with_resource(access_list_lock(home))
-    access = AmendmentStore(run, home.amendment(run.run_id))
+    key, own_id = organizer.organizer_key(home, run), organizer.own_peer_id(home)
+    click.get_current_context().with_resource(organizer.amendment_lock(home))
+    store = AmendmentStore(run, home.amendment(run.run_id))
 
-    def change_list(connected: Collection[str]) -> None:
-        ids = {resolve_peer_id(peer, {*connected, *access.rules.peers}) for peer in peers}
-        if not invite and os.path.exists(home.identity_key) and Identity.load(home.path).peer_id in ids:
-            raise ConfigError("that is this home's own peer; stop it instead, or type: peer pause")
-        for peer in sorted(ids):
-            if (access.check(peer) is None) == invite:
-                logger.info(f"peer {peer[:SHORT_ID]} {'may' if invite else 'may not'} take part already")
-            elif bootstraps and not invite and peer not in connected:
-                logger.info(f"peer {peer[:SHORT_ID]} is not connected; list those that are with: peer run members")
-        first = first_peers(home, run) if new_list else None
-        change_access_list(access, run, key, ids, invite, time.time(), first)
+    def sign(connected: Sequence[Member], confirmed: bool) -> None:
+        old = organizer.draft_amendment(home, run, store.current, confirmed, start_over)
+        new = revise(run, home, old, connected)
+        organizer.sign_and_save(store, new, key)
+        click.echo(f"{summary}. Run {run.run_id[:8]} ({run.name}) {new.describe(run.rounds, run.inner.lr)}.")
+        if old.decay and not new.decay:
+            click.echo(f"The early finish at round {old.decay.end} is cancelled.")
+        if not confirmed:
+            click.echo(
+                "No other peer was reached, so this builds on the amendment in this home. If the run was amended "
+                "from another home since, only one of the two will hold; check again when peers are online."
+            )
 
     async def work(network: Network) -> bool:
-        if network.is_isolated:
-            raise Unreachable(
-                "no node of the swarm answers, so nothing was changed; try again, or name one with --bootstrap"
-            )
-        await access.refresh(network)
-        connected = {each.peer_id for each in await network.members(run.run_id, everyone=True) if each.addresses}
-        change_list(connected)
-        return await access.publish(network)
+        connected = [each for each in await network.members(run.run_id, everyone=True) if each.addresses]
+        others = [each for each in connected if each.peer_id != own_id]  # this home's peer has this home's copy
+        sign(connected, bool(others) and await store.synchronize(network, others))
+        return await store.synchronize(network)
 
-    done = f"{counted(len(set(peers)), 'peer')} {'invited' if invite else 'blocked'}"
     if not bootstraps:
-        change_list(())
-    told = client_session(ClientOptions(bootstraps), work) if bootstraps else False
-    if told:
-        click.echo(f"{done}; the peers of run {run.run_id} ({run.name}) apply it within a minute")
+        sign((), False)
+    published = bool(bootstraps) and client_session(ClientOptions(bootstraps), work)
+    holder = home.holder()
+    if needs_own_peer and home.paused_s is not None:
+        click.echo(f"The weights come from this home's peer, which is paused: peer resume{home.option}")
+    if (holder is not None and holder.live) or (published and not needs_own_peer):
+        click.echo("Connected peers receive it within a minute, the others when they are started again.")
     else:
         started = not flags["run"] or os.path.exists(home.manifest)
         options = ("" if started else f" --run {shlex.quote(flags['run'])}") + named(flags["home"])
-        click.echo(f"{done}; other peers learn it once this home's peer is connected: peer join{options}")
+        click.echo(f"It takes effect once this home's peer is connected: peer join{options}")
 
 
 def _which(flags: dict[str, Any]) -> tuple[Manifest, Home, list[str]]:

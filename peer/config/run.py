@@ -80,7 +80,7 @@ class Manifest:
     model: name of a preset, or the type of another model, such as "llama". config: the model's configuration, as
     `peer.models.configs` returns it. tokenizer: "bytes", "gpt2", or the absolute path of a tokenizer.json.
     init: hash of the initial weights (`peer.models.causal_lm.weights_hash_of_folder`); empty if they are drawn from
-    the seed. organizer: public key that signs the manifest and the access list; empty without one. closed: only
+    the seed. organizer: public key that signs the manifest and its amendments; empty without one. closed: only
     invited peers may take part, otherwise all but the blocked ones.
     A round has local_steps inner steps, or as many as a peer takes in round_seconds; exactly one of the two is set.
     """

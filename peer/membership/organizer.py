@@ -6,15 +6,22 @@ import fcntl
 import logging
 import os
 import re
+import shutil
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from statistics import median_low
 
 from peer.config.run import Manifest
 from peer.core.allowlist import MAX_LISTED_PEERS, AccessRules
 from peer.core.amendment import Amendment, Decay, Rollback, next_version
+from peer.core.peer_selection import Member
+from peer.core.state import all_finite
+from peer.monitoring.status import read_status
+from peer.storage import checkpoint
+from peer.system import files
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.membership.amendment_store import AmendmentStore
@@ -81,6 +88,11 @@ def organizer_key(home: Home, run: Manifest) -> Identity:
     )
 
 
+def own_peer_id(home: Home) -> str:
+    """Return the id of this home's peer; empty if it has none yet."""
+    return Identity.load(home.path).peer_id if os.path.exists(home.identity_key) else ""
+
+
 def resolve_peer_id(peer: str, known: Collection[str]) -> str:
     """Return the id of a peer that somebody has named, for one that is known by its beginning; raises `ConfigError`."""
     if _PEER_ID.fullmatch(peer):
@@ -90,11 +102,11 @@ def resolve_peer_id(peer: str, known: Collection[str]) -> str:
         return found[0]
     raise ConfigError(
         f"'{peer}' is no peer id, which has 32 letters and digits, nor the beginning of one that is there; list them "
-        "with: peer run members"
+        "with: peer run show"
     )
 
 
-def draft_amendment(home: Home, run: Manifest, known: Amendment, confirmed: bool, reset: bool) -> Amendment:
+def draft_amendment(home: Home, run: Manifest, known: Amendment, confirmed: bool, start_over: bool) -> Amendment:
     """Return the known amendment with the next version.
 
     Args:
@@ -102,12 +114,12 @@ def draft_amendment(home: Home, run: Manifest, known: Amendment, confirmed: bool
         run: The run.
         known: The newest amendment that the home or a peer had.
         confirmed: See `next_version`.
-        reset: Whether to start from the manifest if no amendment is known.
+        start_over: Whether to start from the manifest if no amendment is known.
 
     Raises:
-        ConfigError: If no amendment is known and `reset` is not set.
+        ConfigError: If no amendment is known and `start_over` is not set.
     """
-    if not known.version and not reset:
+    if not known.version and not start_over:
         raise ConfigError(
             f"the amendment of run {run.run_id} is not in this home, and no peer gave it, so nothing is changed; name "
             "a node of the swarm with --bootstrap. Only if no peer has it any more, add --start-over, which discards "
@@ -166,10 +178,60 @@ def with_rollback(draft: Amendment, run: Manifest, round: int, sha256: str) -> A
     return replace(draft, rollback=Rollback(draft.version, round, sha256), decay=decay)
 
 
-def agreed_round(rounds: Sequence[int], max_lag: int) -> int | None:
-    """Return the median of claimed rounds if a strict majority is within `max_lag` of it, else None."""
-    median = median_low(rounds or [0])
-    return median if 2 * sum(abs(each - median) <= max_lag for each in rounds) > len(rounds) else None
+def present_round(home: Home, run: Manifest, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
+    """Return the round that the swarm is at.
+
+    Other peers' rounds are claims, so they count only if this home's peer is not training, and only if a majority
+    agrees within `max_lag`. The home's latest checkpoint has one vote, and decides if there is no majority.
+
+    Raises:
+        ConfigError: If there is no majority and `strict` is set.
+    """
+    saved, holder, rollback = checkpoint.newest(home.path), home.holder(), amendment.rollback
+    if rollback and home.rollback.exists() and (saved is None or saved.generation < rollback.generation):
+        return rollback.round  # ordered, but not applied yet
+    if holder is not None and holder.live and (status := read_status(home)).started and not status.paused:
+        return status.round
+    votes = [member.round for member in connected if amendment.access.check(member.peer_id, run.closed) is None]
+    votes += [saved.round] if saved else []
+    median = median_low(votes or [0])
+    if 2 * sum(abs(vote - median) <= run.exchange.max_lag for vote in votes) > len(votes):
+        return median
+    if strict and votes:
+        raise ConfigError(
+            f"the present round is unclear: this home and the peers report {min(votes)} to {max(votes)}; try again "
+            f"while this home's peer trains: peer join{home.option}"
+        )
+    return saved.round if saved else 0
+
+
+def pin_checkpoint(home: Home, run: Manifest, path: Path) -> None:
+    """Verify a checkpoint and link or copy it to `Home.rollback`, where retention does not remove it.
+
+    Raises:
+        ConfigError: If it is damaged, not finite or of another run, or cannot be written. The earlier one then stays.
+    """
+    new, old = home.rollback.with_suffix(".new"), home.rollback.with_suffix(".old")
+    try:
+        shutil.rmtree(new, ignore_errors=True)
+        new.mkdir(mode=0o700)
+        for file in path.iterdir():
+            try:
+                os.link(file, new / file.name)
+            except OSError:  # another file system, or one without hard links
+                shutil.copyfile(file, new / file.name)
+        state = READ
+        if not all_finite(state.weights):
+            raise ConfigError(f"the weights of checkpoint '{path}' are not finite; choose an earlier one")
+        if home.rollback.exists():
+            shutil.rmtree(old, ignore_errors=True)
+            home.rollback.rename(old)
+        new.rename(home.rollback)
+        shutil.rmtree(old, ignore_errors=True)
+    except OSError as error:
+        raise ConfigError(f"cannot keep checkpoint '{path}': {files.disk_error_advice(error, home.path)}") from error
+    finally:
+        shutil.rmtree(new, ignore_errors=True)
 
 
 def sign_and_save(store: AmendmentStore, amendment: Amendment, key: Identity) -> None:

@@ -39,7 +39,9 @@ from peer.diagnostics import (
     choose_peers,
 )
 from peer.identity import Identity
-from peer.membership.amendment_store import AmendmentStore, change_access_list, create_run
+from peer.membership.amendment_store import AmendmentStore
+from peer.membership.organizer import create_run, with_access
+from peer.core.amendment import Amendment
 from peer.monitoring.status import Status
 from peer.net.base import IncomingStream, Member, Reachability
 from peer.statesync.run_config import RunConfigServer
@@ -171,7 +173,7 @@ def test_a_run_needs_others_and_a_closed_one_an_invitation(tmp_path: Path) -> No
     run = create_run(home, RUN, closed=True)
     access = AmendmentStore(run, home.amendment(run.run_id))
     key = Identity.load(home.path, home.organizer_key.name)
-    change_access_list(access, run, key, [ME.peer_id], True, time.time())
+    access.sign(with_access(Amendment(2), run, [ME.peer_id], True), key)
     levels = {peer_id: check_run(run, access, peer_id, 3).level for peer_id in (ME.peer_id, OTHER.peer_id, "")}
     assert levels == {ME.peer_id: "ok", OTHER.peer_id: "error", "": "error"}
 

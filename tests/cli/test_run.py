@@ -1,4 +1,4 @@
-"""cli/run.py creates runs and changes their access lists, here without a connection to the swarm."""
+"""cli/run.py creates runs and amends them, here without a connection to the swarm."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from peer.config.join_link import JoinLink
 from peer.config.run import Manifest
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.membership.amendment_store import AmendmentStore, resolve_peer_id
+from peer.membership.amendment_store import AmendmentStore
+from peer.membership.organizer import resolve_peer_id
 from peer.storage.home import Home
 from peer.system import files
 from tests.support.process_swarm import DEADLINE_S
@@ -37,7 +38,7 @@ def run(*arguments: str) -> str:
     return done.output
 
 
-def access_list(file: str = "a.toml") -> AmendmentStore:
+def stored(file: str = "a.toml") -> AmendmentStore:
     manifest = Manifest.load(Path(file))
     return AmendmentStore(manifest, Home("home").amendment(manifest.run_id))
 
@@ -45,7 +46,7 @@ def access_list(file: str = "a.toml") -> AmendmentStore:
 def allowed(file: str = "a.toml") -> list[bool]:
     """Return whether the organizer's peer, BEN and CAT may take part."""
     peers = (Identity.load(Path("home")).peer_id, BEN, CAT)
-    return [access_list(file).check(peer_id) is None for peer_id in peers]
+    return [stored(file).check(peer_id) is None for peer_id in peers]
 
 
 def test_a_new_run_has_its_organizers_key_and_a_join_link() -> None:
@@ -78,11 +79,11 @@ def test_an_open_run_refuses_a_blocked_peer_until_it_is_invited() -> None:
 def test_a_lost_access_list_is_only_replaced_on_request(folder: Path) -> None:
     run("new", "a.toml", "--model", "gpt-nano", "--closed")
     run("invite", BEN, "--run", "a.toml")
-    for path in (folder / "home").glob("access-list-*"):
+    for path in (folder / "home").glob("amendment-*"):
         path.unlink()
-    with pytest.raises(ConfigError, match=r"so nothing is changed; name a node .* --bootstrap\. Only if .* --new-list"):
+    with pytest.raises(ConfigError, match=r"so nothing is changed; name a node .* --bootstrap\. Only if .* --start-over"):
         run("invite", CAT, "--run", "a.toml")
-    run("block", BEN, "--run", "a.toml", "--new-list")
+    run("block", BEN, "--run", "a.toml", "--start-over")
     assert allowed() == [True, False, False]
     run("invite", CAT, "--run", "a.toml")
     assert allowed() == [True, False, True]
@@ -106,7 +107,7 @@ def test_a_connected_peer_can_be_named_by_the_first_8_characters_of_its_id() -> 
     assert resolve_peer_id(BEN[:8], [CAT, BEN]) == BEN
     assert resolve_peer_id(CAT, [BEN]) == CAT
     for unclear, known in ((BEN[:7], [BEN]), (BEN[:8], [CAT]), ("a" * 8, ["a" * 31 + "b", "a" * 32])):
-        with pytest.raises(ConfigError, match="peer run members"):
+        with pytest.raises(ConfigError, match="peer run show"):
             resolve_peer_id(unclear, known)
 
 
@@ -118,10 +119,10 @@ def test_a_run_from_a_manifest_keeps_its_settings_and_stays_closed(folder: Path)
     assert (manifest.rounds, manifest.closed) == (7, True)
 
 
-def test_members_shows_the_access_list_before_the_run_begins() -> None:
+def test_show_lists_the_access_list_before_the_run_begins() -> None:
     run("new", "a.toml", "--model", "gpt-nano", "--closed")
     run("invite", BEN, "--run", "a.toml")
-    assert f"{BEN}  not connected\n" in run("members", "--run", "a.toml")
+    assert f"{BEN}  not connected\n" in run("show", "--run", "a.toml")
 
 
 def test_simultaneous_changes_of_the_access_list_are_all_kept() -> None:
@@ -132,7 +133,7 @@ def test_simultaneous_changes_of_the_access_list_are_all_kept() -> None:
         for peer_id in (BEN, CAT)
     ]
     assert [command.wait(DEADLINE_S) for command in commands] == [0, 0]
-    assert access_list().rules.peers == {BEN, CAT}
+    assert stored().current.access.peers == {BEN, CAT}
 
 
 def test_an_access_list_that_cannot_be_written_is_not_changed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -179,7 +180,7 @@ def test_a_changed_manifest_has_no_valid_signature(folder: Path) -> None:
     signed = (folder / "a.toml").read_text()
     (folder / "a.toml").write_text(signed.replace("rounds = ", "rounds = 1"))
     with pytest.raises(ConfigError, match=r"a.toml': the signature of its organizer is not valid, .* remove the lines"):
-        run("members", "--run", "a.toml")
+        run("show", "--run", "a.toml")
     own = "".join(line for line in signed.splitlines(True) if not line.startswith(("organizer", "signature")))
     (folder / "draft.toml").write_text(own)
     run("new", "b.toml", "--run", "draft.toml")

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.allowlist import AccessRules, join_parts, signed_content
+from peer.core.allowlist import AccessRules, join_parts
+from peer.core.amendment import signed_content
 from peer.identity import peer_id_of
 
 ANN, BEN = "a" * 32, "b" * 32
@@ -20,7 +21,7 @@ NONE = AccessRules()
     [(False, False, ""), (False, True, "blocked"), (True, False, "uninvited"), (True, True, "")],
 )
 def test_a_list_invites_to_a_closed_run_and_blocks_in_an_open_one(closed: bool, listed: bool, reason: str) -> None:
-    refusal = AccessRules(1, frozenset({ANN} if listed else {BEN})).check(ANN, closed)
+    refusal = AccessRules(frozenset({ANN} if listed else {BEN})).check(ANN, closed)
     assert ("" if refusal is None else refusal.reason) == reason
     assert refusal is None or f"peer run invite {ANN}" in refusal.detail
 
@@ -36,23 +37,23 @@ def ids(numbers: Iterable[int]) -> frozenset[str]:
 
 @given(st.sets(st.integers(0, 300)), st.sets(st.integers(0, 300)))
 def test_the_parts_that_differ_make_one_list_out_of_any_other(old: set[int], new: set[int]) -> None:
-    mine, newer = AccessRules(1, ids(old)), AccessRules(2, ids(new))
+    mine, newer = AccessRules(ids(old)), AccessRules(ids(new))
     changed = newer.differences(mine.hashes)
     assert len(changed) <= len(old ^ new)
     parts = [changed.get(number, part) for number, part in enumerate(mine.parts)]
     assert join_parts(parts) == newer.peers
-    assert signed_content("run", 2, parts) == signed_content("run", 2, newer.parts)
+    assert tuple(parts) == newer.parts
 
 
 def test_a_peer_without_a_list_gets_all_parts() -> None:
-    rules = AccessRules(1, ids(range(1000)))
+    rules = AccessRules(ids(range(1000)))
     for hashes in (b"", AccessRules().hashes):
         assert join_parts(rules.differences(hashes).values()) == rules.peers
 
 
 def test_a_signature_is_for_one_run_version_and_list() -> None:
     contents = {
-        signed_content(run_id, version, AccessRules(0, ids(numbers)).parts)
+        signed_content(run_id, version, AccessRules(ids(numbers)).parts, b"{}")
         for run_id in ("a" * 32, "b" * 32)
         for version in (1, 2)
         for numbers in ((), (1,), (2,), (1, 2))

@@ -1,4 +1,4 @@
-"""`peer.membership.amendment_store`: peers follow the newest list that the run's organizer has signed."""
+"""`peer.membership.amendment_store`: peers follow the newest amendment that the run's organizer has signed."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from peer.config.run import Manifest
-from peer.core.allowlist import AccessRules, signed_content
+from peer.core.allowlist import AccessRules
+from peer.core.amendment import Amendment, signed_content
 from peer.core.peer_selection import Member
 from peer.errors import ProtocolError
 from peer.identity import Identity, peer_id_of
-from peer.membership import access_list
+from peer.membership import amendment_store
 from peer.membership.amendment_store import ANSWER_TIMEOUT_S, AmendmentStore
 from peer.monitoring.status import read_status
 from peer.net.base import IncomingStream
@@ -35,21 +36,21 @@ def organized_run(closed: bool) -> Manifest:
 def new_list(run: Manifest, version: int, *peers: str, file: Path | None = None) -> AmendmentStore:
     """Return a list as its organizer signs it. file: where it is kept."""
     access = AmendmentStore(run, file)
-    access.sign(AccessRules(version, frozenset(peers)), ORGANIZER)
+    access.sign(Amendment(version, AccessRules(frozenset(peers))), ORGANIZER)
     access.save()
     return access
 
 
-def signed(run: Manifest, version: int, *peers: str, by: Identity = ORGANIZER) -> AmendmentUpdate:
-    parts = AccessRules(version, frozenset(peers)).differences(b"")
-    content = signed_content(run.run_id, version, list(parts.values()))
-    return AmendmentUpdate(version=version, parts=parts, signature=by.sign(content))
+def signed(run: Manifest, version: int, *peers: str, by: Identity = ORGANIZER, terms: bytes = b"{}") -> AmendmentUpdate:
+    parts = AccessRules(frozenset(peers)).differences(b"")
+    content = signed_content(run.run_id, version, list(parts.values()), terms)
+    return AmendmentUpdate(version=version, parts=parts, terms=terms, signature=by.sign(content))
 
 
 async def publish(hub: MemoryHub, access: AmendmentStore) -> None:
     """Pass a list on as an organizer that leaves at once."""
     network = await start_client(hub, "organizer")
-    assert await access.publish(network)
+    assert await access.synchronize(network)
     await network.close()
 
 
@@ -69,7 +70,7 @@ async def serve_list(hub: MemoryHub, name: str, run: Manifest, access: Amendment
 
 @pytest.fixture
 def frequent_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(access_list, "COMPARE_S", 0.05)
+    monkeypatch.setattr(amendment_store, "COMPARE_S", 0.05)
 
 
 @pytest.mark.usefixtures("frequent_refresh")
@@ -132,18 +133,32 @@ async def test_no_older_or_foreign_list_is_accepted_also_after_a_restart(tmp_pat
     run, other_run = organized_run(closed=False), organized_run(closed=True)
     new_list(run, 5, BEN, file=tmp_path / "list")
     older, newer = signed(run, 4), signed(run, 6, CAT)
-    moved = AmendmentUpdate(version=7, parts=newer.parts, signature=newer.signature)
-    foreign = [signed(run, 6, CAT, by=IMPOSTOR), signed(other_run, 6, CAT), moved]
+    moved = AmendmentUpdate(version=7, parts=newer.parts, terms=newer.terms, signature=newer.signature)
+    edited = AmendmentUpdate(version=6, parts=newer.parts, terms=b'{"rounds":1}', signature=newer.signature)
+    foreign = [edited, signed(run, 6, CAT, by=IMPOSTOR), signed(other_run, 6, CAT), moved]
     access = AmendmentStore(run, tmp_path / "list")
     assert not any(map(access.merge, [older, signed(run, 5), *foreign]))
-    assert access.rules == AccessRules(5, frozenset({BEN}))
-    assert access.merge(newer) and access.rules == AccessRules(6, frozenset({CAT}))
+    assert access.current == Amendment(5, AccessRules(frozenset({BEN})))
+    assert access.merge(newer) and access.current == Amendment(6, AccessRules(frozenset({CAT})))
+
+
+@pytest.mark.parametrize(
+    "terms",
+    [
+        *(b"", b"[]", b'{"rounds":0}', b'{"rounds":1000000001}', b'{"lr":NaN}', b'{"lr":11}'),
+        b'{"decay":{"start":1,"end":2,"factor":1.5}}',
+        b'{"rollback":{"generation":1,"round":1,"sha256":"../x"}}',
+    ],
+)
+def test_signed_terms_out_of_bounds_are_ignored(terms: bytes) -> None:
+    run = organized_run(closed=False)
+    assert not AmendmentStore(run).merge(signed(run, 1, terms=terms))
 
 
 @pytest.mark.parametrize("damage", [b"", b"\xff", b"x" * 100])
 def test_a_damaged_file_is_no_list(tmp_path: Path, damage: bytes) -> None:
     (tmp_path / "list").write_bytes(damage)
-    assert AmendmentStore(organized_run(closed=True), tmp_path / "list").rules == AccessRules()
+    assert AmendmentStore(organized_run(closed=True), tmp_path / "list").current == Amendment()
 
 
 async def test_a_daemon_follows_a_list_that_a_command_has_changed_in_its_home(tmp_path: Path) -> None:
@@ -158,10 +173,10 @@ async def test_whoever_of_two_peers_is_behind_gets_the_newer_list(tmp_path: Path
     run, hub = organized_run(closed=True), MemoryHub()
     served, own = new_list(run, 2, BEN), AmendmentStore(run, tmp_path / "list")
     network = await serve_list(hub, "ben", run, served), await start_client(hub, "ann")
-    assert await own.refresh(network[1]) and own.rules == served.rules
-    assert AmendmentStore(run, tmp_path / "list").rules == served.rules
-    own.sign(AccessRules(3, frozenset({CAT})), ORGANIZER)
-    assert await own.publish(network[1]) and served.rules == own.rules
+    assert await own.refresh(network[1]) and own.current == served.current
+    assert AmendmentStore(run, tmp_path / "list").current == served.current
+    own.sign(Amendment(3, AccessRules(frozenset({CAT}))), ORGANIZER)
+    assert await own.synchronize(network[1]) and served.current == own.current
 
 
 class Babbler:
@@ -194,11 +209,11 @@ async def test_an_invitation_to_10000_peers_costs_each_3_kb_and_a_joiner_gets_th
     await serve_list(hub, "ben", run, served)
     network = await start_client(hub, "ann")
     for size_bytes, version in ((210_000, 1), (3_000, 2), (1_100, 2)):  # the list, one more peer, nothing new
-        if version > served.rules.version:
-            served.sign(AccessRules(version, frozenset({*peers, ANN})), ORGANIZER)
+        if version > served.current.version:
+            served.sign(Amendment(version, AccessRules(frozenset({*peers, ANN}))), ORGANIZER)
         before = network.transferred_bytes
         await own.refresh(network)
-        assert own.rules == served.rules
+        assert own.current == served.current
         assert network.transferred_bytes - before < size_bytes
 
 
@@ -212,9 +227,9 @@ async def test_a_change_that_one_peer_knows_reaches_all(tmp_path: Path) -> None:
         for number, access in enumerate(lists):
             network = await serve_list(hub, str(number), run, access)
             tasks.append(group.create_task(access.follow(network, tuple, partial(told.append, access))))
-        lists[0].sign(AccessRules(2, frozenset({BEN})), ORGANIZER)
+        lists[0].sign(Amendment(2, AccessRules(frozenset({BEN}))), ORGANIZER)
         async with asyncio.timeout(DEADLINE_S):
-            while {access.rules.version for access in told} != {2} or len({*map(id, told)}) < len(lists):
+            while {access.current.version for access in told} != {2} or len({*map(id, told)}) < len(lists):
                 await asyncio.sleep(0)
         for task in tasks:
             task.cancel()

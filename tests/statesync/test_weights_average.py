@@ -11,6 +11,7 @@ import torch
 
 from peer.config.run import Manifest
 from peer.core.allowlist import AccessRules
+from peer.core.amendment import Amendment, signed_content
 from peer.core.state import Tensors
 from peer.errors import Unreachable
 from peer.membership.member_list import MemberList
@@ -28,7 +29,7 @@ ORGANIZED = replace(RUN, organizer="00" * 32)
 async def average(hub: MemoryHub, count: int, run: Manifest = RUN, rules: AccessRules | None = None) -> AveragedWeights:
     """Average weights as a client that takes no part in the run."""
     members = MemberList(await start_client(hub, "client"), run)
-    members.amendments.rules = rules or AccessRules()
+    members.amendments.current = Amendment(access=rules or AccessRules())
     return await WeightsAverager(run, members, state_layout(run, SHAPES, weights_only=True), 0.2).average(count)
 
 
@@ -92,7 +93,7 @@ async def test_fewer_than_wanted_are_averaged_and_none_at_all_is_an_error() -> N
 async def test_blocked_peers_are_not_asked() -> None:
     hub = MemoryHub()
     ann, _ = await start_donors(hub, ORGANIZED, ann=12, ben=10)
-    assert names(await average(hub, 2, ORGANIZED, AccessRules(1, frozenset({"ann"})))) == ["ben"]
+    assert names(await average(hub, 2, ORGANIZED, Amendment(1, AccessRules(frozenset({"ann"}))))) == ["ben"]
     assert ann.served == 0
 
 
@@ -101,7 +102,7 @@ async def test_a_download_ends_when_the_client_is_blocked() -> None:
     (ann,) = await start_donors(hub, ORGANIZED, ann=10)
 
     async def block(donor: FakeDonor, message: Message) -> None:
-        donor.members.amendments.rules = AccessRules(1, frozenset({"client"}))
+        donor.members.amendments.current = Amendment(1, AccessRules(frozenset({"client"})))
 
     ann.fault = block
     with pytest.raises(Unreachable, match="blocked"):

@@ -18,7 +18,8 @@ from hypothesis import strategies as st
 
 from peer.config.join_link import PREFIX, JoinLink
 from peer.config.run import Manifest
-from peer.core.allowlist import AccessRules, signed_content
+from peer.core.allowlist import AccessRules
+from peer.core.amendment import Amendment, signed_content
 from peer.core.compression import parse_codec
 from peer.core.negotiation import LADDER, LocalState, Terms, agree_on_terms, check_answer, check_offer
 from peer.core.warm_start import Allocation
@@ -126,9 +127,9 @@ ADDRESSES = tuple(
     )
 )
 RUN = Manifest.preset("gpt-nano")
-ORGANIZED, INVITED = RUN.sign(ME, closed=True), AccessRules(3, frozenset({ME.peer_id}))
+ORGANIZED, INVITED = RUN.sign(ME, closed=True), Amendment(3, AccessRules(frozenset({ME.peer_id})), rounds=20)
 CHANGE = wire.AmendmentUpdate(
-    version=3, parts=INVITED.differences(b""), signature=ME.sign(signed_content(ORGANIZED.run_id, 3, INVITED.parts))
+    version=3, parts=INVITED.access.differences(b""), terms=INVITED.encode_terms(), signature=ME.sign(signed_content(ORGANIZED.run_id, 3, INVITED.access.parts, INVITED.encode_terms()))
 ).SerializeToString()
 LLAMA = """{"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 2, "vocab_size": 257,
  "architectures": ["LlamaForCausalLM"], "rope_scaling": {"factor": 8.0, "rope_type": "linear"}, "rms_norm_eps": 1e-6}"""
@@ -151,7 +152,7 @@ def signed(content: Message | bytes, domain: bytes = RECORD_DOMAIN) -> bytes:
 def _read_amendment_update(content: bytes) -> None:
     access = AmendmentStore(ORGANIZED)
     if access.merge(wire.AmendmentUpdate.FromString(content)):
-        assert access.rules == INVITED
+        assert access.current == INVITED
 
 
 def _read_join_link(content: bytes) -> None:
@@ -204,7 +205,7 @@ PARSERS = (
     Parser("message", damaged(MESSAGES), wire.Message.FromString, (DecodeError,)),
     Parser("record", damaged([signed(RECORD)]) | worded(RECORD).map(signed), open_record),
     Parser("record inside", damaged([RECORD.SerializeToString()]).map(signed), open_record),
-    Parser("access list", damaged([CHANGE]), _read_amendment_update, (DecodeError,)),
+    Parser("amendment", damaged([CHANGE]), _read_amendment_update, (DecodeError,)),
     Parser("link", damaged([LINK[:50], LINK]), _read_join_link, (ConfigError,)),
     Parser(
         "run",

@@ -87,7 +87,7 @@ def test_an_organizer_starts_a_closed_run_invites_a_peer_and_blocks_it(swarm: Pr
 
     assert "1 peer invited" in run_peer("run", "invite", ben_id, "--home", ann).stdout
     swarm.wait_for_exchanges("ann", "ben")
-    assert f"{ben_id}  at round" in run_peer("run", "members", "--home", ann).stdout
+    assert f"{ben_id}  at round" in run_peer("run", "show", "--home", ann).stdout
 
     assert "1 peer blocked" in run_peer("run", "block", ben_id, "--home", ann).stdout
     swarm.until(lambda: len(swarm.events("ben", "pause")) == 2)
