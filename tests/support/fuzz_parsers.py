@@ -18,13 +18,14 @@ from hypothesis import strategies as st
 
 from peer.config.join_link import PREFIX, JoinLink
 from peer.config.run import Manifest
-from peer.core.allowlist import AccessRules, signed_content
+from peer.core.allowlist import AccessRules
+from peer.core.amendment import Amendment, signed_content
 from peer.core.compression import parse_codec
 from peer.core.negotiation import LADDER, LocalState, Terms, agree_on_terms, check_answer, check_offer
 from peer.core.warm_start import Allocation
 from peer.errors import ConfigError, ProtocolError, Unreachable, refusal_from_peer
 from peer.identity import Identity
-from peer.membership.access_list import AccessList
+from peer.membership.amendment_store import AmendmentStore
 from peer.models import configs
 from peer.net import tls
 from peer.net.addresses import parse_address, parse_multiaddr, parse_peer, with_key
@@ -126,9 +127,9 @@ ADDRESSES = tuple(
     )
 )
 RUN = Manifest.preset("gpt-nano")
-ORGANIZED, INVITED = RUN.sign(ME, closed=True), AccessRules(3, frozenset({ME.peer_id}))
-CHANGE = wire.AccessChange(
-    version=3, parts=INVITED.differences(b""), signature=ME.sign(signed_content(ORGANIZED.run_id, 3, INVITED.parts))
+ORGANIZED, INVITED = RUN.sign(ME, closed=True), Amendment(3, AccessRules(frozenset({ME.peer_id})), rounds=20)
+CHANGE = wire.AmendmentUpdate(
+    version=3, parts=INVITED.access.differences(b""), terms=INVITED.encode_terms(), signature=ME.sign(signed_content(ORGANIZED.run_id, 3, INVITED.access.parts, INVITED.encode_terms()))
 ).SerializeToString()
 LLAMA = """{"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 2, "vocab_size": 257,
  "architectures": ["LlamaForCausalLM"], "rope_scaling": {"factor": 8.0, "rope_type": "linear"}, "rms_norm_eps": 1e-6}"""
@@ -148,10 +149,10 @@ def signed(content: Message | bytes, domain: bytes = RECORD_DOMAIN) -> bytes:
     return record.SerializeToString()
 
 
-def _read_access_change(content: bytes) -> None:
-    access = AccessList(ORGANIZED)
-    if access.merge(wire.AccessChange.FromString(content)):
-        assert access.rules == INVITED
+def _read_amendment_update(content: bytes) -> None:
+    access = AmendmentStore(ORGANIZED)
+    if access.merge(wire.AmendmentUpdate.FromString(content)):
+        assert access.current == INVITED
 
 
 def _read_join_link(content: bytes) -> None:
@@ -204,7 +205,7 @@ PARSERS = (
     Parser("message", damaged(MESSAGES), wire.Message.FromString, (DecodeError,)),
     Parser("record", damaged([signed(RECORD)]) | worded(RECORD).map(signed), open_record),
     Parser("record inside", damaged([RECORD.SerializeToString()]).map(signed), open_record),
-    Parser("access list", damaged([CHANGE]), _read_access_change, (DecodeError,)),
+    Parser("amendment", damaged([CHANGE]), _read_amendment_update, (DecodeError,)),
     Parser("link", damaged([LINK[:50], LINK]), _read_join_link, (ConfigError,)),
     Parser(
         "run",

@@ -1,0 +1,247 @@
+"""What the organizer of a run does: create it, and draft and sign amendments. The key is HOME/organizer.key."""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import re
+import shutil
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from statistics import median_low
+
+from peer.config.run import Manifest
+from peer.core.allowlist import MAX_LISTED_PEERS, AccessRules
+from peer.core.amendment import Amendment, Decay, Rollback, next_version
+from peer.core.peer_selection import Member
+from peer.core.state import all_finite
+from peer.monitoring.status import read_status
+from peer.storage import checkpoint
+from peer.system import files
+from peer.errors import ConfigError
+from peer.identity import Identity
+from peer.membership.amendment_store import AmendmentStore
+from peer.optim.inner import amended_lr_factor, check_schedule
+from peer.storage.home import Home
+
+logger = logging.getLogger(__name__)
+
+SHORT_ID = 8
+"""Letters by which logs name a peer."""
+
+_PEER_ID = re.compile("[a-z2-7]{32}")
+
+
+def create_run(home: Home, run: Manifest, closed: bool) -> Manifest:
+    """Return a run as one of this home's organizer, whose key is made if there is none; raises `ConfigError`.
+
+    The run begins with `first_amendment`, so that an amendment that is missing later is known to be lost.
+    """
+    home.create()
+    if os.path.exists(home.manifest):
+        owner = Manifest.load(home.manifest)
+        raise ConfigError(
+            f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}); give the new run a folder of its own "
+            "with --home"
+        )
+    key = Identity.load(home.path, home.organizer_key.name)
+    run = run.sign(key, closed)
+    store = AmendmentStore(run, home.amendment(run.run_id))
+    if not store.current.version:
+        # Version 1: creating the same run again from a copy of the key must not undo its amendments.
+        sign_and_save(store, first_amendment(home, run), key)
+    return run
+
+
+def first_amendment(home: Home, run: Manifest) -> Amendment:
+    """Return an amendment that changes nothing, except that it invites this home's peer to a closed run."""
+    return Amendment(1, AccessRules(frozenset([Identity.load(home.path).peer_id] if run.closed else [])))
+
+
+@contextmanager
+def amendment_lock(home: Home) -> Iterator[None]:
+    """Serialize the commands that amend a run from this home, so that each builds on the previous one."""
+    with home.organizer_key.open("rb") as key:  # the kernel lets go of the lock when the process ends
+        try:
+            fcntl.flock(key, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            logger.info("another command is amending the run; this one waits for it")
+            fcntl.flock(key, fcntl.LOCK_EX)
+        yield
+
+
+def organizer_key(home: Home, run: Manifest) -> Identity:
+    """Return the key by which a run is organized; raises `ConfigError` when it isn't in this home."""
+    if not run.organizer:
+        raise ConfigError(f"run {run.run_id} ({run.name}) has no organizer; begin one that has with: peer run new FILE")
+    if os.path.exists(home.organizer_key):
+        key = Identity.load(home.path, home.organizer_key.name)
+        if key.public_key.hex() == run.organizer:
+            return key
+    raise ConfigError(
+        f"the key of run {run.run_id} ({run.name}) is not in home '{home.path}'; only its organizer can do this: name "
+        "the folder that has organizer.key with --home"
+    )
+
+
+def own_peer_id(home: Home) -> str:
+    """Return the id of this home's peer; empty if it has none yet."""
+    return Identity.load(home.path).peer_id if os.path.exists(home.identity_key) else ""
+
+
+def resolve_peer_id(peer: str, known: Collection[str]) -> str:
+    """Return the id of a peer that somebody has named, for one that is known by its beginning; raises `ConfigError`."""
+    if _PEER_ID.fullmatch(peer):
+        return peer
+    found = [each for each in known if each.startswith(peer)] if len(peer) >= SHORT_ID else []
+    if len(found) == 1:
+        return found[0]
+    raise ConfigError(
+        f"'{peer}' is no peer id, which has 32 letters and digits, nor the beginning of one that is there; list them "
+        "with: peer run show"
+    )
+
+
+def draft_amendment(home: Home, run: Manifest, known: Amendment, confirmed: bool, start_over: bool) -> Amendment:
+    """Return the known amendment with the next version.
+
+    Args:
+        home: The organizer's home.
+        run: The run.
+        known: The newest amendment that the home or a peer had.
+        confirmed: See `next_version`.
+        start_over: Whether to start from the manifest if no amendment is known.
+
+    Raises:
+        ConfigError: If no amendment is known and `start_over` is not set.
+    """
+    if not known.version and not start_over:
+        raise ConfigError(
+            f"the amendment of run {run.run_id} is not in this home, and no peer gave it, so nothing is changed; name "
+            "a node of the swarm with --bootstrap. Only if no peer has it any more, add --start-over, which discards "
+            "the access list and all other earlier changes"
+        )
+    base = known if known.version else first_amendment(home, run)
+    return replace(base, version=next_version(known.version, time.time(), confirmed))
+
+
+def with_access(draft: Amendment, run: Manifest, peers: Collection[str], invite: bool) -> Amendment:
+    """Invite or block peers; raises `ConfigError` if the access list becomes too long."""
+    listed = draft.access.peers | set(peers) if invite == run.closed else draft.access.peers - set(peers)
+    if len(listed) > MAX_LISTED_PEERS:
+        raise ConfigError(f"the access list would have {len(listed)} peers, more than {MAX_LISTED_PEERS}; remove some")
+    return replace(draft, access=AccessRules(listed))
+
+
+def with_rounds(draft: Amendment, run: Manifest, present: int, rounds: int) -> Amendment:
+    """Set the length of a run that is at round `present`, and cancel an early finish.
+
+    Raises:
+        ConfigError: If these rounds are done already, or are too few for the schedule.
+    """
+    if rounds <= present:
+        raise ConfigError(
+            f"the run is at round {present} already; give --rounds a larger total, or end the run with --finish-in"
+        )
+    if check_schedule(run.schedule, rounds) is not None:
+        raise ConfigError(f"{rounds} rounds are too few for the run's warm-up and decay; give more, or use --finish-in")
+    return replace(draft, rounds=rounds, decay=None)
+
+
+def with_finish(draft: Amendment, run: Manifest, present: int, rounds: int) -> Amendment:
+    """End a run `rounds` rounds after round `present`, decaying from the learning rate that it has there.
+
+    Raises:
+        ConfigError: If the run has not begun, or would end earlier anyway.
+    """
+    last, end = draft.last_round(run.rounds), present + rounds
+    if not present:
+        raise ConfigError("no finished round is known; name a node of the swarm with --bootstrap, or use --rounds")
+    if present >= last or end > (draft.rounds or run.rounds):
+        raise ConfigError(f"the run is at round {present} and ends at round {last}; extend it with --rounds {end}")
+    return replace(draft, decay=Decay(present, end, amended_lr_factor(run.schedule, run.rounds, draft, present)))
+
+
+def with_rollback(draft: Amendment, run: Manifest, round: int, sha256: str) -> Amendment:
+    """Order a rollback to a checkpoint, and cancel an early finish that began after it.
+
+    Raises:
+        ConfigError: If the checkpoint is beyond the end of the run.
+    """
+    if round > (last := draft.last_round(run.rounds)):
+        raise ConfigError(f"the checkpoint is of round {round}, but the run ends at {last}; extend the run first")
+    decay = draft.decay if draft.decay and draft.decay.start <= round else None
+    return replace(draft, rollback=Rollback(draft.version, round, sha256), decay=decay)
+
+
+def present_round(home: Home, run: Manifest, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
+    """Return the round that the swarm is at.
+
+    Other peers' rounds are claims, so they count only if this home's peer is not training, and only if a majority
+    agrees within `max_lag`. The home's latest checkpoint has one vote, and decides if there is no majority.
+
+    Raises:
+        ConfigError: If there is no majority and `strict` is set.
+    """
+    saved, holder, rollback = checkpoint.newest(home.path), home.holder(), amendment.rollback
+    if rollback and home.rollback.exists() and (saved is None or saved.generation < rollback.generation):
+        return rollback.round  # ordered, but not applied yet
+    if holder is not None and holder.live and (status := read_status(home)).started and not status.paused:
+        return status.round
+    votes = [member.round for member in connected if amendment.access.check(member.peer_id, run.closed) is None]
+    votes += [saved.round] if saved else []
+    median = median_low(votes or [0])
+    if 2 * sum(abs(vote - median) <= run.exchange.max_lag for vote in votes) > len(votes):
+        return median
+    if strict and votes:
+        raise ConfigError(
+            f"the present round is unclear: this home and the peers report {min(votes)} to {max(votes)}; try again "
+            f"while this home's peer trains: peer join{home.option}"
+        )
+    return saved.round if saved else 0
+
+
+def pin_checkpoint(home: Home, run: Manifest, path: Path) -> None:
+    """Verify a checkpoint and link or copy it to `Home.rollback`, where retention does not remove it.
+
+    Raises:
+        ConfigError: If it is damaged, not finite or of another run, or cannot be written. The earlier one then stays.
+    """
+    new, old = home.rollback.with_suffix(".new"), home.rollback.with_suffix(".old")
+    try:
+        shutil.rmtree(new, ignore_errors=True)
+        new.mkdir(mode=0o700)
+        for file in path.iterdir():
+            try:
+                os.link(file, new / file.name)
+            except OSError:  # another file system, or one without hard links
+                shutil.copyfile(file, new / file.name)
+        state = READ
+        if not all_finite(state.weights):
+            raise ConfigError(f"the weights of checkpoint '{path}' are not finite; choose an earlier one")
+        if home.rollback.exists():
+            shutil.rmtree(old, ignore_errors=True)
+            home.rollback.rename(old)
+        new.rename(home.rollback)
+        shutil.rmtree(old, ignore_errors=True)
+    except OSError as error:
+        raise ConfigError(f"cannot keep checkpoint '{path}': {files.disk_error_advice(error, home.path)}") from error
+    finally:
+        shutil.rmtree(new, ignore_errors=True)
+
+
+def sign_and_save(store: AmendmentStore, amendment: Amendment, key: Identity) -> None:
+    """Sign an amendment and save it in the home, before any peer sees it; raises `ConfigError`."""
+    if not store.sign(amendment, key):
+        raise ConfigError("a value is out of range, so nothing is changed; see --help")
+    try:
+        store.save()
+    except OSError as error:
+        raise ConfigError(
+            f"the amendment cannot be kept in this home ({error.strerror}), so nothing is changed; free some space "
+            "there, or make it writable"
+        ) from error
