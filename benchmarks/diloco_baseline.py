@@ -142,7 +142,7 @@ def join(run: Manifest, home: Home, host: str, number: int, peers: int, bootstra
     averager = HivemindAverager([x.shape for x in state.weights.values()], host, peers, [bootstrap], run.run_id)
     (home.path / "started").touch()
     wait_for_file("started", home, peers)
-    state.origin = loaded.origin
+    state.origin = loaded.trainer.state.origin
     trainer.set_shard(number % run.data.shards)
     print_event("start")
     trainer.begin_round()

@@ -64,6 +64,7 @@ from peer.training.gradient_accumulation import GradientAccumulator
 from peer.training.loop import TrainingLoop
 from peer.training.placement import PartwiseOptimizer, to_main_memory, trace_pass
 from peer.training.setup import set_up_training
+from peer.training.validator import Validator
 from peer.units import size
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
@@ -237,7 +238,8 @@ def beside_training(
         config = Config(home=folder, device=str(backend.device), compile=backend.compiled)
         setup, events = set_up_training(config, run, Home(folder)), EventLog(folder / "events.jsonl")
         checkpoints = Checkpointer(folder, run.run_id, events)
-        loop = TrainingLoop(setup.trainer, setup.guard, checkpoints, lambda stats: None)
+        validator = Validator(setup.trainer, setup.validation_set, events)
+        loop = TrainingLoop(setup.trainer, setup.guard, validator, checkpoints, lambda stats: None)
         training = loop.start(run.rounds, lambda: False)
         try:
             return await asyncio.to_thread(check, loop)

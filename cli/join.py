@@ -85,6 +85,20 @@ def whole_link(context: click.Context, parameter: click.Parameter, parts: tuple[
     help="Stop after N rounds.  [default: at the end of the run]",
 )
 @option(
+    "--checkpoint",
+    group="Run",
+    metavar="NAME",
+    help="Continue from this checkpoint: best, replaced, a round or a folder; see `peer checkpoints`. Other peers "
+    "follow if its validation loss is lower than theirs.  [default: latest]",
+)
+@option(
+    "--serve",
+    is_flag=True,
+    default=None,
+    group="Run",
+    help="Stay online when the run is over, so that latecomers learn that and can fetch the model.",
+)
+@option(
     "--bootstrap",
     group="Network",
     multiple=True,

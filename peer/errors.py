@@ -15,9 +15,9 @@ import re
 from dataclasses import dataclass
 
 _REASONS = """
-    address alone blocked busy checksum codec crossing gpu harmful hours identity in-doubt lag late lost
-    malformed non-finite origin out-of-order oversized paused proportion protocol quality quota replayed resting rollback
-    run self shunned silent spent starting state-sync stopping too-many truncated uninvited unreachable
+    address alone blocked busy checksum codec crossing finished gpu harmful hours identity in-doubt lag late lost
+    malformed non-finite origin out-of-order oversized paused proportion protocol quality quota replayed resting
+    rollback run self shunned silent spent starting state-sync stopping too-many truncated uninvited unreachable
 """
 
 REASONS = frozenset(_REASONS.split())

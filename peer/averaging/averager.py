@@ -73,7 +73,7 @@ class Averager:
     def __init__(
         self, config: Config, run: Manifest, members: MemberList, loop: TrainingLoop, events: EventLog
     ) -> None:
-        self._run, self._members, self._progress = run, members, loop.trainer
+        self._run, self._members, self._loop, self._progress = run, members, loop, loop.trainer
         self.link = LinkEstimates(max_bits_per_s=config.max_upload)
         self._view = WeightsView(loop.trainer.state, loop.trainer.weights_lock)
         self._planner = Planner(
@@ -175,7 +175,9 @@ class Averager:
         """Begin an exchange if one is due; False if there is no partner."""
         plan = self._planner.plan
         self._stats.planned(plan, self.link, self._progress.round)
-        if self._leaving or self._suspended or self._pending >= MAX_ACTIVE or len(self._open) >= MAX_OPEN:
+        if self._leaving or self._suspended or self._loop.is_serving:
+            return True
+        if self._pending >= MAX_ACTIVE or len(self._open) >= MAX_OPEN:
             return True
         if self._schedule.spent(plan.round_bytes) or not self._schedule.due(plan.exchanges, len(self._active)):
             return True
@@ -300,6 +302,8 @@ class Averager:
         """Return the terms of an offered exchange, or why it is declined."""
         if self._leaving:
             return Refusal("stopping", "this peer is leaving the swarm; ask another peer")
+        if self._loop.is_serving:
+            return Refusal("finished", "the run is over, and its final model is no longer averaged")
         if self._stats.scores.is_banned(offer.peer_id, time.monotonic()):
             return Refusal("shunned", "this peer was sent too much that it had to refuse; ask others")
         if offer.exchange_id in self._outcomes:
@@ -328,7 +332,7 @@ class Averager:
     async def _run_protocol(self, exchange: Exchange, stream: Stream) -> None:
         assert exchange.protocol is not None
         exchange.model_norm = await asyncio.to_thread(self._view.norm)
-        refusal = LEAVING if self._leaving else self._members.check_access(exchange.partner)
+        refusal = LEAVING if self._leaving or self._suspended else self._members.check_access(exchange.partner)
         if refusal is not None:
             exchange.abandon(refusal)
         slower_s = max(exchange.partner_compute_ms, self._schedule.compute_ms) / 1000

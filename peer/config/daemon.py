@@ -52,7 +52,8 @@ class Config:
     hours: when to take part, by the local clock; None: always. share: of the measured bandwidth that exchanges may use.
     relay: help peers that cannot be dialled. guard: test every delta on held-out text. metrics: host and port of the
     Prometheus endpoint. web: serve a page in the browser. log: trackers, "tensorboard", "wandb" or "wandb:PROJECT".
-    json: print events as JSON.
+    json: print events as JSON. serve: keep serving the model when the run is over. checkpoint: continue from this one
+    instead of the latest.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -82,6 +83,8 @@ class Config:
     relay: bool = True
     metrics: Annotated[tuple[str, int], BeforeValidator(toml.from_text(parse_listen))] | None = None
     web: bool = False
+    serve: bool = False
+    checkpoint: str | None = None
     log: tuple[Annotated[str, AfterValidator(_TRACKER)], ...] = ()
     json: bool = False
 

@@ -34,6 +34,8 @@ MAX_ROUND = 10**9
 MAX_DONORS = 1024
 MAX_BACKOFF_S = 86_400.0
 
+WeightsStatus = Literal["missing", "initial", "trained"]
+
 
 @dataclass(frozen=True)
 class StateSummary:
@@ -51,7 +53,7 @@ class StateSummary:
     generation: int = 0
     age_s: float = 0.0
     validation: Validation | None = None
-    weights: Literal["missing", "initial", "trained"] = "trained"
+    weights: WeightsStatus = "trained"
 
     def to_wire(self) -> Summary:
         """Return the protobuf message."""
@@ -69,7 +71,7 @@ class StateSummary:
         if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
             raise ProtocolError("malformed", "the state summary has values out of range")
         validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
-        weights: Literal["initial", "trained"] = "initial" if message.untrained else "trained"
+        weights: WeightsStatus = "initial" if message.untrained else "trained"
         return cls(message.round, message.generation, message.age_s, validation, weights)
 
 
@@ -107,12 +109,15 @@ class SwarmView:
         others: Peer id → summary, of the other live peers.
         generation: That of the organizer's latest rollback; 0 without one.
         limits: Bounds on the rounds of the run.
+        is_overdue: Whether this peer has been away from the swarm's round for long. Until then it leaves the others
+            time to take its weights if it finds them better; afterwards it rejoins, and averaging merges the models.
     """
 
     own: StateSummary
     others: Mapping[str, StateSummary]
     generation: int
     limits: RoundLimits
+    is_overdue: bool = False
 
     @property
     def candidates(self) -> dict[str, StateSummary]:
@@ -172,7 +177,7 @@ def find_donors(view: SwarmView) -> list[str]:
     def is_promising(other: StateSummary) -> bool:
         if limits.are_near(own.round, other.round):
             return _outclasses(other.validation, own.validation)
-        if _is_better(own.validation, other.validation, CLEAR_MARGIN):
+        if _is_better(own.validation, other.validation, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
             return False
         leads_back = limits.are_near(other.round, round) and not limits.are_near(own.round, round)
         is_unknown = other.validation is not None and not _are_comparable(own.validation, other.validation)
@@ -181,15 +186,13 @@ def find_donors(view: SwarmView) -> list[str]:
     return [peer_id for peer_id, other in trained.items() if is_promising(other)]
 
 
-def decide_replacement(view: SwarmView, donor: str, measured: Validation | None, is_retry: bool = False) -> Decision:
+def decide_replacement(view: SwarmView, donor: str, measured: Validation | None) -> Decision:
     """Decide what to do with a donor's state. The same rule applies at start, after a pause and during training.
 
     Args:
         view: The swarm, including the donor. ``view.own.validation`` was measured together with ``measured``.
         donor: Peer id of the donor.
         measured: This peer's measurement of the donor's weights; None if it has no data to measure on.
-        is_retry: Whether this donor's state was rejected before. Peers with different validation sets may each prefer
-            their own model. If the other side has not given way by then, the two models are merged by averaging.
     """
     own, claimed, limits = view.own, view.others[donor], view.limits
 
@@ -213,9 +216,9 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None,
     losses = f"its validation loss is {measured.loss:.3f}, this peer's {own.validation.loss:.3f}"
     if measured.loss <= own.validation.loss:
         return Decision("replace", "no-worse", losses, round, age_s)
-    if is_retry and not _are_comparable(own.validation, claimed.validation):
-        view = replace(view, others={**view.others, donor: claimed})
-    elif _is_better(own.validation, measured, CLEAR_MARGIN):
+    if view.is_overdue and claimed.validation and not _are_comparable(own.validation, claimed.validation):
+        view = replace(view, others={**view.others, donor: claimed})  # each side may be better on its own data
+    elif _is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
         return keep("worse", losses)
     round, age_s = _vote(view, own.validation)
     if limits.are_near(claimed.round, round) and not limits.are_near(own.round, round):
@@ -260,27 +263,45 @@ def _outclasses(one: Validation | None, other: Validation | None) -> bool:
     return _is_better(one, replace(other, loss=progress * other.loss), CLEAR_MARGIN)
 
 
-class DonorBackoff:
-    """Exponential backoff from donors whose state was rejected, which bounds the traffic that a false claim causes."""
+class ReplacementPolicy:
+    """Applies the rule over time. It backs off from rejected donors, which bounds the traffic that false claims cause.
 
-    def __init__(self) -> None:
+    Attributes:
+        patience_s: The first backoff, and the time after which a peer is overdue (see `SwarmView`).
+    """
+
+    def __init__(self, patience_s: float) -> None:
+        self.patience_s = patience_s
         self._rejected: dict[str, tuple[int, float]] = {}  # peer id → rejections in a row, end of the backoff
+        self._generation, self._apart_since_s = 0, math.inf
 
-    def rejections(self, donor: str) -> int:
-        """Return how often in a row a donor's state was rejected."""
-        return self._rejected.get(donor, (0, 0.0))[0]
+    def find_donors(self, view: SwarmView, now_s: float) -> dict[str, int]:
+        """Return the result of `find_donors` that may be asked now, as peer id → earlier rejections in a row."""
+        if view.generation != self._generation:
+            self._generation, self._rejected = view.generation, {}
+        is_apart = not (view.needs_state or view.limits.are_near(view.own.round, _vote(view, view.own.validation)[0]))
+        self._apart_since_s = min(self._apart_since_s, now_s) if is_apart else math.inf
+        history = {donor: self._rejected.get(donor, (0, now_s)) for donor in find_donors(self._at(view, now_s))}
+        return {donor: count for donor, (count, until_s) in history.items() if now_s >= until_s}
 
-    def is_ready(self, donor: str, now_s: float) -> bool:
-        """Return whether a donor may be asked."""
-        return donor not in self._rejected or now_s >= self._rejected[donor][1]
+    def decide(self, view: SwarmView, donor: str, measured: Validation | None, now_s: float) -> Decision:
+        """Return the result of `decide_replacement`, and remember a rejection."""
+        decision = decide_replacement(self._at(view, now_s), donor, measured)
+        if decision.action != "keep":
+            self._rejected.pop(donor, None)
+        elif decision.reason != "unmeasured":
+            self.reject(donor, now_s)
+        return decision
 
-    def record(self, donor: str, is_rejected: bool, now_s: float, first_backoff_s: float) -> None:
-        """Record the outcome of a download."""
+    def reject(self, donor: str, now_s: float) -> None:
+        """Back off from a donor, twice as long as the last time."""
         count, _ = self._rejected.pop(donor, (0, 0.0))
-        if is_rejected:
-            self._rejected[donor] = (count + 1, now_s + min(first_backoff_s * 2 ** min(count, 30), MAX_BACKOFF_S))
+        self._rejected[donor] = (count + 1, now_s + min(self.patience_s * 2 ** min(count, 30), MAX_BACKOFF_S))
         if len(self._rejected) > MAX_DONORS:
             del self._rejected[next(iter(self._rejected))]
+
+    def _at(self, view: SwarmView, now_s: float) -> SwarmView:
+        return replace(view, is_overdue=now_s - self._apart_since_s >= self.patience_s)
 
 
 class RecoveryPolicy:

@@ -53,8 +53,8 @@ class ValidationMonitor:
         self._recent.append(loss)
         if loss <= (1 + TOLERANCE) * self.best.loss:
             self.alarms = frozenset()
+        elif training_loss < self.best.loss < self._recent[0] < previous < loss:
+            self.alarms = frozenset({"overfitting"})
         elif loss > (1 + SPIKE) * (self.best.loss if training_loss >= self.best.loss else previous):
             self.alarms |= {"loss-spike"}
-        elif training_loss < self.best.loss < self._recent[0] < previous < loss:
-            self.alarms |= {"overfitting"}
         return self.best

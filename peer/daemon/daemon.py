@@ -12,7 +12,6 @@ import asyncio
 import logging
 import math
 import os
-import shlex
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
@@ -52,6 +51,7 @@ from peer.training.loop import TrainingLoop
 from peer.training.multi_gpu import WorkerGroup
 from peer.training.setup import TrainingSetup, set_up_training
 from peer.training.trainer import RoundStats, Trainer
+from peer.training.validator import Validator
 
 TICK_S = 1.0
 FLUSH_S = 10.0
@@ -109,7 +109,7 @@ class Daemon:
         try:
             end = await self._life()
         except PeerError as error:
-            end = Stop(0, "error", str(error))
+            end = Stop(self._trainer.round if self._trainer else 0, "error", str(error))
             raise
         finally:
             if self._trainer is not None:
@@ -128,26 +128,54 @@ class Daemon:
             return too_early
         saved = checkpoint.newest(self._home.path)
         rounds = self.members.amendment.last_round(self._run.rounds)
-        if saved is not None and saved.run_id == self._run.run_id and saved.round >= rounds:
-            logger.info(
-                "this run is over, and its model is in this home; save it with: peer export FOLDER --home %s. "
-                "For another run, give a new folder with --home.",
-                shlex.quote(str(self._home.path)),
-            )
-            return Stop(saved.round, "finished", f"all {rounds} rounds were done before")
+        may_continue = self._run.organizer or self._config.serve or self._config.checkpoint
+        if saved is not None and saved.run_id == self._run.run_id and saved.round >= rounds and not may_continue:
+            return self._end_of_run(saved.round, f"all {rounds} rounds were done before")
         setup = await self._run_until(self._stopping, self._load_and_connect())
-        if setup is None:
-            return too_early
-        if not await self._start(setup):
+        if setup is None or (how := await self._start()) is None:
             return too_early
         trainer = setup.trainer
+        if how == "over":
+            return self._end_of_run(trainer.rounds, f"all {trainer.rounds} rounds were done before")
+        if self._config.rounds:
+            self._last_round = trainer.round + self._config.rounds
+        self._events.write(self._start_event(setup, how))
         while True:
             await self._take_part()
-            where = f"at round {trainer.round} of {trainer.rounds}"
-            if trainer.round >= min(self._last_round, trainer.rounds):
-                return Stop(trainer.round, "finished", where)
-            if self._stopping.is_set() or not await self._pause():
-                return Stop(trainer.round, "signal", where)
+            if (end := await self._prepare_next_period()) is not None:
+                return end
+
+    async def _prepare_next_period(self) -> Stop | None:
+        """Deal with what has ended an active period; return None if another one follows."""
+        trainer = self.loop.trainer
+        if trainer.weights_status == "missing":
+            await self._run_until(self._stopping, self._sync.recover())
+        elif trainer.round >= trainer.rounds and not self._config.serve:
+            await self._run_until(self._stopping, self._follow_amendment())
+        where = f"at round {trainer.round} of {trainer.rounds}"
+        if trainer.round >= trainer.rounds and (self._stopping.is_set() or not self._config.serve):
+            return self._end_of_run(trainer.round, where)
+        if trainer.round >= self._last_round:
+            return Stop(trainer.round, "finished", where)
+        if self._stopping.is_set() or (self._refusal is not None and not await self._pause()):
+            return Stop(trainer.round, "signal", where)
+        await self.loop.ended()
+        return None
+
+    def _end_of_run(self, round: int, detail: str) -> Stop:
+        """Tell the user how to get the model of a run that is over."""
+        if checkpoint.newest(self._home.path) is None:
+            link = self._config.link or join_link_of(self._network, self._config, self._run)
+            logger.info("this run is over; fetch its model with: peer export FOLDER %s%s", link, self._home.option)
+        else:
+            logger.info(
+                "this run is over. Save its model with: peer export FOLDER%s\n"
+                "Serve it to other peers with: peer join --serve%s\n"
+                "For another run, give a new folder with --home.",
+                self._home.option,
+                self._home.option,
+            )
+        return Stop(round, "finished", detail)
 
     # ------------------------------------------------------------------ starting
 
@@ -179,37 +207,53 @@ class Daemon:
         self._trainer = setup.trainer
         self._availability.yield_gpu(gpu_usage.open_gpu(str(setup.trainer.device)))
         checkpoints = Checkpointer(home.path, run.run_id, events, config.max_disk, lost=lambda: home.lost)
-        self.loop = TrainingLoop(setup.trainer, setup.guard, checkpoints, self._report_round)
+        validator = Validator(setup.trainer, setup.validation_set, events)
+        self.loop = TrainingLoop(setup.trainer, setup.guard, validator, checkpoints, self._report_round)
         self.averager = Averager(config, run, self.members, self.loop, events)
         self.state_server = StateServer(run, self.loop, self.members)
-        self._sync = StateSync(run, self.members, self.loop, home, events)
+        self._sync = StateSync(self.members, self.loop, home, events, self.averager.suspend)
         run_config = RunConfigServer(run, home.path)
         self._server = RequestServer(self.members, run_config, self.averager, self.state_server, self._check_active)
         self._loaded.set()
         return setup
 
-    async def _start(self, setup: TrainingSetup) -> bool:
-        """Join the swarm and find the state to start from; False if the peer is asked to stop meanwhile."""
+    async def _start(self) -> str | None:
+        """Join the swarm and find the state to start from, as `_find_state`; None if the peer is asked to stop."""
         await self.members.refresh_amendment()
         self._apply_amendment()
         self._run_beside(
             self.members.amendments.follow(self._network, lambda: self.members.live, self._apply_amendment)
         )
         if checkpoint.newest(self._home.path) is None and not await self._while_available(self._reach_bootstrap):
-            return False
-        for hint in reachability_hints(self._network, self._config, self._run):
-            logger.info(hint)
-        resumed = await self._sync.load_checkpoint()
-        how = await self._while_available(lambda: self._sync.initial_state(resumed, setup.complete))
-        if how is None:
-            return False
-        trainer = setup.trainer
+            return None
+        resumed = await self._sync.load_checkpoint(self._config.checkpoint)
+        how = await self._while_available(lambda: self._find_state(resumed))
+        if how not in (None, "over"):
+            for hint in reachability_hints(self._network, self._config, self._run):
+                logger.info(hint)
         if not resumed:
-            trainer.set_shard(self._free_shard())
-        if self._config.rounds:
-            self._last_round = trainer.round + self._config.rounds
-        self._events.write(self._start_event(setup, how))
-        return True
+            self.loop.trainer.set_shard(self._free_shard())
+        return how
+
+    async def _find_state(self, resumed: bool) -> str:
+        """Return where the first state comes from, as `events.Start.how`; "over" if there is nothing left to do."""
+        trainer, sync = self.loop.trainer, self._sync
+        if resumed and not trainer.check_finite():
+            await sync.recover()
+        if not self._config.serve and (sync.has_finished if resumed else await sync.is_run_over()):
+            return "over"
+        if trainer.weights_status == "missing":
+            await sync.download_initial_weights()
+        elif not await sync.catch_up():
+            return "resumed" if resumed else "fresh" if self.members.live else "fresh-alone"
+        return "caught-up"
+
+    async def _follow_amendment(self) -> None:
+        """Ask for a last-minute extension or rollback before leaving a run that is over."""
+        await self.members.refresh_amendment()
+        self._apply_amendment()
+        if not self._sync.has_finished:
+            await self._resume()
 
     def _apply_amendment(self) -> None:
         """Follow the newest amendment, and log it if it changes anything."""
@@ -237,13 +281,14 @@ class Daemon:
     async def _take_part(self) -> None:
         """Train, average, follow the swarm and publish, until one of them ends or the peer has to leave."""
         trainer = self.loop.trainer
-        training = self.loop.start(self._last_round, self._final_averaging)
+        training = self.loop.start(self._last_round, self._final_averaging, self._config.serve)
         self._active = True
         serving = asyncio.create_task(self.state_server.run())
+        following = asyncio.create_task(self._follow())
         beside: list[asyncio.Future[Any]] = [
             serving,
+            following,
             asyncio.create_task(self.averager.run()),
-            asyncio.create_task(self._follow()),
             asyncio.create_task(self.members.run(lambda: (trainer.round, trainer.state.cursor.shard), self._claims)),
             asyncio.create_task(self._must_leave.wait()),
         ]
@@ -251,7 +296,7 @@ class Daemon:
             await asyncio.wait([training, *beside], return_when=asyncio.FIRST_COMPLETED)
         finally:
             self.loop.stop()
-            serving.cancel()
+            await cancel_tasks((serving, following), STEP_GRACE_S)
             await self._finish_exchanges()
             for task in beside:
                 task.cancel()
@@ -263,7 +308,7 @@ class Daemon:
                 task.result()  # raises the fault that ended it
 
     async def _follow(self) -> None:
-        """Keep a shard of our own, and catch up when the others are too far ahead."""
+        """Keep a shard of our own, and replace the state when another peer has a better one."""
         trainer = self.loop.trainer
         while True:
             await asyncio.sleep(TICK_S)
@@ -273,9 +318,7 @@ class Daemon:
                 free = self._free_shard()
                 if free not in {member.shard for member in self.members.live}:
                     trainer.set_shard(free)
-            if (found := await self._sync.fetch_if_behind()) is not None:
-                self.averager.abandon()  # these exchanges are about weights that are replaced now
-                await self._sync.replace_state(found)
+            await self._sync.poll()
 
     async def _finish_exchanges(self) -> None:
         """Give open exchanges a moment to end; their deltas are applied here, as training has stopped."""
@@ -298,13 +341,11 @@ class Daemon:
         return bool(self._run.exchange.per_round and self.members.live)
 
     def _claims(self) -> Claims:
-        """Return what this peer publishes of its training, for people to look at."""
+        """Return what this peer publishes about its training."""
         stats, averager = self._stats, self.averager
-        if stats is None:
-            return Claims(None, None, averager.link.seen_bits_per_s, averager.partners)
-        loss = stats.loss if math.isfinite(stats.loss) else None
-        tokens_per_s = stats.tokens / stats.seconds if stats.seconds else None
-        return Claims(loss, tokens_per_s, averager.link.seen_bits_per_s, averager.partners)
+        loss = stats.loss if stats and math.isfinite(stats.loss) else None
+        tokens_per_s = stats.tokens / stats.seconds if stats and stats.seconds else None
+        return Claims(loss, tokens_per_s, averager.link.seen_bits_per_s, averager.partners, self.loop.trainer.summary)
 
     def _report_round(self, stats: RoundStats) -> None:
         """Write the round's event; in the training thread."""
@@ -378,7 +419,7 @@ class Daemon:
 
     async def _resume(self) -> bool:
         await self.loop.ended()
-        await self._sync.resume()
+        await self._sync.catch_up()
         return True
 
     async def _wait_until_available(self) -> bool:

@@ -19,14 +19,14 @@ from peer.core.allowlist import MAX_LISTED_PEERS, AccessRules
 from peer.core.amendment import Amendment, Decay, Rollback, next_version
 from peer.core.peer_selection import Member
 from peer.core.state import all_finite
-from peer.monitoring.status import read_status
-from peer.storage import checkpoint
-from peer.system import files
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.membership.amendment_store import AmendmentStore
+from peer.monitoring.status import read_status
 from peer.optim.inner import amended_lr_factor, check_schedule
+from peer.storage import checkpoint
 from peer.storage.home import Home
+from peer.system import files
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ update. This holds on any graph, for late and for lossy deltas, as long as both 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 import torch
@@ -76,6 +76,11 @@ def _add(target: Tensor, term: Tensor, factor: float) -> None:
     # Adding 0 × term is not a no-op: −0 would become +0, and 0 × ∞ is NaN.
     if factor:
         target.add_(term, alpha=factor)
+
+
+def reset_to_anchor(state: State) -> State:
+    """Return the state at the start of its round, with both optimizers reset; the anchor is not copied."""
+    return replace(state, weights=state.anchor, outer=initial_momentum(state.anchor), inner={})
 
 
 def extrapolate_anchor(outer: Outer, state: State) -> Tensors:

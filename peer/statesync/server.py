@@ -52,6 +52,9 @@ MAX_READERS, MAX_SNAPSHOTS = 8, 2
 
 CLEANUP_INTERVAL_S = 1.0
 
+FIRST_ROUND = 0.25
+"""Part of the first round before which the weights are not worth downloading in place of the initial ones."""
+
 _STOPPING = Refusal("stopping", "this peer is leaving the swarm; ask another one")
 _BUSY = Abort(reason="busy", detail="this peer serves as many downloads as it can; ask another one, or later")
 
@@ -186,7 +189,10 @@ class StateServer:
 
     async def serve_summary(self, stream: Stream) -> None:
         """Send the current summary of the state; raises `Unreachable` if the caller is lost."""
-        await stream.send(Message(summary=self._loop.trainer.summary.to_wire()), SILENCE_S)
+        summary = self._loop.trainer.summary
+        if summary.round == 0 and self._loop.trainer.fraction < FIRST_ROUND:
+            summary = replace(summary, weights="initial")
+        await stream.send(Message(summary=summary.to_wire()), SILENCE_S)
 
     async def run(self) -> None:
         """Serve until cancelled, which ends the current downloads."""

@@ -24,12 +24,10 @@ from peer.core.peer_sampling import is_fresh
 from peer.core.peer_selection import Member, rank_donors
 from peer.core.replacement import (
     Decision,
-    DonorBackoff,
     RecoveryPolicy,
+    ReplacementPolicy,
     StateSummary,
     SwarmView,
-    decide_replacement,
-    find_donors,
 )
 from peer.core.state import State, all_finite, shapes_of
 from peer.core.validation import Validation, ValidationMonitor
@@ -40,7 +38,7 @@ from peer.monitoring import events as event_types
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Skip, StateDecision
 from peer.net.base import cancel_tasks
-from peer.optim.outer import extrapolate_anchor, initial_momentum
+from peer.optim.outer import extrapolate_anchor, initial_momentum, reset_to_anchor
 from peer.statesync.client import Download, PartialDownload, request_summary
 from peer.statesync.server import state_layout
 from peer.storage import checkpoint
@@ -60,11 +58,16 @@ FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 60.0
 DOWNLOAD_SHARE = 0.2
 """Largest share of the time that repeated downloads take during training."""
 
+MIN_PATIENCE_S = 20.0
+"""Lower bound of `ReplacementPolicy.patience_s`: time for the other peers to read a record and to act on it."""
+
 SEARCHES, SEARCH_PAUSE_S = 10, 3.0
 """Searches by a peer that has no weights to start from."""
 
 VALIDATION_SET_TIMEOUT_S = 30.0
 PROGRESS_S = 2.0
+
+_INVALID_STATE = ("checksum", "malformed", "non-finite", "origin", "out-of-order")
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +98,7 @@ class StateSync:
         self._trainer, self._run, self._suspend_exchanges = loop.trainer, loop.trainer.run, suspend_exchanges
         state = loop.trainer.state
         self._layout = state_layout(self._run, shapes_of(state.anchor), shapes_of(state.fixed))
-        self._backoff, self._recovery = DonorBackoff(), RecoveryPolicy()
+        self._policy, self._recovery = ReplacementPolicy(MIN_PATIENCE_S), RecoveryPolicy()
         self._download: PartialDownload | None = None
         self._generation = 0
         self._pause_s, self._next_s, self._progress_s, self._download_s = FIRST_PAUSE_S, 0.0, 0.0, 0.0
@@ -134,7 +137,7 @@ class StateSync:
         for source in self._recovery.record_failure(own.round):
             state = None
             if source == "anchor":
-                state = replace(own, weights=own.anchor, outer=initial_momentum(own.anchor), inner={})
+                state = reset_to_anchor(own)
             elif source != "donor":
                 with suppress(ConfigError):
                     state = await asyncio.to_thread(self._read_checkpoint, source)
@@ -177,7 +180,7 @@ class StateSync:
         order = self._members.amendment.rollback
         if order is None or order.generation <= max(self._generation, self._trainer.state.generation):
             return
-        self._backoff, self._pause_s, self._next_s = DonorBackoff(), FIRST_PAUSE_S, 0.0
+        self._pause_s, self._next_s = FIRST_PAUSE_S, 0.0
         logger.info("the organizer has rolled the run back to round %d", order.round)
         if self._home.rollback.exists():
             try:
@@ -190,6 +193,11 @@ class StateSync:
         self._generation = order.generation
 
     # ------------------------------------------------------------------ other peers
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether this peer has done all rounds, and no rollback is pending."""
+        return self._trainer.round >= self._trainer.rounds and not self._view([]).needs_state
 
     async def is_run_over(self) -> bool:
         """Return whether most live peers have finished the run."""
@@ -254,13 +262,15 @@ class StateSync:
 
     def _choose_donors(self, members: list[Member]) -> list[Member]:
         """Return the donors to ask: that of the partial download first, probably dead and rejected ones last."""
-        wanted = {each for each in find_donors(self._view(members)) if self._backoff.is_ready(each, time.monotonic())}
+        lag_s = self._run.exchange.max_lag * self._trainer.round_s
+        self._policy.patience_s = max(MIN_PATIENCE_S, 2 * lag_s, self._download_s / DOWNLOAD_SHARE)
+        rejections = self._policy.find_donors(self._view(members), time.monotonic())
         begun, now_s = self._download.donor if self._download else "", self._members.now()
 
         def order(donor: Member) -> tuple[bool, bool, int]:
-            return donor.peer_id != begun, not is_fresh(donor, now_s), self._backoff.rejections(donor.peer_id)
+            return donor.peer_id != begun, not is_fresh(donor, now_s), rejections[donor.peer_id]
 
-        donors = [member for member in members if member.peer_id in wanted]
+        donors = [member for member in members if member.peer_id in rejections]
         return sorted(rank_donors(donors, self._members.peer_id, self._run.exchange.max_lag), key=order)[:MAX_DONORS]
 
     async def _update_summaries(self, first: list[Member]) -> list[Member]:
@@ -292,10 +302,9 @@ class StateSync:
             state = await download.run(self._members, donor, self._report_progress)
         except (ProtocolError, Unreachable) as error:
             if isinstance(error, ProtocolError):
-                if error.reason == "busy":
-                    self.busy_donors += 1
-                else:
-                    self._backoff.record(donor.peer_id, True, time.monotonic(), FIRST_PAUSE_S)
+                self.busy_donors += error.reason == "busy"
+                if error.reason in _INVALID_STATE:
+                    self._policy.reject(donor.peer_id, time.monotonic())
                 if partial.donor == donor.peer_id:
                     partial.clear()
             self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
@@ -322,18 +331,13 @@ class StateSync:
         view = self._view([candidate.donor, *await self._update_summaries([candidate.donor])])
         with self._suspend_exchanges():
             decision = await self._loop.run_exclusively(lambda cancelled: self._decide(candidate, view, cancelled))
-        backoff_s = max(self._download_s / DOWNLOAD_SHARE, 2 * view.limits.max_lag * self._trainer.round_s, MAX_PAUSE_S)
-        is_rejected = decision.action == "keep" and decision.reason != "unmeasured"
-        self._backoff.record(donor, is_rejected, time.monotonic(), backoff_s)
         outcome = {
             "replace": f"continuing at round {decision.round} with",
             "rejoin": f"moving to the swarm's round {decision.round} without",
             "keep": "rejected",
         }[decision.action]
-        detail, is_replaced = (
-            f"{outcome} the weights of peer {donor[:8]}: {decision.detail}",
-            decision.action == "replace",
-        )
+        detail = f"{outcome} the weights of peer {donor[:8]}: {decision.detail}"
+        is_replaced = decision.action == "replace"
         self._events.write(StateDecision(decision.round, donor, is_replaced, decision.reason, detail))
         return is_replaced
 
@@ -349,11 +353,11 @@ class StateSync:
             measured = self._loop.validator.measure(state.weights, windows, cancelled)
             if not view.needs_state:
                 view = replace(view, own=self._measure_own_weights(windows, is_validation_set, cancelled))
-        decision = decide_replacement(view, donor, measured, self._backoff.rejections(donor) > 0)
+        decision = self._policy.decide(view, donor, measured, time.monotonic())
         if decision.action == "replace":
             if windows is not None and not view.needs_state and view.own.validation is not None:
                 self._check_momentum(state, windows, view.own.validation, cancelled)
-            state.validation = measured if is_validation_set else None
+            state.validation = replace(measured, round=decision.round) if measured and is_validation_set else None
             state.started_s = time.time() - decision.age_s
             missed_rounds, state.round = max(0, claimed.round - state.round), decision.round
             self._loop.replace_state(state, missed_rounds)

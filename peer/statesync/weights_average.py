@@ -124,7 +124,8 @@ class WeightsAverager:
         """Return the most advanced peer that was not tried yet, once enough are known or the deadline has passed."""
         while True:
             members, now_s = await self._members.refresh(), self._members.now()
-            found = []
+            order, found = self._members.amendment.rollback, []
+            members = [each for each in members if each.summary.generation == (order.generation if order else 0)]
             for member, refusal in peers_near_median(members, self._members.peer_id, self._run.exchange.max_lag):
                 if member.peer_id in self._tried:
                     continue
@@ -140,8 +141,7 @@ class WeightsAverager:
 
     async def _download(self, member: Member, number: str) -> tuple[State, int]:
         """Return a peer's weights, and the number of tokens it says it has trained on."""
-        least_round = max(0, member.round - self._run.exchange.max_lag)
-        download = Download(self._run, self._expected, self._run.init or None, least_round)
+        download = Download(self._run, self._expected, self._run.init or None)
         timeout_s = DOWNLOAD_S + 8 * download.size_bytes / SLOWEST_BITS_PER_S
 
         def progress(_: Member, done_bytes: int, size_bytes: int) -> None:

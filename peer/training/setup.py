@@ -23,28 +23,29 @@ from peer.training.loss_guard import DeltaCheck, LossGuard
 from peer.training.multi_gpu import DataParallelGradients, WorkerGroup, WorkerTask
 from peer.training.placement import place_state
 from peer.training.trainer import Trainer
+from peer.training.validator import ValidationSet
 
-GUARD_SEQUENCES = 8
-"""Number of held-out sequences on which deltas are checked."""
+VALIDATION_TOKENS, MIN_SEQUENCES, MAX_SEQUENCES = 16_384, 8, 32
+"""Size of the validation set. It depends on the run alone, so that the losses of its peers are comparable."""
+
+GUARD_TIMEOUT_S = 300.0
+"""With --guard, the time to wait for the validation set."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class TrainingSetup:
-    """A trainer with the run's initial weights.
+    """A trainer, with the run's initial weights if these are on this machine.
 
-    shapes: of the trained parameters, in the model's order. fixed: shapes of all other tensors of the model. origin:
-    hash of the initial weights. complete: whether these are on this machine; if not, the state has to come from another
-    peer. parameters: number of trained and fixed parameters. guard: checks deltas on held-out text.
+    Attributes:
+        parameters: Number of trained and fixed parameters.
+        guard: Checks deltas on the validation set.
     """
 
     trainer: Trainer
-    shapes: dict[str, tuple[int, ...]]
-    fixed: dict[str, tuple[int, ...]]
-    origin: str
-    complete: bool
     parameters: int
+    validation_set: ValidationSet
     guard: LossGuard
 
 
@@ -59,7 +60,7 @@ def set_up_training(config: Config, run: Manifest, home: Home, workers: WorkerGr
     reader = SourceLoader(tokenizer, length, run.data.shards, run.seed, home.cache).open(config.data or run.data.corpus)
     model, complete = _initial_model(config, run, home)
     origin = run.init or causal_lm.weights_hash(model)
-    shapes, fixed = shapes_of(causal_lm.trained_parameters(model)), shapes_of(causal_lm.fixed_tensors(model))
+    shapes = shapes_of(causal_lm.trained_parameters(model))
     gradients = _gradient_accumulator(config, run, model, backend, workers)
     logger.info("training on %s, micro-batch of %d, batch of %d", backend, gradients.micro_batch, run.data.batch)
     placement = place_state(run, backend, shapes)
@@ -67,17 +68,26 @@ def set_up_training(config: Config, run: Manifest, home: Home, workers: WorkerGr
         logger.info("%s", placement.reason)
     trainer = Trainer(run, gradients, reader, placement=placement)
     trainer.state.origin = origin
-    guard = LossGuard(lambda: DeltaCheck(gradients, _guard_windows(reader, length)), config.guard)
-    return TrainingSetup(trainer, shapes, fixed, origin, complete, causal_lm.parameter_count(model), guard)
+    trainer.weights_status = "initial" if complete else "missing"
+    validation_set = ValidationSet(lambda: _validation_windows(reader, length))
+    guard = _loss_guard(gradients, validation_set, config.guard)
+    return TrainingSetup(trainer, causal_lm.parameter_count(model), validation_set, guard)
 
 
-def _guard_windows(reader: Mixture, length: int) -> Ints:
-    """Return held-out windows (sequences, length + 1); raises `ConfigError` if there are fewer than two.
+def _validation_windows(reader: Mixture, length: int) -> Ints:
+    """Return (sequences, length + 1) held-out token ids; raises `ConfigError` if there is not one sequence."""
+    count = min(MAX_SEQUENCES, max(MIN_SEQUENCES, VALIDATION_TOKENS // length))
+    return next(heldout_batches(reader.heldout(count * length + 1, length + 1), length, count, count))
 
-    A single one has no standard error.
-    """
-    tokens = reader.heldout(GUARD_SEQUENCES * length + 1, 2 * length + 1)
-    return next(heldout_batches(tokens, length, GUARD_SEQUENCES, GUARD_SEQUENCES))
+
+def _loss_guard(gradients: GradientAccumulator, validation_set: ValidationSet, always: bool) -> LossGuard:
+    def make_check(timeout_s: float = 0.0) -> DeltaCheck | None:
+        windows = validation_set.windows(timeout_s)  # a single sequence has no standard error
+        return DeltaCheck(gradients, windows) if windows is not None and len(windows) > 1 else None
+
+    if always and make_check(GUARD_TIMEOUT_S) is None:
+        raise validation_set.error or ConfigError("--guard needs two validation sequences; give more data, or omit it")
+    return LossGuard(make_check, always)
 
 
 def _initial_model(config: Config, run: Manifest, home: Home) -> tuple[nn.Module, bool]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -16,7 +16,8 @@ from torch import Tensor, nn
 
 from peer.config.run import Manifest
 from peer.core.amendment import Amendment
-from peer.core.state import State, Tensors
+from peer.core.replacement import RoundLimits, StateSummary, WeightsStatus
+from peer.core.state import State, Tensors, all_finite
 from peer.data.sampler import Cancelled, Ints, Reader
 from peer.models.causal_lm import fixed_tensors, trained_parameters
 from peer.optim.inner import Inner, amended_lr_factor
@@ -24,12 +25,14 @@ from peer.optim.lordo import Lordo, adamw, state_bytes
 from peer.optim.muon import Muon, sensitivity
 from peer.optim.outer import outer_step
 from peer.training.gradient_accumulation import GradientAccumulator
-from peer.training.loss_guard import is_no_worse
 from peer.training.placement import PartwiseOptimizer, Placement
 from peer.training.step_queue import WeightsLock
 
 MAX_REPLAYED_ROUNDS = 64
 """Missed rounds that are replayed at most. Later ones change nothing: 0.9^64 = 0.1 % of the momentum is left."""
+
+MIN_STEP_S = 0.001
+"""No hardware takes an inner step faster. This bounds the round of a run whose rounds are counted in steps."""
 
 ON_DEVICE = Placement()
 """All of the state lies where the weights are."""
@@ -42,7 +45,7 @@ class RoundStats:
     steps: inner steps. loss: mean over these, in nats per token. lr: inner learning rate at the end. seconds: duration.
     local_update_norm: L2 norm of weights − anchor. micro_batch: sequences in a forward pass. optimizer_bytes: size of
     the inner optimizer's state. data_wait_s: part of the duration spent on waiting for data. bad_rows: unusable rows of
-    the data that were skipped since the start.
+    the data that were skipped since the start. epoch: see `Trainer.epoch`.
     """
 
     steps: int
@@ -55,6 +58,7 @@ class RoundStats:
     optimizer_bytes: int
     data_wait_s: float
     bad_rows: int
+    epoch: int
 
 
 def optimizer_for(inner: Inner, weights: Tensors, seed: int = 0) -> torch.optim.Optimizer:
@@ -71,7 +75,8 @@ class Trainer:
 
     step_s: duration of the last inner step in seconds, 0 before the first. sensitivity: see `peer.optim.muon`; updated
     at each outer step. weights_lock: held while the weights change. while_waiting: called repeatedly while a step waits
-    for data; may change the state. placement: what of the state lies in main memory.
+    for data; may change the state. placement: what of the state lies in main memory. weights_status: see
+    `StateSummary.weights`. revision: number of times that the state was replaced.
     """
 
     def __init__(
@@ -88,27 +93,30 @@ class Trainer:
 
         self.model = gradients.model
         self.device, self.dtype = gradients.backend.device, gradients.backend.dtype
-        self._gradients, self._reader, self._clock = gradients, reader, clock
+        self.gradients, self._reader, self._clock = gradients, reader, clock
         weights: Tensors = trained_parameters(self.model)
         placed = [(name, weight.detach()) for name, weight in weights.items()]
         anchor = {name: placement.copy("anchor", name, weight, weight.device) for name, weight in placed}
         momentum = {
             name: placement.copy("momentum", name, torch.zeros_like(weight), weight.device) for name, weight in placed
         }
-        self.state = State(weights, anchor, {"momentum": momentum}, fixed=fixed_tensors(self.model))
+        self.state = State(
+            weights, anchor, {"momentum": momentum}, fixed=fixed_tensors(self.model), started_s=time.time()
+        )
+        self.limits = RoundLimits(run.exchange.max_lag, run.round_seconds or MIN_STEP_S * (run.local_steps or 1))
+        self.weights_status: WeightsStatus = "initial"
+        self.revision = 0
         self._placement, self._optimizer = placement, optimizer_for(run.inner, weights, run.seed)
         offloaded = [weights[name] for name in placement.moved.get("inner", ())]
         self._steps = PartwiseOptimizer(self._optimizer, weights.values(), offloaded)
-        # float16 underflows on small gradients, so the loss is scaled up before the backward pass.
-        self._scaler = torch.amp.GradScaler(self.device.type, enabled=self.dtype is torch.float16)
-        self._scaler.scale(torch.zeros((), device=self.device))
+        self._reset_scaler()
         self._collect_inner_state()
         self.sensitivity = sensitivity(self._optimizer, weights)
         self.weights_lock = WeightsLock(self.device)
         self.while_waiting: Callable[[], None] = lambda: None
         self.step_s = self._last_round_s = self._due_s = 0.0
-        self._abandoned = self._is_final_round = False
-        self._last_batch: Ints | None = None
+        self._abandoned = False
+        self.last_batch: Ints | None = None
         self.begin_round()
 
     def load_state(self, state: State) -> None:
@@ -122,7 +130,11 @@ class Trainer:
                 self.state.fixed[name].copy_(tensor)
         self.state.round, self.state.step = state.round, state.step
         self.state.cursor, self.state.origin = state.cursor, state.origin
+        self.state.validation, self.state.generation = state.validation, state.generation
+        self.state.started_s = state.started_s
+        self.weights_status, self.revision = "trained", self.revision + 1
         self._optimizer.state.clear()
+        self._reset_scaler()
         for slot, tensors in state.inner.items():
             for name, tensor in tensors.items():
                 weight = self.state.weights[name]
@@ -137,32 +149,37 @@ class Trainer:
         self.sensitivity = sensitivity(self._optimizer, self.state.weights)
         self.begin_round()
 
-    def catch_up(self, state: State, round: int = 0) -> None:
-        """Continue from a donor's state, but with this peer's position in the data and count of steps.
+    def catch_up(self, state: State, missed_rounds: int = 0) -> None:
+        """Continue from another state, but with this peer's position in the data and count of steps.
 
-        round: the others' round by now. Missed rounds are replayed as outer steps with momentum only. The current round
-        ends when it would have ended anyway, if rounds go by time.
+        If rounds go by time, the current one ends when it would have ended anyway.
+
+        Args:
+            state: Its tensors are copied.
+            missed_rounds: Rounds by which its tensors lag behind ``state.round``; replayed with momentum only.
         """
-        state.cursor, state.step, due_s = self.state.cursor, self.state.step, self._due_s
-        self.load_state(state)
+        due_s = self._due_s
+        self.load_state(replace(state, cursor=self.state.cursor, step=self.state.step))
         self._due_s = due_s
-        for _ in range(min(MAX_REPLAYED_ROUNDS, round - self.round)):
+        for _ in range(min(MAX_REPLAYED_ROUNDS, missed_rounds)):
             outer_step(self.run.outer, self.state)
-        self.state.round = max(self.round, round)
+        self.set_round(state.round)
 
-    def is_no_worse(self, state: State, heldout: Ints | None) -> bool | None:
-        """Return whether the loss with a donor's state is about as low as with ours; None without text to tell by.
+    def set_round(self, round: int) -> None:
+        """Move to another round without changing the weights."""
+        self.state.round, self.revision = round, self.revision + 1
 
-        heldout: windows of held-out text; None: the last batch. It reads no data, as it may run while a step waits for
-        them.
-        """
-        windows = self._last_batch if heldout is None else heldout
-        return None if windows is None else is_no_worse(self._gradients, self.state.weights, state.weights, windows)
+    def check_finite(self) -> bool:
+        """Return whether the weights, and any loss of this round, are finite; if not, the weights count as missing."""
+        has_finite_loss = not self._losses or bool(torch.stack(self._losses).isfinite().any())
+        if not (has_finite_loss and all_finite(self.state.weights)):
+            self.weights_status = "missing"
+        return self.weights_status != "missing"
 
     def begin(self) -> None:
         """Begin to train, also again after `abandon`; the round is restarted with the local update so far."""
-        self._abandoned = self._is_final_round = False
-        self._gradients.begin()
+        self._abandoned = False
+        self.gradients.begin()
         self.begin_round()
 
     def begin_round(self) -> None:
@@ -170,7 +187,7 @@ class Trainer:
         self._began_s = self._clock()
         self._due_s = self._began_s + (self.run.round_seconds or 0.0)
         self._losses: list[Tensor] = []
-        self._data_wait_s = 0.0
+        self._data_wait_s, self._is_final_round = 0.0, False
 
     def start_final_round(self) -> None:
         """Begin a round without inner steps, which takes as long as the last one."""
@@ -193,9 +210,21 @@ class Trainer:
         return self.amendment.last_round(self.run.rounds)
 
     @property
+    def epoch(self) -> int:
+        """Completed passes over this peer's shard; with several sources, the highest number."""
+        return max((place.epoch for place in self.state.cursor.places.values()), default=0)
+
+    @property
+    def summary(self) -> StateSummary:
+        """The state as the replacement rule and other peers see it."""
+        state = self.state
+        age_s = max(time.time() - state.started_s, self.limits.min_age_s(state.round))  # the clock can be set back
+        return StateSummary(state.round, state.generation, age_s, state.validation, self.weights_status)
+
+    @property
     def micro_batch(self) -> int:
         """Sequences in a forward pass."""
-        return self._gradients.micro_batch
+        return self.gradients.micro_batch
 
     @property
     def round_s(self) -> float:
@@ -232,7 +261,7 @@ class Trainer:
     def abandon(self) -> None:
         """Let the current step end early without changing the state; callable from any thread."""
         self._abandoned = True
-        self._gradients.abandon()
+        self.gradients.abandon()
 
     def step(self) -> bool:
         """Take one inner step; False if it was abandoned, which leaves the state as it was."""
@@ -244,16 +273,17 @@ class Trainer:
         except Cancelled:
             return False
         self._data_wait_s += self._clock() - began_s
-        self._last_batch = windows
-        total = self._gradients.accumulate(windows, scale=self._scaler.get_scale())
-        self._gradients.wait_for_forward()
+        self.last_batch = windows
+        total = self.gradients.accumulate(windows, scale=self._scaler.get_scale())
+        self.gradients.wait_for_forward()
         with self.weights_lock.for_update():
             if self._abandoned or total is None:
-                self._gradients.zero_grad()
+                self.gradients.zero_grad()
                 return False
             self._update(self.lr)
             self._losses.append(total)
             state.step += 1
+            self.weights_status = "trained"
             if state.cursor.shard == before.shard:
                 state.cursor = cursor
         self.step_s = self._clock() - began_s
@@ -278,6 +308,7 @@ class Trainer:
                 self._optimizer.update_bases(lambda name: weights[name].detach() - anchor[name].to(self.device))
             local_update_norm = outer_step(self.run.outer, self.state)
             self.sensitivity = sensitivity(self._optimizer, weights)
+        self.state.started_s = min(self.state.started_s, time.time() - self.limits.min_age_s(self.round))
         due_s = self._due_s + (self.run.round_seconds or 0.0)
         self.begin_round()
         self._due_s = due_s if due_s > self._began_s else self._due_s
@@ -293,11 +324,17 @@ class Trainer:
             optimizer_bytes=state_bytes(self._optimizer),
             data_wait_s=data_wait_s,
             bad_rows=self._reader.bad_rows,
+            epoch=self.epoch,
         )
 
     def close(self) -> None:
         """Close the data; no step can be taken afterwards."""
         self._reader.close()
+
+    def _reset_scaler(self) -> None:
+        """Create the loss scaler, without which float16 underflows. Non-finite weights drive its scale to zero."""
+        self._scaler = torch.amp.GradScaler(self.device.type, enabled=self.dtype is torch.float16)
+        self._scaler.scale(torch.zeros((), device=self.device))
 
     def _update(self, lr: float) -> None:
         self._scaler.unscale_(self._steps)
@@ -312,7 +349,7 @@ class Trainer:
             group["lr"] = lr
         self._scaler.step(self._steps)
         self._scaler.update()
-        self._gradients.zero_grad()
+        self.gradients.zero_grad()
         if len(self._optimizer.state) > self._known_states:  # a weight got its first gradient
             self._collect_inner_state()
 

@@ -125,7 +125,7 @@ class Validator:
             )
             self._events.write(Alarm(what, True, detail, loss))
         for what in sorted(self._alarms - self.monitor.alarms):
-            self._events.write(Alarm(what, False, f"validation loss is back at {loss:.3f}", loss))
+            self._events.write(Alarm(what, False, f"no {what} any more; validation loss is {loss:.3f}", loss))
         self._alarms = self.monitor.alarms
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from itertools import pairwise
 from random import Random
 
 import pytest
@@ -12,21 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peer.core.peer_selection import (
-    ATTEMPT_LAGS,
     BUSY_REST_S,
     LONGEST_REST_S,
     RELAYED_EVERY,
     Backoff,
-    CatchUpPolicy,
     Claims,
     Member,
     PeerScores,
-    check_round,
     choose_partner,
-    is_behind,
     peers_near_median,
     rank_donors,
-    round_to_rejoin,
 )
 from peer.errors import Refusal
 
@@ -40,24 +34,6 @@ def at_rounds(*rounds: int) -> list[Member]:
     return [replace(ANNA, peer_id=f"peer{k}", round=round_) for k, round_ in enumerate(rounds)]
 
 
-@pytest.mark.parametrize(
-    ("others", "round_", "late"),
-    [
-        ((), 0, False),
-        ((8,), 5, False),
-        ((9,), 5, True),
-        ((9, 5), 5, False),  # one of two is no majority
-        ((9, 9), 5, True),
-        ((2**60, 5, 6), 5, False),  # one false claim among three
-        ((9, 9, 9, 5), 5, True),
-    ],
-)
-def test_a_peer_is_behind_when_the_median_of_the_others_is_too_far_ahead(
-    others: tuple[int, ...], round_: int, late: bool
-) -> None:
-    assert is_behind(at_rounds(*others), round_, 3) is late
-
-
 def test_donors_with_little_bandwidth_are_ranked_max_lag_rounds_lower() -> None:
     rates = {"ann": 2e7, "ben": 1e6, "cat": 3e7, "dan": None}
     rounds = {"ann": 10, "ben": 12, "cat": 9, "dan": 8}
@@ -65,55 +41,20 @@ def test_donors_with_little_bandwidth_are_ranked_max_lag_rounds_lower() -> None:
         replace(member, peer_id=name, round=rounds[name], claims=Claims(up_bits_per_s=rates[name]))
         for name, member in zip(rates, at_rounds(0, 0, 0, 0), strict=True)
     ]
-    assert [member.peer_id for member, _ in rank_donors(members, "me", 0, 5)] == ["ann", "cat", "dan", "ben"]
-    assert rank_donors(members, "me", 0, 1)[0][0].peer_id == "ben"
+    assert [member.peer_id for member in rank_donors(members, "me", 5)] == ["ann", "cat", "dan", "ben"]
+    assert rank_donors(members, "me", 1)[0].peer_id == "ben"
 
 
-def test_donors_are_the_reachable_peers_ahead_most_advanced_first() -> None:
-    members = [*at_rounds(4, 9, 5, 6), replace(BEN, round=8, addresses=()), replace(ME, round=20)]
-    assert [member.round for member, refusal in rank_donors(members, "me", 5, 5) if refusal is None] == [9, 6]
-
-
-def test_a_peer_that_claims_a_round_far_ahead_of_all_others_is_no_donor() -> None:
-    found = rank_donors(at_rounds(2**60, 9, 10, 2), "me", 0, 3)
-    assert [member.round for member, refusal in found if refusal is None] == [10, 9, 2]
-    assert found[0][1] == Refusal("lag", f"it says round {2**60}, and the median of all peers is 9")
-    ((_, refusal),) = rank_donors(at_rounds(70), "me", 0, 3)
-    assert refusal is None, "a single peer has no others to be compared with"
+def test_reachable_donors_are_asked_most_advanced_first_unless_far_ahead_of_all_others() -> None:
+    members = [*at_rounds(2**60, 9, 10, 2), replace(BEN, round=8, addresses=())]
+    assert [member.round for member in rank_donors(members, "me", 3)] == [10, 9, 2, 2**60]
 
 
 def test_joiners_spread_over_donors_that_are_equally_advanced() -> None:
     members = at_rounds(*[9] * 8)
-    asked = {rank_donors(members, f"joiner{k}", 0, 3)[0][0].peer_id for k in range(100)}
+    asked = {rank_donors(members, f"joiner{k}", 3)[0].peer_id for k in range(100)}
     assert len(asked) >= 6
-    assert rank_donors(members, "joiner", 0, 3) == rank_donors(members[::-1], "joiner", 0, 3)
-
-
-@pytest.mark.parametrize(
-    ("others", "round_", "believed"),
-    [((), 99, True), ((99,), 99, True), ((9, 10, 99), 17, True), ((9, 10, 99), 18, False), ((9, 99), 99, False)],
-)
-def test_a_round_far_above_the_median_is_refused(others: tuple[int, ...], round_: int, believed: bool) -> None:
-    assert (check_round(at_rounds(*others), round_, 3) is None) is believed
-
-
-@pytest.mark.parametrize(
-    ("others", "found", "mine", "on"),
-    [
-        ((61, 53), 53, 56, 61),  # the donor, peer0, has trained on
-        ((61, 53), 53, 63, 63),  # this peer has trained on, too, and further
-        ((50, 60, 62), 50, 0, 60),  # the donor is slower than the others
-        ((), 7, 3, 7),  # no other peer is left
-        ((10**9,), 20, 3, 84),  # the donor's record may exceed the median by max_lag
-    ],
-)
-def test_after_catching_up_a_peer_continues_at_the_round_of_the_donor_and_the_others(
-    others: tuple[int, ...], found: int, mine: int, on: int
-) -> None:
-    members = at_rounds(*others)
-    if len(members) == 1:  # the others' median is the donor's word alone
-        members.append(replace(members[0], peer_id="peer1", round=found))
-    assert round_to_rejoin(members, "peer0", found, mine, 64) == on
+    assert rank_donors(members, "joiner", 3) == rank_donors(members[::-1], "joiner", 3)
 
 
 @pytest.mark.parametrize(
@@ -159,7 +100,7 @@ def test_peers_that_need_a_relay_are_chosen_rarely_unless_there_are_no_others() 
 
 def test_donors_that_cannot_be_dialled_come_last() -> None:
     relayed = replace(ANNA, round=9, addresses=(f"{ANNA.addresses[0]}/relay",))
-    ranked = [member.peer_id for member, _ in rank_donors([relayed, replace(BEN, round=8)], "me", 5, 3)]
+    ranked = [member.peer_id for member in rank_donors([relayed, replace(BEN, round=8)], "me", 3)]
     assert ranked == ["ben", "anna"]
 
 
@@ -352,48 +293,3 @@ def test_a_peer_that_keeps_sending_what_must_be_refused_is_banned_for_longer_and
     assert scores.backoff("eve").until_s == NOW_S + 86_400
     scores.reset_failures("eve")
     assert not scores.is_banned("eve", NOW_S)
-
-
-LAG = 3
-
-
-def test_a_peer_behind_the_majority_catches_up_at_once() -> None:
-    policy, others = CatchUpPolicy(LAG), at_rounds(20, 21, 5)
-    assert policy.is_behind(others, 5)
-    assert policy.find_donors(others, 5) == others[:2]
-
-
-def test_a_minority_ahead_is_followed_after_max_lag_rounds() -> None:
-    policy = CatchUpPolicy(LAG)
-    for round_ in range(5, 5 + LAG):
-        assert policy.find_donors(at_rounds(round_ + 10, round_, round_), round_) == []
-    others = at_rounds(18, 8, 8)
-    assert not policy.is_behind(others, 8)
-    assert policy.find_donors(others, 8) == others[:1]
-
-
-@pytest.mark.parametrize("others", [(8, 5, 5), (1, 5, 5), ()])
-def test_peers_within_the_lag_or_behind_are_not_followed(others: tuple[int, ...]) -> None:
-    policy = CatchUpPolicy(LAG)
-    assert all(policy.find_donors(at_rounds(*(each + k for each in others)), 5 + k) == [] for k in range(50))
-
-
-def test_the_rounds_are_counted_anew_after_the_minority_was_within_reach() -> None:
-    policy = CatchUpPolicy(LAG)
-    assert policy.find_donors(at_rounds(15, 5, 5), 5) == []
-    assert policy.find_donors(at_rounds(7, 7, 7), 7) == []
-    assert policy.find_donors(at_rounds(18, 8, 8), 8) == []
-    assert policy.find_donors(at_rounds(18, 11, 11), 11) != []
-
-
-def test_attempts_have_their_interval_and_a_rejected_donor_is_not_asked_again() -> None:
-    policy = CatchUpPolicy(LAG)
-    attempts = []
-    for round_ in range(10 * ATTEMPT_LAGS * LAG):
-        if policy.find_donors(at_rounds(round_ + 99, round_, round_), round_):
-            attempts.append(round_)
-            policy.record_attempt(round_)
-    assert {later - earlier for earlier, later in pairwise(attempts)} == {ATTEMPT_LAGS * LAG}
-    policy.record_attempt(0, rejected="peer0")
-    others = at_rounds(999, 199, 100, 100, 100)
-    assert policy.find_donors(others, 100) == others[1:2]

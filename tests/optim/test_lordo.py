@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -18,13 +17,12 @@ from transformers.pytorch_utils import Conv1D
 from peer.config.daemon import Config
 from peer.config.run import Manifest
 from peer.core.peer_selection import Member
-from peer.core.state import State, Tensors
+from peer.core.state import State, Tensors, shapes_of
 from peer.daemon.main import main
 from peer.errors import ConfigError
 from peer.membership.member_list import MemberList
 from peer.models import causal_lm
 from peer.monitoring import event_log
-from peer.monitoring.event_log import EventLog
 from peer.net.base import IncomingStream
 from peer.optim.inner import Inner
 from peer.optim.lordo import (
@@ -39,10 +37,9 @@ from peer.optim.lordo import (
     state_bytes,
     upright,
 )
-from peer.statesync.server import StateServer
-from peer.statesync.sync import StateSync
+from peer.statesync.client import Download
+from peer.statesync.server import StateServer, state_layout
 from peer.storage import checkpoint
-from peer.storage.home import Home
 from peer.training.trainer import optimizer_for
 from tests.optim.test_muon import parameters, random_delta, set_gradients
 from tests.support.idle_loop import IdleLoop
@@ -407,9 +404,9 @@ async def test_a_joiner_gets_the_low_rank_state_and_none_of_adamws(tmp_path: Pat
     assert int(steps["transformer.wte.weight"]) == mine
 
 
-async def download(run: Manifest, state: State, folder: Path) -> State | None:
+async def download(run: Manifest, state: State) -> State:
     """Return what a joiner gets from a donor with this state."""
-    hub, home = MemoryHub(), Home(folder)
+    hub = MemoryHub()
     ann, ben = MemoryNetwork(hub, "ann"), MemoryNetwork(hub, "ben")
     loop = IdleLoop(state)
     server = StateServer(run, loop, MemberList(ann, run))
@@ -423,23 +420,21 @@ async def download(run: Manifest, state: State, folder: Path) -> State | None:
     await ann.start(serve)
     await ben.start(serve)
     training = asyncio.create_task(loop.take_steps())
-    await ann.publish(Member(run.run_id, "ann", ann.addresses, 1, 0, time.time() + 60))
-    joiner = StateSync(run, MemberList(ben, run), IdleLoop(state), home, EventLog(folder / "log"))
+    donor = Member(run.run_id, "ann", ann.addresses, 1, 0, 0.0)
+    layout = state_layout(run, shapes_of(state.anchor))
     try:
-        found = await joiner.fetch(0, None)
-        return None if found is None else found.state
+        return await Download(run, layout, None).run(MemberList(ben, run), donor, lambda *_: None)
     finally:
         training.cancel()
         await ann.close()
         await ben.close()
 
 
-async def test_the_downloaded_optimizer_state_is_the_donors_to_the_bit(tmp_path: Path) -> None:
+async def test_the_downloaded_optimizer_state_is_the_donors_to_the_bit() -> None:
     run = small_run()
     peer = trainer(run)
     one_round(peer)
-    state = await download(run, peer.state, tmp_path)
-    assert state is not None
+    state = await download(run, peer.state)
     assert set(state.inner) == {"step", "exp_avg", "exp_avg_sq", "basis"}
     for slot, tensors in state.inner.items():
         assert set(tensors) == set(peer.state.inner["basis"])

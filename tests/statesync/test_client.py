@@ -131,7 +131,7 @@ async def test_a_disconnected_download_is_resumed_at_the_same_chunk() -> None:
 
     ann.fault = count
     members = MemberList(await start_client(hub, "ben"), RUN)
-    download = Download(RUN, state_layout(RUN, SHAPES, weights_only=True), None, 0)
+    download = Download(RUN, state_layout(RUN, SHAPES, weights_only=True), None)
     state = await download.run(members, Member(RUN.run_id, "ann", ("ann:1",), 10, 0, 0.0), cut)
     assert all(torch.equal(state.anchor[name], weight) for name, weight in expected.items())
     assert ann.served == 2

@@ -26,7 +26,7 @@ def narrow_streams(monkeypatch: pytest.MonkeyPatch) -> None:
 async def request_state(hub: MemoryHub, name: str, protocol: int = PROTOCOL) -> tuple[Stream, Message]:
     """Ask "ann" for its state as a peer of this name; return the open stream and the first answer."""
     stream = await (await start_client(hub, name)).dial("ann:1", 5)
-    await stream.send(Message(state_request=StateRequest(protocol=protocol, run_id=RUN.run_id, empty=True)), 5)
+    await stream.send(Message(state_request=StateRequest(protocol=protocol, run_id=RUN.run_id)), 5)
     answer = await stream.receive(5)
     assert isinstance(answer, Message)
     return stream, answer
@@ -53,7 +53,7 @@ async def test_downloads_of_state_and_of_weights_share_a_snapshot() -> None:
     members, donor = MemberList(await start_client(hub, "ben"), RUN), Member(RUN.run_id, "ann", ("ann:1",), 10, 0, 0.0)
     states = []
     for weights_only in (True, False):
-        download = Download(RUN, state_layout(RUN, SHAPES, weights_only=weights_only), None, 1)
+        download = Download(RUN, state_layout(RUN, SHAPES, weights_only=weights_only), None)
         states.append(await download.run(members, donor, lambda *_: None))
     (snapshot,) = ann.server.snapshots
     assert [list(state.outer) for state in states] == [[], ["momentum"]]

@@ -12,8 +12,6 @@ import pytest
 import torch
 
 from peer.config.run import Manifest
-from peer.core.peer_sampling import greatest_age_s
-from peer.core.peer_selection import is_behind
 from peer.core.state import State
 from peer.membership.member_list import MemberList
 from peer.monitoring import event_log
@@ -21,7 +19,7 @@ from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Record
 from peer.net.base import Stream
 from peer.statesync.server import MAX_SNAPSHOTS
-from peer.statesync.sync import Found, StateSync
+from peer.statesync.sync import Candidate, StateSync
 from peer.storage.home import Home
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import (
@@ -36,13 +34,13 @@ from tests.support.fake_donor import (
     refuse_calls,
     stall,
     start_donors,
-    weights_of,
 )
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.idle_loop import IdleLoop
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
 from tests.support.small_disk import flip_bit
+from tests.training.test_trainer import trainer
 
 STATE_BYTES, CHUNK_BYTES, CHUNKS = 63_488, 4096, 16
 """Size of a donor's state. Each chunk is one message."""
@@ -57,7 +55,7 @@ NO_PAUSE: Pace = partial(asyncio.sleep, 0)
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peer.statesync.client.PAUSE_S", 0.01)
-    monkeypatch.setattr("peer.statesync.sync.BUSY_PAUSE_S", 0.1)
+    monkeypatch.setattr("peer.statesync.sync.FIRST_PAUSE_S", 0.1)
 
 
 class PacedNetwork(MemoryNetwork):
@@ -99,15 +97,15 @@ class Joiner:
     ) -> None:
         self.network, self.home = PacedNetwork(hub, name, pace), Home(folder / name)
         self.home.create()
-        self.state = State(weights_of(0), weights_of(0), {"momentum": weights_of(0)})
-        loop = IdleLoop(self.state)
-        self.sync = StateSync(run, MemberList(self.network, run), loop, self.home, EventLog(self.home.events))
+        loop = IdleLoop(State({}, {}, {}))
+        self.trainer = loop.trainer = trainer(run)
+        self.sync = StateSync(MemberList(self.network, run), loop, self.home, EventLog(self.home.events))
 
-    async def fetch(self) -> Found:
+    async def fetch(self) -> Candidate:
         """Download a state; ask again as long as donors are busy."""
         await self.network.start(refuse_calls)
-        while (found := await self.sync.fetch(0, None)) is None:
-            assert self.sync._busy
+        while (found := await self.sync.fetch()) is None:
+            assert self.sync.busy_donors
             await asyncio.sleep(0.1)
         return found
 
@@ -121,12 +119,12 @@ async def test_a_first_round_that_is_well_under_way_is_joined_at_its_present_wei
     joiner = Joiner(hub, tmp_path)
     await joiner.network.start(refuse_calls)
     ann.loop.progress.fraction = 0.1
-    assert await joiner.sync.fetch(0, None) is None  # as good as the initial weights
+    assert await joiner.sync.fetch() is None  # as good as the initial weights
     ann.loop.progress.fraction = 0.5
-    joiner.state.step = 1
-    assert await joiner.sync.fetch(0, None) is None  # a peer that trains itself is no further back
-    joiner.state.step = 0
-    found = await joiner.sync.fetch(0, None)
+    joiner.trainer.weights_status = "trained"
+    assert await joiner.sync.fetch() is None  # a peer that trains itself is no further back
+    joiner.trainer.weights_status = "initial"
+    found = await joiner.sync.fetch()
     assert found is not None and found.state.round == 0
     assert all(torch.equal(found.state.anchor[name], weight) for name, weight in ann.state.weights.items())
 
@@ -140,7 +138,7 @@ async def test_after_a_donors_death_the_whole_state_comes_from_the_next(tmp_path
     ann.fault = die_after(CHUNKS // 2)
     joiner = Joiner(hub, tmp_path)
     found = await joiner.fetch()
-    assert found.donor == "ben" and is_state_of(found.state, ben)
+    assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
     assert [(skip["partner"], skip["reason"]) for skip in joiner.events("skip")] == [("ann", "state-sync")]
     assert joiner.events("state-sync")[0]["size_bytes"] == STATE_BYTES
     assert not joiner.home.partial_download.exists()
@@ -166,11 +164,6 @@ async def change_a_shape(donor: FakeDonor, message: Message) -> None:
         message.state_header.tensors[0].shape[0] += 1
 
 
-async def claim_the_last_round(donor: FakeDonor, message: Message) -> None:
-    if message.HasField("state_header"):
-        message.state_header.round = RUN.rounds
-
-
 async def leave_out_a_hash(donor: FakeDonor, message: Message) -> None:
     if message.HasField("state_header"):
         del message.state_header.hashes[-1]
@@ -189,7 +182,6 @@ async def announce_huge_chunks(donor: FakeDonor, message: Message) -> None:
         (end_early, "the donor ended the stream early"),
         (stall, "the other side sent nothing for 1 s"),
         (change_a_shape, "malformed: the donor's state does not have the shapes of this run"),
-        (claim_the_last_round, "lag: it says round 100, and the median of all peers is 11"),
         (leave_out_a_hash, "malformed: the donor's number of hashes does not fit its size"),
         (announce_huge_chunks, "malformed: the donor's chunks have 1073741824 bytes"),
     ],
@@ -199,13 +191,12 @@ async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_as
 ) -> None:
     if fault is stall:
         monkeypatch.setattr("peer.statesync.client.SILENCE_S", 1.0)
-    monkeypatch.setattr(MemberList, "record_age_s", 0.0)  # no newer records will come
     hub = MemoryHub()
     eve, ben, _ = await start_donors(hub, eve=12, ben=11, cat=10)
     eve.fault = fault
     joiner = Joiner(hub, tmp_path)
     found = await joiner.fetch()
-    assert found.donor == "ben" and is_state_of(found.state, ben)
+    assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
     (skip,) = joiner.events("skip")
     assert (skip["partner"], skip["outcome"], skip["reason"], skip["detail"]) == ("eve", "failed", "state-sync", detail)
 
@@ -213,42 +204,30 @@ async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_as
 async def test_a_donor_with_an_implausible_round_is_not_asked(tmp_path: Path) -> None:
     hub = MemoryHub()
     eve, ben, _ = await start_donors(hub, eve=12, ben=11, cat=10)
-    await eve.publish(10**6)
+    eve.state.round = 10**9
+    await eve.publish(10**9)
     joiner = Joiner(hub, tmp_path)
     found = await joiner.fetch()
     assert is_state_of(found.state, ben)
     assert eve.served == 0
-    (skip,) = joiner.events("skip")
-    assert skip["detail"] == "it says round 1000000, and the median of all peers is 11"
 
 
-async def test_the_last_live_peers_round_is_plausible_once_dead_records_expire(tmp_path: Path) -> None:
+async def test_the_records_of_dead_peers_do_not_hide_the_last_live_one(tmp_path: Path) -> None:
     hub = MemoryHub()
-    dead, donor, alive = await start_donors(hub, dead=10, donor=11, alive=10)
-    del hub.records[RUN.run_id, "dead"]
-    await dead.publish(10, age_s=greatest_age_s(1) - 1)  # for another second it counts as live
-    hub.kill("dead")
-    donor.fault = die_after(CHUNKS // 2)
-
-    async def advance() -> None:  # while the joiner downloads from the first donor
-        if alive.state.round == 10 and joiner.network.chunks:
-            alive.state.round = RUN.rounds - 1
-            await alive.publish(alive.state.round)
-
-    joiner = Joiner(hub, tmp_path, pace=advance)
-    found = await joiner.fetch()
-    assert found.donor == "alive" and is_state_of(found.state, alive)
-    assert [skip["partner"] for skip in joiner.events("skip")] == ["donor"]
+    *dead, alive = await start_donors(hub, ann=10, ben=11, alive=90)
+    for donor in dead:
+        hub.kill(donor.name)
+    assert is_state_of((await Joiner(hub, tmp_path).fetch()).state, alive)
 
 
 async def test_without_a_donor_a_peer_continues_from_its_own_state_and_reports_that(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     (eve,) = await start_donors(swarm.hub, eve=50)
     eve.fault = send_zeros
-    for how, what in (("fresh", "initial weights"), ("resumed", "own checkpoint")):
+    for how in ("fresh", "resumed"):
         await swarm.join("ben", rounds=1)
         assert swarm.events("ben", "start")[-1]["how"] == how
-        assert any("none of 1 peers" in message and what in message for message in swarm.messages)
+    assert swarm.events("ben", "skip")[0]["reason"] == "state-sync"
     assert [event["round"] for event in swarm.events("ben", "round")] == [1, 2]
 
 
@@ -335,12 +314,12 @@ async def test_chunks_of_two_snapshots_are_never_mixed(tmp_path: Path) -> None:
     ann.state.anchor, ann.state.round = ben.state.outer["momentum"], 13
     joiner = Joiner(hub, tmp_path)
     found = await joiner.fetch()
-    assert found.donor == "ann" and is_state_of(found.state, ann)
+    assert found.donor.peer_id == "ann" and is_state_of(found.state, ann)
     assert joiner.events("state-sync")[0]["kept_bytes"] == 0
     await interrupt_download(hub, tmp_path)
     hub.kill("ann")
     found = await Joiner(hub, tmp_path).fetch()
-    assert found.donor == "ben" and is_state_of(found.state, ben)
+    assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
 
 
 async def test_other_weights_under_the_same_snapshot_id_are_refused(tmp_path: Path) -> None:
@@ -466,5 +445,4 @@ async def test_one_download_suffices_on_a_slow_link_while_the_swarm_trains_on(tm
     downloads = swarm.events("dan", "state-sync")
     assert len(downloads) == 2
     assert downloads[1]["round"] <= trainer.round - 2 * CHUNKS
-    assert not is_behind(await members.refresh(), trainer.round, LAG)
     await swarm.stop()

@@ -45,7 +45,7 @@ SHAPES = shapes_of(weights_of(0))
 
 
 class FakeDonor:
-    """A peer that serves its state. served: number of requests. fault: called before it sends a message."""
+    """A peer that serves its state. served: number of downloads. fault: called before it sends a message."""
 
     def __init__(self, hub: MemoryHub, name: str, seed: int, round: int, run: Manifest = RUN) -> None:
         self.hub, self.name, self.run = hub, name, run
@@ -73,13 +73,19 @@ class FakeDonor:
     async def publish(self, round: int, age_s: float = 0.0) -> None:
         """Publish a record of this round, as if that had happened age_s ago."""
         expires_s = time.time() + LIFE_S - age_s
-        await self.network.publish(Member(self.run.run_id, self.name, self.network.addresses, round, 0, expires_s))
+        member = Member(self.run.run_id, self.name, self.network.addresses, round, 0, expires_s)
+        await self.network.publish(member.with_summary(replace(self.loop.progress.summary, round=round)))
 
     async def serve(self, stream: IncomingStream) -> None:
         """Answer a request, taking steps meanwhile."""
-        self.served += 1
         message = await stream.receive(10)
         assert isinstance(message, Message)
+        if message.HasField("summary_request"):
+            await self.server.serve_summary(stream)
+            return
+        if not message.HasField("state_request"):
+            return
+        self.served += 1
         training = asyncio.create_task(self.loop.take_steps())
         try:
             with suppress(EndOfStream):

@@ -26,7 +26,7 @@ from tests.support.memory_network import MemoryHub, MemoryNetwork
 TIMEOUT_S = 20.0
 RUN = Manifest.preset("gpt-nano")
 SHAPES: dict[str, tuple[int, ...]] = {"w": (4, 3), "bias": (5,)}
-REQUEST = StateRequest(protocol=PROTOCOL, run_id=RUN.run_id, peer_id="eve", empty=True)
+REQUEST = StateRequest(protocol=PROTOCOL, run_id=RUN.run_id, peer_id="eve")
 PAYLOAD = torch.arange(17, dtype=torch.float32).numpy().tobytes()
 HEADER = StateHeader(
     snapshot_id="s",
@@ -70,7 +70,7 @@ async def download(header: StateHeader, chunk: StateChunk) -> None:
     async with _network_beside(serve) as network:
         expected = state_layout(RUN, SHAPES, weights_only=True)
         donor = Member(RUN.run_id, "ann", ("ann:1",), 7, 0, 0.0)
-        download = Download(RUN, expected, None, 0)
+        download = Download(RUN, expected, None)
         state = await download._resume(MemberList(network, RUN), donor, lambda *_: None)  # without retries
     assert {name: tuple(weight.shape) for name, weight in state.anchor.items()} == SHAPES
 

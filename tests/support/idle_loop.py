@@ -7,11 +7,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import cast
 
+from peer.core.replacement import StateSummary
 from peer.core.state import State
 from peer.training.loop import TrainingLoop
 from peer.training.loss_guard import ApplyDelta, LossGuard, apply_unchecked
 from peer.training.step_queue import StepQueue, WeightsLock
 from peer.training.trainer import Trainer
+
+AGE_S = 86_400.0
 
 
 @dataclass
@@ -24,6 +27,11 @@ class Progress:
     round_s: float = 60.0
     sensitivity: Mapping[str, float] = field(default_factory=dict)
     weights_lock: WeightsLock = field(default_factory=WeightsLock)
+    revision: int = 0
+
+    @property
+    def summary(self) -> StateSummary:
+        return StateSummary(self.round, self.state.generation, AGE_S, self.state.validation)
 
     @property
     def round(self) -> int:
@@ -36,7 +44,7 @@ class IdleLoop(TrainingLoop):
     def __init__(self, state: State, guard: ApplyDelta = apply_unchecked) -> None:
         self.progress = Progress(state)
         self.trainer, self.guard = cast(Trainer, self.progress), cast(LossGuard, guard)
-        self._queue = StepQueue()
+        self._queue, self.is_serving = StepQueue(), False
 
     def step(self) -> None:
         """Run the jobs that are queued, as between two steps."""

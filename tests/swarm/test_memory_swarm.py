@@ -224,7 +224,7 @@ async def test_a_donor_that_leaves_ends_a_download(swarm: MemorySwarm) -> None:
         async def close(self) -> None:
             pass
 
-    request = StateRequest(protocol=STATE_PROTOCOL, run_id=swarm.run.run_id, peer_id="eve", round=0)
+    request = StateRequest(protocol=STATE_PROTOCOL, run_id=swarm.run.run_id, peer_id="eve")
     await donor.serve(JoinerStream(), request)
     assert sent == ["state_header", *["state_chunk"] * 3, "abort"]
     await swarm.stop()

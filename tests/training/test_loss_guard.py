@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from peer.core.state import Tensors
-from peer.errors import ConfigError, Refusal, Unreachable
+from peer.errors import Refusal
 from peer.models import causal_lm
 from peer.training.gradient_accumulation import GradientAccumulator
 from peer.training.loss_guard import DELTA_TOLERANCE, ROUNDS, AddDelta, DeltaCheck, LossGuard
@@ -82,7 +82,6 @@ class RefuseAll(DeltaCheck):
 def test_outliers_are_checked_and_all_deltas_after_the_loss_has_jumped() -> None:
     messages = collect_messages()
     guard = LossGuard(RefuseAll, always=False)
-    guard._preparing.join()
     for loss in (6.0, 5.0, 4.0, 4.7):
         guard.record_loss(loss)
         assert guard(lambda _: None, is_outlier=False) is None
@@ -98,35 +97,7 @@ def test_outliers_are_checked_and_all_deltas_after_the_loss_has_jumped() -> None
     assert guard(lambda _: None, is_outlier=False) is not None
 
 
-def test_deltas_are_checked_once_the_held_out_text_can_be_read() -> None:
-    reachable = False
-
-    def make_check() -> DeltaCheck:
-        if not reachable:
-            raise Unreachable("the hub does not answer")
-        return RefuseAll()
-
-    guard = LossGuard(make_check, always=False)
-    guard._preparing.join()
-    assert guard(lambda _: None, is_outlier=True) is None
-    guard._preparing.join()
-    reachable = True
-    assert guard(lambda _: None, is_outlier=True) is None
-    guard._preparing.join()
-    assert guard(lambda _: None, is_outlier=True) is not None
-
-
-def test_without_held_out_text_a_jump_is_only_reported_and_checking_always_is_an_error() -> None:
-    messages = collect_messages()
-
-    def make_check() -> DeltaCheck:
-        raise ConfigError("too little text")
-
-    guard = LossGuard(make_check, always=False)
-    guard._preparing.join()
-    for loss in (1.0, 2.0):
-        guard.record_loss(loss)
-    assert len(messages) == 1 and "cannot be checked: too little text" in messages[0]
-    assert guard(lambda _: None, is_outlier=True) is None
-    with pytest.raises(ConfigError, match="too little text"):
-        LossGuard(make_check, always=True)
+def test_deltas_are_applied_unchecked_until_the_validation_set_is_available() -> None:
+    guard, factors = LossGuard(iter([None, RefuseAll()]).__next__, always=False), list[float]()
+    assert guard(factors.append, is_outlier=True) is None and factors == [1.0]
+    assert guard(factors.append, is_outlier=True) is not None

@@ -254,7 +254,7 @@ def test_rounds_by_time_keep_their_pace_with_long_steps_and_while_a_peer_catches
             ends.append(now[0])
             if len(ends) == 3:
                 now[0] += 6.0
-                peer.catch_up(trainer(run).state, peer.round)
+                peer.catch_up(replace(trainer(run).state, round=peer.round))
     assert ends == [12.0, 21.0, 30.0, 42.0, 51.0, 60.0, 72.0]
 
 
@@ -308,15 +308,6 @@ def test_while_a_step_waits_for_data_queued_jobs_can_change_the_state() -> None:
     assert steps == [0, 0, 0]
 
 
-def test_while_a_step_waits_for_data_a_donors_state_is_compared_without_reading_any() -> None:
-    peer, answers = slow_trainer(2), list[bool | None]()
-    peer.while_waiting = lambda: answers.append(peer.is_no_worse(peer.state, None))
-    peer.step()
-    assert answers == [None, None]  # there is no batch yet
-    peer.step()
-    assert answers[2:] == [True, True]
-
-
 def test_a_gradient_that_is_not_finite_leaves_the_weights_finite() -> None:
     peer = trainer(tiny())
     weight = next(iter(peer.state.weights.values()))
@@ -327,14 +318,6 @@ def test_a_gradient_that_is_not_finite_leaves_the_weights_finite() -> None:
     for _ in range(2):
         peer.step()
     assert all(bool(each.isfinite().all()) for each in peer.state.weights.values())
-
-
-def test_a_peer_with_weights_that_are_not_finite_takes_those_of_others() -> None:
-    peer, other = trainer(tiny()), trainer(tiny())
-    peer.step()
-    next(iter(peer.state.weights.values())).data.fill_(float("nan"))
-    assert peer.is_no_worse(other.state, None)
-    assert not other.is_no_worse(peer.state, peer._last_batch)
 
 
 def test_a_step_that_waits_for_data_can_be_abandoned() -> None:
@@ -373,7 +356,7 @@ def test_missed_rounds_are_replayed_with_momentum_only() -> None:
     fading = 0.7 * sum(0.65 ** (n + 1) for n in range(5))  # η γ (γ^0 + … + γ^4) of m, which fades γ-fold a round
     expected = {name: anchor[name] + fading * 0.65 * momentum[name] for name in anchor}
     assert_equal(dict(oracle.weights), expected, atol=1e-6)
-    peer.catch_up(copy.deepcopy(donor.state), 8)
+    peer.catch_up(replace(copy.deepcopy(donor.state), round=8), 8 - donor.round)
     assert peer.round == oracle.round == 8
     assert_equal(weights(peer), dict(oracle.weights))
     assert_equal(weights(peer), peer.state.anchor)
@@ -385,7 +368,7 @@ def test_at_most_64_missed_rounds_are_replayed() -> None:
     current, late, later = (trainer(tiny(eta=0.7)) for _ in range(3))
     current.catch_up(copy.deepcopy(donor.state))
     assert current.round == 1
-    late.catch_up(copy.deepcopy(donor.state), 100)
-    later.catch_up(copy.deepcopy(donor.state), 100_000)
+    late.catch_up(replace(copy.deepcopy(donor.state), round=100), 100)
+    later.catch_up(replace(copy.deepcopy(donor.state), round=100_000), 100_000)
     assert (late.round, later.round) == (100, 100_000)
     assert_equal(weights(late), weights(later))

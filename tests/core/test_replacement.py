@@ -1,0 +1,121 @@
+"""`peer.core.replacement`: weights are decided by measurement, the round by majority."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from peer.core.replacement import (
+    RecoveryPolicy,
+    ReplacementPolicy,
+    RoundLimits,
+    StateSummary,
+    SwarmView,
+    check_partner,
+    decide_replacement,
+    find_donors,
+)
+from peer.core.validation import Validation
+from peer.errors import ProtocolError
+from peer.wire.peer_pb2 import Summary
+
+LIMITS, WEEK_S = RoundLimits(max_lag=4, min_round_s=2.0), 604_800.0
+
+
+def at(round: int, loss: float, age_s: float = 200.0, dataset: str = "run", generation: int = 0) -> StateSummary:
+    return StateSummary(round, generation, age_s, Validation(loss, round, dataset))
+
+
+def view(own: StateSummary, *others: StateSummary, generation: int = 0) -> SwarmView:
+    """The first of the others has the peer id "0"."""
+    return SwarmView(own, {str(number): other for number, other in enumerate(others)}, generation, LIMITS)
+
+
+CASES = {
+    "a worse newcomer at a higher round": (view(at(25, 2.12), at(40, 3.35)), 3.35, "keep", 25),
+    "a majority of worse newcomers": (view(at(25, 2.12), *[at(40, 3.35)] * 5), 3.35, "keep", 25),
+    "a better model at a lower round": (view(at(40, 3.35), at(25, 2.12), *[at(40, 3.3)] * 5), 2.12, "replace", 25),
+    "a stale return": (view(at(25, 2.12), at(90, 1.8)), 1.8, "replace", 90),
+    "a newcomer finds an old run": (view(at(3, 4.0, 6.0), at(4000, 1.5, WEEK_S)), 1.5, "replace", 4000),
+    "an edited round": (view(at(40, 2.0), at(4965, 1.0)), 1.0, "keep", 40),
+    "an edited round and age": (view(at(40, 2.0), at(4965, 1.0, WEEK_S)), 1.95, "replace", 40),
+    "a false loss": (view(at(40, 2.0), at(40, 0.1)), 2.001, "keep", 40),
+    "a non-finite loss": (view(StateSummary(weights="missing"), at(40, 2.0)), math.nan, "keep", 0),
+    "an equal majority elsewhere": (view(at(80, 2.0), at(40, 2.01), at(40, 2.01)), 2.01, "rejoin", 40),
+    "an equal minority elsewhere": (view(at(40, 2.0), at(80, 2.01), at(40, 2.0)), 2.01, "keep", 40),
+    "a signed rollback": (view(at(40, 2.0), at(9, 3.0, generation=7), at(40, 2.0), generation=7), 3.0, "replace", 9),
+    "an unsigned rollback": (view(at(40, 2.0), at(9, 3.0, generation=7)), 3.0, "keep", 40),
+    "a model from before a rollback": (view(at(9, 3.0, generation=7), at(40, 2.0), generation=7), 2.0, "keep", 9),
+    "nothing to measure on": (view(at(25, 2.12), at(90, 1.8)), None, "keep", 25),
+    "nothing to lose": (view(StateSummary(weights="initial"), at(90, 1.8)), None, "replace", 90),
+}
+
+
+@pytest.mark.parametrize(("swarm", "loss", "action", "round"), CASES.values(), ids=CASES)
+def test_the_decision(swarm: SwarmView, loss: float | None, action: str, round: int) -> None:
+    decision = decide_replacement(swarm, "0", None if loss is None else Validation(loss, 0, "run"))
+    assert (decision.action, decision.round) == (action, round)
+
+
+LIES = st.builds(at, st.integers(0, 5000), st.floats(0, 9), st.floats(0, 1e9), st.sampled_from(["run", "other"]))
+
+
+@given(st.lists(LIES, min_size=1, max_size=3), st.floats(1.85, 9), st.sampled_from([100.0, WEEK_S]))
+def test_a_minority_without_a_clearly_better_model_cannot_move_the_round(
+    lies: list[StateSummary], loss: float, age_s: float
+) -> None:
+    honest = at(40, 2.0, age_s)
+    decision = decide_replacement(view(honest, *lies, *[honest] * len(lies)), "0", Validation(loss, 40, "run"))
+    assert abs(decision.round - 40) <= LIMITS.max_lag and decision.age_s == age_s
+    assert decision.action != "replace" or loss <= 2.0
+
+
+def test_a_healthy_swarm_averages_and_downloads_nothing_although_some_measurements_are_old() -> None:
+    swarm = [at(40, 2.0), at(42, 1.9), replace(at(20, 2.8), round=39), StateSummary(41, age_s=200.0)]
+    for own in swarm:
+        assert not find_donors(view(own, *swarm))
+        assert not any(check_partner(own, other) for other in swarm)
+
+
+def test_a_clearly_worse_model_at_the_same_round_is_replaced_instead_of_averaged() -> None:
+    good, bad = at(25, 2.12), at(23, 3.35)
+    assert check_partner(good, bad) and check_partner(bad, good)
+    assert find_donors(view(bad, good)) and not find_donors(view(good, bad))
+
+
+def test_peers_that_each_prefer_their_own_model_merge_after_the_other_side_had_time_to_give_way() -> None:
+    policy, swarm, actions = ReplacementPolicy(10.0), view(at(25, 1.5), at(90, 1.8, dataset="other")), {}
+    for now_s in range(11):
+        if policy.find_donors(swarm, now_s):
+            actions[now_s] = policy.decide(swarm, "0", Validation(3.0, 25, "run"), now_s).action
+    assert actions == {0: "keep", 10: "rejoin"}
+
+
+def test_the_downloads_that_a_false_claim_causes_grow_with_the_logarithm_of_time() -> None:
+    policy, swarm, times = ReplacementPolicy(10.0), view(at(40, 2.0), at(40, 0.1)), []
+    for now_s in range(400):
+        if policy.find_donors(swarm, now_s):
+            policy.decide(swarm, "0", Validation(5.0, 40, "run"), now_s)
+            times.append(now_s)
+    assert times == [0, 10, 30, 70, 150, 310]
+
+
+def test_repeated_failures_reach_further_back_and_rare_ones_do_not() -> None:
+    policy = RecoveryPolicy()
+    firsts = [policy.record_failure(round)[:1] for round in (100, 200, 200, 190, 150, 205)]
+    assert firsts == [("anchor",), ("anchor",), ("latest",), ("best",), ("donor",), ()]
+
+
+@given(LIES)
+def test_a_summary_survives_the_wire(summary: StateSummary) -> None:
+    assert StateSummary.from_wire(Summary.FromString(summary.to_wire().SerializeToString())) == summary
+
+
+@pytest.mark.parametrize("message", [Summary(age_s=math.inf), Summary(loss=math.nan), Summary(round=2**60)])
+def test_a_summary_out_of_range_is_refused(message: Summary) -> None:
+    with pytest.raises(ProtocolError):
+        StateSummary.from_wire(message)

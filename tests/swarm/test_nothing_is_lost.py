@@ -1,0 +1,191 @@
+"""Ordinary situations in which a swarm could destroy its own model; whole daemons on the in-memory network."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from peer.config.run import Manifest
+from peer.core.state import State, all_finite
+from peer.core.validation import Validation
+from peer.errors import ConfigError
+from peer.monitoring.status import fold
+from peer.optim.inner import Schedule
+from peer.storage import checkpoint
+from tests.support.fake_donor import FakeDonor
+from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
+
+RUN = tiny_run(rounds=5000, schedule=Schedule("constant", 0.0, 0.0, 1.0))
+RUN = replace(RUN, inner=replace(RUN.inner, lr=0.01), exchange=replace(RUN.exchange, max_lag=4))
+
+
+@pytest.fixture
+async def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemorySwarm]:
+    """A swarm whose rounds take milliseconds, so that it validates after each of them."""
+    monkeypatch.setattr("peer.training.validator.VALIDATION_SHARE", math.inf)
+    monkeypatch.setattr("peer.daemon.daemon.TICK_S", 0.1)
+    swarm = MemorySwarm(tmp_path, RUN)
+    yield swarm
+    await swarm.stop()
+
+
+def losses(swarm: MemorySwarm, name: str) -> list[float]:
+    return [event["loss"] for event in swarm.events(name, "validation")]
+
+
+def saved_state(swarm: MemorySwarm, name: str, which: str = "latest") -> State:
+    return checkpoint.read(checkpoint.select(swarm.folder / name, which).path, swarm.run.run_id).state
+
+
+async def start_donor(swarm: MemorySwarm, state: State) -> FakeDonor:
+    """Serve a state as the peer "eve", which does not train."""
+    donor = FakeDonor(swarm.hub, "eve", 0, state.round, swarm.run)
+    vars(donor.state).update(vars(state))
+    await donor.start()
+    return donor
+
+
+@pytest.mark.parametrize("round", [40, 26], ids=["far ahead", "at the same round"])
+async def test_a_newcomer_that_trained_alone_takes_the_model_of_those_that_return(
+    swarm: MemorySwarm, round: int
+) -> None:
+    await swarm.join("ann", rounds=25)
+    await swarm.join("new", rounds=1)
+    slow, trained = saved_state(swarm, "new"), saved_state(swarm, "ann")
+    assert slow.validation and trained.validation
+    slow = replace(slow, round=round, validation=replace(slow.validation, round=round), started_s=0.0)
+    checkpoint.save(swarm.folder / "new", slow, RUN.run_id)
+
+    donor = await start_donor(swarm, slow)
+    await swarm.join("ann", rounds=3)
+    assert not donor.served and not swarm.events("ann", "exchange")
+    assert losses(swarm, "ann")[-1] < 1.05 * trained.validation.loss
+
+    await start_donor(swarm, trained)
+    await swarm.join("new", rounds=1)
+    assert swarm.events("new", "start")[-1]["round"] == 25
+    assert losses(swarm, "new")[-1] < 1.1 * trained.validation.loss
+    replaced = saved_state(swarm, "new", "replaced")
+    assert all(weight.equal(slow.weights[name]) for name, weight in replaced.weights.items())
+
+
+async def test_a_donor_that_lies_about_its_loss_is_measured_and_rejected(swarm: MemorySwarm) -> None:
+    await swarm.join("ann", rounds=10)
+    state = saved_state(swarm, "ann")
+    assert state.validation
+    junk = {name: weight.flip(0) for name, weight in state.anchor.items()}
+    await start_donor(swarm, replace(state, anchor=junk, validation=Validation(0.1, 10, state.validation.dataset)))
+    await swarm.join("ann", rounds=3)
+    assert [(each["replaced"], each["reason"]) for each in swarm.events("ann", "state-decision")] == [(False, "worse")]
+    assert losses(swarm, "ann")[-1] < 1.05 * state.validation.loss
+
+
+async def test_harmful_momentum_does_not_come_in_with_good_weights(swarm: MemorySwarm) -> None:
+    await swarm.join("ann", rounds=20)
+    await swarm.join("ben", rounds=2)
+    state, before = saved_state(swarm, "ann"), losses(swarm, "ben")[-1]
+    momentum = {name: 50 * weight.flip(0) for name, weight in state.anchor.items()}
+    await start_donor(swarm, replace(state, outer={"momentum": momentum}))
+    assert (await swarm.join("ben", rounds=2)).round == 22
+    assert losses(swarm, "ben")[-1] < before
+
+
+async def test_an_edited_round_moves_neither_its_own_peer_nor_the_others(swarm: MemorySwarm) -> None:
+    swarm.run = replace(RUN, local_steps=None, round_seconds=0.2)
+    await swarm.join("ann", rounds=3)
+    edited = replace(saved_state(swarm, "ann"), round=4965)
+    checkpoint.save(swarm.folder / "ben", edited, swarm.run.run_id)
+    assert (await swarm.join("ben", rounds=1)).round < 1000
+    assert edited.validation
+    await start_donor(swarm, replace(edited, validation=replace(edited.validation, loss=0.1)))  # with a false age, too
+    assert (await swarm.join("ann", rounds=1)).round == 4
+
+
+@pytest.mark.parametrize("source", ["anchor", "checkpoint", "eve"])
+async def test_a_peer_recovers_from_a_weight_that_has_become_nan(swarm: MemorySwarm, source: str) -> None:
+    swarm.join("ann")
+    await swarm.train(5, "ann")
+    loop = swarm.daemons["ann"].loop
+    if source == "eve":
+        donor = await loop.run_between_steps(lambda _: saved_state(swarm, "ann"), 60)
+        await start_donor(swarm, replace(donor, validation=None))
+
+    def spoil(state: State) -> None:
+        for tensors in [state.weights] if source == "anchor" else [state.weights, state.anchor]:
+            next(iter(tensors.values())).data[0, 0] = math.nan
+        if source == "eve":
+            shutil.rmtree(swarm.folder / "ann" / "checkpoints")
+
+    await loop.run_between_steps(spoil, 60)
+    await swarm.until(lambda: swarm.events("ann", "state-decision"))
+    await swarm.train(3, "ann")
+    await swarm.stop()
+    assert swarm.events("ann", "state-decision")[0]["source"] == source
+    assert all(event["loss"] is not None for event in swarm.events("ann", "round"))
+    assert losses(swarm, "ann")[-1] < losses(swarm, "ann")[0]
+    kept = checkpoint.entries(swarm.folder / "ann")
+    assert kept and all(all_finite(checkpoint.read(each.path, RUN.run_id).state.weights) for each in kept)
+
+
+async def test_a_peer_that_keeps_diverging_ends_with_an_error_and_an_intact_checkpoint(swarm: MemorySwarm) -> None:
+    swarm.join("ann")
+    await swarm.train(3, "ann")
+    loop = swarm.daemons["ann"].loop
+    layer = loop.trainer.model.get_submodule("transformer.ln_f")
+    await loop.run_between_steps(lambda _: layer.register_forward_hook(lambda *call: call[2] * math.nan), 60)
+    with pytest.raises(ConfigError, match="keeps diverging"):
+        await swarm.lives.pop("ann")
+    assert swarm.events("ann", "stop")[0]["reason"] == "error"
+    assert all_finite(saved_state(swarm, "ann").weights)
+
+
+async def test_bad_data_raises_an_alarm_and_a_restored_copy_wins_over_the_spoiled_model(swarm: MemorySwarm) -> None:
+    await swarm.join("ann", rounds=15)
+    shutil.copytree(swarm.folder / "ann" / "checkpoints", swarm.folder / "ben" / "checkpoints")
+    good, bad_data = losses(swarm, "ann")[-1], swarm.folder / "bad.txt"
+    bad_data.write_text("#" * 20_000)
+    swarm.join("ann", data=(str(bad_data),))
+    await swarm.until(lambda: "loss-spike" in fold(swarm.events("ann")).alarms)
+    await swarm.train(10, "ann")
+    swarm.join("ben")
+    await swarm.until(lambda: any(event["replaced"] for event in swarm.events("ann", "state-decision")))
+    assert swarm.events("ben", "start")[0]["how"] == "resumed"
+    assert losses(swarm, "ben")[0] < 1.05 * good
+
+
+def memorizing_run(folder: Path) -> Manifest:
+    (folder / "small.txt").write_text(CORPUS.read_text()[:2100])
+    data = replace(RUN.data, corpus=(str(folder / "small.txt"),), shards=1, batch=8)
+    return replace(RUN, config=RUN.config | {"n_embd": 32}, data=data, local_steps=10)
+
+
+async def test_memorizing_a_corpus_raises_an_alarm_and_the_best_weights_stay(swarm: MemorySwarm) -> None:
+    swarm.run = memorizing_run(swarm.folder)
+    swarm.join("ann")
+    await swarm.until(lambda: "overfitting" in fold(swarm.events("ann")).alarms)
+    await swarm.train(10, "ann")
+    await swarm.stop()
+    best = min(swarm.events("ann", "validation"), key=lambda event: event["loss"])
+    last = swarm.events("ann", "validation")[-1]
+    assert last["loss"] > best["loss"] == last["best_loss"] and last["epoch"] > best["epoch"]
+    assert (await swarm.join("ann", checkpoint="best", rounds=1)).round == best["round"] + 1
+    assert losses(swarm, "ann")[-1] < last["loss"]
+
+
+async def test_a_latecomer_learns_from_a_serving_peer_that_the_run_is_over(swarm: MemorySwarm) -> None:
+    swarm.run = replace(RUN, rounds=3)
+    await swarm.join("ann")
+    final = saved_state(swarm, "ann")
+    swarm.join("ann", serve=True)
+    await swarm.until(lambda: swarm.hub.records[swarm.run.run_id, "ann"].addresses)
+    stop = await swarm.join("ben")
+    assert (stop.reason, stop.round) == ("finished", 3) and not swarm.events("ben", "round")
+    swarm.join("cat", serve=True)  # a mirror
+    await swarm.until(lambda: swarm.events("cat", "start"))
+    await swarm.stop()
+    assert all(weight.equal(final.weights[name]) for name, weight in saved_state(swarm, "cat").weights.items())
