@@ -152,9 +152,14 @@ class WeightsAverager:
 
         try:
             async with asyncio.timeout(timeout_s):
-                return await download.run(self._members, member, progress), download.tokens
+                state = await download.run(self._members, member, progress)
         except TimeoutError:
             raise Unreachable(f"it did not give its weights within {timeout_s:.0f} s") from None
+        first = max(0, member.round - self._run.exchange.max_lag)
+        last = max(self._run.rounds, self._members.amendment.rounds or 0)
+        if not first <= state.round <= last:
+            raise ProtocolError("malformed", f"the donor's state is of round {state.round}; expected {first} to {last}")
+        return state, download.tokens
 
 
 def download_weights(run: Manifest, count: int, options: ClientOptions) -> AveragedWeights:

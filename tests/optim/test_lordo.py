@@ -19,10 +19,9 @@ from peer.config.run import Manifest
 from peer.core.peer_selection import Member
 from peer.core.state import State, Tensors, shapes_of
 from peer.daemon.main import main
-from peer.errors import ConfigError
+from peer.errors import ConfigError, ProtocolError
 from peer.membership.member_list import MemberList
 from peer.models import causal_lm
-from peer.monitoring import event_log
 from peer.net.base import IncomingStream
 from peer.optim.inner import Inner
 from peer.optim.lordo import (
@@ -449,13 +448,13 @@ async def test_the_downloaded_optimizer_state_is_the_donors_to_the_bit() -> None
         ("step", -1.0, f"step of {ATTENTION} is negative"),
     ],
 )
-async def test_invalid_optimizer_state_is_refused(slot: str, factor: float, words: str, tmp_path: Path) -> None:
+async def test_invalid_optimizer_state_is_refused(slot: str, factor: float, words: str) -> None:
     run = small_run()
     peer = trainer(run)
     one_round(peer)
     peer.state.inner[slot][ATTENTION] *= factor
-    assert await download(run, peer.state, tmp_path) is None
-    assert words in list(event_log.read(tmp_path / "log"))[-1]["detail"]
+    with pytest.raises(ProtocolError, match=words):
+        await download(run, peer.state)
 
 
 def test_optimizer_state_of_any_training_is_valid() -> None:

@@ -115,7 +115,7 @@ async def test_a_run_that_is_over_is_not_joined_again(tmp_path: Path) -> None:
     again = await swarm.join("ann")
     assert (again.round, again.reason, again.detail) == (2, "finished", "all 2 rounds were done before")
     assert swarm.messages[-1].startswith("this run is over")
-    assert not any("peer join" in message for message in swarm.messages)
+    assert not any("peer join peerloom:" in message for message in swarm.messages)
     assert len(swarm.events("ann", "start")) == 1
 
 
