@@ -65,8 +65,7 @@ async def test_the_average_is_the_mean_of_the_anchors_with_their_divergence() ->
 
 async def test_one_peers_weights_are_its_anchor_to_the_bit() -> None:
     hub = MemoryHub()
-    (ann,) = await start_donors(hub, ann=0)  # still at the run's initial weights
-    ann.loop.progress.fraction = 0.0
+    (ann,) = await start_donors(hub, ann=1)
     found = await average(hub, 1)
     assert all(torch.equal(found.weights[name], weight) for name, weight in ann.state.anchor.items())
     assert found.divergence == 0.0
