@@ -5,8 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import shlex
-import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 import click
 
 from peer.config.daemon import MODEL, Config
-from peer.errors import ConfigError, Unreachable
+from peer.errors import ConfigError
 from peer.models import configs
 from peer.storage.home import HOME, Home
 from peer.units import counted
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
     from peer.config.run import Manifest
     from peer.core.amendment import Amendment
     from peer.core.peer_selection import Member
-    from peer.membership.amendment_store import AmendmentStore
 
 _HOME = f"Data directory with the organizer's key.  [default: {HOME}]"
 

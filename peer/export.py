@@ -20,6 +20,7 @@ from peer.config.run import Manifest
 from peer.core.state import Tensors
 from peer.errors import ConfigError
 from peer.identity import Identity
+from peer.membership.amendment_store import AmendmentStore
 from peer.models import causal_lm, configs, hub, tokenizer
 from peer.models.causal_lm import quiet_transformers
 from peer.models.tokenizer import FILE as TOKENIZER_FILE
@@ -47,11 +48,12 @@ class ModelSource:
     """Weights of a run and the peers that they are from.
 
     averaged: whether they were downloaded from peers, and averaged with this divergence; else they are from a
-    checkpoint of this age.
+    checkpoint of this age. rounds: length of the run as amended.
     """
 
     weights: Tensors
     peers: tuple[PeerWeights, ...]
+    rounds: int
     averaged: bool
     divergence: float = 0.0
     age_s: float = 0.0
@@ -66,7 +68,8 @@ def checkpoint_weights(home: Home, run: Manifest) -> ModelSource:
         logger.info(warning)
     holder, state = home.holder(), found.state
     peer = PeerWeights(holder.peer_id if holder else "", state.round, state.step * run.tokens_per_step)
-    return ModelSource(state.weights | state.fixed, (peer,), averaged=False, age_s=found.age_s)
+    rounds = AmendmentStore(run, home.amendment(run.run_id)).current.last_round(run.rounds)
+    return ModelSource(state.weights | state.fixed, (peer,), rounds, averaged=False, age_s=found.age_s)
 
 
 def swarm_weights(run: Manifest, count: int, config: Config, home: Home | None) -> ModelSource:
@@ -87,7 +90,7 @@ def swarm_weights(run: Manifest, count: int, config: Config, home: Home | None) 
         logger.info(
             f"only {counted(len(found.peers), 'peer')} of {count} gave theirs; the model is the average of these"
         )
-    return ModelSource(found.weights, found.peers, averaged=True, divergence=found.divergence)
+    return ModelSource(found.weights, found.peers, found.rounds, averaged=True, divergence=found.divergence)
 
 
 class HeldOutTest:
@@ -110,6 +113,7 @@ def write_model(found: ModelSource, run: Manifest, out: Path, evaluation: Evalua
         run=run,
         parameters=causal_lm.parameter_count(causal_lm.build_on_meta(run.config)),
         peers=found.peers,
+        rounds=found.rounds,
         averaged=found.averaged,
         divergence=found.divergence,
         day=datetime.now(UTC).date(),
@@ -307,6 +311,7 @@ class Card:
     """Model card of an exported model.
 
     peers: the peers whose weights are in it, at least one
+    rounds: length of the run as amended
     averaged: whether the weights were downloaded from these peers; else they are from a checkpoint of this machine
     divergence: see `peer.training.evaluation.WeightSpread`
     heldout: result of an evaluation on the run's held-out text, if there was one
@@ -315,6 +320,7 @@ class Card:
     run: Manifest
     parameters: int
     peers: tuple[PeerWeights, ...]
+    rounds: int
     averaged: bool
     divergence: float
     day: date
@@ -344,7 +350,7 @@ class Card:
             ("run", f"{_code(run.name)}, id `{run.run_id}`; its manifest is `run.toml`"),
             ("model", f"{model}, {self.parameters:,} parameters, float32"),
             ("weights", self._weights()),
-            ("rounds", f"{_range([peer.round for peer in self.peers])} of {run.rounds}"),
+            ("rounds", f"{_range([peer.round for peer in self.peers])} of {self.rounds}"),
             ("tokens trained on", f"{sum(peer.tokens for peer in self.peers):,} by {self._trained_by()}"),
             ("data", f"{sources}, in sequences of {length} tokens; peers may use other data instead"),
         ]

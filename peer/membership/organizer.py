@@ -19,14 +19,14 @@ from peer.core.allowlist import MAX_LISTED_PEERS, AccessRules
 from peer.core.amendment import Amendment, Decay, Rollback, next_version
 from peer.core.peer_selection import Member
 from peer.core.state import all_finite
-from peer.monitoring.status import read_status
-from peer.storage import checkpoint
-from peer.system import files
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.membership.amendment_store import AmendmentStore
+from peer.monitoring.status import read_status
 from peer.optim.inner import amended_lr_factor, check_schedule
+from peer.storage import checkpoint
 from peer.storage.home import Home
+from peer.system import files
 
 logger = logging.getLogger(__name__)
 
@@ -220,14 +220,15 @@ def pin_checkpoint(home: Home, run: Manifest, path: Path) -> None:
                 os.link(file, new / file.name)
             except OSError:  # another file system, or one without hard links
                 shutil.copyfile(file, new / file.name)
-        state = READ
-        if not all_finite(state.weights):
+        if not all_finite(checkpoint.read(path, run.run_id, ["weights", "anchor"]).state.weights):  # both files
             raise ConfigError(f"the weights of checkpoint '{path}' are not finite; choose an earlier one")
         if home.rollback.exists():
             shutil.rmtree(old, ignore_errors=True)
             home.rollback.rename(old)
         new.rename(home.rollback)
         shutil.rmtree(old, ignore_errors=True)
+    except checkpoint.DamagedCheckpoint as damage:
+        raise ConfigError(f"checkpoint '{path}' cannot be read ({damage}); choose another one") from damage
     except OSError as error:
         raise ConfigError(f"cannot keep checkpoint '{path}': {files.disk_error_advice(error, home.path)}") from error
     finally:

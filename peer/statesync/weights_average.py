@@ -56,12 +56,14 @@ class AveragedWeights:
     """The average weights with the frozen parameters and buffers, and the peers that they are from.
 
     divergence: see `peer.training.evaluation.WeightSpread`. refused: peer id → why its weights are not in the average.
+    rounds: length of the run as amended.
     """
 
     weights: Tensors
     peers: tuple[PeerWeights, ...]
     divergence: float
     refused: dict[str, str]
+    rounds: int
 
 
 class WeightsAverager:
@@ -114,7 +116,8 @@ class WeightsAverager:
             )
         if len(others) == len(peers):
             logger.warning("as many peers gave another model; average more of them to learn which one is the run's")
-        return AveragedWeights(mean.mean | first.fixed, tuple(peers), mean.divergence or 0.0, self._refused)
+        rounds = self._members.amendment.last_round(self._run.rounds)
+        return AveragedWeights(mean.mean | first.fixed, tuple(peers), mean.divergence or 0.0, self._refused, rounds)
 
     def _refuse(self, peer_id: str, why: str) -> None:
         self._refused[peer_id] = why

@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ from click.testing import CliRunner
 from peer import diagnostics
 from peer.cli.doctor import command
 from peer.config.run import Manifest
+from peer.core.amendment import Amendment
 from peer.diagnostics import (
     CALLED_PEERS,
     USUAL_PARAMETERS,
@@ -41,7 +41,6 @@ from peer.diagnostics import (
 from peer.identity import Identity
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import create_run, with_access
-from peer.core.amendment import Amendment
 from peer.monitoring.status import Status
 from peer.net.base import IncomingStream, Member, Reachability
 from peer.statesync.run_config import RunConfigServer

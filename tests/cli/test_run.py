@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import errno
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import torch
 from click.testing import CliRunner
 
 from peer.cli.run import command
 from peer.config.join_link import JoinLink
 from peer.config.run import Manifest
+from peer.core.state import State
 from peer.errors import ConfigError
+from peer.export import checkpoint_weights
 from peer.identity import Identity
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import resolve_peer_id
+from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import files
 from tests.support.process_swarm import DEADLINE_S
@@ -81,7 +86,9 @@ def test_a_lost_access_list_is_only_replaced_on_request(folder: Path) -> None:
     run("invite", BEN, "--run", "a.toml")
     for path in (folder / "home").glob("amendment-*"):
         path.unlink()
-    with pytest.raises(ConfigError, match=r"so nothing is changed; name a node .* --bootstrap\. Only if .* --start-over"):
+    with pytest.raises(
+        ConfigError, match=r"so nothing is changed; name a node .* --bootstrap\. Only if .* --start-over"
+    ):
         run("invite", CAT, "--run", "a.toml")
     run("block", BEN, "--run", "a.toml", "--start-over")
     assert allowed() == [True, False, False]
@@ -162,6 +169,12 @@ def test_a_file_that_cannot_be_written_or_read_leaves_no_home(folder: Path) -> N
     [
         (["new", "a.toml"], "'a.toml' exists already; give the name of a new file"),
         (["invite", "ben", "--run", "a.toml"], "'ben' is no peer id, which has 32 letters and digits"),
+        (["amend", "--run", "a.toml"], "give --lr"),
+        (["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"], "one of --rounds and --finish-in"),
+        (["amend", "--lr", "nan", "--run", "a.toml"], "give a number from"),
+        (["amend", "--rounds", "1", "--run", "a.toml"], "too few for the run's warm-up"),
+        (["amend", "--finish-in", "2", "--run", "a.toml"], "no finished round is known"),
+        (["rollback", "best", "--run", "a.toml"], "there is no checkpoint"),
         (["invite", BEN], "no run is in home 'home'; name its manifest with --run"),
         (["block", BEN, "--run", "plain.toml"], "has no organizer; begin one that has with: peer run new FILE"),
         (["block", BEN, "--run", "foreign.toml"], "only its organizer can do this: name the folder that has organizer"),
@@ -206,3 +219,51 @@ def test_a_change_that_changes_nothing_is_told(caplog: pytest.LogCaptureFixture)
     assert not caplog.records
     assert run("block", BEN, BEN, "--run", "a.toml").startswith("1 peer blocked")
     assert [record.message for record in caplog.records] == [f"peer {BEN[:8]} may not take part already"]
+
+
+def save_checkpoint(round: int, home: str = "home", run_id: str = "") -> Path:
+    state = State({"w": torch.full((2,), float(round))}, {"w": torch.zeros(2)}, {}, round=round)
+    return checkpoint.save(Path(home), state, run_id or Manifest.load(Path("a.toml")).run_id).path
+
+
+def test_amendments_accumulate_and_an_extension_cancels_an_early_finish() -> None:
+    run("new", "a.toml", "--model", "gpt-nano")
+    save_checkpoint(4)
+    for arguments in (["amend", "--finish-in", "3"], ["block", BEN], ["amend", "--lr", "0.5"]):
+        assert run(*arguments, "--run", "a.toml").endswith("peer join --run a.toml --home home\n")
+    assert "ends at round 7, peak learning rate 0.5" in run("show", "--run", "a.toml")
+    assert checkpoint_weights(Home("home"), Manifest.load(Path("a.toml"))).rounds == 7
+    for arguments in (["--rounds", "4"], ["--finish-in", "7"]):
+        with pytest.raises(ConfigError, match="at round 4"):
+            run("amend", *arguments, "--run", "a.toml")
+    assert "cancelled" in run("amend", "--rounds", "30", "--run", "a.toml")
+    amendment = stored().current
+    assert (amendment.last_round(10), amendment.lr, amendment.access.peers) == (30, 0.5, {BEN})
+
+
+def test_a_rollback_keeps_its_checkpoint_and_later_changes_start_from_its_round() -> None:
+    run("new", "a.toml", "--model", "gpt-nano")
+    early, _ = save_checkpoint(3), save_checkpoint(6)
+    run("amend", "--finish-in", "2", "--run", "a.toml")
+    run("rollback", "latest", "--run", "a.toml")
+    first = stored().current
+    assert "peer join" in run("rollback", "3", "--lr", "0.5", "--run", "a.toml")
+    second = stored().current
+    assert first.decay and not second.decay and second.lr == 0.5
+    assert first.rollback and second.rollback and first.rollback.generation < second.rollback.generation
+    shutil.rmtree(early)
+    kept = checkpoint.select(Path("home"), str(Home("home").rollback))
+    assert (second.rollback.round, second.rollback.sha256) == (3, kept.sha256)
+    run("amend", "--finish-in", "2", "--run", "a.toml")
+    assert (stored().current.last_round(10), stored().current.rollback) == (5, second.rollback)
+
+
+def test_a_refused_rollback_leaves_the_earlier_one() -> None:
+    run("new", "a.toml", "--model", "gpt-nano")
+    run("rollback", str(save_checkpoint(2)), "--run", "a.toml")
+    before, damaged = stored().current, save_checkpoint(3) / checkpoint.WEIGHTS
+    damaged.write_bytes(damaged.read_bytes()[:-1] + b"x")
+    for path in (damaged.parent, save_checkpoint(4, "other", "f" * 32), save_checkpoint(11, "late")):
+        with pytest.raises(ConfigError, match=r"checksum|belongs to run|ends at 10"):
+            run("rollback", str(path), "--run", "a.toml")
+    assert stored().current == before and checkpoint.describe(Home("home").rollback)["round"] == 2

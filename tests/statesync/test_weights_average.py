@@ -11,7 +11,7 @@ import torch
 
 from peer.config.run import Manifest
 from peer.core.allowlist import AccessRules
-from peer.core.amendment import Amendment, signed_content
+from peer.core.amendment import Amendment
 from peer.core.state import Tensors
 from peer.errors import Unreachable
 from peer.membership.member_list import MemberList

@@ -129,7 +129,10 @@ ADDRESSES = tuple(
 RUN = Manifest.preset("gpt-nano")
 ORGANIZED, INVITED = RUN.sign(ME, closed=True), Amendment(3, AccessRules(frozenset({ME.peer_id})), rounds=20)
 CHANGE = wire.AmendmentUpdate(
-    version=3, parts=INVITED.access.differences(b""), terms=INVITED.encode_terms(), signature=ME.sign(signed_content(ORGANIZED.run_id, 3, INVITED.access.parts, INVITED.encode_terms()))
+    version=3,
+    parts=INVITED.access.differences(b""),
+    terms=INVITED.encode_terms(),
+    signature=ME.sign(signed_content(ORGANIZED.run_id, 3, INVITED.access.parts, INVITED.encode_terms())),
 ).SerializeToString()
 LLAMA = """{"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 2, "vocab_size": 257,
  "architectures": ["LlamaForCausalLM"], "rope_scaling": {"factor": 8.0, "rope_type": "linear"}, "rms_norm_eps": 1e-6}"""

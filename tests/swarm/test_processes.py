@@ -93,3 +93,22 @@ def test_an_organizer_starts_a_closed_run_invites_a_peer_and_blocks_it(swarm: Pr
     swarm.until(lambda: len(swarm.events("ben", "pause")) == 2)
     swarm.until(lambda: swarm.events("ann", "round")[-1]["peers"] == 0)
     assert "the run is closed" in run_peer("status", "--home", ben).stdout
+
+
+def test_an_organizer_finishes_a_run_early_and_extends_it_while_no_peer_is_online(swarm: ProcessSwarm) -> None:
+    ann, organized = swarm.folder / "ann", swarm.folder / "organized.toml"
+    run_peer("run", "new", organized, "--run", swarm.run, "--home", ann)
+    swarm.run = organized
+    peers = [swarm.join(name, "--no-lan") for name in ("ann", "ben")]
+    swarm.wait_for_exchanges("ann", "ben")
+    swarm.until(lambda: swarm.events("ann", "round"))
+    assert "No other peer" not in run_peer("run", "amend", "--finish-in", "5", "--home", ann).stdout
+    swarm.until(lambda: all(peer.poll() == 0 for peer in peers))
+    assert swarm.events("ann", "amendment")[-1]["rounds"] == swarm.events("ben", "amendment")[-1]["rounds"]
+
+    swarm.stop("bootstrap")
+    assert "peer join" in run_peer("run", "amend", "--rounds", "200000", "--home", ann).stdout
+    done = len(swarm.events("ann", "round"))
+    swarm.join("ann", "--no-lan")
+    swarm.until(lambda: len(swarm.events("ann", "round")) > done)
+    assert "of 200000" in run_peer("status", "--home", ann).stdout

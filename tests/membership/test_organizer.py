@@ -1,0 +1,82 @@
+"""The organizer's amendments: their learning rate schedules, and daemons that follow them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from peer.core.amendment import Amendment, next_version
+from peer.core.peer_selection import Member
+from peer.errors import ConfigError
+from peer.membership.amendment_store import AmendmentStore
+from peer.membership.organizer import create_run, organizer_key, present_round, sign_and_save, with_finish
+from peer.monitoring.status import read_status
+from peer.optim.inner import Kind, Schedule, amended_lr_factor
+from peer.storage.home import Home
+from tests.support.memory_swarm import MemorySwarm, tiny_run
+
+
+@pytest.mark.parametrize("kind", ["cosine", "wsd", "constant"])
+@pytest.mark.parametrize("present", [1, 10, 50, 80])
+def test_an_early_finish_is_linear_from_the_present_rate_also_during_another_one(kind: Kind, present: int) -> None:
+    run, old = tiny_run(rounds=100, schedule=Schedule(kind, 20, 30, 0.1)), Amendment()
+    for start, length in ((present, 8), (present + 4, 10)):
+        new, rate = with_finish(old, run, start, length), amended_lr_factor(run.schedule, 100, old, start)
+        points = np.arange(start, start + length + 2, 0.5)
+        expected = np.interp(points, [start, start + length], [rate, min(rate, 0.1)])
+        assert [amended_lr_factor(run.schedule, 100, new, float(at)) for at in points] == pytest.approx(expected)
+        assert amended_lr_factor(run.schedule, 100, new, start - 1) <= rate
+        assert new.last_round(100) == start + length
+        old = new
+
+
+def test_no_single_member_sets_the_present_round(tmp_path: Path) -> None:
+    def present(*rounds: int) -> int:
+        members = [Member("run", str(index), ("host:1",), round, 0, 0.0) for index, round in enumerate(rounds)]
+        return present_round(Home(tmp_path), tiny_run(), Amendment(), members, strict=True)
+
+    for lie in (0, 10**9):
+        assert present(5000, 5001, lie) in (5000, 5001)
+        with pytest.raises(ConfigError, match="unclear"):
+            present(5000, lie)
+
+
+def test_a_stale_copy_that_reaches_no_peer_does_not_supersede_a_published_amendment() -> None:
+    backup = next_version(1, 1000.0, confirmed=True)
+    published = next_version(backup, 1005.0, confirmed=True)
+    assert backup < next_version(backup, 9999.999, confirmed=False) < published
+    assert next_version(published, 0.0, confirmed=True) > published
+
+
+async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offline_peer_follows(
+    tmp_path: Path,
+) -> None:
+    home = Home(tmp_path / "ann")
+    run = create_run(home, tiny_run(rounds=2, schedule=Schedule("constant", 0, 0, 0.1)), closed=False)
+    swarm, store, key = (
+        MemorySwarm(tmp_path, run),
+        AmendmentStore(run, home.amendment(run.run_id)),
+        organizer_key(home, run),
+    )
+    await swarm.join("ben", rounds=1)
+    assert (await swarm.join("ann")).round == 2
+    assert not swarm.events("ann", "amendment")
+
+    sign_and_save(store, Amendment(2, rounds=10**6), key)
+    for name in ("ann", "ben"):
+        swarm.join(name)
+        await swarm.train(3, name)
+
+    sign_and_save(store, replace(store.current, version=3, lr=1e-4), key)
+    await swarm.until(lambda: all(swarm.events(name, "round")[-1]["lr"] == 1e-4 for name in swarm.daemons))
+
+    present = max(daemon.loop.trainer.round for daemon in swarm.daemons.values())
+    swarm.daemons["ann"].members.amendments.sign(with_finish(replace(store.current, version=4), run, present, 20), key)
+    for name, stop in (await swarm.end()).items():
+        assert stop.reason == "finished" and stop.round >= present + 20
+        assert swarm.events(name, "round")[-1]["lr"] == pytest.approx(1e-5)
+        assert [event["version"] for event in swarm.events(name, "amendment")] == [2, 3, 4]
+        assert read_status(Home(tmp_path / name)).rounds == present + 20
