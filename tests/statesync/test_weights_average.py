@@ -93,7 +93,7 @@ async def test_fewer_than_wanted_are_averaged_and_none_at_all_is_an_error() -> N
 async def test_blocked_peers_are_not_asked() -> None:
     hub = MemoryHub()
     ann, _ = await start_donors(hub, ORGANIZED, ann=12, ben=10)
-    assert names(await average(hub, 2, ORGANIZED, Amendment(1, AccessRules(frozenset({"ann"}))))) == ["ben"]
+    assert names(await average(hub, 2, ORGANIZED, AccessRules(frozenset({"ann"})))) == ["ben"]
     assert ann.served == 0
 
 
