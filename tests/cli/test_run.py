@@ -238,7 +238,7 @@ def test_amendments_accumulate_and_an_extension_cancels_an_early_finish() -> Non
             run("amend", *arguments, "--run", "a.toml")
     assert "cancelled" in run("amend", "--rounds", "30", "--run", "a.toml")
     amendment = stored().current
-    assert (amendment.last_round(10), amendment.lr, amendment.access.peers) == (30, 0.5, {BEN})
+    assert (amendment.last_round(10), amendment.lr, amendment.access.peers) == (30, 0.5, frozenset({BEN}))
 
 
 def test_a_rollback_keeps_its_checkpoint_and_later_changes_start_from_its_round() -> None:
