@@ -220,14 +220,15 @@ def pin_checkpoint(home: Home, run: Manifest, path: Path) -> None:
                 os.link(file, new / file.name)
             except OSError:  # another file system, or one without hard links
                 shutil.copyfile(file, new / file.name)
-        state = READ
-        if not all_finite(state.weights):
+        if not all_finite(checkpoint.read(path, run.run_id, ["weights", "anchor"]).state.weights):  # both files
             raise ConfigError(f"the weights of checkpoint '{path}' are not finite; choose an earlier one")
         if home.rollback.exists():
             shutil.rmtree(old, ignore_errors=True)
             home.rollback.rename(old)
         new.rename(home.rollback)
         shutil.rmtree(old, ignore_errors=True)
+    except checkpoint.DamagedCheckpoint as damage:
+        raise ConfigError(f"checkpoint '{path}' cannot be read ({damage}); choose another one") from damage
     except OSError as error:
         raise ConfigError(f"cannot keep checkpoint '{path}': {files.disk_error_advice(error, home.path)}") from error
     finally:
