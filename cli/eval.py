@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import math
+import os
 from pathlib import Path
 from typing import Any
 
 import click
 
 from peer.config.daemon import EVALUATED_TOKENS, Config
+from peer.models import hub
 from peer.storage.home import HOME
 from peer.system.files import expand_user
 from peer.system.signals import Interrupts, interrupt_main_thread
@@ -46,13 +48,14 @@ def command(model: Path | None, home: Path | None, data: str | None, tokens: int
 
     MODEL is a peer's home, of which it takes the newest checkpoint, a folder written by peer export or transformers, or
     hf:OWNER/NAME on the Hugging Face hub.  The default is the home of this machine's peer, which may be training
-    meanwhile.
+    meanwhile. For an exported model of a run on local files, --home names a peer that has these files.
     """
-    if model and home:
-        raise click.UsageError("Give either MODEL or --home.")
+    if model and home and not os.path.exists(expand_user(model) / "config.json") and not hub.is_on_hub(model):
+        raise click.UsageError("Give either MODEL or --home, unless MODEL is an exported model.")
     model = model or home
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     Config.of({"device": device})  # raises for a name that cannot be one
+    from peer.config.run_data import with_validation_data
     from peer.export import load_model
     from peer.training.device import choose_device
     from peer.training.evaluation import (
@@ -62,10 +65,12 @@ def command(model: Path | None, home: Path | None, data: str | None, tokens: int
 
     where = choose_device(device)
     found = load_model(expand_user(model or HOME))
-    text = heldout_text(found.run, found.tokenizer, data, found.cache, tokens)
+    data_home = home if found.round is None else model  # only a model from a home has a round
+    run = found.run if data else with_validation_data(found.run, data_home or HOME)
+    text = heldout_text(run, found.tokenizer, data, found.cache, tokens)
     length = max(1, min(found.run.data.sequence_length, len(text) - 1))
     result = evaluate(found.model, text, found.tokenizer, length, where, tokens)
-    name = data or ", ".join(found.run.data.corpus)
+    name = data or run.data.description
     facts: dict[str, Any] = {
         "model": str(model or HOME),
         "run_id": found.run_id,

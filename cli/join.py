@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 import sys
 from typing import Any
 
 import click
 
-from peer.config.daemon import MODEL, Config
+from peer.config.daemon import MODEL, REMEMBERED, Config, forget_options, options_to_remember, reused_options
 from peer.models import configs
-from peer.storage.home import HOME
+from peer.storage.home import HOME, Home
 from peer.system import malloc
 from peer.system.signals import exit_process
 
@@ -30,6 +31,20 @@ def whole_link(context: click.Context, parameter: click.Parameter, parts: tuple[
             context,
         )
     return "".join(parts) or None
+
+
+def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
+    """Apply --forget; return the settings, and a message that lists the remembered ones, empty without any."""
+    flags, home = dict(flags), Home(flags["home"] or HOME)
+    if names := [name.replace("-", "_") for name in flags.pop("forget")]:
+        forget_options(home, REMEMBERED if "all" in names else names, flags["data"])
+    words = []
+    for key, value in reused_options(home, flags).items():
+        name = key.replace("_", "-")
+        for each in value if isinstance(value, list) else [value]:
+            words += [f"--{'' if each else 'no-'}{name}"] if isinstance(each, bool) else [f"--{name}", str(each)]
+    message = f"remembered options: {shlex.join(words)} (unset one with --forget NAME)"
+    return Config.load(flags), message if words else ""
 
 
 @click.command(
@@ -74,8 +89,9 @@ def whole_link(context: click.Context, parameter: click.Parameter, parts: tuple[
     group="Run",
     multiple=True,
     metavar="SOURCE[@WEIGHT]",
-    help="Train on this instead of the run's corpus; may be repeated, with weights. A file, folder, archive or glob of "
-    "text, JSON, CSV, Parquet or tokens, or hf:OWNER/NAME[:SUBSET] on the Hugging Face hub.",
+    help="A file, folder, archive or glob of text, JSON, CSV, Parquet or tokens, or hf:OWNER/NAME[:SUBSET] on the "
+    "Hugging Face hub; may be repeated, with weights. Starts a run of your own on this data. With a join link, a "
+    "signed manifest or a home that has a run: your copy of that run's corpus, or other data to train on.",
 )
 @option(
     "--rounds",
@@ -178,6 +194,14 @@ def whole_link(context: click.Context, parameter: click.Parameter, parts: tuple[
     f"it can set options, such as: port = 7700  [default: {HOME}]",
 )
 @option(
+    "--forget",
+    group="This machine",
+    multiple=True,
+    type=click.Choice([*(name.replace("_", "-") for name in REMEMBERED), "all"]),
+    metavar="NAME|all",
+    help="Unset an option that the home remembers from earlier starts, such as hours or data; may be repeated.",
+)
+@option(
     "--web",
     is_flag=True,
     default=None,
@@ -205,14 +229,17 @@ def command(**flags: Any) -> None:
     Without a link, use the options.
 
     A new peer first downloads the current state from another one. Training continues when no other peer can be reached.
-    Ctrl-C saves a checkpoint and leaves; the same command resumes from there.
+    Ctrl-C saves a checkpoint and leaves; the same command resumes from there. The home remembers the run, the data,
+    the limits, and the network and device options, so `peer join` alone resumes, too.
     """
-    config = Config.load(flags)
+    config, reused = load_config(flags)
     printer = Printer(sys.stdout)
     print_messages(Printer(sys.stderr).print if config.json else printer.print)
     logger.info("starting; loading torch takes some seconds")
+    if reused:
+        logger.info("%s", reused)
     malloc.use_one_arena()
     from peer.daemon.main import main  # torch and all: only now, so that --help and mistakes are quick
 
-    main(config, printer.json if config.json else printer.event)
+    main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
     exit_process(0)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 import click
 
-from peer.config.daemon import MODEL, Config
+from peer.config.daemon import MODEL, Config, SavedSettings
 from peer.errors import ConfigError, Unreachable
 from peer.models import configs
 from peer.storage.home import HOME, Home
@@ -95,24 +95,20 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     config = Config.load(flags)
     from peer.config.join_link import JoinLink
     from peer.config.run import Manifest
-    from peer.data.source import parse
-    from peer.data.token_files import find_paths
+    from peer.config.run_data import pin_corpus, pin_paths
     from peer.membership.access_list import create_run
 
     run = Manifest.choose(config.run, config.model, config.inner, config.init)
     run = replace(run, name=name or run.name, data=replace(run.data, corpus=data or run.data.corpus))
     home = Home(config.home)
+    saved = SavedSettings.load(home)
+    copies = {path: pin.fingerprint for path, pin in pin_paths(run.data.corpus).items()}
     with _new_file(file) as text:
-        run = create_run(home, run, closed or run.closed)
+        run = create_run(home, pin_corpus(run), closed or run.closed)
+        replace(saved, fingerprints=saved.fingerprints | copies).save(home)
         text.write(run.to_toml())
     access = "only for peers that you invite" if run.closed else "open to all peers but those you block"
     click.echo(f"Wrote '{file}': run {run.run_id} ({run.name}), {access}.")
-    for source in parse(run.data.corpus):
-        if source.local:
-            try:
-                find_paths(source.where)
-            except ConfigError as error:
-                logger.warning(f"{error}; or have it there before a peer starts")
     click.echo(f"Your organizer's key is '{home.organizer_key}'; keep a copy, and keep it secret.")
     where = "".join(f" --bootstrap {address}" for address in config.bootstrap)
     click.echo(f"Start it:   peer join --run {file}{where}{named(flags['home'])}")

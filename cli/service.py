@@ -11,7 +11,6 @@ from typing import Any
 
 import click
 
-from peer.config.daemon import Config
 from peer.config.join_link import JoinLink
 from peer.data import source
 from peer.errors import ConfigError
@@ -22,6 +21,7 @@ from peer.units import counted
 
 from .help import WIDTH, Command, examples, option
 from .join import command as join
+from .join import load_config
 from .pause import named
 
 _HOME = f"The home folder of the peer.  [default: {HOME}]"
@@ -60,20 +60,22 @@ def command() -> None:
 def install(**flags: Any) -> None:
     """Start a peer now and at every login, and again when it was killed or had a fault.
 
-    Typed again, the command replaces the options, and the peer starts anew with them. To have it run while nobody is
-    logged in, too: loginctl enable-linger.
+    Typed again, the command restarts the peer with the new options; as with `peer join`, the home remembers the others
+    until --forget unsets them. To have it run while nobody is logged in, too: loginctl enable-linger.
     """
-    config = Config.load(flags)
-    from peer.config.run import Manifest  # torch and all: only now, so that --help and mistakes are quick
+    config, reused = load_config(flags)
+    from peer.daemon.startup import requested_run  # torch and all: only now, so that --help and mistakes are quick
 
     if config.link is None or config.run is not None or config.model:  # else others say what the run is
-        Manifest.choose(config.run, config.model, config.inner, config.init)
+        requested_run(config)
     service = _service(config.home)
     home = Home(config.home)
     holder, standing = home.holder(), service.status()
     if holder is not None and holder.live and (standing is None or standing.pid != holder.pid):
         raise home.in_use(holder)
-    service.install([_program(), "join", *_typed(flags)])
+    service.install([_program(), "join", *_typed(flags | {"forget": ()})])
+    if reused:
+        click.echo(reused)
     where = named(flags["home"])
     click.echo(f"{service.name} is started, now and whenever you log in; its unit is '{service.path}'")
     click.echo(f"look at it:             peer service status{where}, peer status{where}")

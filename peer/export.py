@@ -18,6 +18,7 @@ from peer import __version__
 from peer.config.daemon import Config
 from peer.config.run import Manifest
 from peer.core.state import Tensors
+from peer.data import source
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.models import causal_lm, configs, hub, tokenizer
@@ -338,7 +339,7 @@ class Card:
     def _facts(self, model_type: str) -> list[tuple[str, str]]:
         run = self.run
         model = _code(run.model) if run.model in configs.preset_names() else model_type
-        sources = ", ".join(map(_code, run.data.corpus))
+        sources = ", ".join(_code(each.label) for each in source.parse(run.data.corpus))
         length = run.data.sequence_length
         facts = [
             ("run", f"{_code(run.name)}, id `{run.run_id}`; its manifest is `run.toml`"),

@@ -1,11 +1,12 @@
-"""Settings of one daemon: command line options, then HOME/config.toml, then the defaults below."""
+"""Settings of one daemon: command line options, then HOME/config.toml, then remembered options, then defaults."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -25,6 +26,11 @@ MODEL = "gpt-125m"
 EVALUATED_TOKENS = 131_072
 """Read of a longer text for an evaluation, which takes minutes for gpt-125m on two cores."""
 
+REMEMBERED = (
+    *("data", "bootstrap", "port", "announce", "relay", "lan", "guard", "max_upload", "max_download", "share"),
+    *("quota", "hours", "device", "dtype", "compile", "metrics", "log"),
+)
+"""Options of `peer join` that a home remembers for later starts."""
 
 LocalPath = Annotated[Path, BeforeValidator(toml.from_text(files.expand_user))]
 Rate = Annotated[float, BeforeValidator(toml.from_text(units.parse_rate))]
@@ -95,12 +101,12 @@ class Config:
 
     @classmethod
     def load(cls, flags: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> Config:
-        """Combine command line options, HOME/config.toml and defaults; raises `ConfigError`.
+        """Combine command line options, HOME/config.toml, remembered options and defaults; raises `ConfigError`.
 
         flags: an option that is None or an empty tuple was not given. defaults: replace those of the class. If neither
         a run nor a model is named, a home that has trained a run continues it.
         """
-        given = {name: value for name, value in flags.items() if value is not None and value != ()}
+        given = _given(flags)
         values = {"home": HOME, **(defaults or {})}
         home = Home(cls.of({"home": given.get("home", values["home"])}).home)
         written = _read(home.config)
@@ -109,7 +115,7 @@ class Config:
                 written.pop(key, None)
         if not {"run", "model"} & {*written, *given} and os.path.exists(home.manifest):
             values["run"] = home.manifest
-        values |= {**written, **given, "home": home.path}
+        values |= {**reused_options(home, flags), **written, **given, "home": home.path}
         if {"run", "init", "link"} & values.keys():
             values.setdefault("model", "")
         return cls.of(values)
@@ -118,6 +124,67 @@ class Config:
     def max_rate(self) -> float | None:
         """The lower limit of upload and download, bits a second; None without one."""
         return min((limit for limit in (self.max_upload, self.max_download) if limit is not None), default=None)
+
+
+@dataclass(frozen=True)
+class SavedSettings:
+    """What a home remembers between starts, in HOME/settings.json.
+
+    Attributes:
+        options: Command line options, with absolute paths.
+        fingerprints: Last known fingerprint of each local source that the user has named, by absolute path.
+        request: Hash of the options that named the home's run.
+    """
+
+    options: dict[str, Any] = field(default_factory=dict)
+    fingerprints: dict[str, str] = field(default_factory=dict)
+    request: str = ""
+
+    @classmethod
+    def load(cls, home: Home) -> SavedSettings:
+        """Read the settings of a home, which may have none; raises `ConfigError` if they are damaged."""
+        if not os.path.exists(home.settings):
+            return cls()
+        try:
+            return toml.validate(cls, dict(json.loads(toml.read(home.settings))))
+        except (ConfigError, ValueError, TypeError) as error:
+            raise ConfigError(f"'{home.settings}' is damaged ({error}); delete it, and repeat your options") from error
+
+    def save(self, home: Home) -> None:
+        """Write the settings atomically, if they have changed; raises `ConfigError`."""
+        try:
+            if self != self.load(home):
+                files.write_atomically(home.settings, json.dumps(asdict(self), indent=2).encode())
+        except OSError as error:
+            raise home.unusable(error) from error
+
+
+def reused_options(home: Home, flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the remembered options that neither the command line nor config.toml replaces."""
+    replaced = {*_given(flags), *_read(home.config), *(["bootstrap"] if flags.get("link") else [])}
+    saved = SavedSettings.load(home).options
+    return {name: saved[name] for name in REMEMBERED if name in saved and name not in replaced}
+
+
+def options_to_remember(config: Config, flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that a home remembers after a start with these flags; none that config.toml sets."""
+    home = Home(config.home)
+    lists = {"data": tuple(map(source.absolute, config.data)), "bootstrap": config.bootstrap}
+    values, names = reused_options(home, flags) | _given({**flags, **lists}), {*REMEMBERED} - {*_read(home.config)}
+    return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items() if name in names}
+
+
+def forget_options(home: Home, names: Collection[str], data: Collection[str]) -> None:
+    """Remove remembered options; with "data" also the fingerprints of `data`, so that new content is accepted."""
+    saved = SavedSettings.load(home)
+    paths = {each.location for each in source.parse(data) if "data" in names}
+    options = {name: value for name, value in saved.options.items() if name not in names}
+    fingerprints = {path: value for path, value in saved.fingerprints.items() if path not in paths}
+    SavedSettings(options, fingerprints, saved.request).save(home)
+
+
+def _given(flags: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in flags.items() if value is not None and value != ()}
 
 
 def _read(path: Path) -> dict[str, Any]:

@@ -2,6 +2,10 @@
 
 A manifest is a TOML file, as in `peer join --run FILE`. The file needs only `model`. All else defaults to the preset of
 that model (peer/manifests/), or, for a model from a config.json, to the preset nearest in size.
+
+A manifest that peerloom writes or sends is *complete*: it takes nothing from a preset, and fields that it does not
+mention are not hashed. So neither a changed default nor a new field changes its id. The default of a new field must
+preserve the previous behavior; if it is None, the ids of the presets stay the same, too.
 """
 
 from __future__ import annotations
@@ -10,8 +14,8 @@ import hashlib
 import json
 import math
 import os
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from importlib import resources
 from pathlib import Path
@@ -28,6 +32,7 @@ from peer.models import configs, hub, tokenizer
 from peer.models.tokenizer import Tokenizer
 from peer.optim.inner import Inner, Schedule, check_schedule
 from peer.optim.outer import Outer
+from peer.storage.home import RUN_FILE
 
 FINE_TUNING_LR = 0.1
 """Share of the preset's learning rate for a run that starts from trained weights, which the full rate would destroy."""
@@ -42,7 +47,7 @@ _NAME = toml.match("[A-Za-z0-9][A-Za-z0-9._-]{0,63}", "1 to 64 letters, digits, 
 class Data:
     """Section [data].
 
-    corpus: sources, as `peer.data.source` parses them; every peer must find the same data there. shards: disjoint parts
+    corpus: sources, as `peer.data.source` parses them; paths are pinned when the run starts. shards: disjoint parts
     of the corpus, so that peers read different ones. sequence_length: tokens. batch: sequences an inner step.
     """
 
@@ -50,6 +55,21 @@ class Data:
     shards: Annotated[int, Field(ge=1, le=2**20)]
     sequence_length: Annotated[int, Field(ge=2, le=2**20)]
     batch: Annotated[int, Field(ge=1, le=2**16)]
+
+    @property
+    def description(self) -> str:
+        """The corpus as it is shown to the user."""
+        return ", ".join(each.label for each in source.parse(self.corpus))
+
+    @property
+    def pins(self) -> list[source.Pin]:
+        """The files in the corpus of which each peer needs a copy."""
+        return [each.pin for each in source.parse(self.corpus) if each.pin]
+
+    @property
+    def paths(self) -> list[str]:
+        """The local paths in the corpus, which a manifest from another machine must not have."""
+        return [each.where for each in source.parse(self.corpus) if each.local]
 
     @property
     def text(self) -> str:
@@ -83,6 +103,7 @@ class Manifest:
     the seed. organizer: public key that signs the manifest and the access list; empty without one. closed: only
     invited peers may take part, otherwise all but the blocked ones.
     A round has local_steps inner steps, or as many as a peer takes in round_seconds; exactly one of the two is set.
+    implied: defaults of the fields that a complete manifest does not mention, by dotted key; they are not hashed.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -105,6 +126,7 @@ class Manifest:
     schedule: Schedule
     outer: Outer
     exchange: Exchange
+    implied: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     @classmethod
     def load(cls, path: Path, init: Path | None = None) -> Manifest:
@@ -144,7 +166,9 @@ class Manifest:
 
         base: folder from which relative paths start. config: overrides of the model's configuration, for the simulator.
         """
-        return toml.validate(cls, with_defaults(table, base, config or {})).check()
+        values = with_defaults(table, base, config or {}) | {"implied": {}}
+        run = toml.validate(cls, values)
+        return (replace(run, implied=_missing(asdict(run), values)) if table.get("complete") else run).check()
 
     @classmethod
     def preset(cls, model: str, base: Path | None = None) -> Manifest:
@@ -176,15 +200,24 @@ class Manifest:
     def from_weights(cls, folder: Path, model: str = "") -> Manifest:
         """Return the run that starts from the weights in a folder, or from `hf:OWNER/NAME`; raises `ConfigError`.
 
-        All weights are read, to hash them. model: as in `from_folder`.
+        All weights are read, to hash them. model: as in `from_folder`. A folder written by `peer export` passes on all
+        settings of its run except the organizer.
         """
         from peer.models import causal_lm  # imports transformers, which runs that draw their weights don't need yet
 
         folder = hub.local_folder(folder)
-        run = cls.from_folder(folder, model)
-        lr = run.inner.lr * FINE_TUNING_LR
-        origin = causal_lm.weights_hash_of_folder(folder, run.config)
-        return replace(run, init=origin, inner=replace(run.inner, lr=lr)).check()
+        if os.path.exists(folder / RUN_FILE) and os.path.exists(folder / "config.json"):
+            run = replace(cls.load(folder / RUN_FILE), organizer="", signature="", closed=False)
+            run = replace(run, config=configs.resolve_config(model)) if model else run
+            if run.data.paths:
+                raise ConfigError(
+                    f"'{folder / RUN_FILE}' asks to read {run.data.paths[0]!r} on this machine; move that manifest "
+                    "away, and name the data with --data"
+                )
+        else:
+            run = cls.from_folder(folder, model)
+            run = replace(run, inner=replace(run.inner, lr=run.inner.lr * FINE_TUNING_LR))
+        return replace(run, init=causal_lm.weights_hash_of_folder(folder, run.config)).check()
 
     @classmethod
     def choose(cls, run: Path | None, model: str, inner: str | None = None, init: Path | None = None) -> Manifest:
@@ -237,6 +270,10 @@ class Manifest:
         """Return this run with another inner optimizer; raises `ConfigError` for an unknown one."""
         return replace(self, inner=replace(self.inner, optimizer=name)).check()  # type: ignore[arg-type]
 
+    def with_corpus(self, corpus: Sequence[str]) -> Manifest:
+        """Return this run with another corpus; raises `ConfigError` for an invalid one."""
+        return replace(self, data=replace(self.data, corpus=tuple(corpus))).check()
+
     def sign(self, organizer: Identity, closed: bool = False) -> Manifest:
         """Return this run with an organizer and the organizer's signature."""
         run = replace(self, organizer=organizer.public_key.hex(), closed=closed)
@@ -268,7 +305,7 @@ class Manifest:
 
         It has neither `model`, which only names `config`, nor the signature. A tokenizer's file counts by its content.
         """
-        values = asdict(toml.validate(Manifest, self))  # 1 and 1.0 are the same learning rate
+        values = {"local_steps": None, "round_seconds": None} | self._stated_values()
         del values["model"], values["signature"]
         if self.tokenizer not in tokenizer.SHIPPED:
             values["tokenizer"] = self.load_tokenizer().fingerprint
@@ -276,20 +313,42 @@ class Manifest:
 
     def to_toml(self) -> str:
         """Return the complete file of this manifest, with the model's configuration; `parse` reads it back."""
-        values = {key: value for key, value in asdict(self).items() if value not in (None, "")}
-        config, model = values.pop("config"), values.pop("model")
-        sections = {key: values.pop(key) for key in SECTIONS}
-        lines = [toml.line(key, value) for key, value in values.items()]
-        if model in configs.preset_names() and config == configs.resolve_config(model):
-            lines.append(toml.line("model", model))
-        else:
-            lines.append(f"model = '''\n{configs.preset_text(config)}\n'''")
+        values = {key: value for key, value in self._stated_values().items() if value or key not in _OPTIONAL}
+        config, _ = values.pop("config"), values.pop("model")
+        sections = {key: values.pop(key) for key in list(values) if isinstance(values[key], dict)}
+        lines = ["complete = true  # no value comes from a preset", *(toml.line(*item) for item in values.items())]
+        lines.append(f"model = '''\n{configs.preset_text(config)}\n'''")
         for name, section in sections.items():
             lines += ["", f"[{name}]", *(toml.line(key, value) for key, value in section.items())]
         return "\n".join(lines) + "\n"
 
+    def _stated_values(self) -> dict[str, Any]:
+        """Return the values that define the run: those that are neither None nor implied."""
+        values = asdict(toml.validate(Manifest, self))  # 1 and 1.0 are the same learning rate
+        config, implied = values.pop("config"), values.pop("implied")
+        return _without(values, implied) | {"config": config}
 
-SECTIONS: dict[str, type] = {"data": Data, "inner": Inner, "schedule": Schedule, "outer": Outer, "exchange": Exchange}
+
+_OPTIONAL = {"init": "", "organizer": "", "signature": "", "closed": False}
+"""Keys that a complete manifest leaves out of its file if they have these values."""
+
+
+def _missing(values: Mapping[str, Any], table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return the values that a table does not have, by dotted key."""
+    found = {prefix + key: value for key, value in values.items() if key not in table}
+    for key in values.keys() & table.keys():
+        if isinstance(table[key], dict):
+            found |= _missing(values[key], table[key], f"{prefix}{key}.")
+    return found
+
+
+def _without(values: Mapping[str, Any], implied: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return nested values without those that are None or equal to the implied one of their dotted key."""
+    return {
+        key: _without(value, implied, f"{prefix}{key}.") if isinstance(value, dict) else value
+        for key, value in values.items()
+        if value not in (None, implied.get(prefix + key))
+    }
 
 
 def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[str, Any]) -> dict[str, Any]:
@@ -303,15 +362,17 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
     model = table.get("model")
     if not isinstance(model, str):
         raise ConfigError('no model is named; add a line such as: model = "gpt-125m"')
+    model = configs.preset_of_text(model) or model
     config = configs.resolve_config(model, base) | dict(changes)
-    defaults = _preset(model, config, base)
+    defaults: dict[str, Any] = _OPTIONAL if table.get("complete") else _preset(model, config, base)
     if {"local_steps", "round_seconds"} & table.keys():  # they exclude each other
         defaults = {key: value for key, value in defaults.items() if key not in ("local_steps", "round_seconds")}
-    if isinstance(rounds := table.get("rounds"), int) and rounds > 0:
+    if isinstance(rounds := table.get("rounds"), int) and rounds > 0 and "schedule" in defaults:
         schedule = Schedule(**defaults["schedule"]).stretched(rounds / defaults["rounds"])
         defaults["schedule"] = asdict(schedule)
     values = toml.merge(defaults, table)
-    if isinstance(name := values["tokenizer"], str) and name not in tokenizer.SHIPPED:
+    values.pop("complete", None)
+    if isinstance(name := values.get("tokenizer"), str) and name not in tokenizer.SHIPPED:
         values["tokenizer"] = os.path.abspath((base or Path()) / name)  # links stay, as other files are beside them
     return values | {"config": config, "model": model if model in configs.preset_names() else str(config["model_type"])}
 

@@ -11,12 +11,26 @@ from pathlib import Path
 
 from peer.errors import ConfigError
 from peer.models.hub import HUB
+from peer.units import size
 
 BUILT_IN = "moby-dick"
 
 _WEIGHTED = re.compile(r"(?P<rest>.+)@(?P<weight>[-+]?[\d.]+(?:e[-+]?\d+)?)", re.DOTALL | re.IGNORECASE)
 _COLUMNED = re.compile(r"(?P<rest>.+)#(?P<column>[A-Za-z_]\w*(\.\w+)*)", re.DOTALL)
 _DATASET = re.compile(r"hf:(?P<dataset>[\w.-]+/[\w.-]+)(?::(?P<subset>[^:]+))?")
+_PIN = re.compile(r"local:([\w.*-]{0,100}):([0-9]{1,18}):([0-9a-f]{32})")
+
+
+@dataclass(frozen=True)
+class Pin:
+    """Identifies local files in a manifest by their content. The name is only shown, never opened."""
+
+    name: str
+    size_bytes: int
+    fingerprint: str
+
+    def __str__(self) -> str:
+        return f"local:{self.name}:{self.size_bytes}:{self.fingerprint}"
 
 
 @dataclass(frozen=True)
@@ -24,7 +38,7 @@ class Source:
     """One source of data.
 
     name: all that was written but the weight; a peer's place in the source is kept under it. where: moby-dick, a path,
-    a glob, or hf:OWNER/NAME[:SUBSET]. column: of JSON and tables, with dots between nested names; "": see
+    a glob, a `Pin`, or hf:OWNER/NAME[:SUBSET]. column: of JSON and tables, with dots between nested names; "": see
     `peer.data.formats.TextField`. weight: against the other sources'. written: as a
     whole.
     """
@@ -55,7 +69,27 @@ class Source:
     @property
     def local(self) -> bool:
         """Whether it is files of this machine."""
-        return self.where != BUILT_IN and not self.where.startswith(HUB)
+        return self.where != BUILT_IN and not self.where.startswith(HUB) and self.pin is None
+
+    @property
+    def pin(self) -> Pin | None:
+        """The pin, if the source identifies files by their content."""
+        found = _PIN.fullmatch(self.where)
+        return Pin(found[1], int(found[2]), found[3]) if found else None
+
+    @property
+    def location(self) -> str:
+        """`where`, with a path made absolute."""
+        return os.path.abspath(os.path.expanduser(self.where)) if self.local else self.where
+
+    @property
+    def label(self) -> str:
+        """The source as it is shown to the user."""
+        return f"{self.moved(self.pin.name)} ({size(self.pin.size_bytes)})" if self.pin else self.written
+
+    def moved(self, where: str) -> str:
+        """Return the source at another location, with the same column and weight."""
+        return where + self.written.removeprefix(self.where)
 
     @property
     def dataset(self) -> tuple[str, str | None] | None:

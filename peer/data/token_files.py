@@ -26,6 +26,7 @@ from peer.data.files import BROKEN, Format, Local, files_below, is_archive, open
 from peer.data.formats import BadRow, BadRows, NoText, TextField, units
 from peer.data.sampler import Tokens, check_ids
 from peer.data.source import BUILT_IN as BUILT_IN
+from peer.data.source import Source
 from peer.errors import ConfigError
 from peer.models.tokenizer import Tokenizer, last_gap
 from peer.system import files as system_files
@@ -51,6 +52,8 @@ def find_paths(source: str) -> list[Path]:
     """Return the same with archives as they are; raises `ConfigError` when there are none."""
     if source == BUILT_IN:
         return [Path(__file__).with_name("assets") / "moby-dick.txt.gz"]
+    if (named := Source(source, source)).pin:
+        raise ConfigError(f"the run trains on {named.label}; give the path of a copy with --data")
     path = Path(source).expanduser()
     if path.is_dir():
         return files_below(path)

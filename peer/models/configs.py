@@ -98,6 +98,16 @@ def preset_text(config: Mapping[str, Any]) -> str:
     return f"{{\n{lines}\n}}".replace("'", "\\u0027").replace("\x7f", "\\u007f")
 
 
+def preset_of_text(model: str) -> str | None:
+    """Return the name of the preset whose config equals this JSON text, or None."""
+    config = _parsed(model, "{…}") if _is_text(model) else None
+    return next((name for name, shape in _PRESETS.items() if _is_same_json(_gpt2(shape), config)), None)
+
+
+def _is_same_json(one: object, other: object) -> bool:
+    return json.dumps(one, sort_keys=True) == json.dumps(other, sort_keys=True)  # 0 and 0.0 hash differently
+
+
 def _is_text(model: str) -> bool:
     return model.lstrip().startswith("{")
 

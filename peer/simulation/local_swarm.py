@@ -21,6 +21,7 @@ import numpy as np
 import torch
 
 from peer.config.run import Manifest
+from peer.config.run_data import pin_corpus
 from peer.core.state import Tensors
 from peer.data import source
 from peer.data.loader import SourceLoader
@@ -213,6 +214,7 @@ def run_swarm(
     Home(folder).create()
     manifest = folder / "run.toml"
     manifest.write_text(run.to_toml(), encoding="utf-8")
+    run = pin_corpus(run)  # as each daemon does with that file
     began = time.monotonic()
     several = tuple(LocalPeer(number, folder) for number in range(1, peers + 1))
     threads = max(1, core_count() // peers)

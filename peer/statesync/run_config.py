@@ -102,7 +102,13 @@ def download_run_config(run_id: str, options: ClientOptions, folder: Path) -> Ma
     Raises as `client_session` and `fetch_run_config`.
     """
     logger.info("asking the peers of run %s for its definition", run_id)
-    return client_session(options, lambda network: fetch_run_config(network, run_id, folder))
+    run = client_session(options, lambda network: fetch_run_config(network, run_id, folder))
+    if run.data.paths:
+        raise ConfigError(
+            f"run {run_id} ({run.name}) asks to read {run.data.paths[0]!r} on this machine, which a join link may not "
+            "do; ask its organizer to create it with: peer run new"
+        )
+    return run
 
 
 async def fetch_run_config(network: Network, run_id: str, folder: Path, search_s: float = SEARCH_S) -> Manifest:
@@ -184,8 +190,7 @@ def parse_run_config(text: bytes) -> dict[str, Any]:
         values = {key: value for key, value in json.loads(text).items() if value is not None}
         check_bounds(values)
         config = values.pop("config")
-        preset = next((name for name in configs.preset_names() if configs.resolve_config(name) == config), None)
-        return values | {"model": preset or configs.preset_text(config), "tokenizer": str(values["tokenizer"])}
+        return values | {"complete": True, "model": configs.preset_text(config), "tokenizer": str(values["tokenizer"])}
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ConfigError(
             "this version of peerloom does not know the format of the run's definition; use the version of the others"

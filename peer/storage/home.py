@@ -47,6 +47,7 @@ class Home:
         self.partial_download = self.path / "partial-download"
         self.events = self.path / "events.jsonl"
         self.config = self.path / "config.toml"
+        self.settings = self.path / "settings.json"
         self.manifest = self.path / RUN_FILE
         self.cache = self.path / "cache"
         self.lock_file = self.path / "lock"

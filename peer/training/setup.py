@@ -9,6 +9,7 @@ from torch import nn
 
 from peer.config.daemon import Config
 from peer.config.run import Manifest
+from peer.config.run_data import select_data
 from peer.core.state import shapes_of
 from peer.data.loader import Mixture, SourceLoader
 from peer.data.sampler import Ints, heldout_batches
@@ -56,7 +57,8 @@ def set_up_training(config: Config, run: Manifest, home: Home, workers: WorkerGr
         malloc.keep_freed_memory()
     tokenizer, length = run.load_tokenizer(), run.data.sequence_length
     causal_lm.check_tokenizer_fits(run.config, tokenizer.vocabulary_size, length)
-    reader = SourceLoader(tokenizer, length, run.data.shards, run.seed, home.cache).open(config.data or run.data.corpus)
+    data = select_data(config, run)
+    reader = SourceLoader(tokenizer, length, run.data.shards, run.seed, home.cache).open(data.train)
     model, complete = _initial_model(config, run, home)
     origin = run.init or causal_lm.weights_hash(model)
     shapes, fixed = shapes_of(causal_lm.trained_parameters(model)), shapes_of(causal_lm.fixed_tensors(model))

@@ -29,6 +29,7 @@ if __name__ == "__main__":  # before torch is loaded, which takes 5 s of a core
 
 import torch  # noqa: E402
 
+from peer.config.run_data import with_validation_data  # noqa: E402
 from peer.errors import PeerError  # noqa: E402
 from peer.export import LoadedModel, load_model  # noqa: E402
 from peer.models.generation import generate_text  # noqa: E402
@@ -65,7 +66,7 @@ class TextWorker:
         with closing(pieces):
             for piece in pieces:
                 _print({"text": piece})
-        return {"round": found.round, "heldout": _heldout_loss(found) if evaluate else None}
+        return {"round": found.round, "heldout": _heldout_loss(found, self._home) if evaluate else None}
 
     def _newest(self) -> LoadedModel:
         newest = checkpoint.newest(self._home)
@@ -76,11 +77,11 @@ class TextWorker:
         return self._model
 
 
-def _heldout_loss(found: LoadedModel) -> float | None:
+def _heldout_loss(found: LoadedModel, home: Path) -> float | None:
     """Return the loss on a sample of the run's held-out text; None if this machine cannot read it."""
     length = found.run.data.sequence_length
     try:
-        text = heldout_text(found.run, found.tokenizer, None, found.cache, HELDOUT_TOKENS)
+        text = heldout_text(with_validation_data(found.run, home), found.tokenizer, None, found.cache, HELDOUT_TOKENS)
         return evaluate(found.model, text, found.tokenizer, length, torch.device("cpu"), HELDOUT_TOKENS).loss
     except PeerError:
         return None

@@ -49,9 +49,9 @@ def allowed(file: str = "a.toml") -> list[bool]:
 
 
 def test_a_new_run_has_its_organizers_key_and_a_join_link() -> None:
-    output = run("new", "a.toml", "--model", "gpt-nano", "--name", "ours", "--data", "texts", "--bootstrap", NODE)
+    output = run("new", "a.toml", "--model", "gpt-nano", "--name", "ours", "--data", "hf:a/b", "--bootstrap", NODE)
     manifest = Manifest.load(Path("a.toml"))
-    assert (manifest.name, manifest.data.text, manifest.closed) == ("ours", "texts", False)
+    assert (manifest.name, manifest.data.text, manifest.closed) == ("ours", "hf:a/b", False)
     assert manifest.organizer == Identity.load(Path("home"), "organizer.key").public_key.hex()
     link = re.search(r"peer join (peerloom:\w+)", output)
     assert link and JoinLink.parse(link[1]) == JoinLink(manifest.run_id, manifest.organizer, (NODE,))
@@ -193,10 +193,10 @@ def test_the_home_of_a_run_cannot_begin_another_one(folder: Path) -> None:
         run("new", "a.toml", "--model", "gpt-nano")
 
 
-def test_data_that_is_missing_is_told_when_the_manifest_is_written(caplog: pytest.LogCaptureFixture) -> None:
-    run("new", "a.toml", "--model", "gpt-nano", "--data", "missing.txt", "--data", "moby-dick")
-    (record,) = caplog.records
-    assert "missing.txt'; give a text file" in record.message
+def test_no_manifest_is_written_for_missing_data() -> None:
+    with pytest.raises(ConfigError, match=r"missing\.txt'; give a text file"):
+        run("new", "a.toml", "--model", "gpt-nano", "--data", "missing.txt", "--data", "moby-dick")
+    assert not Path("a.toml").exists()
 
 
 def test_a_change_that_changes_nothing_is_told(caplog: pytest.LogCaptureFixture) -> None:

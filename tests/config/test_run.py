@@ -68,7 +68,7 @@ def test_the_run_id_is_the_hash_of_all_values_but_the_models_name_and_the_signat
     manifest = Manifest.preset("gpt-nano")
     assert manifest.run_id == hashlib.sha256(manifest.canonical().encode()).hexdigest()[:32]
     values = dataclasses.asdict(manifest)
-    del values["model"], values["signature"]
+    del values["model"], values["signature"], values["implied"]
     assert json.loads(manifest.canonical()) == json.loads(json.dumps(values))
 
 
@@ -102,7 +102,7 @@ def test_integers_in_code_and_floats_in_a_file_are_the_same_run() -> None:
 def test_a_preset_is_the_same_run_by_name_and_by_file(tmp_path: Path) -> None:
     by_name = Manifest.preset("gpt-nano")
     path = write_config(tmp_path, configs.resolve_config("gpt-nano"))
-    by_file = Manifest.parse(by_name.to_toml().replace('model = "gpt-nano"', f'model = "{path}"'))
+    by_file = Manifest.parse(f'name = "gpt-nano"\nmodel = "{path}"')
     assert by_file.model == "gpt2"
     assert by_file.run_id == by_name.run_id
 

@@ -1,4 +1,4 @@
-"""What a daemon checks and stores before it starts: its run, the join link, local data, and the limit of open files."""
+"""What a daemon checks and stores before it starts: its run, the join link, and the limit of open files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ import pytest
 
 from peer.config.join_link import JoinLink
 from peer.config.run import Manifest
-from peer.daemon.main import MAX_OPEN_FILES, _check_link, _check_local_data, _raise_file_limit, _store_run
+from peer.daemon.main import MAX_OPEN_FILES, _raise_file_limit
+from peer.daemon.startup import _check_link, store_run
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.models import tokenizer
@@ -36,18 +37,12 @@ def test_a_stored_run_needs_neither_its_config_file_nor_its_place(
     monkeypatch.chdir(tmp_path)
     run, home = Manifest.preset(str(config)), Home("mine")
     home.create()
-    _store_run(home, run)
+    store_run(home, run)
     config.unlink()
-    _store_run(home, run)
+    store_run(home, run)
     assert Manifest.load(home.manifest).run_id == run.run_id
     moved = (tmp_path / "mine").rename(tmp_path / "yours")
     assert Manifest.load(moved / "run.toml").run_id == run.run_id
-
-
-def test_a_manifest_may_name_a_config_file_beside_it(config: Path) -> None:
-    home = Home(config.parent)
-    home.manifest.write_text('model = "config.json"')
-    _store_run(home, Manifest.preset(str(config)))
 
 
 def test_a_home_keeps_the_tokenizer_of_its_run(tmp_path: Path, config: Path) -> None:
@@ -56,23 +51,12 @@ def test_a_home_keeps_the_tokenizer_of_its_run(tmp_path: Path, config: Path) -> 
     run_id = run.run_id
     home = Home(tmp_path / "home")
     home.create()
-    _store_run(home, run)
+    store_run(home, run)
     shutil.rmtree(config.parent)
     assert Manifest.load(home.manifest).run_id == run_id
     (home.path / tokenizer.FILE).unlink()
     with pytest.raises(ConfigError, match=r"no tokenizer at '.*/tokenizer\.json'"):
         print(Manifest.load(home.manifest).run_id)
-
-
-def test_a_home_of_another_run_or_with_a_damaged_manifest_is_refused(tmp_path: Path) -> None:
-    home = Home(tmp_path)
-    _store_run(home, NANO)
-    with pytest.raises(ConfigError, match="--home"):
-        _store_run(home, Manifest.preset("gpt-10m"))
-    home.manifest.write_text("{{")
-    with pytest.raises(ConfigError, match="move that file away"):
-        _store_run(home, NANO)
-    assert home.manifest.read_text() == "{{"
 
 
 def test_a_join_link_that_names_another_organizer_is_refused(tmp_path: Path) -> None:
@@ -81,14 +65,6 @@ def test_a_join_link_that_names_another_organizer_is_refused(tmp_path: Path) -> 
     _check_link(link, run, Home(tmp_path))
     with pytest.raises(ConfigError, match="names another organizer than run"):
         _check_link(replace(link, organizer=Identity.generate().public_key.hex()), run, Home(tmp_path))
-
-
-def test_a_run_from_a_join_link_reads_local_files_only_with_data() -> None:
-    _check_local_data(replace(NANO, data=replace(NANO.data, corpus=("moby-dick@2", "hf:a/b#text"))), ())
-    local = replace(NANO, data=replace(NANO.data, corpus=("moby-dick", "~/Documents/*.txt@2")))
-    with pytest.raises(ConfigError, match=r"files of your own machine: '~/Documents/\*\.txt@2'; say with --data"):
-        _check_local_data(local, ())
-    _check_local_data(local, ("texts",))
 
 
 def test_the_limit_of_open_files_is_raised() -> None:

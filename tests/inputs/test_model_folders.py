@@ -16,7 +16,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, GPT2Config, GPT2LMHeadModel
 
 from peer.config.run import Manifest
-from peer.daemon.main import _store_run
+from peer.daemon.startup import store_run
 from peer.errors import ConfigError, Unreachable
 from peer.export import run_files, write_hf_folder
 from peer.models import causal_lm, hub
@@ -75,7 +75,7 @@ def on_hub(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pat
 def test_a_model_comes_back_as_it_came(source: str, folder: Path, tmp_path: Path, request: Any) -> None:
     run, home = Manifest.from_weights(request.getfixturevalue(source)), Home(tmp_path / "home")
     home.create()
-    _store_run(home, run)
+    store_run(home, run)
     kept = Manifest.load(home.manifest)
     assert kept.run_id == run.run_id
     model = causal_lm.read_weights(folder, run.config)

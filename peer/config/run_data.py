@@ -1,0 +1,131 @@
+"""Maps between a run's corpus and the files of this machine.
+
+A manifest identifies local files by name, size and fingerprint (a *pinned* source), never by path. A peer looks for
+them only among the paths that its user has named.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from peer.config.daemon import Config, SavedSettings
+from peer.config.run import Manifest
+from peer.data import source
+from peer.data.files import unreadable
+from peer.data.source import Pin, Source
+from peer.data.token_files import find_paths
+from peer.errors import ConfigError
+from peer.storage.home import Home
+
+BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
+"""A fingerprint covers all bytes of a source up to the product, 256 MiB, and evenly spaced blocks of a larger one."""
+
+
+class MissingData(ConfigError):
+    """The peer has neither the run's corpus nor data of its own."""
+
+
+@dataclass(frozen=True)
+class DataSources:
+    """The sources that a peer reads, as `SourceLoader.open` takes them.
+
+    Attributes:
+        train: Sources to train on.
+        corpus: The run's corpus at this machine's paths; empty if any part of it is missing.
+    """
+
+    train: tuple[str, ...]
+    corpus: tuple[str, ...]
+
+    @property
+    def validation(self) -> tuple[str, ...]:
+        """Sources whose held-out part is the validation set."""
+        return self.corpus or self.train
+
+
+def pin_files(where: str) -> Pin:
+    """Return name, size and fingerprint of a file, folder or glob; raises `ConfigError` if it cannot be read."""
+    try:
+        sizes = {path: path.stat().st_size for path in find_paths(where)}
+        digest, total = hashlib.sha256(",".join(map(str, sizes.values())).encode()), sum(sizes.values())
+        stride, start = max(BLOCK_BYTES, -(-total // MAX_BLOCKS)), 0
+        for path, size_bytes in sizes.items():
+            for offset in range(-start % stride if stride > BLOCK_BYTES else 0, size_bytes, stride):
+                with path.open("rb") as file:
+                    file.seek(offset)
+                    digest.update(file.read(BLOCK_BYTES))
+            start += size_bytes
+    except OSError as error:
+        raise unreadable(where, error) from error
+    return Pin(re.sub(r"[^\w.*-]", "_", Path(where).name)[:100], total, digest.hexdigest()[:32])
+
+
+def pin_paths(sources: Sequence[str]) -> dict[str, Pin]:
+    """Return the pins of the local ones among the sources, by absolute path; raises `ConfigError`."""
+    local = [each for each in source.parse(sources) if each.local]
+    for each in local:
+        each.check_name()
+    return {each.location: pin_files(each.location) for each in local}
+
+
+def pin_corpus(run: Manifest) -> Manifest:
+    """Return the run with pins in place of the paths in its corpus; raises `ConfigError` for a missing file."""
+    pins = pin_paths(run.data.corpus)
+    sources = source.parse(run.data.corpus)
+    return run.with_corpus([each.moved(str(pins.get(each.location, each.where))) for each in sources])
+
+
+def select_data(config: Config, run: Manifest) -> DataSources:
+    """Return the sources that a peer trains and validates on.
+
+    If `config.data` names copies of the run's files, the peer trains on the run's corpus, with the run's weights and
+    columns. Any other `config.data` is the peer's own data.
+
+    Raises:
+        MissingData: If the peer has nothing to train on.
+    """
+    given, wanted = source.parse(config.data), source.parse(run.data.corpus)
+    needed = {pin.fingerprint for pin in run.data.pins}
+    saved = [path for path, value in SavedSettings.load(Home(config.home)).fingerprints.items() if value in needed]
+    copies: dict[str, str] = {}  # fingerprint → path
+    for path in dict.fromkeys([*(each.location for each in given if each.local), *saved]):
+        if needed - copies.keys():
+            with suppress(ConfigError):  # a missing source to train on is reported when it is opened
+                copies.setdefault(pin_files(path).fingerprint, path)
+    if needed - copies.keys():
+        if not given:
+            lost = [path for path in saved if path not in map(copies.get, needed)]
+            reason = f"'{lost[0]}' has changed or is missing" if lost else "no local copy is known"
+            raise MissingData(f"run {run.name} trains on {run.data.description}, but {reason}")
+        return DataSources(config.data, ())
+    corpus = tuple(each.moved(copies[each.pin.fingerprint]) if each.pin else each.written for each in wanted)
+    return DataSources(corpus if not given or _supplies(given, source.parse(corpus)) else config.data, corpus)
+
+
+def _supplies(given: Sequence[Source], corpus: Sequence[Source]) -> bool:
+    """Return whether sources name all files of a corpus, and no other source, weight or column."""
+    files = {each.location for each in corpus if each.local}
+    forms = {source.absolute(form) for each in corpus for form in (each.where, each.name, each.written)}
+    has_files = bool(files) and files <= {each.location for each in given}
+    return has_files and all(source.absolute(each.written) in forms for each in given)
+
+
+def with_validation_data(run: Manifest, home: Path) -> Manifest:
+    """Return a run for evaluation only, whose corpus is the validation sources of a home; raises `ConfigError`.
+
+    A home of another run can provide a copy of the corpus, but its own data is not used.
+    """
+    config, manifest = Config.load({"home": str(home)}), Home(home).manifest
+    if config.data and not (manifest.exists() and Manifest.load(manifest).run_id == run.run_id):
+        config = replace(config, data=())
+    try:
+        return run.with_corpus(select_data(config, run).validation)
+    except MissingData as error:
+        raise MissingData(
+            f"{error}; name the home of a peer that has it with --home, or use other text: peer eval --data FILE"
+        ) from error

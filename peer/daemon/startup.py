@@ -1,0 +1,207 @@
+"""Decides which run `peer join` starts, joins or resumes, and stores the run and the settings in the home."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+import shlex
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from peer.config import toml
+from peer.config.daemon import Config, SavedSettings
+from peer.config.join_link import JoinLink
+from peer.config.run import Manifest
+from peer.config.run_data import MissingData, pin_corpus, pin_paths, select_data
+from peer.errors import ConfigError
+from peer.export import run_files
+from peer.identity import Identity
+from peer.membership.access_list import create_run
+from peer.models import configs, tokenizer
+from peer.net.client_session import ClientOptions
+from peer.net.dht import KNOWN_FILE
+from peer.statesync.run_config import download_run_config
+from peer.storage.home import Home
+from peer.system import files
+
+logger = logging.getLogger(__name__)
+
+
+@contextmanager
+def open_run(
+    config: Config, home: Home, options: Mapping[str, Any], has_started: Callable[[], bool]
+) -> Iterator[Manifest]:
+    """Lock the home, store the run and the settings in it, and yield the run.
+
+    Args:
+        config: Settings of the daemon.
+        home: Its data directory, which must exist.
+        options: Command line options to remember.
+        has_started: Whether the daemon has started to train. A `ConfigError` before that restores the previous run
+            and settings, so that a mistyped option or an unusable corpus does not persist.
+
+    Raises:
+        PeerError: If the run or its data cannot be found, or the home is in use or belongs to another run.
+    """
+    saved, is_new = SavedSettings.load(home), not home.manifest.exists()
+    with ExitStack() as stack:
+        with tempfile.TemporaryDirectory(prefix="peer-link-") as folder:
+            run, paths = _resolve_run(config, home, Path(folder))
+            stack.enter_context(home.lock(run.run_id, Identity.load(home.path).peer_id))
+            fingerprints = saved.fingerprints | _check_unchanged(paths, run, saved, home)
+            request = saved.request if config.run == home.manifest else _hash_request(config)
+            # Saved first, so that a home with a run always knows the command and the data that the run came from.
+            SavedSettings(dict(options), fingerprints, request).save(home)
+            store_run(home, run)
+        try:
+            run = Manifest.load(home.manifest)
+            _report_data(config, run, home)
+            yield run
+        except ConfigError as error:
+            awaits_data = isinstance(error, MissingData) and config.init is None  # the next start only adds --data
+            if not (has_started() or awaits_data or home.lost):
+                with suppress(OSError, ConfigError):
+                    if is_new and config.link is None:
+                        home.manifest.unlink()
+                    saved.save(home)
+            raise
+
+
+def requested_run(config: Config) -> Manifest:
+    """Return the run that --run, --model, --init and --inner name; raises `ConfigError`.
+
+    The options that a home was started with always name that home's run, even if a preset has changed since.
+    """
+    home = Home(config.home)
+    if os.path.exists(home.manifest) and SavedSettings.load(home).request == _hash_request(config):
+        return _stored_run(home)
+    if config.run == home.manifest and config.init is not None and not _stored_run(home).init:
+        raise ConfigError(f"--init starts a new run, but home '{home.path}' has one; give a new folder with --home")
+    return Manifest.choose(config.run, config.model, config.inner, config.init)
+
+
+def _hash_request(config: Config) -> str:
+    """Return a hash of what the user specified about the run, without defaults; files count by their content."""
+
+    def resolve(model: str, base: Path | None = None) -> object:
+        return model if model in ("", *configs.preset_names()) else configs.resolve_config(model, base)
+
+    request = [resolve(config.model), config.inner, config.init and config.init.name]
+    if config.run is not None:
+        with suppress(ConfigError):  # `Manifest.load` reports it, with the name of the file
+            table = toml.parse(toml.read(config.run))
+            request.append(table | {"model": resolve(str(table.get("model")), config.run.parent)})
+    return hashlib.sha256(json.dumps([config.run is None, request], sort_keys=True, default=str).encode()).hexdigest()
+
+
+def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tuple[str, ...]]:
+    """Return the run and the sources that the user named for it. A downloaded tokenizer is written to the folder."""
+    if config.link is not None and config.run is None and not config.model:
+        # Peers found here are remembered, in case the link's bootstrap has ended when the daemon starts.
+        options = ClientOptions(config.bootstrap, known_peers_file=home.path / KNOWN_FILE)
+        run = download_run_config(config.link.run_id, options, folder)
+    else:
+        run = requested_run(config)
+    paths, is_new = config.data or run.data.corpus, not home.manifest.exists()
+    if not run.organizer and config.run != home.manifest:
+        is_own = is_new and config.data and config.link is None
+        run = _start_on_own_data(config, run, home) if is_own else pin_corpus(run)
+    if config.link is not None:
+        _check_link(config.link, run, home)
+    if not is_new and (owner := _stored_run(home)).run_id != run.run_id:
+        raise ConfigError(
+            f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), this is run {run.run_id} ({run.name}); "
+            f"give this one a folder of its own with --home, or resume the other: peer join{home.option}"
+        )
+    return run, paths
+
+
+def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
+    """Return a new run on --data, organized by this home, unless --data only supplies the corpus of a shared run."""
+    data = select_data(config, run)
+    if data.train == data.corpus and (config.run is not None or config.init is None):
+        return pin_corpus(run)
+    run = create_run(home, pin_corpus(run.with_corpus(data.train)), closed=False)
+    logger.info("--data starts a new run that this home organizes; others join with its join link, not this command")
+    if config.bootstrap:
+        logger.info("to bring this data to an existing run instead, give that run's join link, --data and a new --home")
+    return run
+
+
+def _check_unchanged(sources: tuple[str, ...], run: Manifest, saved: SavedSettings, home: Home) -> dict[str, str]:
+    """Return the fingerprints of local sources by path; raises `ConfigError` if a copy of the run's data changed."""
+    needed = {pin.fingerprint for pin in run.data.pins}
+    found = {path: pin.fingerprint for path, pin in pin_paths(sources).items()}
+    for path, fingerprint in found.items():
+        before = saved.fingerprints.get(path, fingerprint)
+        if before in needed and fingerprint not in needed:
+            data = " ".join(f"--data {shlex.quote(each)}" for each in sources)
+            raise ConfigError(
+                f"data '{path}' has changed and no longer matches the run's corpus, {run.data.description}; restore "
+                f"it, or train on the new content with: peer join --forget data {data}{home.option}"
+            )
+        if before != fingerprint:
+            logger.warning("data '%s' has changed since the last start", path)
+    return found
+
+
+def _report_data(config: Config, run: Manifest, home: Home) -> None:
+    """Log what the peer trains and validates on; raises `MissingData` with the command that supplies the corpus."""
+    try:
+        data = select_data(config, run)
+    except MissingData as error:
+        missing = " ".join(f"--data {shlex.quote(pin.name)}" for pin in run.data.pins)
+        advice = f"add {missing}" if config.init else f"peer join {missing}{home.option}"
+        raise MissingData(
+            f"{error}; get it from whoever started the run and give its path, or that of your own data: {advice}"
+        ) from error
+    if data.train == data.corpus:
+        logger.info("data: the run's corpus, %s", run.data.description)
+    else:
+        logger.warning(
+            "data: your own (%s), which differs from the run's corpus, %s; validation uses %s",
+            ", ".join(data.train),
+            run.data.description,
+            "the run's corpus" if data.corpus else "your own data",
+        )
+
+
+def _check_link(link: JoinLink, run: Manifest, home: Home) -> None:
+    """Raise `ConfigError` if a link names another run, or another organizer than the run does."""
+    if run.run_id != link.run_id:
+        raise ConfigError(
+            f"the link leads to run {link.run_id}, but home '{home.path}' or the other options are for run "
+            f"{run.run_id} ({run.name}); give --home a folder of its own for the link's, and no --run or --model"
+        )
+    if run.organizer != link.organizer:
+        raise ConfigError(
+            f"the link names another organizer than run {run.run_id} ({run.name}) has, so it was changed; ask for it "
+            "again, from a source that you trust"
+        )
+
+
+def store_run(home: Home, run: Manifest) -> None:
+    """Store the run's manifest and tokenizer in a home that has none, so that it needs no other files to resume."""
+    if home.manifest.exists():
+        return
+    try:
+        if run.tokenizer not in tokenizer.SHIPPED:
+            path = Path(run.tokenizer)
+            for name, content in tokenizer.read_files(path / tokenizer.FILE if path.is_dir() else path).items():
+                files.write_atomically(home.path / name, content)
+        for name, text in run_files(run).items():
+            files.write_atomically(home.path / name, text.encode())
+    except OSError as error:
+        raise home.unusable(error) from error
+
+
+def _stored_run(home: Home) -> Manifest:
+    try:
+        return Manifest.load(home.manifest)
+    except ConfigError as error:
+        raise ConfigError(f"{error}; move that file away, and it is written again from --model or --run") from error
