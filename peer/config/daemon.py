@@ -28,7 +28,7 @@ EVALUATED_TOKENS = 131_072
 
 REMEMBERED = (
     *("data", "bootstrap", "port", "announce", "relay", "lan", "guard", "max_upload", "max_download", "share"),
-    *("quota", "hours", "device", "dtype", "compile", "metrics", "log"),
+    *("quota", "max_disk", "hours", "device", "dtype", "compile", "metrics", "log"),
 )
 """Options of `peer join` that a home remembers for later starts."""
 
