@@ -9,6 +9,7 @@ from torch import nn
 
 from peer.config.daemon import Config
 from peer.config.run import Manifest
+from peer.config.run_data import select_data
 from peer.core.state import shapes_of
 from peer.data.loader import Mixture, SourceLoader
 from peer.data.sampler import Ints, heldout_batches
@@ -57,7 +58,9 @@ def set_up_training(config: Config, run: Manifest, home: Home, workers: WorkerGr
         malloc.keep_freed_memory()
     tokenizer, length = run.load_tokenizer(), run.data.sequence_length
     causal_lm.check_tokenizer_fits(run.config, tokenizer.vocabulary_size, length)
-    reader = SourceLoader(tokenizer, length, run.data.shards, run.seed, home.cache).open(config.data or run.data.corpus)
+    data = select_data(config, run)
+    loader = SourceLoader(tokenizer, length, run.data.shards, run.seed, home.cache)
+    reader = loader.open(data.train)
     model, complete = _initial_model(config, run, home)
     origin = run.init or causal_lm.weights_hash(model)
     shapes = shapes_of(causal_lm.trained_parameters(model))
@@ -69,7 +72,9 @@ def set_up_training(config: Config, run: Manifest, home: Home, workers: WorkerGr
     trainer = Trainer(run, gradients, reader, placement=placement)
     trainer.state.origin = origin
     trainer.weights_status = "initial" if complete else "missing"
-    validation_set = ValidationSet(lambda: _validation_windows(reader, length))
+    validation_set = ValidationSet(
+        lambda: _validation_windows(reader if data.validation == data.train else loader.open(data.validation), length)
+    )
     guard = _loss_guard(gradients, validation_set, config.guard)
     return TrainingSetup(trainer, causal_lm.parameter_count(model), validation_set, guard)
 
