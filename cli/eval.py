@@ -27,6 +27,11 @@ from .help import Command, examples, option
 @click.argument("model", type=click.Path(path_type=Path), required=False)
 @option("--home", type=click.Path(path_type=Path), metavar="FOLDER", help=f"Home of the peer.  [default: {HOME}]")
 @option(
+    "--checkpoint",
+    metavar="NAME",
+    help="latest, best, replaced, a round, or a checkpoint's folder; see `peer checkpoints`.  [default: latest]",
+)
+@option(
     "--data",
     metavar="SOURCE",
     help="Evaluate on this text instead; a source, as in `peer join --data`.",
@@ -41,10 +46,18 @@ from .help import Command, examples, option
 )
 @option("--device", default="auto", metavar="NAME", help="auto, cpu, cuda, cuda:1 or mps.  [default: auto]")
 @option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def command(model: Path | None, home: Path | None, data: str | None, tokens: int, device: str, as_json: bool) -> None:
+def command(
+    model: Path | None,
+    home: Path | None,
+    checkpoint: str | None,
+    data: str | None,
+    tokens: int,
+    device: str,
+    as_json: bool,
+) -> None:
     """Evaluate MODEL on the held-out text of its run: mean loss, perplexity, and bits per byte.
 
-    MODEL is a peer's home, of which it takes the newest checkpoint, a folder written by peer export or transformers, or
+    MODEL is a peer's home, of which it takes a checkpoint, a folder written by peer export or transformers, or
     hf:OWNER/NAME on the Hugging Face hub.  The default is the home of this machine's peer, which may be training
     meanwhile.
     """
@@ -61,7 +74,7 @@ def command(model: Path | None, home: Path | None, data: str | None, tokens: int
     )  # torch and all: only now, so that --help and mistakes are quick
 
     where = choose_device(device)
-    found = load_model(expand_user(model or HOME))
+    found = load_model(expand_user(model or HOME), checkpoint)
     text = heldout_text(found.run, found.tokenizer, data, found.cache, tokens)
     length = max(1, min(found.run.data.sequence_length, len(text) - 1))
     result = evaluate(found.model, text, found.tokenizer, length, where, tokens)

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import shlex
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from peer.config.daemon import Config
+from peer.config.join_link import PREFIX
 from peer.storage.home import HOME, Home
 from peer.system.signals import Interrupts, interrupt_main_thread
 from peer.units import duration
 
 from .help import Command, examples, option
+from .join import whole_link
+from .pause import named
 
 if TYPE_CHECKING:
     from peer.config.run import Manifest
@@ -25,13 +30,20 @@ if TYPE_CHECKING:
     short_help="Write the model as a folder that transformers loads.",
     epilog=examples(
         "peer export my-model",
-        "peer export my-model --home ~/second-peer",
+        "peer export my-model --checkpoint best --home ~/second-peer",
+        "peer export our-model peerloom:3vQB7B6MrGQZaxCuFg4oh...",
         "peer export our-model --swarm 8 --eval",
         "peer export our-model --swarm 8 --run our-run.toml --bootstrap /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW...",
     ),
 )
 @click.argument("out", type=click.Path(path_type=Path))
+@click.argument("link", nargs=-1, metavar="[LINK]", callback=whole_link)
 @option("--home", metavar="FOLDER", help=f"Home of the peer.  [default: {HOME}]")
+@option(
+    "--checkpoint",
+    metavar="NAME",
+    help="latest, best, replaced, a round, or a checkpoint's folder; see `peer checkpoints`.  [default: latest]",
+)
 @option(
     "--eval",
     "evaluate",
@@ -45,8 +57,8 @@ if TYPE_CHECKING:
     group="From the swarm",
     type=click.IntRange(1, 64),
     metavar="K",
-    help="Download the weights of the K most advanced peers and export their average. No daemon is needed; with --run "
-    "or --model, and --bootstrap, no home either.",
+    help="Download the weights of the K most advanced peers and export their average. No daemon is needed.  "
+    "[default with LINK: 1]",
 )
 @option("--run", group="From the swarm", metavar="FILE", help="Manifest of the run.  [default: the home's]")
 @option("--model", group="From the swarm", metavar="NAME|FILE", help="Preset of the run.")
@@ -57,12 +69,22 @@ if TYPE_CHECKING:
     metavar="MULTIADDR",
     help="Address of a node of the swarm; may be repeated.  [default: those that the home knows]",
 )
-def command(out: Path, count: int | None, evaluate: bool, device: str | None, **flags: Any) -> None:
-    """Write the newest checkpoint of this machine's peer to OUT, a new folder, or with --swarm the average of several.
+def command(
+    out: Path, checkpoint: str | None, count: int | None, evaluate: bool, device: str | None, **flags: Any
+) -> None:
+    """Write a checkpoint of this machine's peer to OUT, a new folder, or download the model of the join link LINK.
 
     The folder has weights, configuration, tokenizer, a model card and the run's manifest, and loads in transformers.
-    The daemon may run meanwhile.
+    The daemon may run meanwhile. LINK needs no home, except for a closed run: give that of an invited peer with --home.
     """
+    if flags["link"]:
+        count = count or 1
+    if flags["link"] and (flags["run"] or flags["model"]):
+        raise click.UsageError("LINK names the run; leave out --run and --model.")
+    if checkpoint and count:
+        raise click.UsageError("--checkpoint reads this machine's home; leave it out, or LINK and --swarm.")
+    if str(out).startswith(PREFIX):
+        raise click.UsageError("The folder comes first: peer export OUT LINK.")
     if count is None and any(flags[name] for name in ("run", "model", "bootstrap")):
         raise click.UsageError("--run, --model and --bootstrap say where a swarm is; add --swarm K to ask it.")
     if (flags["run"] or flags["model"]) and flags["home"]:
@@ -75,11 +97,15 @@ def command(out: Path, count: int | None, evaluate: bool, device: str | None, **
     from peer.config.run import Manifest
 
     model_export.check_free(out)
-    run = Manifest.choose(config.run, config.model) if home is None else Manifest.load(home.manifest)
+    if flags["link"] and config.link:
+        folder = click.get_current_context().with_resource(tempfile.TemporaryDirectory(prefix="peer-link-"))
+        run = model_export.download_run(config.link, config, Path(folder))
+    else:
+        run = Manifest.choose(config.run, config.model) if home is None else Manifest.load(home.manifest)
     cache = None if home is None else home.cache
     test = model_export.HeldOutTest(run, config.device, cache) if evaluate else None
     if count is None:
-        found = model_export.checkpoint_weights(Home(config.home), run)
+        found = model_export.checkpoint_weights(Home(config.home), run, checkpoint)
     else:
         found = model_export.swarm_weights(run, count, config, home)
     evaluation = None if test is None else test.evaluate(found.weights)
@@ -87,6 +113,12 @@ def command(out: Path, count: int | None, evaluate: bool, device: str | None, **
         click.echo(f"Held-out loss: {evaluation.loss:.4f} nats per token, over {evaluation.tokens:,} tokens.")
     model_export.write_model(found, run, out, evaluation)
     click.echo(_summary(found, run, out))
+    last = found.validation if checkpoint in (None, "latest") else None
+    if home and last and (best := model_export.find_better_checkpoint(home, run, last)):
+        click.echo(
+            f"Round {best.round} has a lower validation loss ({best.loss:.2f} vs. {last.loss:.2f}); export it with:"
+        )
+        click.echo(f"  peer export {shlex.quote(f'{out.resolve()}-best')} --checkpoint best{named(flags['home'])}")
     click.echo("Load it with:")
     click.echo("  from transformers import AutoModelForCausalLM, AutoTokenizer")
     click.echo(f"  model = AutoModelForCausalLM.from_pretrained({str(out)!r})")
@@ -94,12 +126,18 @@ def command(out: Path, count: int | None, evaluate: bool, device: str | None, **
 
 
 def _settings(flags: dict[str, Any], device: str | None, own: bool) -> tuple[Config, Home | None]:
-    """Return the settings and the home, which is None if --run or --model names the run; raises `ConfigError`."""
-    given = {name: flags[name] for name in ("run", "model") if flags[name]}
+    """Return the settings and the home, or None if the run is named without one; raises `ConfigError`."""
+    given = {name: flags[name] for name in ("run", "model", "link") if flags[name]}
     if given:
-        return Config.of({"model": "", **given, "device": device or "auto", "bootstrap": flags["bootstrap"]}), None
+        config = Config.of({"model": "", **given, "device": device or "auto", "bootstrap": flags["bootstrap"]})
+        invited = Home(Path(flags["home"])) if flags["home"] else None
+        if invited and not invited.path.is_dir():
+            raise click.UsageError(
+                f"Home '{invited.path}' does not exist; give an invited peer's, or leave out --home."
+            )
+        return config, invited
     home = Home(Path(flags["home"]) if flags["home"] else HOME)
-    home.check_trained("" if own else ", or say which run with --run or --model")
+    home.check_trained("" if own else ", or give a join link, or say which run with --run or --model")
     return Config.load({"home": str(home.path), "device": device, "bootstrap": flags["bootstrap"]}), home
 
 

@@ -31,6 +31,7 @@ COMMANDS = (
     "resume",
     "id",
     "service",
+    "checkpoints",
     "export",
     "eval",
     "generate",

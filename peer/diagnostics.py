@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from peer.config.daemon import Config
+from peer.core.retention import default_budget
 from peer.errors import ConfigError, PeerError
 from peer.identity import Identity
 from peer.monitoring.status import Status, read_status
@@ -42,8 +43,8 @@ MIN_OPEN_FILES = 256
 MIN_SHARED_BYTES, MIN_SHARED_BYTES_MULTI_GPU = 16 << 20, 1 << 30
 """Free space of /dev/shm. The second is for NCCL, which connects several GPUs."""
 
-SAVED_BYTES = 3 * 20
-"""Disk space for each parameter: two checkpoints of 20 bytes are kept, and a third is written beside them."""
+WEIGHTS_BYTES, OPTIMIZER_BYTES = 4, 16
+"""Size of a checkpoint per parameter, with AdamW."""
 
 USUAL_PARAMETERS = 124_000_000
 """Those of gpt-125m; assumed for a home in which no model was trained yet."""
@@ -86,7 +87,7 @@ def check_machine(config: Config) -> Iterator[Finding]:
         yield check_device(config.device)
     yield check_shared_memory(several_gpus="," in config.device)
     yield check_open_files()
-    yield check_disk(Home(config.home))
+    yield check_disk(Home(config.home), config.max_disk)
     yield check_local_network(config.lan)
 
 
@@ -147,8 +148,8 @@ def check_open_files(limit: int | None = None) -> Finding:
     return Finding("open files", "warning", f"only {limit} allowed, connections included; {advice}")
 
 
-def check_disk(home: Home) -> Finding:
-    """Check that the home can be written, and has room for checkpoints."""
+def check_disk(home: Home, max_disk: int | None = None) -> Finding:
+    """Check that the home can be written, and has room for the disk budget plus the checkpoint being written."""
     path = home.path.absolute()
     folder = next(each for each in (path, *path.parents) if os.path.exists(each))
     if not folder.is_dir():
@@ -157,11 +158,14 @@ def check_disk(home: Home) -> Finding:
         return Finding("disk", "error", f"{error}, or give another folder with --home")
     parameters = (read_status(home).parameters if os.path.exists(home.events) else 0) or USUAL_PARAMETERS
     saved_bytes = sum(each.stat().st_size for each in home.checkpoints.glob("*/*"))
-    free, needed = files.free_bytes(folder), SAVED_BYTES * parameters - saved_bytes
+    weights, optimizer = WEIGHTS_BYTES * parameters, OPTIMIZER_BYTES * parameters
+    always_kept = 3 * weights + optimizer  # the latest, the best and the last replaced one
+    budget = max(always_kept, max_disk or default_budget(weights, optimizer))
+    free, needed = files.free_bytes(folder), budget + weights + optimizer - saved_bytes
     if free is None or free >= needed:
         return Finding("disk", "ok", f"'{path}' can be written" if free is None else f"{size(free)} free for '{path}'")
     model = f"checkpoints of a model of {parameters / 1e6:.0f} M parameters need {size(needed)}"
-    advice = "free some space there, or give a folder on another disk with --home"
+    advice = "free some space there, lower --max-disk of peer join, or give a folder on another disk with --home"
     return Finding("disk", "warning", f"only {size(free)} free for '{path}', and {model}; {advice}")
 
 

@@ -16,8 +16,11 @@ from torch import Tensor, nn
 
 from peer import __version__
 from peer.config.daemon import Config
+from peer.config.join_link import JoinLink
 from peer.config.run import Manifest
+from peer.core import retention
 from peer.core.state import Tensors
+from peer.core.validation import Validation
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.models import causal_lm, configs, hub, tokenizer
@@ -27,6 +30,7 @@ from peer.models.tokenizer import SHIPPED, Tokenizer
 from peer.monitoring.status import known_bootstraps
 from peer.net.client_session import ClientOptions
 from peer.net.limits import RateLimits
+from peer.statesync.run_config import download_run_config
 from peer.statesync.weights_average import PeerWeights, download_weights
 from peer.storage import checkpoint
 from peer.storage.home import RUN_FILE, Home
@@ -40,6 +44,8 @@ logger = logging.getLogger(__name__)
 
 CARD_FILE = "README.md"
 CONFIG_FILE = "config.json"
+CLEAR_LOSS_GAP = 0.05
+"""Difference in validation loss, in nats per token, above which export mentions a better checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +53,7 @@ class ModelSource:
     """Weights of a run and the peers that they are from.
 
     averaged: whether they were downloaded from peers, and averaged with this divergence; else they are from a
-    checkpoint of this age.
+    checkpoint of this age, with this last validation.
     """
 
     weights: Tensors
@@ -55,18 +61,51 @@ class ModelSource:
     averaged: bool
     divergence: float = 0.0
     age_s: float = 0.0
+    validation: Validation | None = None
 
 
-def checkpoint_weights(home: Home, run: Manifest) -> ModelSource:
-    """Return the weights of the newest readable checkpoint; raises `ConfigError` if there is none."""
-    found = checkpoint.load(home.path, run.run_id, ["weights", "fixed"])
+def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> ModelSource:
+    """Return the weights of a checkpoint; raises `ConfigError` if it does not exist or is damaged.
+
+    Args:
+        home: The peer's home.
+        run: Its run.
+        name: See `peer.storage.checkpoint.select`; by default the latest readable checkpoint.
+    """
+    parts = ("weights", "fixed")
+    if name is None or name == "latest":
+        found = checkpoint.load(home.path, run.run_id, parts)
+    else:
+        path = checkpoint.select(home.path, name).path
+        try:
+            found = checkpoint.read(path, run.run_id, parts)
+        except checkpoint.DamagedCheckpoint as damage:
+            raise ConfigError(f"checkpoint '{path}' cannot be read ({damage}); choose another one") from damage
     if found is None:
         raise ConfigError(f"there is no checkpoint in home '{home.path}' yet; wait until the peer has saved one")
     for warning in found.warnings:
         logger.info(warning)
     holder, state = home.holder(), found.state
     peer = PeerWeights(holder.peer_id if holder else "", state.round, state.step * run.tokens_per_step)
-    return ModelSource(state.weights | state.fixed, (peer,), averaged=False, age_s=found.age_s)
+    return ModelSource(
+        state.weights | state.fixed, (peer,), averaged=False, age_s=found.age_s, validation=state.validation
+    )
+
+
+def find_better_checkpoint(home: Home, run: Manifest, exported: Validation) -> Validation | None:
+    """Return the measurement of the home's best checkpoint if it is clearly better than the exported one's."""
+    entry = retention.current_best(checkpoint.entries(home.path))
+    if entry is None or entry.run_id != run.run_id or (best := entry.validation) is None:
+        return None
+    return best if best.dataset == exported.dataset and best.loss < exported.loss - CLEAR_LOSS_GAP else None
+
+
+def download_run(link: JoinLink, config: Config, folder: Path) -> Manifest:
+    """Return the run of a join link, with its tokenizer stored in a folder; raises as `download_run_config`."""
+    run = download_run_config(link.run_id, ClientOptions(config.bootstrap), folder)
+    if run.organizer != link.organizer:
+        raise ConfigError(f"the link names another organizer than run {run.run_id} has; ask for the link again")
+    return run
 
 
 def swarm_weights(run: Manifest, count: int, config: Config, home: Home | None) -> ModelSource:
@@ -78,7 +117,7 @@ def swarm_weights(run: Manifest, count: int, config: Config, home: Home | None) 
     if home is None and run.closed:
         raise ConfigError(
             f"run {run.run_id} ({run.name}) is closed, and gives its weights to peers that are invited; name the home "
-            "of one with --home, and leave out --run and --model"
+            "of one with --home (in place of any --run or --model)"
         )
     identity = None if home is None or not run.closed else Identity.load(home.path)
     options = ClientOptions(bootstraps, RateLimits(config.max_upload, config.max_download, relay=False), identity)
@@ -147,13 +186,16 @@ class LoadedModel:
     cache: Path | None = None
 
 
-def load_model(path: Path) -> LoadedModel:
-    """Load the newest checkpoint of a home, an exported folder, or any other that transformers has written.
+def load_model(path: Path, checkpoint_name: str | None = None) -> LoadedModel:
+    """Load a checkpoint of a home, an exported folder, or any other that transformers has written.
 
-    path: may also be `hf:OWNER/NAME`. Raises `ConfigError` if it is none of these.
+    path: may also be `hf:OWNER/NAME`. checkpoint_name: as in `checkpoint_weights`.
+    Raises `ConfigError` if it is none of these.
     """
     path = hub.local_folder(path)
     has_config = os.path.exists(path / CONFIG_FILE)  # Path.exists raises for a folder without permission
+    if has_config and checkpoint_name is not None:
+        raise ConfigError(f"'{path}' is a model, not a home with checkpoints; leave out --checkpoint")
     if not os.path.exists(path / RUN_FILE):
         if not has_config:
             raise ConfigError(
@@ -167,7 +209,7 @@ def load_model(path: Path) -> LoadedModel:
         words = tokenizer.load_tokenizer(str(path), run.config.get("vocab_size"))
         return LoadedModel(_exported_model(path, run), run, words, run.run_id)
     home = Home(path)
-    return _loaded(checkpoint_weights(home, run), run, home)
+    return _loaded(checkpoint_weights(home, run, checkpoint_name), run, home)
 
 
 def load_average(home: Home, count: int) -> LoadedModel:
@@ -292,9 +334,7 @@ def model_with_weights(weights: Mapping[str, Tensor], config: dict[str, Any]) ->
                 f"{tuple(tensors[name].shape)}; use the run's own model"
             )
         if name in parameters and not bool(torch.isfinite(weight).all()):
-            raise ConfigError(
-                f"'{name}' is not finite: training has diverged; take an earlier checkpoint, or other peers"
-            )
+            raise ConfigError(f"'{name}' is not finite: training has diverged, and these weights cannot be used")
         tensors[name].copy_(weight.detach())
     return model
 

@@ -109,8 +109,9 @@ class WeightsAverager:
         if first is None:
             why = "; ".join(f"{peer_id[:8]}: {detail}" for peer_id, detail in self._refused.items())
             raise Unreachable(
-                f"no peer of run {self._run.run_id} gave its weights ({why or 'none was found'}); they are given while "
-                "peers train, so check --bootstrap, and that the run is the right one and not over"
+                f"no peer of run {self._run.run_id} gave its weights ({why or 'none was found'}); check the join link "
+                "or --bootstrap. If the run is over, ask someone who took part to serve its model with: "
+                "peer join --serve"
             )
         if len(others) == len(peers):
             logger.warning("as many peers gave another model; average more of them to learn which one is the run's")

@@ -130,6 +130,11 @@ def entries(home: Path) -> list[CheckpointEntry]:
     return [entry for path in checkpoint_paths(home / "checkpoints") if (entry := _entry(path))]
 
 
+def unreadable_paths(home: Path) -> list[Path]:
+    """Return the checkpoints that `entries` leaves out because they are damaged or have another format."""
+    return [path for path in checkpoint_paths(home / "checkpoints") if not _entry(path) and path.exists()]
+
+
 def managed_entries(home: Path, run_id: str) -> list[CheckpointEntry]:
     """Return the `entries` that are subject to retention."""
     return [entry for entry in entries(home) if entry.managed and entry.run_id == run_id]

@@ -100,11 +100,12 @@ def test_the_limit_of_open_files_has_to_leave_room_for_connections() -> None:
 def test_a_home_needs_room_for_checkpoints_and_is_not_created(
     missing_bytes: int, level: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    blocks = 60 * USUAL_PARAMETERS
+    blocks = 100 * USUAL_PARAMETERS
     disk = os.statvfs_result((1, 1, blocks, blocks, blocks - missing_bytes, 9, 9, 9, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
     home = Home(tmp_path / "new" / "home")
     assert check_disk(home).level == level
+    assert check_disk(home, max_disk=blocks // 2).level == "ok"
     assert not home.path.parent.exists()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,9 +14,11 @@ from click import UsageError
 from click.testing import CliRunner, Result
 from huggingface_hub import ModelCard
 
+from peer.cli.checkpoints import command as list_checkpoints
 from peer.cli.export import command
 from peer.config.run import Manifest
 from peer.core.state import State
+from peer.core.validation import Validation
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.models import causal_lm, tokenizer
@@ -40,13 +43,13 @@ def home(tmp_path: Path) -> Home:
     return create_home(tmp_path / "home", MANIFEST)
 
 
-def save(home: Home, round: int, manifest: Manifest = MANIFEST) -> State:
+def save(home: Home, round: int, manifest: Manifest = MANIFEST, loss: float = 3.0) -> State:
     """Save a checkpoint with weights drawn from the round, and other anchors."""
     model = causal_lm.build_model(manifest.config, seed=round)
     weights = {name: weight.detach() for name, weight in model.named_parameters()}
     anchor = {name: torch.zeros_like(weight) for name, weight in weights.items()}
-    state = State(weights, anchor, {}, round=round)
-    checkpoint.save(home.path, state, manifest.run_id)
+    state = State(weights, anchor, {}, round=round, validation=Validation(loss, round, "set"))
+    checkpoint.save(home.path, state, manifest.run_id, checkpoint.Label(measured=True))
     return state
 
 
@@ -74,6 +77,21 @@ def test_the_printed_code_loads_the_newest_weights_while_a_daemon_runs(home: Hom
     assert all(torch.equal(weights[name], weight) for name, weight in state.weights.items())
     assert callable(tokenizer)
     assert tokenizer("ab").input_ids == [97, 98]
+
+
+def test_a_better_checkpoint_is_listed_and_exported_by_the_printed_command(home: Home, tmp_path: Path) -> None:
+    best = save(home, round=1, loss=2.69)
+    save(home, round=2, loss=5.0)
+    save(home, round=3, loss=8.75)
+    listing = CliRunner().invoke(list_checkpoints, ["--home", str(home.path)], catch_exceptions=False).stdout
+    rows = [(words[0], float(words[3]), words[4]) for words in map(str.split, listing.splitlines()[1:4])]
+    assert rows == [("3", 8.75, "latest"), ("2", 5.0, "previous"), ("1", 2.69, "best")]
+
+    lines = export(tmp_path / "my model", "--home", home.path).stdout.splitlines()
+    out, *options = shlex.split(next(line for line in lines if "peer export" in line))[2:]
+    assert "peer export" not in export(Path(out), *options).stdout
+    weights = dict(causal_lm.read_weights(Path(out), MANIFEST.config).named_parameters())
+    assert all(torch.equal(weights[name], weight) for name, weight in best.weights.items())
 
 
 def test_a_damaged_checkpoint_is_skipped_with_a_warning(home: Home, tmp_path: Path) -> None:
@@ -142,6 +160,8 @@ def test_contradictory_flags_are_refused(tmp_path: Path) -> None:
     for options in (["--run", "run.toml"], ["--model", "gpt-nano"], ["--bootstrap", "/ip4/203.0.113.5/tcp/1"]):
         with pytest.raises(UsageError, match="add --swarm K to ask it"):
             export(out, *options)
+    with pytest.raises(UsageError, match="--checkpoint reads"):
+        export(out, "--swarm", "2", "--checkpoint", "best")
     with pytest.raises(UsageError, match="--device says on which to evaluate; add --eval"):
         export(out, "--device", "cpu")
     with pytest.raises(UsageError, match="--home has a run of its own"):

@@ -80,7 +80,7 @@ async def test_only_the_wanted_number_of_peers_is_asked_the_most_advanced_first(
 
 async def test_fewer_than_wanted_are_averaged_and_none_at_all_is_an_error() -> None:
     hub = MemoryHub()
-    with pytest.raises(Unreachable, match=r"gave its weights \(none was found\); they are given while peers train"):
+    with pytest.raises(Unreachable, match=r"gave its weights \(none was found\); .* peer join --serve"):
         await average(hub, 1)
     (ann,) = await start_donors(hub, ann=10)
     assert names(await average(hub, 3)) == ["ann"]

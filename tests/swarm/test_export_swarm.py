@@ -12,6 +12,7 @@ from transformers import AutoModelForCausalLM
 
 from peer.membership import member_list
 from peer.models import causal_lm
+from peer.storage.home import Home
 from tests.support.process_swarm import ProcessSwarm, run_peer
 
 pytestmark = pytest.mark.slow
@@ -62,6 +63,23 @@ def test_the_average_is_exported_by_address_and_through_the_home_of_a_daemon_tha
     swarm.stop("ann")
     run_peer("export", swarm.folder / "third", "--swarm", "1", *home)
     assert averaged(swarm, "third") == {"ben"}
+
+
+@pytest.mark.parametrize("closed", [False, True])
+def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, closed: bool) -> None:
+    run, home = replace(swarm.manifest, local_steps=10**6), Home(swarm.folder / "ann")
+    swarm.run.write_text(run.to_toml())
+    if closed:
+        unsigned, swarm.run = swarm.run, swarm.folder / "closed.toml"
+        where = ("--bootstrap", swarm.bootstrap, "--home", home.path)
+        run_peer("run", "new", swarm.run, "--run", unsigned, "--closed", *where)
+    swarm.join("ann")
+    swarm.until(lambda: swarm.events("ann", "start"))
+    link = swarm.events("ann", "start")[0]["link"]
+    run_peer("export", swarm.folder / "out", link, *(("--home", home.path) if closed else ()))
+    weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "out").state_dict()
+    initial = causal_lm.trained_parameters(causal_lm.build_model(run.config, run.seed))
+    assert all(torch.allclose(weights[name], weight, rtol=1e-6, atol=1e-7) for name, weight in initial.items())
 
 
 def test_an_export_that_is_interrupted_while_it_looks_for_peers_leaves_nothing_behind(

@@ -196,7 +196,9 @@ def test_a_folder_without_a_model_is_an_error(home: Home, tmp_path: Path) -> Non
         run(tmp_path)
     with pytest.raises(ConfigError, match=r"device.*'tpu'"):
         run(home.path, "--device", "tpu")
-    for path in home.checkpoints.iterdir():
+    with pytest.raises(ConfigError, match="no checkpoint 'best'"):
+        run(home.path, "--checkpoint", "best")
+    for path in checkpoint.checkpoint_paths(home.checkpoints):
         (path / "state.json").unlink()
     with pytest.raises(ConfigError, match="can be read"):
         run(home.path)
