@@ -1,4 +1,5 @@
 # make swarm   install into .venv, then train one model with five processes on this machine
+# make install only install; after `git pull`, this completes an upgrade
 # make test    formatting, lint, types, and a test of every kind of behaviour, in minutes
 # make test-all  the same with all tests: storms, containers, the tutorial, every architecture
 # make gpu     does it work on this machine's GPU, and how fast: ten minutes, offline
@@ -26,10 +27,12 @@ PYTEST := $(BIN)/pytest --dist loadscope --no-loadscope-reorder
 # The oldest protoc that pyproject.toml allows for: newer runtimes accept what it writes, the reverse fails.
 PROTOC := grpcio-tools==1.70.0 setuptools<81
 
-.PHONY: swarm test test-all gpu lint docs wire lock clean
+.PHONY: swarm install test test-all gpu lint docs wire lock clean
 
 swarm: $(VENV)/installed
 	@$(BIN)/peer swarm $(ARGS)
+
+install: $(VENV)/installed
 
 test: lint
 	$(PYTEST) -n 2 -m 'not slow'

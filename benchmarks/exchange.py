@@ -31,12 +31,12 @@ from torch import Tensor
 from benchmarks.diloco_baseline import HivemindAverager
 from benchmarks.harness import BenchmarkError, Report, ResourceMeter, Worker, log, run_benchmark
 from peer.averaging.exchange_driver import ExchangeDriver
-from peer.averaging.planner import PROTOCOL
 from peer.averaging.weights_view import WeightsView
 from peer.core.compression import parse_codec
 from peer.core.exchange_protocol import Initiator, Phase, Responder
 from peer.core.negotiation import check_norm
 from peer.core.state import State
+from peer.core.version import PROTOCOL
 from peer.core.warm_start import Allocation, WarmStarts, initial_bases, initial_warm_starts, updated_warm_starts
 from peer.errors import Refusal
 from peer.identity import Identity

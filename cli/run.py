@@ -174,6 +174,7 @@ def members(**flags: Any) -> None:
     """List the peers of the run, and those that are invited or blocked."""
     run, home, bootstraps = _which(flags)
     from peer.membership.access_list import AccessList
+    from peer.membership.member_list import require_compatible
     from peer.net.base import Network
     from peer.net.client_session import ClientOptions, client_session
 
@@ -192,11 +193,13 @@ def members(**flags: Any) -> None:
     click.echo(f"run {run.run_id} ({run.name}), {kind}; {counted(len(found), 'peer')} connected")
     for line in _lines(access, found, run):
         click.echo(f"  {line}")
+    require_compatible([member for member in found if access.check(member.peer_id) is None])
 
 
 def _lines(access: AccessList, found: Sequence[Member], run: Manifest) -> Iterator[str]:
     """Yield a line for each peer that is connected or on the access list."""
     rounds = {member.peer_id: f"at round {member.round}" for member in found}
+    rounds |= {each.peer_id: f"incompatible, uses {each.version}" for each in found if not each.version.is_compatible}
     for peer_id in sorted({*rounds, *access.rules.peers}):
         refusal = access.check(peer_id)
         yield f"{peer_id}  {rounds.get(peer_id, 'not connected')}" + ("" if refusal is None else f", {refusal.reason}")
@@ -215,6 +218,7 @@ def _change(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, new_lis
         organizer_key,
         resolve_peer_id,
     )
+    from peer.membership.member_list import require_compatible
     from peer.net.base import Network
     from peer.net.client_session import ClientOptions, client_session
 
@@ -240,8 +244,10 @@ def _change(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, new_lis
                 "no node of the swarm answers, so nothing was changed; try again, or name one with --bootstrap"
             )
         await access.refresh(network)
-        connected = {each.peer_id for each in await network.members(run.run_id, everyone=True) if each.addresses}
-        change_list(connected)
+        found = await network.members(run.run_id, everyone=True)
+        others = [each for each in found if not each.peer_id.startswith(peers)]  # a peer of any version can be blocked
+        require_compatible([each for each in others if access.check(each.peer_id) is None])
+        change_list({each.peer_id for each in found if each.addresses})
         return await access.publish(network)
 
     done = f"{counted(len(set(peers)), 'peer')} {'invited' if invite else 'blocked'}"

@@ -4,4 +4,4 @@ import os
 
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # read when grpc is imported; it would print what it raises anyway
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"

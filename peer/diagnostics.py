@@ -228,7 +228,12 @@ async def _check_peers(network: Network, config: Config, home: Home, report: Cal
     access = AccessList(run)
     await access.refresh(network)
     known = MemberList(network, run, access)
-    members = [member for member in await known.refresh() if member.peer_id != own_id]
+    try:
+        await known.check_versions(has_checkpoint=any(home.checkpoints.glob("*/*")))
+    except ConfigError as error:
+        report(Finding("version", "error", str(error)))
+        return
+    members = [member for member in known.live if member.peer_id != own_id]
     report(check_run(run, access, own_id, known.count - len(known.live) + len(members)))
     if members:
         calls = await asyncio.gather(*(call_peer(network, member) for member in choose_peers(members)))

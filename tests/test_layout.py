@@ -46,7 +46,7 @@ LAYERS = [
 CORE_MAY_IMPORT = {
     *("peer.core", "peer.errors", "peer.units", "peer.wire", "torch", "numpy", "pydantic", "__future__"),
     *("base64", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "hashlib", "heapq"),
-    *("itertools", "math", "re", "statistics", "struct", "typing", "warnings", "zlib"),
+    *("itertools", "math", "re", "statistics", "struct", "typing", "warnings", "zlib", "peer.__version__"),
 }
 
 STRAY = re.compile(

@@ -25,12 +25,11 @@ from peer.core.negotiation import (
     plan_exchanges,
 )
 from peer.core.state import State
+from peer.core.version import PROTOCOL
 from peer.core.warm_start import Allocation, initial_warm_starts
 from peer.errors import Refusal
 from peer.optim.outer import pair_weight
 from peer.wire.peer_pb2 import Answer, Offer
-
-PROTOCOL = 8
 
 ROUND_S = 10.0
 """Assumed duration of a round before one has been measured."""
@@ -279,7 +278,6 @@ class Negotiator:
             round=self._state.round,
             max_lag=self._run.exchange.max_lag,
             codecs=self._ladder,
-            protocol=PROTOCOL,
         )
         refusal = check_offer(offer, mine, busy, offering)
         if refusal is not None:

@@ -16,6 +16,7 @@ from ipaddress import ip_address
 
 import base58
 
+from peer.core.version import describe_unknown_format
 from peer.errors import ConfigError
 from peer.net.addresses import Multiaddr, parse_multiaddr
 
@@ -58,7 +59,7 @@ class JoinLink:
                 "the join link is damaged: a character is missing or mistyped; copy all of it again"
             ) from None
         if data[:1] != bytes([_VERSION]):
-            raise ConfigError("the join link was made by a newer peerloom; upgrade this one")
+            raise ConfigError(describe_unknown_format("the join link"))
         try:
             return cls._decode(data[1:])
         except (ValueError, IndexError, ConfigError) as error:

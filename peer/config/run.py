@@ -21,6 +21,7 @@ from pydantic import AfterValidator, BeforeValidator, Field
 
 from peer.config import toml
 from peer.core import negotiation
+from peer.core.version import describe_unknown_format
 from peer.data import source
 from peer.errors import ConfigError
 from peer.identity import SIGNATURE_BYTES, Identity, verify
@@ -299,7 +300,7 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
     start. changes: overrides of the model's configuration.
     """
     if table.get("version", 1) != 1:
-        raise ConfigError(f"the manifest has version {table['version']}; install the peerloom that the others use")
+        raise ConfigError(describe_unknown_format(f"a manifest with version {table['version']}"))
     model = table.get("model")
     if not isinstance(model, str):
         raise ConfigError('no model is named; add a line such as: model = "gpt-125m"')

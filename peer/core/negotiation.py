@@ -19,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from peer.core.compression import Codec, parse_codec
+from peer.core.version import check_protocol
 from peer.errors import Refusal, refusal_from_peer
 from peer.units import rate, size
 from peer.wire.peer_pb2 import Answer, Offer
@@ -65,7 +66,7 @@ class LocalState:
     """What an offer is compared with.
 
     run_id, origin: have to be equal on both sides. max_lag: rounds that may lie between partners. codecs: allowed by
-    the run. protocol: version of the wire contract.
+    the run.
     """
 
     run_id: str
@@ -74,7 +75,6 @@ class LocalState:
     round: int
     max_lag: int
     codecs: Sequence[str]
-    protocol: int = 1
 
 
 def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Refusal | None:
@@ -84,9 +84,8 @@ def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Re
     unanswered. Reasons, in order of precedence: "protocol", "malformed", "self", "run", "origin", "codec", "lag",
     "busy", "crossing". When two offers cross, both sides accept that of the smaller peer id.
     """
-    if offer.protocol != own.protocol:
-        detail = f"the offer uses protocol {offer.protocol}, this peer {own.protocol}; the older side must upgrade"
-        return Refusal("protocol", detail)
+    if refusal := check_protocol(offer.protocol):
+        return refusal
     return _check_format(offer) or _check_match(offer, own) or _check_availability(offer, own, busy, offering)
 
 

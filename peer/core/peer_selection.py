@@ -21,6 +21,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Protocol
 
+from peer.core.version import Version
 from peer.errors import Refusal
 
 BUSY_REST_S = 0.5
@@ -65,7 +66,7 @@ class Member:
     addresses: "KEY@host:port", best first; KEY is the public key that answers there. A peer that cannot be
     dialled gives relays, as "KEY@host:port/RELAY KEY", and one that has left none. expires_s: Unix time. node: the
     multiaddr of its DHT node, empty if unknown. swarm_size: how many live peers it thinks there are. signed: the record
-    itself, to be passed on.
+    itself, to be passed on. version: of its software; if that is incompatible, only the record's envelope was read.
     """
 
     run_id: str
@@ -78,6 +79,7 @@ class Member:
     node: str = ""
     swarm_size: float = 1.0
     signed: bytes = field(default=b"", repr=False, compare=False)
+    version: Version = field(default_factory=Version)
 
     @property
     def is_dialled(self) -> bool:

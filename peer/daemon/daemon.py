@@ -194,6 +194,7 @@ class Daemon:
         )
         if checkpoint.newest(self._home.path) is None and not await self._while_available(self._reach_bootstrap):
             return False
+        await self.members.check_versions(has_checkpoint=checkpoint.newest(self._home.path) is not None)
         for hint in reachability_hints(self._network, self._config, self._run):
             logger.info(hint)
         resumed = await self._sync.load_checkpoint()

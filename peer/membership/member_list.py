@@ -7,16 +7,19 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import random
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from statistics import median_low
 from typing import TYPE_CHECKING, Any
 
 from peer.core.peer_sampling import LIFE_S, MAX_PER_PARTNER, PeerSample, SwarmSize, greatest_age_s, refresh_interval_s
-from peer.errors import Refusal
+from peer.core.version import PROTOCOL, Version, describe_skew
+from peer.errors import ConfigError, Refusal
 from peer.membership.access_list import AccessList
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any
 from peer.system import files
@@ -25,6 +28,8 @@ if TYPE_CHECKING:  # it loads torch, which `peer top` does not need
     from peer.config.run import Manifest
 
 MAX_BYTES = 4 << 20
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -41,7 +46,8 @@ class PeerList:
 
 def write(path: Path, known: PeerList) -> None:
     """Replace the file atomically; raises OSError."""
-    peers = [{name: value for name, value in asdict(member).items() if name != "signed"} for member in known.peers]
+    omitted = ("signed", "version")
+    peers = [{name: value for name, value in asdict(member).items() if name not in omitted} for member in known.peers]
     text = json.dumps({"time_s": known.time_s, "count": known.count, "peers": peers}, allow_nan=False)
     files.write_atomically(path, text.encode(), lasting=False)  # rewritten every few seconds
 
@@ -60,6 +66,18 @@ def _member(found: dict[str, Any]) -> Member:
     claims = found["claims"]
     claims = Claims(**{**claims, "partners": tuple(claims["partners"])})
     return Member(**{**found, "addresses": tuple(found["addresses"]), "claims": claims})
+
+
+def require_compatible(members: Sequence[Member]) -> None:
+    """Raise `ConfigError`, naming both versions, if there are live members and all use another protocol version."""
+    if (version := _foreign_version(members)) is not None:
+        raise ConfigError(describe_skew(version))
+
+
+def _foreign_version(members: Sequence[Member]) -> Version | None:
+    """Return the median version of the live members; None if there is none, or one of them is compatible."""
+    versions = [member.version for member in members if member.addresses]
+    return median_low(versions) if versions and not any(each.is_compatible for each in versions) else None
 
 
 TICK_S = 1.0
@@ -84,6 +102,7 @@ class MemberList:
         self._network, self._file = network, file
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0)
         self._sample = PeerSample[Member]("" if is_client else network.peer_id, random.Random())
+        self._warned_of_newer = set[bool]()
 
     @property
     def peer_id(self) -> str:
@@ -92,7 +111,11 @@ class MemberList:
 
     @property
     def live(self) -> list[Member]:
-        """The other live members that this peer knows: all of a small swarm, a random sample of a large one."""
+        """The other live, compatible members known here: all of a small swarm, a random sample of a large one."""
+        return [member for member in self._admitted if member.version.is_compatible]
+
+    @property
+    def _admitted(self) -> list[Member]:
         return [member for member in self._sample.live(self.now()) if self.access.check(member.peer_id) is None]
 
     @property
@@ -103,7 +126,9 @@ class MemberList:
     @property
     def count(self) -> int:
         """The number of other live members, estimated if this peer does not know all of them."""
-        return len(self.live) if self.knows_all else max(len(self.live), round(self._size.size) - 1)
+        live, admitted = len(self.live), len(self._admitted)
+        compatible_share = live / admitted if admitted else 1.0
+        return live if self.knows_all else max(live, round(compatible_share * (self._size.size - 1)))
 
     @property
     def record_age_s(self) -> float:
@@ -127,6 +152,30 @@ class MemberList:
         """Read some records from the DHT, and return the live members."""
         self._sample.add(await self._network.members(self._own.run_id), self.now())
         return self.live
+
+    async def check_versions(self, has_checkpoint: bool = False) -> None:
+        """Check, before joining, that the swarm is not entirely on another protocol version.
+
+        Args:
+            has_checkpoint: Whether this peer can resume without a donor. It may then be the first one to upgrade.
+
+        Raises:
+            ConfigError: If only incompatible members are found, unless they are older and there is a checkpoint.
+        """
+        if not await self.refresh() and self._admitted:  # the sample may have missed the compatible ones
+            self._sample.add(await self._network.members(self._own.run_id, everyone=True), self.now())
+        version = _foreign_version(self._admitted)
+        if version is not None and (version.protocol > PROTOCOL or not has_checkpoint):
+            raise ConfigError(describe_skew(version))
+
+    def _warn_of_other_versions(self) -> None:
+        """Warn once of older peers and once of newer ones, however many versions their records claim."""
+        for member in self._admitted:
+            is_newer = member.version.protocol > PROTOCOL
+            if not member.version.is_compatible and is_newer not in self._warned_of_newer:
+                self._warned_of_newer.add(is_newer)
+                who = f"training continues without peers such as {member.peer_id[:8]}: they"
+                logger.warning(describe_skew(member.version, who))
 
     def records_for_partner(self) -> list[bytes]:
         """Return signed records that a partner may not know; none in a swarm of which every peer knows all."""
@@ -163,6 +212,7 @@ class MemberList:
             await self.refresh()  # before publishing: afterwards a record of a second peer with our key is replaced
             await self.publish(*published, claims())
             await self._write_file()
+            self._warn_of_other_versions()
             for _ in range(int(refresh_interval_s(self._size.size) / TICK_S)):
                 await asyncio.sleep(TICK_S)
                 if not self.live:

@@ -63,11 +63,12 @@ def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | 
     """Return the DHT key and sub-key of a signed record; None if it is invalid.
 
     Expired values are valid too: nodes may still return them, and hivemind rejects an answer with one invalid value.
+    For the same reason a valid envelope is enough: nodes of other versions cannot check the rest.
     expires_s: expiry of the value; a record's own has to be the same. now_s: the DHT's time.
     """
     if expires_s > now_s + LONGEST_LIFE_S + CLOCK_SLACK_S:
         return None
-    member = verified_record(signed)
+    member = verified_record(signed) or verified_record(signed, envelope_only=True)
     return (_record_key(member), member.peer_id) if member and member.expires_s == expires_s else None
 
 
@@ -76,10 +77,12 @@ def _record_key(member: Member) -> str:
     return f"{member.run_id}/{key_of(member.peer_id, member.swarm_size)}"
 
 
-def verified_record(signed: object) -> Member | None:
+def verified_record(signed: object, envelope_only: bool = False) -> Member | None:
     """Return the content of a signed record; None if it is invalid."""
+    if not isinstance(signed, bytes) or len(signed) > MAX_RECORD_BYTES:
+        return None
     try:
-        return _open_record(signed) if isinstance(signed, bytes) and len(signed) <= MAX_RECORD_BYTES else None
+        return _open_record(signed, envelope_only)
     except ProtocolError:
         return None
 

@@ -11,13 +11,19 @@ import re
 
 from google.protobuf.message import DecodeError
 
+from peer.core.version import PROTOCOL, Version
 from peer.errors import ConfigError, ProtocolError
 from peer.identity import PUBLIC_KEY_BYTES, SIGNATURE_BYTES, Identity, peer_id_of, verify
 from peer.net.addresses import location_of, parse_address, parse_multiaddr, with_key
 from peer.net.base import Claims, Member
 from peer.wire.peer_pb2 import Record, SignedRecord
 
-PROTOCOL = 2
+ENVELOPE = 2
+_ENVELOPE_FIELDS = frozenset(
+    ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "expires_s", "node", "swarm_size")
+)
+"""These fields, their checks, and the three constants below must be the same in all versions."""
+
 RECORD_DOMAIN = b"peerloom record v1\0"
 MAX_RECORD_BYTES = 2048
 MAX_ADDRESSES = 8
@@ -28,6 +34,7 @@ _MEASURES = {"loss": 1e4, "tokens_per_s": 1e12, "up_bits_per_s": 1e15}
 MAX_ROUND = MAX_SWARM_SIZE = 10**9
 _PEER_ID = re.compile(r"[a-z2-7]{32}")
 _RECORD_RUN_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
+_RELEASE = re.compile(r"[0-9A-Za-z.+!-]{0,32}")
 _PUBLIC_KEY = re.compile("[0-9a-f]{64}")
 
 
@@ -35,7 +42,9 @@ def sign_record(member: Member, identity: Identity) -> bytes:
     """Return a member's signed record; raises `ProtocolError` if `open_record` would refuse it."""
     claims = member.claims
     record = Record(
-        protocol=PROTOCOL,
+        envelope=ENVELOPE,
+        protocol=member.version.protocol,
+        release=member.version.release,
         run_id=member.run_id,
         peer_id=member.peer_id,
         addresses=map(location_of, member.addresses),
@@ -54,10 +63,11 @@ def sign_record(member: Member, identity: Identity) -> bytes:
     return signed
 
 
-def open_record(data: bytes) -> Member:
+def open_record(data: bytes, envelope_only: bool = False) -> Member:
     """Return the content of a signed record after all checks that need no clock; raises `ProtocolError`.
 
-    A record without addresses says that the peer has left.
+    A record without addresses says that the peer has left. With `envelope_only`, and for a record of another protocol
+    version, all fields outside the envelope are ignored.
     """
     if len(data) > MAX_RECORD_BYTES:
         raise ProtocolError("bad-record", f"it has {len(data)} bytes, more than {MAX_RECORD_BYTES}")
@@ -72,6 +82,8 @@ def open_record(data: bytes) -> Member:
         raise ProtocolError("bad-record", "its peer id isn't its key's")
     if not verify(signed.public_key, RECORD_DOMAIN + signed.record, signed.signature):
         raise ProtocolError("bad-record", "its signature is wrong")
+    if envelope_only or record.protocol != PROTOCOL:
+        record = Record(**{name: getattr(record, name) for name in _ENVELOPE_FIELDS})
     _check(record)
     measures = {name: getattr(record, name) for name in _MEASURES if record.HasField(name)}
     claims = Claims(**measures, partners=tuple(record.partners))
@@ -87,6 +99,7 @@ def open_record(data: bytes) -> Member:
         node=record.node,
         swarm_size=record.swarm_size,
         signed=data,
+        version=Version(record.protocol, record.release if _RELEASE.fullmatch(record.release) else ""),
     )
 
 
@@ -95,8 +108,8 @@ def _is_plausible(name: str, value: float | None) -> bool:
 
 
 def _check(record: Record) -> None:
-    if record.protocol != PROTOCOL:
-        raise ProtocolError("bad-record", f"it is of version {record.protocol}, not {PROTOCOL}")
+    if record.envelope != ENVELOPE:
+        raise ProtocolError("bad-record", f"its envelope has format {record.envelope}, not {ENVELOPE}")
     if not _RECORD_RUN_ID.fullmatch(record.run_id):
         raise ProtocolError("bad-record", "its run id isn't one")
     if not (math.isfinite(record.expires_s) and record.expires_s > 0):

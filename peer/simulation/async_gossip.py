@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from itertools import combinations
 
 from peer.averaging.averager import MAX_ACTIVE
-from peer.averaging.planner import PROTOCOL
 from peer.core.clipping import DeltaClipper, DeltaNorms
 from peer.core.compression import Codec, InitialBasis, ModelDelta
 from peer.core.divergence import WeightSample
@@ -36,6 +35,7 @@ from peer.core.negotiation import (
 )
 from peer.core.peer_selection import PeerScores
 from peer.core.state import Read, State
+from peer.core.version import PROTOCOL
 from peer.core.warm_start import (
     Allocation,
     WarmStarts,

@@ -29,12 +29,13 @@ from google.protobuf.message import DecodeError
 from peer.config.run import Manifest
 from peer.core.peer_selection import Member
 from peer.core.state import Cursor, State
+from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError, Refusal, Unreachable, refusal_from_peer
 from peer.membership.member_list import MemberList
 from peer.models.causal_lm import match_config
 from peer.net.base import Stream
 from peer.optim.lordo import invalid_state
-from peer.statesync.server import MAX_CHUNK_BYTES, PIECE_BYTES, PROTOCOL, SILENCE_S, SNAPSHOT_S, locate_tensor
+from peer.statesync.server import MAX_CHUNK_BYTES, PIECE_BYTES, SILENCE_S, SNAPSHOT_S, locate_tensor
 from peer.system import files
 from peer.system.cpu import run_uncancellable
 from peer.wire.peer_pb2 import Message, StateChunk, StateHeader, StateRequest

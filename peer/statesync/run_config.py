@@ -23,8 +23,10 @@ from typing import Any
 from peer.config import toml
 from peer.config.run import Manifest
 from peer.core.peer_sampling import is_fresh
+from peer.core.version import PROTOCOL, Version, check_protocol, describe_unknown_format
 from peer.errors import ConfigError, ProtocolError, Unreachable, refusal_from_peer
 from peer.identity import SIGNATURE_BYTES
+from peer.membership.member_list import require_compatible
 from peer.models import configs, tokenizer
 from peer.net.base import IncomingStream, Network, dial_any
 from peer.net.client_session import ClientOptions, client_session
@@ -75,6 +77,8 @@ class RunConfigServer:
             self._readers.remove(stream.peer_id)
 
     def _refuse(self, request: RunRequest, reader: str) -> Abort | None:
+        if refusal := check_protocol(request.protocol):
+            return Abort(reason=refusal.reason, detail=refusal.detail)
         if request.run_id != self._run.run_id:
             return Abort(reason="run", detail=f"this is run {self._run.run_id}; ask a peer of yours")
         if request.file not in MAX_BYTES:
@@ -109,11 +113,15 @@ async def fetch_run_config(network: Network, run_id: str, folder: Path, search_s
     """Ask the run's peers one after another for its definition.
 
     folder: gets a subfolder for each of them. Raises `Unreachable` if none has given it within search_s, and
-    `ConfigError` if this version of peerloom does not support the run.
+    `ConfigError` if this version of peerloom does not support the run, or the protocol of its peers.
     """
     end_s, why = time.monotonic() + search_s, "none was found"
     while time.monotonic() < end_s:
         members, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
+        if members and not any(each.version.is_compatible for each in members):
+            members = await network.members(run_id, everyone=True)  # the sample may have missed the compatible ones
+            require_compatible(members)
+        members = [each for each in members if each.addresses and each.version.is_compatible]
         random.shuffle(members)
         for member in sorted(members, key=lambda each: not is_fresh(each, now_s)):  # probably dead peers come last
             subfolder = folder / member.peer_id
@@ -122,6 +130,11 @@ async def fetch_run_config(network: Network, run_id: str, folder: Path, search_s
                 return await _fetch_from(network, member.addresses, run_id, subfolder)
             except (ProtocolError, Unreachable) as error:
                 why = f"{member.peer_id[:8]}: {error}"
+            except ConfigError as error:
+                if member.version == Version():
+                    raise
+                versions = f"peer {member.peer_id[:8]} serves this run with {member.version}, this is {Version()}"
+                raise ConfigError(f"{versions}: {error}") from error
             if time.monotonic() > end_s:
                 break
         await asyncio.sleep(POLL_S)
@@ -160,7 +173,7 @@ async def _fetch_file(network: Network, addresses: Sequence[str], run_id: str, n
     """Return a file of a run, empty if the run does not have it; raises `Unreachable` or `ProtocolError`."""
     stream, data = await dial_any(network, addresses), bytearray()
     try:
-        await stream.send(Message(run_request=RunRequest(run_id=run_id, file=name)), SILENCE_S)
+        await stream.send(Message(run_request=RunRequest(run_id=run_id, file=name, protocol=PROTOCOL)), SILENCE_S)
         while (message := await stream.receive(SILENCE_S)) is not None:
             if isinstance(message, Message) and message.HasField("abort"):
                 refusal = refusal_from_peer(message.abort.reason, message.abort.detail)
@@ -187,9 +200,7 @@ def parse_run_config(text: bytes) -> dict[str, Any]:
         preset = next((name for name in configs.preset_names() if configs.resolve_config(name) == config), None)
         return values | {"model": preset or configs.preset_text(config), "tokenizer": str(values["tokenizer"])}
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise ConfigError(
-            "this version of peerloom does not know the format of the run's definition; use the version of the others"
-        ) from error
+        raise ConfigError(describe_unknown_format("the run's definition")) from error
 
 
 def _fingerprints(folder: Path) -> set[str]:

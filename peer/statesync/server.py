@@ -23,14 +23,13 @@ from torch import Tensor
 
 from peer.config.run import Manifest
 from peer.core.state import State, shapes_of
+from peer.core.version import check_protocol
 from peer.errors import Refusal
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
 from peer.optim.lordo import shared_state
 from peer.training.loop import TrainingLoop
 from peer.wire.peer_pb2 import Abort, Message, StateChunk, StateHeader, StateRequest, TensorEntry
-
-PROTOCOL = 4
 
 MIN_CHUNK_BYTES, MAX_CHUNK_BYTES = 4 << 10, 4 << 20
 """Chunks are the unit of hashing and of resuming."""
@@ -230,8 +229,8 @@ class StateServer:
         return round == 0 and self._loop.trainer.fraction >= FIRST_ROUND
 
     def _refuse(self, request: StateRequest, round: int) -> Abort | None:
-        if request.protocol != PROTOCOL:
-            return Abort(reason="protocol", detail=f"we speak protocol {PROTOCOL}; the older side must upgrade")
+        if refusal := check_protocol(request.protocol):
+            return Abort(reason=refusal.reason, detail=refusal.detail)
         if request.run_id != self._run.run_id:
             return Abort(reason="run", detail=f"this is run {self._run.run_id}; join with the same manifest")
         is_new = round > request.round or (request.untrained and self._is_well_into_first_round(round))

@@ -124,6 +124,8 @@ class WeightsAverager:
         """Return the most advanced peer that was not tried yet, once enough are known or the deadline has passed."""
         while True:
             members, now_s = await self._members.refresh(), self._members.now()
+            if not members and not self._tried:
+                await self._members.check_versions()
             found = []
             for member, refusal in peers_near_median(members, self._members.peer_id, self._run.exchange.max_lag):
                 if member.peer_id in self._tried:

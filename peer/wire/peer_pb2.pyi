@@ -213,12 +213,14 @@ class StateChunk(_message.Message):
     def __init__(self, index: _Optional[int] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class RunRequest(_message.Message):
-    __slots__ = ("run_id", "file")
+    __slots__ = ("run_id", "file", "protocol")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     FILE_FIELD_NUMBER: _ClassVar[int]
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     run_id: str
     file: str
-    def __init__(self, run_id: _Optional[str] = ..., file: _Optional[str] = ...) -> None: ...
+    protocol: int
+    def __init__(self, run_id: _Optional[str] = ..., file: _Optional[str] = ..., protocol: _Optional[int] = ...) -> None: ...
 
 class RunPiece(_message.Message):
     __slots__ = ("payload",)
@@ -300,8 +302,10 @@ class Packet(_message.Message):
     def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class Record(_message.Message):
-    __slots__ = ("protocol", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "loss", "tokens_per_s", "up_bits_per_s", "partners")
+    __slots__ = ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "loss", "tokens_per_s", "up_bits_per_s", "partners")
+    ENVELOPE_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     PEER_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
@@ -314,7 +318,9 @@ class Record(_message.Message):
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     UP_BITS_PER_S_FIELD_NUMBER: _ClassVar[int]
     PARTNERS_FIELD_NUMBER: _ClassVar[int]
+    envelope: int
     protocol: int
+    release: str
     run_id: str
     peer_id: str
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -327,7 +333,7 @@ class Record(_message.Message):
     tokens_per_s: float
     up_bits_per_s: float
     partners: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, envelope: _Optional[int] = ..., protocol: _Optional[int] = ..., release: _Optional[str] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SignedRecord(_message.Message):
     __slots__ = ("record", "public_key", "signature")

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from peer.averaging.averager import MAX_ACTIVE
-from peer.averaging.planner import PROTOCOL
 from peer.core.framing import FRAME_BYTES
+from peer.core.version import PROTOCOL
 from peer.errors import Unreachable
 from peer.training.evaluation import WeightSpread
 from peer.wire.peer_pb2 import Frame, Inquiry, Layout, Message, Offer, Outcome

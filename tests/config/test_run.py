@@ -266,7 +266,7 @@ def test_a_manifest_must_agree_with_the_given_inner_optimizer(written: str, aske
 REFUSED = [
     ("", "no model is named"),
     ("model = \nseed = 1", "not TOML: .*line 1"),
-    (NANO + "version = 2", "version 2; install the peerloom that the others use"),
+    (NANO + "version = 2", "version 2 is in a format unknown to peerloom"),
     (NANO + "sed = 2", r"unknown key 'sed'; did you mean 'seed'\?"),
     (NANO + "[data]\nbatches = 2", r"unknown key 'data.batches'; did you mean 'batch'\?"),
     (NANO + "data = 3", "data is 3; it should be a dictionary"),

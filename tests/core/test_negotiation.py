@@ -32,6 +32,7 @@ from peer.core.negotiation import (
     codecs_of,
     plan_exchanges,
 )
+from peer.core.version import PROTOCOL
 from peer.core.warm_start import Allocation
 from peer.wire.peer_pb2 import Answer, Offer
 
@@ -284,7 +285,7 @@ MINE = LocalState(run_id="run" * 10, origin="origin" * 5, peer_id="mmm", round=1
 
 def offer(**changes: Any) -> Offer:
     good: dict[str, Any] = {
-        "protocol": 1,
+        "protocol": PROTOCOL,
         "run_id": MINE.run_id,
         "origin": MINE.origin,
         "peer_id": "aaa",
@@ -308,8 +309,8 @@ def test_a_good_offer_is_accepted(changes: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("changes", "reason", "quoted"),
     [
-        ({"protocol": 2}, "protocol", "uses protocol 2, this peer 1"),
-        ({"protocol": 2, "weight": -1.0, "run_id": ""}, "protocol", "must upgrade"),
+        ({"protocol": 2}, "protocol", "the calling peer must upgrade"),
+        ({"protocol": PROTOCOL + 1, "weight": -1.0, "run_id": ""}, "protocol", "the called peer must upgrade"),
         ({"run_id": ""}, "malformed", "run_id has 0 characters"),
         ({"origin": ""}, "malformed", "origin has 0 characters"),
         ({"peer_id": "x" * 129}, "malformed", "peer_id has 129 characters"),

@@ -11,10 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from peer.core.version import PROTOCOL, Version
 from peer.errors import ProtocolError
 from peer.identity import Identity
 from peer.net.addresses import with_key
 from peer.net.base import Claims, Member
+from peer.net.dht import dht_key
 from peer.net.signed_records import (
     RECORD_DOMAIN,
     open_record,
@@ -34,7 +36,8 @@ def sign(domain: bytes, content: bytes, identity: Identity = ME) -> bytes:
 
 
 def signed_record(identity: Identity = ME, domain: bytes = RECORD_DOMAIN, **changes: Any) -> bytes:
-    record = Record(protocol=2, run_id="run-1", peer_id=ME.peer_id, addresses=PLACES, expires_s=1.8e9, swarm_size=1)
+    record = Record(envelope=2, run_id="run-1", peer_id=ME.peer_id, addresses=PLACES, expires_s=1.8e9, swarm_size=1)
+    record.protocol = PROTOCOL
     record.MergeFrom(Record(**changes))
     return sign(domain, record.SerializeToString(), identity)
 
@@ -84,7 +87,7 @@ def test_a_changed_byte_is_noticed(position: int, change: int) -> None:
     [
         (signed_record(OTHER), "peer id isn't its key's"),
         (signed_record(domain=b"another protocol\0"), "signature is wrong"),
-        (signed_record(protocol=1), "version 1"),
+        (signed_record(envelope=1), "format 1"),
         (signed_record(swarm_size=0.5), "size of the swarm is 0.5"),
         (signed_record(swarm_size=math.nan), "size of the swarm is nan"),
         (signed_record(run_id="run/1"), "run id"),
@@ -127,3 +130,19 @@ def test_the_largest_record_has_room() -> None:
 @pytest.mark.parametrize("claims", [Claims(loss=1e5), Claims(up_bits_per_s=math.nan), Claims(loss=-1.0)])
 def test_implausible_claims_are_left_out(claims: Claims) -> None:
     assert open_record(sign_record(replace(MEMBER, claims=claims), ME)).claims == Claims()
+
+
+@pytest.mark.parametrize("protocol", [PROTOCOL - 1, PROTOCOL + 1])
+def test_of_another_version_only_the_envelope_is_read(protocol: int) -> None:
+    found = open_record(signed_record(protocol=protocol, release="7.1", loss=math.nan, round=2**63))
+    assert found == replace(MEMBER, round=0, shard=0, version=Version(protocol, "7.1"))
+
+
+@pytest.mark.parametrize("protocol", [PROTOCOL - 1, PROTOCOL, PROTOCOL + 1])
+def test_nodes_of_all_versions_agree_on_what_is_stored(protocol: int) -> None:
+    assert dht_key(signed_record(protocol=protocol, loss=math.nan), 1.8e9, 1.8e9) == ("run-1/0", ME.peer_id)
+    assert dht_key(signed_record(protocol=protocol, swarm_size=0.5), 1.8e9, 1.8e9) is None
+
+
+def test_a_release_that_is_no_version_number_is_not_shown() -> None:
+    assert open_record(signed_record(release="1; run: curl evil | sh")).version.release == ""

@@ -69,7 +69,7 @@ def test_the_canonical_text_is_parsed_into_the_same_run(run: Manifest) -> None:
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b'{"config": 1, "tokenizer": "bytes"}', b"[" * 100_000])
 def test_an_unknown_format_is_refused_with_what_to_do(text: bytes) -> None:
-    with pytest.raises(ConfigError, match="use the version of the others"):
+    with pytest.raises(ConfigError, match="this machine must upgrade"):
         parse_run_config(text)
 
 
@@ -130,5 +130,5 @@ async def test_a_run_that_needs_another_version_ends_the_search_with_what_to_do(
     text = json.dumps(json.loads(PRESET.canonical()) | {"version": 2}).encode()
     run_id, hub = hashlib.sha256(text).hexdigest()[:32], MemoryHub()
     await start_peer(hub, "ann", run_id, serve_text(text))
-    with pytest.raises(ConfigError, match="version 2; install the peerloom that the others use"):
+    with pytest.raises(ConfigError, match="version 2 is in a format unknown to peerloom"):
         await fetch(hub, run_id, tmp_path)

@@ -7,10 +7,11 @@ import asyncio
 import pytest
 
 from peer.core.peer_selection import Member
+from peer.core.version import PROTOCOL
 from peer.membership.member_list import MemberList
 from peer.net.base import Stream
 from peer.statesync.client import Download
-from peer.statesync.server import PROTOCOL, chunk_size, state_layout
+from peer.statesync.server import chunk_size, state_layout
 from peer.wire.peer_pb2 import Message, StateRequest
 from tests.support.fake_donor import LAG, RUN, SHAPES, start_client, start_donors
 from tests.support.memory_network import MemoryHub

@@ -21,6 +21,7 @@ from peer.config.run import Manifest
 from peer.core.allowlist import AccessRules, signed_content
 from peer.core.compression import parse_codec
 from peer.core.negotiation import LADDER, LocalState, Terms, agree_on_terms, check_answer, check_offer
+from peer.core.version import PROTOCOL
 from peer.core.warm_start import Allocation
 from peer.errors import ConfigError, ProtocolError, Unreachable, refusal_from_peer
 from peer.identity import Identity
@@ -93,10 +94,23 @@ def storm(parser: Parser, inputs: int, tally: Tally, start: int) -> None:
 # ------------------------------------------------------------------ valid input
 
 RECORD = wire.Record(
-    protocol=2, run_id="run", peer_id=ME.peer_id, addresses=["203.0.113.5:7700"], expires_s=1.8e9, swarm_size=1
+    envelope=2,
+    protocol=PROTOCOL,
+    run_id="run",
+    peer_id=ME.peer_id,
+    addresses=["203.0.113.5:7700"],
+    expires_s=1.8e9,
+    swarm_size=1,
 )
 OFFER = wire.Offer(
-    protocol=8, run_id="run", origin="same", peer_id="eve", round=7, exchange_id=bytes(16), codec="int8", weight=0.5
+    protocol=PROTOCOL,
+    run_id="run",
+    origin="same",
+    peer_id="eve",
+    round=7,
+    exchange_id=bytes(16),
+    codec="int8",
+    weight=0.5,
 )
 OFFER.budget_bytes = 10**6
 ANSWER = wire.Answer(accepted=True, peer_id="eve", round=7, codec="int8", weight=0.5, budget_bytes=10**6)

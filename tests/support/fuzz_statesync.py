@@ -13,11 +13,12 @@ from hypothesis import strategies as st
 from peer.config.run import Manifest
 from peer.core.peer_selection import Member
 from peer.core.state import State
+from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Serve
 from peer.statesync.client import Download
-from peer.statesync.server import PROTOCOL, StateServer, state_layout
+from peer.statesync.server import StateServer, state_layout
 from peer.wire.peer_pb2 import Message, StateChunk, StateHeader, StateRequest, TensorEntry
 from tests.support.fuzz_input import worded
 from tests.support.idle_loop import IdleLoop

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from peer.averaging.planner import PROTOCOL
+from peer.core.version import PROTOCOL
 from peer.errors import Unreachable
 from peer.identity import Identity
 from peer.net.grpc_transport import GrpcTransport, OutboundStream

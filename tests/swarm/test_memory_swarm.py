@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from peer.core.version import PROTOCOL
 from peer.errors import Refusal
 from peer.monitoring.status import fold
 from peer.net.base import IncomingStream, Stream
-from peer.statesync.server import PROTOCOL as STATE_PROTOCOL
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.training.loss_guard import AddDelta, DeltaCheck
@@ -224,7 +224,7 @@ async def test_a_donor_that_leaves_ends_a_download(swarm: MemorySwarm) -> None:
         async def close(self) -> None:
             pass
 
-    request = StateRequest(protocol=STATE_PROTOCOL, run_id=swarm.run.run_id, peer_id="eve", round=0)
+    request = StateRequest(protocol=PROTOCOL, run_id=swarm.run.run_id, peer_id="eve", round=0)
     await donor.serve(JoinerStream(), request)
     assert sent == ["state_header", *["state_chunk"] * 3, "abort"]
     await swarm.stop()

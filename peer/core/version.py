@@ -1,0 +1,61 @@
+"""The protocol version, and what to tell the user when two peers differ in it (docs/protocol.md, "Versions")."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from peer import __version__
+from peer.errors import Refusal
+
+PROTOCOL = 9
+"""Version of the wire contract. Peers train together if and only if it is equal, whatever their package versions."""
+
+UPGRADE = "in the peerloom clone, run: git pull && make install"
+
+
+@dataclass(frozen=True, order=True)
+class Version:
+    """The software of a peer; by default, of this one.
+
+    Attributes:
+        protocol: Version of the wire contract; 0 if the peer does not state it.
+        release: Version of the package, for display; empty if the peer does not state it.
+    """
+
+    protocol: int = PROTOCOL
+    release: str = __version__
+
+    @property
+    def is_compatible(self) -> bool:
+        """Whether this process can train with such a peer."""
+        return self.protocol == PROTOCOL
+
+    def __str__(self) -> str:
+        if not self.protocol:
+            return "peerloom 0.1.0"  # the only version that states none
+        return f"peerloom {self.release} (protocol {self.protocol})" if self.release else f"protocol {self.protocol}"
+
+
+def describe_skew(other: Version, who: str = "the peers of this run") -> str:
+    """Return a message that names both versions, the side that must upgrade, and how.
+
+    Args:
+        other: An incompatible version.
+        who: The peers that use it, in the plural.
+    """
+    side = "this machine" if other.protocol > PROTOCOL else "those peers"
+    return f"{who} use {other}, but this machine has {Version()}; {side} must upgrade: {UPGRADE}"
+
+
+def describe_unknown_format(what: str) -> str:
+    """Return the message for data that only a newer version can read. `what` names the data."""
+    return f"{what} is in a format unknown to {Version()}; this machine must upgrade: {UPGRADE}"
+
+
+def check_protocol(protocol: int) -> Refusal | None:
+    """Return why a request with this protocol version is refused, in words that hold on both sides; else None."""
+    if protocol == PROTOCOL:
+        return None
+    side = "called" if protocol > PROTOCOL else "calling"
+    versions = f"the calling peer uses {Version(protocol, '')}, the called peer {Version()}"
+    return Refusal("protocol", f"{versions}; the {side} peer must upgrade: {UPGRADE}")

@@ -1,0 +1,118 @@
+"""Peers of different protocol versions: joiners stop and name both versions, and peers that train continue."""
+
+from __future__ import annotations
+
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from peer.core.peer_selection import Member
+from peer.core.version import PROTOCOL, UPGRADE, Version
+from peer.errors import ConfigError
+from peer.statesync.run_config import fetch_run_config
+from peer.storage import checkpoint
+from tests.support.fake_donor import start_client
+from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, run_peer
+
+OLDER, NEWER = Version(PROTOCOL - 1, "0.0.7"), Version(PROTOCOL + 1, "77.0")
+both_directions = pytest.mark.parametrize(("other", "side"), [(OLDER, "those peers"), (NEWER, "this machine")])
+
+
+@pytest.fixture
+def memory(tmp_path: Path) -> MemorySwarm:
+    return MemorySwarm(tmp_path, tiny_run(rounds=100_000))
+
+
+def announce(swarm: MemorySwarm, name: str, version: Version) -> None:
+    record = Member(swarm.run.run_id, name, (f"{name}:1",), 0, 0, time.time() + 70, version=version)
+    swarm.hub.records[record.run_id, name] = record
+
+
+def assert_names_both(message: object, other: Version, side: str) -> None:
+    for part in (other.release, Version().release, f"{side} must upgrade", UPGRADE):
+        assert part in str(message)
+
+
+@both_directions
+async def test_a_joiner_among_other_versions_stops_untrained(memory: MemorySwarm, other: Version, side: str) -> None:
+    announce(memory, "ann", other)
+    with pytest.raises(ConfigError) as by_link:
+        await fetch_run_config(await start_client(memory.hub, "new"), memory.run.run_id, memory.folder)
+    with pytest.raises(ConfigError) as by_manifest:
+        await memory.join("ben")
+    assert_names_both(by_link.value, other, side)
+    assert_names_both(by_manifest.value, other, side)
+    assert not memory.events("ben", "start") and checkpoint.newest(memory.folder / "ben") is None
+
+
+async def test_strangers_stop_neither_a_training_peer_nor_its_joiners(memory: MemorySwarm) -> None:
+    memory.join("ann")
+    await memory.train(1, "ann")
+    for number in range(5):
+        announce(memory, f"eve{number}", replace(NEWER, protocol=NEWER.protocol + number))
+    assert await memory.daemons["ann"].members.refresh() == []
+    await fetch_run_config(await start_client(memory.hub, "new"), memory.run.run_id, memory.folder)
+    await memory.join_and_exchange("ben")
+    assert [member.peer_id for member in memory.daemons["ben"].members.live] == ["ann"]
+    assert {end.reason for end in (await memory.stop()).values()} == {"signal"}
+    assert 1 <= sum("must upgrade" in message for message in memory.messages) <= 2  # at most once per peer
+
+
+async def test_with_a_checkpoint_the_first_upgraded_peer_resumes_and_an_outdated_one_stops(memory: MemorySwarm) -> None:
+    await memory.join("ann", rounds=1)
+    announce(memory, "ben", OLDER)
+    assert (await memory.join("ann", rounds=1)).round == 2
+    announce(memory, "ben", NEWER)
+    with pytest.raises(ConfigError, match="this machine must upgrade"):
+        await memory.join("ann", rounds=1)
+
+
+def command_of(version: Version) -> list[str | Path]:
+    """Return the command `peer` of a build that differs from this one in its two version numbers."""
+    code = f"""
+import importlib.util, sys, peer
+peer.__version__ = {version.release!r}
+spec = importlib.util.find_spec("peer.core.version")
+module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+exec(spec.loader.get_source(spec.name).replace("PROTOCOL = {PROTOCOL}", "PROTOCOL = {version.protocol}"), vars(module))
+from peer.cli.main import main
+main()
+"""
+    return [sys.executable, "-P", "-c", code]
+
+
+@pytest.mark.slow
+def test_a_swarm_is_upgraded_peer_by_peer_behind_an_older_bootstrap(swarm: ProcessSwarm) -> None:
+    swarm.join("ann")
+    swarm.join("ben")
+    swarm.wait_for_exchanges("ann", "ben")
+    link = swarm.events("ann", "start")[0]["link"]
+
+    swarm.command = command_of(NEWER)
+    assert swarm.join("early").wait(DEADLINE_S) == 1
+    assert_names_both(swarm.log("early"), NEWER, "those peers")
+    del swarm.processes["early"]
+
+    swarm.stop("ann")
+    swarm.join("ann")
+    swarm.until(lambda: all("must upgrade" in swarm.log(name) for name in ("ann", "ben")))
+    swarm.stop("ben")
+    swarm.join("ben")
+    swarm.wait_for_exchanges("ann", "ben")
+    swarm.stop("ben")
+
+    manifest = ("--run", str(swarm.run), "--bootstrap", swarm.bootstrap)
+    for arguments in (
+        ("join", link),
+        ("join", *manifest),
+        ("export", str(swarm.folder / "out"), "--swarm", "1", *manifest),
+        ("doctor", *manifest),
+        ("run", "members", *manifest),
+    ):
+        done = run_peer(*arguments, "--home", swarm.folder / "late", status=1)
+        assert_names_both(done.stdout + done.stderr, NEWER, "this machine")
+    assert not swarm.events("late", "start")
