@@ -15,7 +15,7 @@ import re
 from dataclasses import dataclass
 
 _REASONS = """
-    address alone blocked busy checksum codec crossing gpu harmful hours identity in-doubt lag late level lost
+    address alone blocked busy checksum codec crossing diverged gpu harmful hours identity in-doubt lag late level lost
     malformed non-finite origin out-of-order oversized paused proportion protocol quota replayed resting run self
     shunned silent spent starting state-sync stopping too-many truncated uninvited unreachable
 """
@@ -40,8 +40,12 @@ class Refusal:
 
 
 def refusal_from_peer(reason: str, detail: str) -> Refusal:
-    """Return a refusal that another peer sent, safe to log and print; a reason that is no word becomes "malformed"."""
-    return Refusal(reason if _REASON.fullmatch(reason) else "malformed", printable(detail))
+    """Return a refusal that another peer sent, safe to log and print; a reason that is no word becomes "malformed".
+
+    The detail is marked as a quotation, because "this peer" in it means the sender.
+    """
+    quoted = printable(detail or reason).replace('"', "'")
+    return Refusal(reason if _REASON.fullmatch(reason) else "malformed", f'the remote peer says: "{quoted}"')
 
 
 def printable(text: str) -> str:

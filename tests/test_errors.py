@@ -7,9 +7,9 @@ import pytest
 from peer.errors import Refusal, refusal_from_peer
 
 
-def test_a_valid_refusal_is_kept_as_it_is() -> None:
+def test_a_valid_refusal_is_attributed_to_its_sender() -> None:
     sent = ("busy", "it is in another exchange; no action is needed")
-    assert refusal_from_peer(*sent) == Refusal(*sent)
+    assert refusal_from_peer(*sent) == Refusal("busy", f'the remote peer says: "{sent[1]}"')
 
 
 @pytest.mark.parametrize("reason", ["", "Busy", "no reason", "\x1b[2J", "a" * 33, "0", '"}\n evil'])
@@ -18,6 +18,6 @@ def test_a_reason_that_is_no_single_word_becomes_malformed(reason: str) -> None:
 
 
 def test_a_detail_is_cut_and_has_no_control_characters() -> None:
-    detail = refusal_from_peer("busy", "\x1b]0;owned\x07 \x1b[2J \r\n two" + "x" * 1000).detail
+    detail = refusal_from_peer("busy", "\x1b]0;owned\x07 \x1b[2J \r\n two" + "x" * 1000).detail.split('"')[1]
     assert detail.startswith("?]0;owned? ?[2J ?? two")
     assert len(detail) == 256 and detail.isprintable()

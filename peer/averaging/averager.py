@@ -314,6 +314,8 @@ class Averager:
         bits_per_s = self.link.bits_per_s_to(exchange.partner)
         exchange.driver = ExchangeDriver(exchange.protocol, stream, self._view, timeout_s, bits_per_s, rtt_s)
         await exchange.driver.run()
+        if exchange.protocol.reason == "non-finite":  # of which side?
+            exchange.model_norm = await asyncio.to_thread(self._view.norm, True)
 
     def _conclude(self, exchange: Exchange) -> None:
         """Queue the agreed delta, or count why there is none."""

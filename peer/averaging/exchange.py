@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import dataclass, field
 
@@ -108,6 +109,8 @@ class Exchange:
         """Return why no delta was applied."""
         if self.protocol is None:
             return self.declined or self.failed or Refusal("lost", "this peer ended it before it began")
+        if not math.isfinite(self.model_norm) and not self.in_doubt:
+            return Refusal("diverged", "this peer's own weights are not finite; the partner is not at fault")
         return Refusal("in-doubt" if self.in_doubt else self.protocol.reason or "lost", self.protocol.detail)
 
     def event(self, round: int) -> events.Exchange:

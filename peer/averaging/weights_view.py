@@ -61,9 +61,9 @@ class WeightsView:
         """Return the positions at which two peers compare their weights; both know the seed."""
         return WeightSample({name: weight.shape for name, weight in self._state.weights.items()}, seed)
 
-    def norm(self) -> float:
-        """Return the L2 norm of the weights, computed once a round."""
-        if self._norm_round != self._state.round:
+    def norm(self, recompute: bool = False) -> float:
+        """Return the L2 norm of the weights; a finite one is cached for the round unless `recompute` is set."""
+        if recompute or self._norm_round != self._state.round or not math.isfinite(self._norm):
             norms = [float(self.read(name, torch.linalg.vector_norm)) for name in self._state.weights]
             self._norm, self._norm_round = math.hypot(*norms), self._state.round
         return self._norm

@@ -97,7 +97,7 @@ def encode(x: Tensor, format: Format) -> Buffer:
         if format in _LEVELS:
             _encode_blocks(chunk, format, out, first, flat.numel())
         else:
-            _check_finite(chunk, "this peer's own weights are not finite")
+            _check_finite(chunk, "the values that this peer computed are not finite")
             _place(out, first * _WIDTH[format], chunk, _DTYPE[format])
     return out
 
@@ -133,7 +133,7 @@ def _encode_blocks(chunk: Tensor, format: Format, out: bytearray, first: int, co
     # 1/128 more than needed, so that rounding the scale to bfloat16 never clips the largest number
     scales = (blocks.abs().amax(1) * ((1 + 2**-7) / levels)).bfloat16()
     wide = scales.float()[:, None]
-    _check_finite(wide, "this peer's own weights are not finite")
+    _check_finite(wide, "the values that this peer computed are not finite")
     steps = torch.where(wide > 0, blocks / wide, 0).round_().clamp_(-levels, levels).view(-1)[:size]
     _place(out, 2 * (first // BLOCK), scales, torch.bfloat16)
     if format is Format.INT4:
@@ -148,7 +148,7 @@ def _raw(x: Tensor) -> Buffer:
     if not len(numbers):
         return b""
     for chunk in torch.split(numbers, CHUNK):
-        _check_finite(chunk, "this peer's own weights are not finite")
+        _check_finite(chunk, "the values that this peer computed are not finite")
     return numbers.numpy().data.cast("B")
 
 
@@ -233,7 +233,7 @@ def _rounded(x: Tensor, steps: Tensor) -> Tensor:
     """Return k, int32 (groups × size)."""
     numbers = x.detach().float().cpu()
     if not bool(torch.isfinite(numbers.sum())):
-        raise ProtocolError("non-finite", "this peer's own weights are not finite")
+        raise ProtocolError("non-finite", "the values that this peer computed are not finite")
     whole = (numbers / steps[:, None]).clamp_(-_MAX_STEPS, _MAX_STEPS).add_(0.5).floor_()
     return whole.to(torch.int32)
 

@@ -32,7 +32,7 @@ from peer.statesync.run_config import download_run_config
 from peer.storage.home import Home
 from peer.system import files
 from peer.system.signals import on_shutdown_signal
-from peer.system.subprocesses import start_peer
+from peer.system.subprocesses import running_peer
 from peer.training.multi_gpu import WorkerGroup, is_worker, launch_workers, run_worker
 
 MAX_OPEN_FILES = 8192
@@ -68,7 +68,7 @@ def main(config: Config, on_event: Callable[[Record], None]) -> Stop:
             network = InternetNetwork(identity, home.path, endpoint, limits)
             daemon = Daemon(config, run, home, network, events, workers)
             try:
-                with start_peer("web", "--home", str(home.path)) if config.web else nullcontext():
+                with running_peer("web", "--home", str(home.path)) if config.web else nullcontext():
                     return asyncio.run(_run_until_signal(daemon))
             finally:
                 events.close()

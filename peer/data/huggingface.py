@@ -14,7 +14,7 @@ from typing import IO, Any
 from peer.data.files import Content, Format, content_by_name
 from peer.data.formats import RowsLost
 from peer.errors import ConfigError
-from peer.models.hub import network_errors, reason
+from peer.models.hub import network_errors, reason, set_request_timeout
 
 SPLIT = "train"
 _SCHEME = "hf://"
@@ -84,6 +84,7 @@ def hub_files(dataset: str, subset: str | None, cache: Path) -> list[HubFile]:
     import datasets
     import huggingface_hub
 
+    set_request_timeout()
     _be_quiet(datasets, huggingface_hub)
     huggingface_hub.constants.HF_HUB_CACHE = str(cache)  # whose value as it is imported is a folder of the user's
     download = datasets.DownloadConfig(cache_dir=cache / "downloads")

@@ -251,7 +251,7 @@ def access_list_lock(home: Home) -> Iterator[None]:
             fcntl.flock(key, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             logger.info("another command changes the list just now; this one waits for it")
-            fcntl.flock(key, fcntl.LOCK_EX)
+            files.lock_file(key)
         yield
 
 

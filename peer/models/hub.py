@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import re
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from peer.errors import ConfigError, Unreachable
+from peer.system.files import FULL
 
 HUB = "hf:"
+REQUEST_TIMEOUT_S = 60.0
 
 _NAME = re.compile(r"hf:((?:[\w.-]+/)?[\w.-]+)", re.ASCII)
 _LONGEST_REASON = 160
@@ -48,6 +52,7 @@ def local_folder(folder: Path) -> Path:
 
     from peer.models.tokenizer import COMPANIONS, FILE, OLD_FILES
 
+    set_request_timeout()
     wanted = ["config.json", "*.safetensors", "*.safetensors.index.json", FILE, *COMPANIONS, *OLD_FILES]
     logger.info("looking up %s on the Hugging Face hub; its files are downloaded once", name[1])
     try:
@@ -59,10 +64,31 @@ def local_folder(folder: Path) -> Path:
             "`hf auth login` if it is not open to everybody"
         ) from error
     except network_errors() as error:
+        if getattr(error, "errno", None) in (*FULL, errno.EACCES, errno.EROFS):
+            raise ConfigError(
+                f"this machine cannot store model '{name[1]}' ({reason(error)}); set HF_HOME to a folder with room"
+            ) from error
         raise Unreachable(
             f"model '{name[1]}' cannot be downloaded from the hub: {reason(error)}; try again, or give a folder"
         ) from error
     return Path(found)
+
+
+@cache
+def set_request_timeout() -> None:
+    """Limit silence to `REQUEST_TIMEOUT_S` in all requests to the hub; by default many of them wait forever."""
+    import huggingface_hub
+
+    def set_timeout(request: Any) -> None:
+        given = request.extensions.get("timeout", {})
+        request.extensions["timeout"] = {phase: seconds or REQUEST_TIMEOUT_S for phase, seconds in given.items()}
+
+    if hasattr(huggingface_hub, "set_client_factory"):  # since huggingface_hub 1.0
+        default = huggingface_hub.get_session()
+        hooks = default.event_hooks | {"request": [*default.event_hooks["request"], set_timeout]}
+        huggingface_hub.set_client_factory(
+            lambda: type(default)(event_hooks=hooks, follow_redirects=True, timeout=None)
+        )
 
 
 def network_errors() -> tuple[type[BaseException], ...]:

@@ -28,7 +28,7 @@ from peer.identity import write_secret
 from peer.net.addresses import Multiaddr, parse_multiaddr
 from peer.net.base import LONGEST_LIFE_S, Member, cancel_tasks
 from peer.net.dht_time import DhtClock
-from peer.net.hivemind_node import HivemindNode
+from peer.net.hivemind_node import STARTUP_TIMEOUT_S, HivemindNode
 from peer.net.signed_records import (
     MAX_RECORD_BYTES,
     open_record,
@@ -222,13 +222,18 @@ class Dht:
             await node.stop()
 
     async def _start_node(self) -> None:
-        node = await HivemindNode.start(
+        starting = HivemindNode.start(
             self._home / KEY_FILE,
             self._port,
             self._announce,
             lambda signed, expires_s: dht_key(signed, expires_s, self.now()),
             self._clock,
         )
+        try:
+            async with asyncio.timeout(STARTUP_TIMEOUT_S):  # hivemind's own timeout covers only part of the start
+                node = await starting
+        except TimeoutError:
+            raise Unreachable(f"p2pd did not start on this machine in {STARTUP_TIMEOUT_S:g} s; try again") from None
         self._port, self.multiaddrs = node.port, node.multiaddrs
         self._bootstraps = [address for address in self._bootstraps if address.key != node.key]
         self._node = node

@@ -22,7 +22,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from peer.core.framing import FRAME_BYTES
-from peer.errors import ConfigError, PeerError, ProtocolError, Unreachable
+from peer.errors import ConfigError, PeerError, ProtocolError, Unreachable, printable
 from peer.identity import Identity, peer_id_of
 from peer.net import tls
 from peer.net.addresses import LOOPBACK, format_address, ip_version, parse_peer, with_key
@@ -182,7 +182,7 @@ class OutboundStream(_GrpcStream):
         call = self._call
         if not call.done():
             return "the other side has ended the stream"
-        return _reason(await call.code(), await call.details() or "")
+        return _reason(await call.code(), printable(await call.details() or ""))
 
     async def close(self) -> None:
         """Close the stream; wait at most `LINGER_S` for sent messages to arrive."""

@@ -231,6 +231,7 @@ async def start_p2pd(key: Path, port: int, announce: tuple[str, int] | None) -> 
             await asyncio.wait({creating}, timeout=STOP_TIMEOUT_S)
             if creating.done() and not creating.cancelled() and creating.exception() is None:
                 await stop_p2pd(creating.result())
+            creating.cancel()
             shutil.rmtree(folder, ignore_errors=True)
             raise
     return p2p, free

@@ -112,8 +112,8 @@ class RelayConnection:
         """Meet the peer that brings the same token; return its outside address. Raises `Unreachable`."""
         self._call = self.stub.Connect()
         try:
-            await self._call.write(Packet(token=token))
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
+                await self._call.write(Packet(token=token))
                 first = await self._call.read()
         except (*LOST, TimeoutError) as error:
             raise Unreachable("the other peer did not come to the relay") from error
@@ -297,7 +297,7 @@ class NatTraversal:
         except TimeoutError:
             raise Unreachable(f"no way to the peer was found within {timeout_s:g} s") from None
         except OSError as error:
-            raise Unreachable(f"no connection can be opened: {error.strerror}") from error
+            raise Unreachable(f"this machine cannot open a connection: {error.strerror}") from error
         stream.is_relayed = way == "relayed"
         logger.debug("connected to %s: %s", peer_id_of(public_key)[:8], way)
         return stream
@@ -414,7 +414,7 @@ class NatTraversal:
         try:
             own = shared_socket(host)
         except OSError as error:  # such as a machine without IPv6, or with too many open files
-            raise Unreachable(f"no connection to {host} can be opened: {error.strerror}") from error
+            raise Unreachable(f"this machine cannot open a connection to {host}: {error.strerror}") from error
         own_port = own.getsockname()[1]
         await connect(own, host, port, ANSWER_TIMEOUT_S)
         pipe = TcpPipe(*await open_streams(own))

@@ -92,7 +92,8 @@ async def splice(first: Pipe, second: Pipe, throttle: Callable[[int], Awaitable[
             while data := await source.read():
                 if throttle is not None:
                     await throttle(len(data))
-                await target.write(data)
+                async with asyncio.timeout(IDLE_TIMEOUT_S):  # the target may never read
+                    await target.write(data)
 
     async with AsyncExitStack() as undo:
         undo.push_async_callback(first.close)
@@ -117,7 +118,8 @@ class IncomingPipe:
 
     async def introduce(self, seen: str) -> None:
         """Tell the peer the address of the other one, which begins the connection."""
-        await self._context.write(Packet(seen=seen))
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            await self._context.write(Packet(seen=seen))
 
     async def read(self) -> bytes:
         """Return the next bytes; see `Pipe`."""
@@ -171,7 +173,7 @@ class RelayServer:
         """Dial the caller at the address that it is seen at, and at no other."""
         public_key, seen = await self._caller(context), seen_address(context.peer())
         if self._dialling.locked():
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "this peer dials enough others already")
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "the relay dials enough others already")
         async with self._dialling:
             host, _ = parse_address(seen)
             address = f"{public_key.hex()}@{format_address(host, request.port)}"
@@ -182,7 +184,7 @@ class RelayServer:
         """Pass invitations on for as long as the caller listens. Its newest call counts."""
         peer_id = peer_id_of(await self._caller(context))
         if not self.is_open or len(self._registered) >= MAX_REGISTERED:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "this peer relays nothing, or has enough to do")
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "the relay relays nothing, or has enough to do")
         invitations: asyncio.Queue[Invitation | None] = asyncio.Queue(MAX_INVITATIONS_PER_PEER)
         if (before := self._registered.pop(peer_id, None)) is not None:
             if before.full():
@@ -266,16 +268,16 @@ class RelayServer:
     def _refusal(self, *peers: str) -> str:
         """Return why two peers are not joined here; "" if they are."""
         if not self.is_open:
-            return "this peer relays nothing"
+            return "the relay relays nothing"
         if self.connections >= MAX_CONNECTIONS:
-            return "this peer relays enough already"
+            return "the relay relays enough already"
         if any(self._connected[peer] >= MAX_CONNECTIONS_PER_PEER for peer in peers):
-            return "this peer relays enough for one of you already"
+            return "the relay relays enough for one of the two peers already"
         if (now_s := asyncio.get_running_loop().time()) >= self._forget_bytes_s:
             self._bytes.clear()
             self._forget_bytes_s = now_s + BYTES_PERIOD_S
         if any(self._bytes[peer] >= MAX_BYTES_PER_PEER for peer in peers):
-            return "this peer has relayed enough for one of you"
+            return "the relay has relayed enough for one of the two peers"
         return ""
 
     async def _throttle(self, size_bytes: int, *peers: str) -> None:

@@ -142,7 +142,9 @@ class PartialDownload:
                 self._write(chunk)
             except OSError as error:
                 self.clear()
-                raise Unreachable(f"the download cannot be kept on disk ({error.strerror})") from error
+                raise Unreachable(
+                    f"this machine cannot write '{self._folder}' ({error.strerror}); check its disk"
+                ) from error
         self.chunks += 1
 
     def unpack(self) -> Content:
@@ -157,7 +159,7 @@ class PartialDownload:
                     content = mmap.mmap(file.fileno(), self.header.size_bytes, access=mmap.ACCESS_COPY)
             except (OSError, ValueError) as error:
                 self.clear()
-                raise Unreachable("the downloaded files are gone from the disk") from error
+                raise Unreachable("the downloaded files are gone from this machine's disk") from error
         self.clear()
         return content
 
@@ -289,7 +291,7 @@ class Download:
 
     def _check(self, header: StateHeader) -> None:
         if self._origin is not None and header.origin != self._origin:
-            raise ProtocolError("origin", f"the donor started from weights {header.origin[:12]}, we did not")
+            raise ProtocolError("origin", f"the donor started from weights {header.origin[:12]!a}, this peer did not")
         entries = {entry.name: tuple(entry.shape) for entry in header.tensors}
         if list(entries.items()) != list(self._expected.items()) or header.size_bytes != self.size_bytes:
             raise ProtocolError("malformed", "the donor's state does not have the shapes of this run")

@@ -125,11 +125,14 @@ async def fetch_run_config(network: Network, run_id: str, folder: Path, search_s
         random.shuffle(members)
         for member in sorted(members, key=lambda each: not is_fresh(each, now_s)):  # probably dead peers come last
             subfolder = folder / member.peer_id
-            subfolder.mkdir(exist_ok=True)
             try:
+                subfolder.mkdir(exist_ok=True)
                 return await _fetch_from(network, member.addresses, run_id, subfolder)
             except (ProtocolError, Unreachable) as error:
                 why = f"{member.peer_id[:8]}: {error}"
+            except OSError as error:
+                advice = "free some space there, or set TMPDIR to another folder"
+                raise ConfigError(f"this machine cannot write '{folder}' ({error.strerror}); {advice}") from error
             except ConfigError as error:
                 if member.version == Version():
                     raise
@@ -138,6 +141,8 @@ async def fetch_run_config(network: Network, run_id: str, folder: Path, search_s
             if time.monotonic() > end_s:
                 break
         await asyncio.sleep(POLL_S)
+    if network.is_isolated:
+        raise Unreachable("no node of the swarm answers; check this machine's connection, or ask for a newer join link")
     raise Unreachable(
         f"no peer of run {run_id} gave the run's definition ({why}); try again when others train, or ask for a newer "
         "join link"
@@ -180,6 +185,8 @@ async def _fetch_file(network: Network, addresses: Sequence[str], run_id: str, n
                 raise ProtocolError(refusal.reason, refusal.detail)
             if not isinstance(message, Message) or not message.run_piece.payload:
                 raise ProtocolError("malformed", "it did not send a piece of the run's file")
+            if len(data) % PIECE_BYTES:  # or a peer could trickle bytes for years
+                raise ProtocolError("malformed", "it sent a short piece that was not the last one")
             data += message.run_piece.payload
             if len(data) > MAX_BYTES[name]:
                 raise ProtocolError("oversized", f"it sent more than {MAX_BYTES[name]} bytes")

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import re
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from peer.errors import ConfigError
 from peer.units import exact_size
@@ -117,3 +119,14 @@ def check_bounds(value: Any, levels: int = MOST_LEVELS) -> None:
         raise ConfigError(f"a number has {value.bit_length()} bits; give one of at most {MOST_BITS}")
     elif isinstance(value, str) and "\0" in value:
         raise ConfigError("a text holds the character NUL; remove it")
+
+
+def lock_file(file: IO[bytes], timeout_s: float = 300.0) -> None:
+    """Lock an open file exclusively until it is closed; raises `ConfigError` if it stays locked for `timeout_s`."""
+    deadline_s = time.monotonic() + timeout_s
+    while time.monotonic() < deadline_s:
+        with suppress(BlockingIOError):
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        time.sleep(0.05)
+    raise ConfigError(f"another process on this machine has locked '{file.name}' for {timeout_s:g} s; end it and retry")

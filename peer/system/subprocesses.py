@@ -8,7 +8,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -81,17 +82,34 @@ class ChildProcesses:
             child.process.send_signal(signal.SIGTERM)
         deadline = time.monotonic() + GRACE_S
         for child in children:
-            try:
-                child.process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                child.process.kill()
-                child.process.wait()
-            if child.process.stdin is not None:
-                child.process.stdin.close()
+            _reap(child.process, max(0.0, deadline - time.monotonic()))
+
+
+def _reap(process: subprocess.Popen[bytes], timeout_s: float) -> None:
+    """Wait for a process that was asked to end, and kill it after the timeout."""
+    try:
+        process.wait(timeout_s)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        with suppress(subprocess.TimeoutExpired):  # a process that is stuck in a driver survives SIGKILL
+            process.wait(GRACE_S)
+    if process.stdin is not None:
+        process.stdin.close()
+
+
+@contextmanager
+def running_peer(*arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run `peer ARGUMENTS` during a `with` block; then send SIGTERM, and SIGKILL after `GRACE_S`."""
+    process = start_peer(*arguments)
+    try:
+        yield process
+    finally:
+        process.terminate()
+        _reap(process, GRACE_S)
 
 
 def start_peer(*arguments: str, **options: Any) -> subprocess.Popen[bytes]:
-    """Run `peer ARGUMENTS` until it ends, this process does, or the `with` block of the result. options: of Popen."""
+    """Run `peer ARGUMENTS` until it ends or this process does. options: of Popen."""
     return subprocess.Popen(
         [sys.executable, *_COMMAND, *arguments],
         stdin=subprocess.PIPE,  # its end tells the child that this process has ended

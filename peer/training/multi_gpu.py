@@ -48,6 +48,9 @@ BUCKET = 2**23
 START_TIMEOUT = timedelta(minutes=30)
 """Longest time that processes wait for each other at the start."""
 
+WORKER_TIMEOUT = timedelta(minutes=30)
+"""Longest time that the leader waits for a worker, which may be loading or compiling the model."""
+
 IDLE_TIMEOUT = timedelta(days=365)
 """Workers wait as long as the leader pauses, which may be weeks. A dead leader is noticed at once."""
 
@@ -88,9 +91,10 @@ class WorkerGroup:
     def __init__(self, environment: Mapping[str, str]) -> None:
         with _unreachable_if_lost():
             dist.init_process_group(timeout=START_TIMEOUT)
-            self._tensors = dist.new_group(timeout=IDLE_TIMEOUT)
-            self._messages = dist.new_group(backend="gloo", timeout=IDLE_TIMEOUT)
-            self._exits = dist.new_group(backend="gloo", timeout=IDLE_TIMEOUT)
+            timeout = WORKER_TIMEOUT if dist.get_rank() == LEADER else IDLE_TIMEOUT
+            self._tensors = dist.new_group(timeout=timeout)
+            self._messages = dist.new_group(backend="gloo", timeout=timeout)
+            self._exits = dist.new_group(backend="gloo", timeout=timeout)
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self.local_rank = int(environment.get("LOCAL_RANK", self.rank))
 

@@ -17,7 +17,7 @@ from typing import Any
 from peer.errors import Unreachable
 from peer.storage.home import Home
 from peer.system import files
-from peer.system.subprocesses import core_count
+from peer.system.subprocesses import GRACE_S, core_count
 
 Answer = dict[str, Any]
 
@@ -75,7 +75,7 @@ class TextProcess:
                 while not is_done:
                     line = await asyncio.wait_for(process.stdout.readline(), SILENCE_S)
                     if not line:
-                        await process.wait()
+                        await asyncio.wait_for(process.wait(), GRACE_S)
                         raise Unreachable("the process that writes text has ended; try again")
                     answer = json.loads(line)
                     is_done = "text" not in answer
@@ -129,7 +129,8 @@ class TextProcess:
             self._ending.cancel()
         if (process := self._process) is not None:
             self._end()
-            await process.wait()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(process.wait(), GRACE_S)
 
 
 def _interrupt(process: Process) -> None:

@@ -275,3 +275,12 @@ async def test_an_inquiry_ends_an_open_exchange_and_its_offer_cannot_be_replayed
             assert answer.outcome.result == result
         await until(lambda: ben.averager.counts.failed == 1)
         assert (await ask(Message(offer=offer))).answer.reason == "replayed"
+
+
+@pytest.mark.parametrize("offering", ["ann", "ben"])
+async def test_own_non_finite_weights_are_not_held_against_the_partner(tmp_path: Path, offering: str) -> None:
+    async with pair(tmp_path, offering) as (ann, ben):
+        ann.state.weights["w"].fill_(math.nan)
+        await until(lambda: ann.events("skip") and ben.events("skip"))
+        assert ann.events("skip")[0]["reason"] == "diverged"
+        assert ben.events("skip")[0]["detail"].startswith("the remote peer says")

@@ -132,3 +132,22 @@ async def test_a_run_that_needs_another_version_ends_the_search_with_what_to_do(
     await start_peer(hub, "ann", run_id, serve_text(text))
     with pytest.raises(ConfigError, match="version 2 is in a format unknown to peerloom"):
         await fetch(hub, run_id, tmp_path)
+
+
+async def test_a_peer_that_trickles_bytes_is_passed_over(tmp_path: Path) -> None:
+    async def trickle(stream: IncomingStream) -> None:
+        for byte in PRESET.canonical().encode():
+            await stream.send(Message(run_piece=RunPiece(payload=bytes([byte]))), 20)
+        await stream.receive(20)
+
+    hub = MemoryHub()
+    await start_peer(hub, "eve", PRESET.run_id, trickle)
+    with pytest.raises(Unreachable, match="short piece"):
+        await fetch(hub, PRESET.run_id, tmp_path, search_s=0.1)
+
+
+async def test_a_local_disk_error_is_not_blamed_on_the_peers(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    await start_peer(hub, "ann", PRESET.run_id, serve_with(RunConfigServer(PRESET, tmp_path)))
+    with pytest.raises(ConfigError, match="this machine cannot write"):
+        await fetch(hub, PRESET.run_id, tmp_path / "missing")

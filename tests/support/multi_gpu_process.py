@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+import signal
 import sys
 import time
 from datetime import timedelta
@@ -101,7 +102,10 @@ def lead(workers: WorkerGroup) -> None:
 def main() -> None:
     torch.set_num_threads(1)
     peer.training.multi_gpu.START_TIMEOUT = timedelta(seconds=PAUSE_S - 5)
+    peer.training.multi_gpu.WORKER_TIMEOUT = timedelta(seconds=PAUSE_S - 5 if sys.argv[1:] == ["hang"] else 200)
     workers = WorkerGroup(os.environ)
+    if sys.argv[1:] == ["hang"] and workers.rank != LEADER:
+        signal.pause()
     gradients_of_some_are_those_of_all_and_of_none_are_none(workers)
     if workers.rank != LEADER:
         run_worker(workers, "cpu")

@@ -48,3 +48,10 @@ def test_workers_are_told_from_the_leader_by_the_environment(
     environment: dict[str, str], several: bool, worker: bool
 ) -> None:
     assert (has_several_processes(environment), is_worker(environment)) == (several, worker)
+
+
+@pytest.mark.slow
+def test_the_leader_gives_up_on_a_worker_that_hangs() -> None:
+    ended = torchrun(2, "hang")
+    assert ended.returncode != 0
+    assert "Unreachable" in ended.stderr
