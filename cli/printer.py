@@ -71,6 +71,13 @@ def describe(record: Record) -> str | None:
             )
         case "round":
             return _round(record)
+        case "validation":
+            return (
+                f"validation loss {_loss(record['loss'])} at round {record['round']}, epoch {record['epoch']} "
+                f"(best {_loss(record['best_loss'])} at round {record['best_round']})"
+            )
+        case "state-decision":
+            return str(record["detail"])
         case "skip" if record["reason"] == "state-sync":
             return f"could not download the state{_peer(record['partner'], ' from ')}: {record['detail']}"
         case "skip" if record["outcome"] == "failed":
@@ -85,8 +92,12 @@ def describe(record: Record) -> str | None:
     return None
 
 
+def _loss(loss: float | None) -> str:
+    return "not finite" if loss is None else f"{loss:.3f}"
+
+
 def _round(record: Record) -> str:
-    loss = "not finite" if record["loss"] is None else f"{record['loss']:.3f}"
+    loss = _loss(record["loss"])
     rate = record["tokens"] / record["seconds"] if record["seconds"] else 0.0
     return (
         f"round {record['round']}: loss {loss}, {record['steps']} steps at {rate:,.0f} tokens/s, "

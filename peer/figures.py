@@ -88,7 +88,10 @@ def _lines(found: Status) -> Iterator[tuple[str, str]]:
     if found.started:
         processes = f", {found.processes} processes" if found.processes > 1 else ""
         yield "model", f"{found.model}, {found.parameters:,} parameters, {found.dtype} on {found.device}{processes}"
-        yield "round", f"{_round(found)}, loss {_loss(found)}"
+        yield "round", f"{_round(found)}, loss {_loss(found)}" + (f", epoch {found.epoch}" if found.round_s else "")
+        if last := found.validation:
+            best = f"best {last.best_loss:.4f} at round {last.best_round}"
+            yield "validation", f"loss {last.loss:.4f} at round {last.round}, {best}"
         if found.round_s:
             yield "speed", _speed(found, found.round_s)
         if found.optimizer_bytes is not None:
@@ -240,11 +243,15 @@ class Curve:
         self._rounds_per_point = 1
         self._rounds, self._values = 0, 0  # in the last point
 
-    def add(self, time_s: float, round: float, value: float) -> None:
-        """Add a value. One of an earlier round than the last replaces those since: the peer went back."""
+    def rewind(self, round: float) -> None:
+        """Drop the points after a round to which the peer went back."""
         while self.points and self.points[-1][1] > round:
             self.points.pop()
-            self._rounds = self._rounds_per_point
+            self._rounds, self._round = self._rounds_per_point, -1.0
+
+    def add(self, time_s: float, round: float, value: float) -> None:
+        """Add a value. One of an earlier round than the last replaces those since: the peer went back."""
+        self.rewind(round)
         self._rounds += round != self._round
         self._round = round
         if self.points and self._rounds <= self._rounds_per_point:
@@ -273,12 +280,12 @@ class HomeReader:
     """Reads what the daemon of a home does, and has done since its log begins.
 
     loss, others_loss: curves of the training loss, of this peer and the median of the others. divergence: curve
-    of the distance to each partner.
+    of the distance to each partner. validation: curve of the validation loss.
     """
 
     def __init__(self, home: Home) -> None:
         self._home, self._log, self._logged = home, Tail(home.events), Status()
-        self.loss, self.others_loss, self.divergence = Curve(), Curve(), Curve()
+        self.loss, self.others_loss, self.divergence, self.validation = Curve(), Curve(), Curve(), Curve()
 
     def read(self) -> Status:
         """Return the present status; raises `ConfigError` if no daemon ever ran there."""
@@ -288,7 +295,11 @@ class HomeReader:
         return read_status(self._home, logged=self._logged)
 
     def _add(self, record: Record) -> None:
+        if record["event"] in ("start", "state-decision"):
+            for curve in (self.loss, self.others_loss, self.divergence, self.validation):
+                curve.rewind(record["round"])
         curves = {
+            "validation": {"loss": self.validation},
             "round": {"loss": self.loss, "others_loss": self.others_loss},
             "exchange": {"divergence": self.divergence},
         }

@@ -10,12 +10,23 @@ import pytest
 
 from peer.core.peer_sampling import LIFE_S
 from peer.core.peer_selection import Claims, Member
-from peer.figures import COLUMNS, MAX_POINTS, Curve, HomeReader, peer_rows, situation, thin
+from peer.figures import COLUMNS, MAX_POINTS, Curve, HomeReader, lines, peer_rows, situation, thin
 from peer.membership.member_list import PeerList
 from peer.monitoring.events import Event, Stop
 from peer.monitoring.status import fold
 from peer.storage.home import Home
-from tests.cli.test_status import EXCHANGE, ROUND, START, STOP, WAITING, records, write_log
+from tests.cli.test_status import (
+    EXCHANGE,
+    ROLLED_BACK,
+    ROUND,
+    START,
+    STOP,
+    SYNCED,
+    VALIDATED,
+    WAITING,
+    records,
+    write_log,
+)
 
 LINKED = replace(START, link="peerloom:abc")
 ANNA, BEN = "anna" * 8, "benb" * 8
@@ -100,3 +111,21 @@ def test_a_home_is_read_as_it_grows_through_restarts(tmp_path: Path) -> None:
         [(5, 1.5)],
         [(4, 0.01)],
     ]
+
+
+def test_validation_loss_and_epoch_are_shown_and_a_download_alone_changes_no_round() -> None:
+    shown = dict(lines(fold(records(START, ROUND, VALIDATED, SYNCED))))
+    assert shown["validation"] == "loss 2.7500 at round 4, best 2.5000 at round 2"
+    assert shown["round"].startswith("4 of") and shown["round"].endswith("epoch 7")
+
+
+def test_a_rollback_rewinds_the_status_and_all_curves(tmp_path: Path) -> None:
+    home = Home(tmp_path / "home")
+    history = [replace(event, round=round) for round in range(1, 6) for event in (ROUND, VALIDATED)]
+    write_log(home, START, *history, ROLLED_BACK)
+    reader = HomeReader(home)
+    status = reader.read()
+    reader.close()
+    assert (status.round, status.validation) == (2, None)
+    for curve in (reader.loss, reader.validation):
+        assert [round for _, round, _ in curve.points] == [1, 2]

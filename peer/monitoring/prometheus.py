@@ -54,6 +54,10 @@ def _bytes_per_s(bits_per_s: float | None) -> float | None:
     return None if bits_per_s is None else bits_per_s / 8
 
 
+def _validation(name: str) -> Callable[[Status], Value]:
+    return lambda status: None if status.validation is None else getattr(status.validation, name)
+
+
 def _skips(status: Status) -> Mapping[str, float]:
     """Count skips by reason. Reasons sent by a partner may be arbitrary words, which would create endless series."""
     counts = Counter[str]()
@@ -65,6 +69,10 @@ def _skips(status: Status) -> Mapping[str, float]:
 METRICS = (
     Metric("peerloom_round", "outer steps done", lambda s: s.round if s.started else None),
     Metric("peerloom_loss_nats", "mean training loss of the last round, nats per token", lambda s: s.loss),
+    Metric("peerloom_epoch", "completed passes over this peer's shard", lambda s: s.epoch if s.round_s else None),
+    Metric("peerloom_validation_loss_nats", "latest validation loss, nats per token", _validation("loss")),
+    Metric("peerloom_best_validation_loss_nats", "lowest validation loss, nats per token", _validation("best_loss")),
+    Metric("peerloom_best_validation_round", "round of the lowest validation loss", _validation("best_round")),
     Metric("peerloom_tokens_total", "tokens trained on", lambda s: s.total_tokens),
     Metric("peerloom_tokens_per_second", "training speed in the last round", lambda s: s.tokens_per_s),
     Metric(
@@ -78,7 +86,7 @@ METRICS = (
         "other live peers of the run, estimated in a large swarm",
         lambda s: s.peers if s.round_s else None,
     ),
-    Metric("peerloom_state_syncs_total", "downloads of state after falling behind", lambda s: s.state_syncs),
+    Metric("peerloom_state_syncs_total", "downloads of state, adopted or not", lambda s: s.state_syncs),
     Metric(
         "peerloom_checkpoint_timestamp_seconds",
         "Unix time of the last checkpoint",

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import date, datetime
 from statistics import median
 
 from peer.errors import ConfigError
 from peer.monitoring import event_log
-from peer.monitoring.events import Record
+from peer.monitoring.events import Evaluation, Record
 from peer.storage.home import Holder, Home
 from peer.storage.traffic import read_used_bytes
 from peer.system import files
@@ -42,6 +42,7 @@ class Status:
     total_tokens: tokens trained on
     losses: losses of the last `RECENT_ROUNDS` rounds, oldest first, without those that were not finite
     loss: None before the first round, and when it was not finite
+    validation: the latest `validation` event; None before the first one, and after going back to an earlier round
     plan: reason for the current plan of exchanges, with its codec and budget_bytes
     up_bits_per_s, rtt_s: last measured values
     divergence: median of `divergences`, which are those of the last `RECENT_EXCHANGES` exchanges
@@ -88,6 +89,8 @@ class Status:
     rounds: int = 0
     loss: float | None = None
     losses: list[float] = field(default_factory=list)
+    epoch: int = 0
+    validation: Evaluation | None = None
     lr: float | None = None
     local_update_norm: float | None = None
     round_s: float | None = None
@@ -128,12 +131,14 @@ _COPIED = {
         *("addresses", "bootstraps", "link", "round", "rounds", "max_upload", "max_download", "quota"),
     ),
     "round": (
-        *("round", "loss", "lr", "local_update_norm", "peers", "partner"),
+        *("round", "epoch", "loss", "lr", "local_update_norm", "peers", "partner"),
         *("optimizer_bytes", "stall_s", "data_wait_s", "bad_rows", "relayed_bytes", "discovery_bytes"),
     ),
     "exchange": ("partner", "delta_norm"),
     "plan": ("codec", "budget_bytes"),
-    "state-sync": ("round",),
+    "validation": ("epoch",),
+    "state-decision": ("round",),
+    "resume": ("round",),
 }
 """Event → the fields that are copied into `Status`."""
 
@@ -153,7 +158,10 @@ def update(status: Status, record: Record) -> Status:
     kind = record["event"]
     if kind == "start":
         status = Status(
-            checkpoint_round=status.checkpoint_round, checkpoint_time=status.checkpoint_time, started=record["time"]
+            checkpoint_round=status.checkpoint_round,
+            checkpoint_time=status.checkpoint_time,
+            validation=status.validation,
+            started=record["time"],
         )
     for name in _COPIED.get(kind, ()):
         if name in record:  # absent in logs of older versions
@@ -161,6 +169,10 @@ def update(status: Status, record: Record) -> Status:
     match kind:
         case "round":
             _add_round(status, record)
+        case "validation" if None not in (record["loss"], record["best_loss"]):
+            status.validation = Evaluation(**{each.name: record[each.name] for each in fields(Evaluation)})
+        case "start" | "state-decision" if status.validation and status.validation.round > status.round:
+            status.validation = None
         case "exchange":
             _add_exchange(status, record)
         case "skip":

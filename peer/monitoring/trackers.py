@@ -103,7 +103,7 @@ class LoggerThread:
 
     def put(self, record: Record) -> None:
         """Queue an event; returns at once."""
-        if record["event"] in ("start", "round"):
+        if record["event"] in ("start", "round", "validation"):
             with suppress(queue.Full):
                 self._queue.put_nowait(record)
 
@@ -122,7 +122,7 @@ class LoggerThread:
             while (record := self._queue.get()) is not None:
                 if record["event"] == "start" and tracker is None:
                     tracker = self._create(record)
-                elif record["event"] == "round" and tracker is not None:
+                elif record["event"] != "start" and tracker is not None:
                     tracker.log(record["round"], scalars(record))
             if tracker is not None:
                 tracker.close()
@@ -131,7 +131,10 @@ class LoggerThread:
 
 
 def scalars(record: Record) -> dict[str, float]:
-    """Return the finite numbers of a `round` event by name, and the tokens per second."""
+    """Return the finite numbers of a `round` or `validation` event, by the names of their curves."""
+    if record["event"] == "validation":
+        names = ("loss", "best_loss", "best_round")
+        return {f"validation/{name}": record[name] for name in names if record[name] is not None}
     found = {name: value for name, value in record.items() if name not in _NOT_LOGGED and type(value) in (int, float)}
     if record["seconds"]:
         found["tokens_per_s"] = record["tokens"] / record["seconds"]
@@ -148,9 +151,16 @@ class TensorBoard:
         self._writer = SummaryWriter(str(folder), purge_step=start["round"] + 1, flush_secs=TENSORBOARD_FLUSH_S)
         lines = "\n".join(f"    {line}" for line in run.to_toml().splitlines())
         self._writer.add_text("run", lines, start["round"])
+        self._round = start["round"]
 
     def log(self, step: int, scalars: dict[str, float]) -> None:
-        """Log the numbers of one round."""
+        """Log the numbers of one round; after a rollback, TensorBoard discards the rounds that are repeated."""
+        from tensorboard.compat.proto.event_pb2 import Event, SessionLog
+
+        if "tokens" in scalars:  # of a `round` event
+            if step <= self._round and self._writer.file_writer is not None:
+                self._writer.file_writer.add_event(Event(session_log=SessionLog(status=SessionLog.START)), step)
+            self._round = step
         for name, value in scalars.items():
             self._writer.add_scalar(name, value, step)
 
@@ -193,10 +203,11 @@ class Wandb:
             why = next(iter(str(error).splitlines()), "no answer")
             logger.info(f"--log wandb could not reach its server ({why}), {_OFFLINE}")
             self._run = init("offline")
+        self._run.define_metric("*", step_metric="round")  # wandb's own step cannot decrease, as in a rollback
 
     def log(self, step: int, scalars: dict[str, float]) -> None:
         """Log the numbers of one round."""
-        self._run.log(scalars, step=step)
+        self._run.log({**scalars, "round": step})
 
     def close(self) -> None:
         """Send or write what is buffered."""

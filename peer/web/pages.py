@@ -65,7 +65,8 @@ class HomePage:
             "button": None if state == "finished" else "resume" if self.home.paused_s is not None else "pause",
             "loss": status.loss,
             "tiles": [
-                ("round", f"{status.round:,}", f"of {status.rounds:,}" if status.rounds else ""),
+                ("round", f"{status.round:,}", f"of {status.rounds:,}, epoch {status.epoch}" if status.rounds else ""),
+                ("validation loss", *_validation(status)),
                 ("speed", f"{status.tokens_per_s or 0:,.0f}", "tokens/s"),
                 ("other peers", f"{others:,}", _known_here(known)),
                 ("exchanges", f"{status.exchanges:,}", f"{status.failed:,} failed"),
@@ -74,9 +75,7 @@ class HomePage:
             "curves": {
                 "this peer": reader.loss.points,
                 "median of the others": reader.others_loss.points,
-                "held-out text": [
-                    (each["time_s"], each["round"], each["heldout"]) for each in samples if each["heldout"] is not None
-                ],
+                "validation": reader.validation.points,
             },
             "traffic": _traffic(status),
             "month": status.month_bytes / status.quota if status.quota else None,
@@ -101,6 +100,13 @@ class HomePage:
         finally:
             await self.texts.close()
             self._reader.close()
+
+
+def _validation(status: Status) -> tuple[str, str]:
+    """Return the value and the note of the tile."""
+    if (last := status.validation) is None:
+        return "-", "not measured yet"
+    return f"{last.loss:.3f}", f"best {last.best_loss:.3f} at round {last.best_round:,}"
 
 
 def _traffic(status: Status) -> list[tuple[str, str]]:

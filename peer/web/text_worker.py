@@ -1,8 +1,8 @@
 """Process that writes text with the newest checkpoint of a home, for the page.
 
-A request is a JSON object on standard input: `beginning`, `tokens`, `seed`, and `evaluate`, whether the held-out loss
-is wanted. The answer is lines {"text": piece}, and at last {"round": …, "heldout": …, "cpu_s": seconds of a core} or
-{"error": sentence}. SIGINT ends the present text. The arguments are the home, and the priority (nice level).
+A request is a JSON object on standard input: `beginning`, `tokens` and `seed`. The answer is lines {"text": piece}, and
+at last {"round": …, "cpu_s": seconds of a core} or {"error": sentence}. SIGINT ends the present text. The arguments are
+the home, and the priority (nice level).
 
 The page's own process stays small and quick without torch, and this one ends when it was not needed for a while.
 """
@@ -20,8 +20,6 @@ from pathlib import Path
 from typing import Any
 
 TEMPERATURE, TOP_P = 0.8, 0.95
-HELDOUT_TOKENS = 4096
-"""Read for the held-out loss: a second for gpt-nano, a minute for gpt-125m beside training."""
 
 signal.signal(signal.SIGINT, signal.SIG_IGN)
 if __name__ == "__main__":  # before torch is loaded, which takes 5 s of a core
@@ -33,7 +31,6 @@ from peer.errors import PeerError  # noqa: E402
 from peer.export import LoadedModel, load_model  # noqa: E402
 from peer.models.generation import generate_text  # noqa: E402
 from peer.storage import checkpoint  # noqa: E402
-from peer.training.evaluation import evaluate, heldout_text  # noqa: E402
 
 
 class TextWorker:
@@ -57,7 +54,7 @@ class TextWorker:
             signal.signal(signal.SIGINT, signal.SIG_IGN)
         _print(last)
 
-    def _write(self, beginning: str, tokens: int, seed: int, evaluate: bool) -> dict[str, Any]:
+    def _write(self, beginning: str, tokens: int, seed: int) -> dict[str, Any]:
         found = self._newest()
         context = found.run.data.sequence_length
         signal.signal(signal.SIGINT, signal.default_int_handler)  # not earlier: an interrupted import stays broken
@@ -65,7 +62,7 @@ class TextWorker:
         with closing(pieces):
             for piece in pieces:
                 _print({"text": piece})
-        return {"round": found.round, "heldout": _heldout_loss(found) if evaluate else None}
+        return {"round": found.round}
 
     def _newest(self) -> LoadedModel:
         newest = checkpoint.newest(self._home)
@@ -74,16 +71,6 @@ class TextWorker:
             self._model = None  # before the next one is in memory
             self._model, self._path = load_model(self._home), path
         return self._model
-
-
-def _heldout_loss(found: LoadedModel) -> float | None:
-    """Return the loss on a sample of the run's held-out text; None if this machine cannot read it."""
-    length = found.run.data.sequence_length
-    try:
-        text = heldout_text(found.run, found.tokenizer, None, found.cache, HELDOUT_TOKENS)
-        return evaluate(found.model, text, found.tokenizer, length, torch.device("cpu"), HELDOUT_TOKENS).loss
-    except PeerError:
-        return None
 
 
 def main() -> None:

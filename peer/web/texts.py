@@ -52,23 +52,22 @@ class TextProcess:
         self._is_sample, self._is_given_up = False, False
 
     async def write(
-        self, beginning: str, tokens: int, seed: int, evaluate: bool = False
+        self, beginning: str, tokens: int, seed: int, is_sample: bool = False
     ) -> AsyncGenerator[Answer, None]:
         """Yield the lines of `peer.web.text_worker`, once other texts are done; raises `Unreachable` if it fails.
 
-        Closing the generator ends the text. evaluate: it is a sample, and the held-out loss is wanted, too; it is given
-        up for any other text.
+        Closing the generator ends the text. is_sample: it has the lowest priority, and is given up for any other text.
         """
         if self._is_sample:
             self._is_given_up = True
             self._end()
         async with self._turn:
-            self._is_sample, self._is_given_up = evaluate, False
-            process = await self._start(SAMPLE_NICE if evaluate else TEXT_NICE)
+            self._is_sample, self._is_given_up = is_sample, False
+            process = await self._start(SAMPLE_NICE if is_sample else TEXT_NICE)
             if self._is_given_up:  # before there was a process to end
                 self._end()
             assert process.stdin is not None and process.stdout is not None
-            request = {"beginning": beginning, "tokens": tokens, "seed": seed, "evaluate": evaluate}
+            request = {"beginning": beginning, "tokens": tokens, "seed": seed}
             is_done = False
             try:
                 process.stdin.write(json.dumps(request).encode() + b"\n")
@@ -141,7 +140,7 @@ def _interrupt(process: Process) -> None:
 class Samples:
     """Texts that the model wrote with one beginning, at different rounds; HOME/samples.json keeps them.
 
-    all: time_s (Unix time), round, text and heldout (loss on held-out text or null) of each, oldest first.
+    all: time_s (Unix time), round and text of each, oldest first.
     """
 
     def __init__(self, home: Home, texts: TextProcess) -> None:
@@ -158,7 +157,7 @@ class Samples:
         """Have a text written, and keep it; without an answer nothing changes."""
         answer, text = Answer(), ""
         with suppress(Unreachable):
-            async with aclosing(self._texts.write(BEGINNING, SAMPLE_TOKENS, SAMPLE_SEED, evaluate=True)) as answers:
+            async with aclosing(self._texts.write(BEGINNING, SAMPLE_TOKENS, SAMPLE_SEED, is_sample=True)) as answers:
                 async for answer in answers:
                     text += answer.get("text", "")
         if "round" not in answer:
@@ -182,6 +181,6 @@ def least_needed(rounds: list[int]) -> int:
 def _read(path: Path) -> list[Answer]:
     try:
         found = json.loads(path.read_bytes())
-        return [{key: each[key] for key in ("time_s", "round", "text", "heldout")} for each in found]
+        return [{key: each[key] for key in ("time_s", "round", "text")} for each in found]
     except (OSError, ValueError, LookupError, TypeError):
         return []

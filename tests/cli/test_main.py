@@ -27,7 +27,7 @@ from peer.cli.printer import Printer, describe
 from peer.errors import ConfigError, Unreachable
 from peer.monitoring import events
 from peer.storage.home import Home
-from tests.cli.test_status import ROUND, START, STOP, write_log
+from tests.cli.test_status import ROLLED_BACK, ROUND, START, STOP, VALIDATED, write_log
 from tests.support.process_swarm import PEER, children, gone
 
 ROOT = Path(__file__).parents[2]
@@ -206,6 +206,8 @@ LINES: list[tuple[events.Event, str | None]] = [
     (events.Skip(PEER_ID, "declined", "busy", "in another exchange"), None),
     (events.StateSync(PEER_ID, 7, 10, 1.25), "downloaded the state of round 7 from ab12cd34 in 1.2 s"),
     (events.Stop(3, "signal", "at round 3 of 10"), "stopped (signal): at round 3 of 10"),
+    (VALIDATED, "validation loss 2.750 at round 4, epoch 7 (best 2.500 at round 2)"),
+    (ROLLED_BACK, ROLLED_BACK.detail),
     (events.Checkpoint(3, "here", 10, 0.1), None),
     (events.Alarm("divergence", True, "40% apart", 0.4, 0.3), "alarm: 40% apart"),
     (events.Alarm("divergence", False, "20% apart", 0.2, 0.3), "alarm over: 20% apart"),

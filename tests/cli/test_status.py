@@ -50,6 +50,8 @@ ALARM = events.Alarm("divergence", True, "the peers are 40% apart; give exchange
 BUSY = events.Skip("ef", "declined", "busy", "it is in another exchange; no action is needed")
 SILENT = events.Skip("ab", "failed", "silent", "no message for 10 s; check the connection")
 SAVED = events.Checkpoint(4, "somewhere", 100, 0.1)
+VALIDATED = events.Evaluation(4, 7, 2.75, 2.5, 2, 0.1)
+ROLLED_BACK = events.StateDecision(2, "checkpoint", True, "rollback", "rolled back to round 2")
 SYNCED = events.StateSync("gh", 9, 100, 1.0)
 STOP = events.Stop(4, "signal", "at round 4 of 200")
 
@@ -319,7 +321,7 @@ def test_the_command_shows_that_training_diverged(home: Home) -> None:
 
 
 def test_the_command_prints_one_json_object(home: Home) -> None:
-    write_log(home, START, ROUND, EXCHANGE, BUSY, SILENT, ALARM, WAITING, SAVED, SYNCED, STOP)
+    write_log(home, START, ROUND, EXCHANGE, BUSY, SILENT, ALARM, WAITING, SAVED, SYNCED, VALIDATED, STOP)
     output = run(home, "--json").output
     assert output.count("\n") == 1
     found = read_status(home)

@@ -17,7 +17,7 @@ from peer.errors import REASONS, ConfigError
 from peer.monitoring import events
 from peer.monitoring.events import Event
 from peer.monitoring.prometheus import StatusCollector, serve_metrics
-from tests.cli.test_status import ALARM, BUSY, EXCHANGE, PLAN, ROUND, SAVED, SILENT, START, SYNCED, WAITING
+from tests.cli.test_status import ALARM, BUSY, EXCHANGE, PLAN, ROUND, SAVED, SILENT, START, SYNCED, VALIDATED, WAITING
 
 
 def scrape(url: str) -> dict[str, float]:
@@ -41,7 +41,7 @@ def test_the_documentation_lists_all_metrics_and_no_others() -> None:
     page = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
     documented = set(re.findall(r"^\| `(peerloom_\w+)`", page, re.M))
     exchange = replace(EXCHANGE, divergence=0.01)
-    found = scrape_after(START, PLAN, exchange, BUSY, SILENT, ROUND, SAVED, SYNCED, ALARM, WAITING)
+    found = scrape_after(START, PLAN, exchange, BUSY, SILENT, ROUND, SAVED, SYNCED, VALIDATED, ALARM, WAITING)
     names = {key.partition(" ")[0] for key in found}
     scraped = {re.sub(r"(peerloom_exchange_seconds)_\w+", r"\1", name) for name in names}
     assert scraped == documented
@@ -138,3 +138,10 @@ def test_the_address_is_a_port_or_a_host_and_a_port(tmp_path: Path, text: str, a
 def test_another_address_is_refused_with_the_right_form(tmp_path: Path, text: str) -> None:
     with pytest.raises(ConfigError, match=r"metrics: .* is no place to listen at; give a port such as 9464"):
         Config.load({"home": str(tmp_path), "metrics": text})
+
+
+@pytest.mark.parametrize("alarm", ["overfitting", "loss-spike"])
+def test_validation_and_its_alarms_are_gauges(alarm: str) -> None:
+    found = scrape_after(START, ROUND, VALIDATED, events.Alarm(alarm, True, "why"))
+    names = ("validation_loss_nats", "best_validation_loss_nats", "best_validation_round", "epoch", f"alarm {alarm}")
+    assert [found[f"peerloom_{name}"] for name in names] == [2.75, 2.5, 2, 7, 1]

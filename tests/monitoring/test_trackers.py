@@ -23,7 +23,7 @@ from peer.errors import ConfigError
 from peer.monitoring import events, trackers
 from peer.monitoring.events import Record
 from peer.monitoring.trackers import Listener, LoggerThread, event_listener, scalars
-from tests.cli.test_status import EXCHANGE, ROUND, START
+from tests.cli.test_status import EXCHANGE, ROUND, START, VALIDATED
 from tests.support.messages import collect_messages
 
 RUN = Manifest.preset("gpt-nano")
@@ -129,6 +129,20 @@ def test_tensorboard_shows_the_rounds_and_after_a_restart_only_the_repeated_ones
     assert b'model = "gpt-nano"' in text.tensor_proto.string_val[0]
 
 
+def test_tensorboard_replaces_the_rounds_after_a_rollback(tmp_path: Path) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    with log_to("tensorboard", tmp_path) as log:
+        log(STARTED)
+        for loss, number in enumerate((4, 5, 6, 5)):
+            log(round_event(number, loss))
+            log(events.record(replace(VALIDATED, round=number, loss=loss), 0.0))
+    found = EventAccumulator(str(tmp_path / "tensorboard"))
+    found.Reload()
+    for name in ("loss", "validation/loss"):
+        assert [(point.step, point.value) for point in found.Scalars(name)] == [(4, 0), (5, 3)]
+
+
 @pytest.mark.slow
 def test_wandb_without_an_account_logs_offline_and_its_file_has_the_rounds_and_the_run(tmp_path: Path) -> None:
     script = f"""
@@ -146,7 +160,7 @@ with trackers.event_listener(config, Manifest.preset("gpt-nano"), lambda record:
         log(json.loads(line))
 """
     environment = {key: value for key, value in os.environ.items() if not key.startswith("WANDB_")}
-    lines = "".join(json.dumps(record) + "\n" for record in (STARTED, *map(round_event, range(4, 8))))
+    lines = "".join(json.dumps(record) + "\n" for record in (STARTED, *map(round_event, (4, 5, 6, 5))))
     done = subprocess.run(
         [sys.executable, "-P", "-W", "error", "-c", script],
         input=lines,
@@ -161,8 +175,8 @@ with trackers.event_listener(config, Manifest.preset("gpt-nano"), lambda record:
     (folder,) = (tmp_path / "wandb").glob("offline-run-*")
     (file,) = folder.glob("run-*.wandb")
     history, run = wandb_records(file)
-    assert [(step["_step"], step["loss"], step["tokens_per_s"]) for step in history] == [
-        (number, 2.5, 512.0) for number in range(4, 8)
+    assert [(step["round"], step["loss"], step["tokens_per_s"]) for step in history] == [
+        (number, 2.5, 512.0) for number in (4, 5, 6, 5)
     ]
     assert run["project"] == "our-project"
     assert run["config"]["run"] == json.loads(RUN.canonical())

@@ -15,7 +15,7 @@ from peer.core.peer_selection import Claims, Member
 from peer.membership import member_list
 from peer.membership.member_list import PeerList
 from peer.storage.home import Home
-from tests.cli.test_status import EXCHANGE, PLAN, ROUND, START, STOP, write_log
+from tests.cli.test_status import EXCHANGE, PLAN, ROUND, START, STOP, VALIDATED, write_log
 from tests.support.process_swarm import Processes, ProcessSwarm
 
 browsers = pytest.importorskip("tests.support.browser", reason="selenium is missing; the dev extra has it")
@@ -66,11 +66,13 @@ def page(browser: Any, processes: Processes, tmp_path: Path) -> Page:
     rounds = [replace(ROUND, round=number, loss=9 / number, others_loss=8 / number) for number in range(1, 40)]
     apart = [replace(EXCHANGE, round=number, divergence=0.3 / number) for number in range(1, 40)]
     plan = replace(PLAN, detail=MARKUP)
-    write_log(home, replace(START, name=MARKUP, quota=10**9), plan, *rounds, *apart, replace(STOP, detail=MARKUP))
+    write_log(
+        home, replace(START, name=MARKUP, quota=10**9), plan, *rounds, *apart, VALIDATED, replace(STOP, detail=MARKUP)
+    )
     claims = Claims(2.5, 5000.0, 2e7, (MARKUP,))
     entries = [Member("9f3a", MARKUP, (), number, 0, 60.0, claims) for number in range(200)]
     member_list.write(home.swarm, PeerList(1.0, len(entries), tuple(entries)))
-    sample = {"time_s": 1.0, "text": MARKUP, "heldout": 3.0}
+    sample = {"time_s": 1.0, "text": MARKUP}
     samples = [{**sample, "round": round} for round in (1, 9)]
     home.samples.write_text(json.dumps(samples))
     processes.start("web", "web", "--home", home.path, "--port", "0")
@@ -108,13 +110,18 @@ def test_each_screen_has_room_and_axe_finds_nothing_serious(size: str, dark: boo
     assert [(each["id"], each["nodes"]) for each in violations if each["impact"] in ("serious", "critical")] == []
 
 
+def test_the_validation_loss_is_a_curve_and_a_tile(page: Page) -> None:
+    page.until("#curves .key", "validation 2.750")
+    assert "best 2.500 at round 2" in page.text("#tiles")
+
+
 def test_the_page_is_used_by_keyboard(page: Page) -> None:
     def type_keys(selector: str, keys: str) -> None:
         page.browser.find_element("css selector", selector).send_keys(keys)
 
     assert "After round 9" in page.text("#when")
     type_keys("#sample-number", "\ue012")  # left
-    assert "After round 1," in page.text("#when")
+    assert "After round 1" in page.text("#when")
     type_keys("[value=round]", "\ue014")  # right
     assert page.browser.execute_script("return document.querySelector('[value=time]').checked")
     type_keys("#button", "\ue007")  # enter

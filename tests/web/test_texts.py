@@ -47,14 +47,13 @@ async def test_texts_come_in_pieces_one_after_another_and_samples_stay_in_the_ho
     async with aclosing(texts.write("Once", 5, seed=1)) as answers:
         *pieces, last = [each async for each in answers]
     assert pieces[0] == first
-    assert (last["round"], last["heldout"]) == (3, None)
+    assert last["round"] == 3
 
     samples = Samples(home, texts)
     assert samples.is_due(3) and not samples.is_due(None)
     await samples.add()
     [sample] = Samples(home, texts).all
     assert sample["round"] == 3
-    assert sample["heldout"] == pytest.approx(5.5, abs=0.3)  # of a model that has learned nothing: ln 256
     assert not samples.is_due(3)
 
 

@@ -206,8 +206,7 @@ function showSample() {
   slider.max = shown.samples.length - 1;
   if (follows) slider.value = slider.max;
   const sample = shown.samples[slider.value];
-  const heldout = sample.heldout == null ? "" : `, loss ${sample.heldout.toFixed(3)} on held-out text`;
-  const when = `After round ${sample.round}${heldout}`;
+  const when = `After round ${sample.round}`;
   write(find("#beginning"), shown.beginning);
   write(find("#sample"), printable(sample.text));
   write(find("#when"), when);
