@@ -247,6 +247,7 @@ def show(**flags: Any) -> None:
     """Show the run's length, learning rate and latest rollback, and the connected, invited and blocked peers."""
     run, home, bootstraps = _which(flags)
     from peer.membership.amendment_store import AmendmentStore
+    from peer.membership.member_list import require_compatible
     from peer.net.base import Network
     from peer.net.client_session import ClientOptions, client_session
 
@@ -265,10 +266,12 @@ def show(**flags: Any) -> None:
     click.echo(f"run {run.run_id} ({run.name}), {kind}; {counted(len(found), 'peer')} connected")
     click.echo(store.current.describe(run.rounds, run.inner.lr))
     rounds = {member.peer_id: f"at round {member.round}" for member in found}
+    rounds |= {each.peer_id: f"incompatible, uses {each.version}" for each in found if not each.version.is_compatible}
     for peer_id in sorted({*rounds, *store.current.access.peers}):
         refusal = store.check(peer_id)
         reason = "" if refusal is None else f", {refusal.reason}"
         click.echo(f"  {peer_id}  {rounds.get(peer_id, 'not connected')}{reason}")
+    require_compatible([member for member in found if store.check(member.peer_id) is None])
 
 
 def _check_ranges(rounds: int | None, lr: float | None, finish_in: int | None) -> None:

@@ -226,6 +226,7 @@ class Daemon:
         )
         if checkpoint.newest(self._home.path) is None and not await self._while_available(self._reach_bootstrap):
             return None
+        await self.members.check_versions(has_checkpoint=checkpoint.newest(self._home.path) is not None)
         resumed = await self._sync.load_checkpoint(self._config.checkpoint)
         how = await self._while_available(lambda: self._find_state(resumed))
         if how not in (None, "over"):

@@ -70,7 +70,7 @@ def amendment_lock(home: Home) -> Iterator[None]:
             fcntl.flock(key, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             logger.info("another command is amending the run; this one waits for it")
-            fcntl.flock(key, fcntl.LOCK_EX)
+            files.lock_file(key)
         yield
 
 

@@ -28,7 +28,7 @@ from peer.identity import write_secret
 from peer.net.addresses import Multiaddr, parse_multiaddr
 from peer.net.base import LONGEST_LIFE_S, Member, cancel_tasks
 from peer.net.dht_time import DhtClock
-from peer.net.hivemind_node import HivemindNode
+from peer.net.hivemind_node import STARTUP_TIMEOUT_S, HivemindNode
 from peer.net.signed_records import (
     MAX_RECORD_BYTES,
     open_record,
@@ -63,11 +63,12 @@ def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | 
     """Return the DHT key and sub-key of a signed record; None if it is invalid.
 
     Expired values are valid too: nodes may still return them, and hivemind rejects an answer with one invalid value.
+    For the same reason a valid envelope is enough: nodes of other versions cannot check the rest.
     expires_s: expiry of the value; a record's own has to be the same. now_s: the DHT's time.
     """
     if expires_s > now_s + LONGEST_LIFE_S + CLOCK_SLACK_S:
         return None
-    member = verified_record(signed)
+    member = verified_record(signed) or verified_record(signed, envelope_only=True)
     return (_record_key(member), member.peer_id) if member and member.expires_s == expires_s else None
 
 
@@ -76,10 +77,12 @@ def _record_key(member: Member) -> str:
     return f"{member.run_id}/{key_of(member.peer_id, member.swarm_size)}"
 
 
-def verified_record(signed: object) -> Member | None:
+def verified_record(signed: object, envelope_only: bool = False) -> Member | None:
     """Return the content of a signed record; None if it is invalid."""
+    if not isinstance(signed, bytes) or len(signed) > MAX_RECORD_BYTES:
+        return None
     try:
-        return _open_record(signed) if isinstance(signed, bytes) and len(signed) <= MAX_RECORD_BYTES else None
+        return _open_record(signed, envelope_only)
     except ProtocolError:
         return None
 
@@ -219,13 +222,18 @@ class Dht:
             await node.stop()
 
     async def _start_node(self) -> None:
-        node = await HivemindNode.start(
+        starting = HivemindNode.start(
             self._home / KEY_FILE,
             self._port,
             self._announce,
             lambda signed, expires_s: dht_key(signed, expires_s, self.now()),
             self._clock,
         )
+        try:
+            async with asyncio.timeout(STARTUP_TIMEOUT_S):  # hivemind's own timeout covers only part of the start
+                node = await starting
+        except TimeoutError:
+            raise Unreachable(f"p2pd did not start on this machine in {STARTUP_TIMEOUT_S:g} s; try again") from None
         self._port, self.multiaddrs = node.port, node.multiaddrs
         self._bootstraps = [address for address in self._bootstraps if address.key != node.key]
         self._node = node

@@ -30,12 +30,13 @@ from peer.config.run import Manifest
 from peer.core.peer_selection import Member
 from peer.core.replacement import StateSummary
 from peer.core.state import Cursor, State
+from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError, Unreachable, refusal_from_peer
 from peer.membership.member_list import MemberList
 from peer.models.causal_lm import match_config
 from peer.net.base import Stream
 from peer.optim.lordo import invalid_state
-from peer.statesync.server import MAX_CHUNK_BYTES, PIECE_BYTES, PROTOCOL, SILENCE_S, SNAPSHOT_S, locate_tensor
+from peer.statesync.server import MAX_CHUNK_BYTES, PIECE_BYTES, SILENCE_S, SNAPSHOT_S, locate_tensor
 from peer.system import files
 from peer.system.cpu import run_uncancellable
 from peer.wire.peer_pb2 import Message, StateChunk, StateHeader, StateRequest, SummaryRequest
@@ -148,7 +149,9 @@ class PartialDownload:
                 self._write(chunk)
             except OSError as error:
                 self.clear()
-                raise Unreachable(f"the download cannot be kept on disk ({error.strerror})") from error
+                raise Unreachable(
+                    f"this machine cannot write '{self._folder}' ({error.strerror}); check its disk"
+                ) from error
         self.chunks += 1
 
     def unpack(self) -> Content:
@@ -163,7 +166,7 @@ class PartialDownload:
                     content = mmap.mmap(file.fileno(), self.header.size_bytes, access=mmap.ACCESS_COPY)
             except (OSError, ValueError) as error:
                 self.clear()
-                raise Unreachable("the downloaded files are gone from the disk") from error
+                raise Unreachable("the downloaded files are gone from this machine's disk") from error
         self.clear()
         return content
 
@@ -284,7 +287,7 @@ class Download:
 
     def _check(self, header: StateHeader) -> None:
         if self._origin is not None and header.origin != self._origin:
-            raise ProtocolError("origin", f"the donor started from weights {header.origin[:12]}, we did not")
+            raise ProtocolError("origin", f"the donor started from weights {header.origin[:12]!a}, this peer did not")
         entries = {entry.name: tuple(entry.shape) for entry in header.tensors}
         if list(entries.items()) != list(self._expected.items()) or header.size_bytes != self.size_bytes:
             raise ProtocolError("malformed", "the donor's state does not have the shapes of this run")

@@ -130,6 +130,8 @@ class WeightsAverager:
             members, now_s = await self._members.refresh(), self._members.now()
             order, found = self._members.amendment.rollback, []
             members = [each for each in members if each.summary.generation == (order.generation if order else 0)]
+            if not members and not self._tried:
+                await self._members.check_versions()
             for member, refusal in peers_near_median(members, self._members.peer_id, self._run.exchange.max_lag):
                 if member.peer_id in self._tried:
                     continue
