@@ -116,6 +116,8 @@ class ExchangeSchedule:
         return min(MAX_COMPUTE_MS, int(2000 * self._progress.step_s) + 1000)
 
     def _begin_round(self) -> None:
+        if self._progress.round < self._round:  # a rollback
+            self._last = None
         if self._round != self._progress.round:
             self._round, self._done = self._progress.round, 0
 

@@ -287,3 +287,12 @@ def test_times_follow_from_the_pace_of_training() -> None:
     assert ExchangeSchedule(Progress(round_s=0.0)).rounds_in(150.0) == 0
     assert ExchangeSchedule(Progress(step_s=0.5)).compute_ms == 2000
     assert ExchangeSchedule(Progress(step_s=1e6)).compute_ms == MAX_COMPUTE_MS
+
+
+def test_rare_exchanges_continue_after_a_rollback() -> None:
+    progress = Progress()
+    schedule = ExchangeSchedule(progress)
+    progress.move_to(500.0)
+    schedule.done()
+    progress.move_to(100.0)
+    assert schedule.due(0.25, 0)

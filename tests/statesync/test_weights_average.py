@@ -85,7 +85,7 @@ async def test_fewer_than_wanted_are_averaged_and_none_at_all_is_an_error() -> N
     (ann,) = await start_donors(hub, ann=10)
     assert names(await average(hub, 3)) == ["ann"]
     serve_another_run(ann)
-    with pytest.raises(Unreachable, match=f"no peer of run {RUN.run_id} gave its weights \\(ann: run: this is run"):
+    with pytest.raises(Unreachable, match=f"no peer of run {RUN.run_id} gave its weights \\(ann: run: the remote"):
         await average(hub, 1)
 
 
@@ -185,7 +185,7 @@ Lie = Callable[[FakeDonor], None]
     ("lie", "reason"),
     [
         (serve_nan, "non-finite: the donor's anchor/transformer.ln_f.bias is not finite"),
-        (serve_another_run, "run: this is run"),
+        (serve_another_run, "run: the remote"),
         (serve_round_0, "malformed: the donor's state is of round 0; expected 4 to 100"),
         (serve_a_round_past_the_end, "malformed: the donor's state is of round 101; expected 4 to 100"),
     ],
@@ -270,4 +270,4 @@ async def test_initial_weights_of_the_manifest_decide_on_the_model() -> None:
     ann.state.origin = run.init
     found = await average(hub, 3, run)
     assert names(found) == ["ann"]
-    assert found.refused["eve"].startswith("origin: the donor started from weights same")
+    assert found.refused["eve"].startswith("origin: the donor started from weights 'same'")

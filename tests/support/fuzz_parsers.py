@@ -114,7 +114,7 @@ OFFER = wire.Offer(
 )
 OFFER.budget_bytes = 10**6
 ANSWER = wire.Answer(accepted=True, peer_id="eve", round=7, codec="int8", weight=0.5, budget_bytes=10**6)
-LOCAL = LocalState("run", "same", "me", 7, 5, LADDER, 7)
+LOCAL = LocalState("run", "same", "me", 7, 5, LADDER)
 MINE = Terms("none", 10**7, 0.5)
 MESSAGES = tuple(
     message.SerializeToString()
