@@ -1,132 +1,27 @@
-"""The commands and files of docs/tutorial.md work, in their order there."""
+"""The commands and files of the tutorial and of the runbook work, in their order there."""
 
 from __future__ import annotations
 
-import os
-import re
-import signal
 import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
 from contextlib import closing
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
+
+from peer.config.run import Manifest
+from peer.monitoring import event_log
+from tests.support.memory_swarm import CORPUS
+from tests.support.shell import Shell, steps
 
 ROOT = Path(__file__).parents[1]
 TUTORIAL = ROOT / "docs" / "tutorial.md"
-BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-LINK = re.compile(r"peerloom:\w+…?")
-FILE = re.compile(r"# ([\w./-]+\.\w+)\n")
 INSTALL = ['make swarm ARGS="--peers 2 --rounds 2"', "source .venv/bin/activate"]
-DEADLINE_S = 240.0
-
-
-@dataclass(frozen=True)
-class Step:
-    """A command to type, or a file to write."""
-
-    command: str = ""
-    file: str = ""
-    text: str = ""
-
-
-def steps() -> Iterator[Step]:
-    for kind, text in BLOCK.findall(TUTORIAL.read_text()):
-        if kind == "console":
-            for line in text.splitlines():
-                if line.startswith("$ "):
-                    yield Step(command=line.removeprefix("$ "))
-        else:
-            named = FILE.match(text)
-            assert named is not None, f"a {kind} block without its file's name:\n{text}"
-            yield Step(file=named[1], text=text[named.end() :])
-
-
-class Shell:
-    """Runs the steps in a folder; a peer that joins stays in the background."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        self.environment = {**os.environ, "OMP_NUM_THREADS": "1", "PATH": path}
-        self.peers: dict[str, subprocess.Popen[bytes]] = {}
-
-    def run(self, step: Step) -> str:
-        """Run one step and return its output."""
-        if step.file:
-            (self.folder / step.file).write_text(step.text)
-            return ""
-        if step.command.startswith("mkdir first"):
-            self.folder = self.folder / "first"
-            self.folder.mkdir()
-            return ""
-        if step.command.startswith("peer join"):
-            return self._join(step.command)
-        ended = subprocess.run(
-            ["bash", "-c", step.command],
-            cwd=self.folder,
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-            check=False,
-        )
-        assert ended.returncode == 0, f"$ {step.command}\n{ended.stdout}{ended.stderr}"
-        return ended.stdout
-
-    def stop_peers(self) -> None:
-        """Send every peer a Ctrl-C; each saves and exits with status 0."""
-        for name, peer in self.peers.items():
-            if peer.poll() is None:
-                peer.send_signal(signal.SIGINT)
-            assert peer.wait(DEADLINE_S) == 0, self._log(name)
-
-    def close(self) -> None:
-        """Kill all peers that are left."""
-        for peer in self.peers.values():
-            peer.kill()
-            peer.wait()
-
-    def until(self, name: str, condition: Callable[[str], bool]) -> str:
-        """Wait for a condition of a peer's output, and return the output."""
-        end = time.monotonic() + DEADLINE_S
-        while not condition(self._log(name)):
-            assert self.peers[name].poll() in (None, 0) and time.monotonic() < end, self._log(name)
-            time.sleep(0.2)
-        return self._log(name)
-
-    def _join(self, command: str) -> str:
-        """Start a peer in the background, and wait until it has trained a round or finished its run."""
-        name = command.split("--home ")[1].split()[0]
-        alone = not LINK.search(command)
-        if not alone:
-            found = LINK.search(self._log("ann"))
-            assert found is not None
-            command = LINK.sub(found[0], command)
-        with self._path(name).open("wb") as log:
-            self.peers[name] = subprocess.Popen(
-                ["bash", "-c", f"exec {command} --no-lan"],
-                cwd=self.folder,
-                env=self.environment,
-                stdout=log,
-                stderr=log,
-            )
-        done = re.compile(r"round \d+: loss .*" if alone else r"round \d+: loss .*, [1-9]\d* exchange")
-        return self.until(name, lambda log: bool(done.search(log)) or "stopped" in log)
-
-    def _path(self, name: str) -> Path:
-        return self.folder / f"{name}.log"
-
-    def _log(self, name: str) -> str:
-        return self._path(name).read_text() if self._path(name).exists() else ""
 
 
 @pytest.mark.slow
 def test_every_command_of_the_tutorial_works_in_its_order(tmp_path: Path) -> None:
-    others = [step for step in steps() if step.command not in INSTALL]
+    others = [step for step in steps(TUTORIAL.read_text()) if step.command not in INSTALL]
     assert len(others) > 15
     with closing(Shell(tmp_path)) as shell:
         outputs = {step.command or step.file: shell.run(step) for step in others}
@@ -145,7 +40,38 @@ def test_every_command_of_the_tutorial_works_in_its_order(tmp_path: Path) -> Non
 
 
 def test_the_install_command_starts_the_swarm_that_the_tutorial_describes() -> None:
-    assert [step.command for step in steps()][: len(INSTALL)] == INSTALL
+    assert [step.command for step in steps(TUTORIAL.read_text())][: len(INSTALL)] == INSTALL
     command = ["bash", "-c", f"{INSTALL[0]} --dry-run"]
     planned = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert "peer swarm --peers 2 --rounds 2" in planned.stdout
+
+
+@pytest.mark.slow
+def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
+    runbook = (ROOT / "docs" / "operations.md").read_text().partition("## Runbook")[2].partition("\n## ")[0]
+    effects = {  # part of a command → what the volunteer's peer prints afterwards
+        "--rounds 3000": "ends at round 3000",
+        "--lr 0.001": "learning rate 0.001",
+        "rollback": ": the organizer has rolled the run back",
+        "--finish-in": "stopped (finished)",
+    }
+    (tmp_path / "texts.txt").write_text(CORPUS.read_text())
+    with closing(Shell(tmp_path)) as shell:
+        outputs = {}
+        for step in steps(runbook):
+            outputs[step.command] = shell.run(step)
+            for words in [words for words in effects if words in step.command]:
+                shell.until("ben", lambda log: effects[words] in log)  # noqa: B023
+                del effects[words]
+            if "--finish-in" in step.command:
+                shell.until("ann", lambda log: "serving" in log)
+        assert not effects
+        assert "validation" in outputs["peer status --home ann"] and "best" in outputs["peer checkpoints --home ann"]
+        assert "this run is over" in shell.until("cat", lambda log: "stopped" in log)
+        shell.stop_peers()
+    rounds = [event for event in event_log.read(tmp_path / "ben" / "events.jsonl") if event["event"] == "round"]
+    assert rounds[-1]["lr"] < rounds[-5]["lr"] <= 0.0005
+    fetched, own = (load_file(tmp_path / folder / "model.safetensors") for folder in ("fetched-model", "final-model"))
+    assert all(weight.equal(own[name]) for name, weight in fetched.items())
+    first, second = (Manifest.load(tmp_path / home / "run.toml") for home in ("ann", "next"))
+    assert (second.data, second.inner) == (first.data, first.inner) and second.init

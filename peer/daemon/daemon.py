@@ -232,6 +232,11 @@ class Daemon:
         if how not in (None, "over"):
             for hint in reachability_hints(self._network, self._config, self._run):
                 logger.info(hint)
+        if how == "fresh-alone" and self._config.bootstrap:
+            logger.warning(
+                "no other peer of this run is online, so training starts at round 0. If the run has been trained "
+                "before, this peer switches to that model when one of its peers returns."
+            )
         if not resumed:
             self.loop.trainer.set_shard(self._free_shard())
         return how

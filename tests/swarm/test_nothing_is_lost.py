@@ -1,24 +1,31 @@
-"""Ordinary situations in which a swarm could destroy its own model; whole daemons on the in-memory network."""
+"""Ordinary situations in which a swarm could destroy its own model; with whole daemons."""
 
 from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import AsyncIterator
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from peer.config.run import Manifest
+from peer.core.amendment import Amendment, Rollback
 from peer.core.state import State, all_finite
 from peer.core.validation import Validation
 from peer.errors import ConfigError
+from peer.membership import organizer
+from peer.membership.amendment_store import AmendmentStore
 from peer.monitoring.status import fold
 from peer.optim.inner import Schedule
 from peer.storage import checkpoint
+from peer.storage.home import Home
 from tests.support.fake_donor import FakeDonor
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
+from tests.support.process_swarm import DEADLINE_S, PEER, ProcessSwarm
 
 RUN = tiny_run(rounds=5000, schedule=Schedule("constant", 0.0, 0.0, 1.0))
 RUN = replace(RUN, inner=replace(RUN.inner, lr=0.01), exchange=replace(RUN.exchange, max_lag=4))
@@ -189,3 +196,83 @@ async def test_a_latecomer_learns_from_a_serving_peer_that_the_run_is_over(swarm
     await swarm.until(lambda: swarm.events("cat", "start"))
     await swarm.stop()
     assert all(weight.equal(final.weights[name]) for name, weight in saved_state(swarm, "cat").weights.items())
+
+
+async def test_a_rollback_reaches_a_training_peer_and_one_that_was_offline(swarm: MemorySwarm) -> None:
+    home = Home(swarm.folder / "ann")
+    run = swarm.run = organizer.create_run(home, RUN, closed=False)
+    await swarm.join("ann", rounds=1)
+    early = checkpoint.select(home.path, "latest")
+    shutil.copytree(early.path, home.rollback)
+    swarm.join("ann")
+    await swarm.train(10, "ann")
+    await swarm.join("cat", rounds=1)
+    await swarm.join_and_exchange("ben")
+    before, store = losses(swarm, "ann"), AmendmentStore(run, home.amendment(run.run_id))
+    version = store.current.version + 1
+    order = Amendment(version, lr=1e-9, rollback=Rollback(version, early.round, early.sha256))
+    organizer.sign_and_save(store, order, organizer.organizer_key(home, run))
+    for name in ("ann", "ben", "cat"):
+        if name == "cat":
+            swarm.join(name)
+        await swarm.until(lambda: "rollback" in {each["reason"] for each in swarm.events(name, "state-decision")})  # noqa: B023
+        await swarm.train(2, name)
+        assert losses(swarm, name)[-1] > 1.1 * before[-1]  # the worse model stays, because it was ordered
+
+
+# ---------------------------------------------------------------- real processes
+
+
+@pytest.fixture
+def real(tmp_path: Path) -> Iterator[ProcessSwarm]:
+    with closing(ProcessSwarm(tmp_path)) as real:
+        real.manifest = replace(real.manifest, rounds=5000, local_steps=None, round_seconds=1.0)
+        real.run.write_text(real.manifest.to_toml())
+        yield real
+
+
+SLOW_PEER = """
+import threading
+from torch.optim.optimizer import register_optimizer_step_post_hook
+register_optimizer_step_post_hook(lambda *_: threading.Event().wait(0.7) or None)
+from peer.cli.main import main
+main()
+"""
+
+
+@pytest.mark.slow
+def test_real_peers_return_to_a_slow_newcomer_that_is_ahead_and_it_takes_their_model(real: ProcessSwarm) -> None:
+    names = ("ann", "ben")
+    for process in [real.join(name, "--rounds", "15") for name in names]:
+        assert process.wait(DEADLINE_S) == 0
+    before = {name: real.events(name, "round") for name in names}
+    real.command = [sys.executable, "-P", "-c", SLOW_PEER]
+    real.join("new")
+    real.until(lambda: len(real.events("new", "round")) >= max(each[-1]["round"] for each in before.values()) + 6)
+    alone, real.command = real.events("new", "round")[-1]["loss"], [PEER]
+    for name in names:
+        real.join(name)
+    real.wait_for_exchanges("new", *names, count=3)
+    real.until(lambda: real.events("new", "round")[-1]["loss"] < 0.9 * alone)
+    assert real.events("new", "state-decision")[0]["reason"] == "no-worse"
+    assert checkpoint.select(real.folder / "new", "replaced").round > 15
+    for name, rounds in before.items():
+        assert all(each["loss"] < 1.1 * rounds[-1]["loss"] for each in real.events(name, "round")[len(rounds) :])
+
+
+@pytest.mark.slow
+def test_a_real_peer_with_an_edited_checkpoint_returns_to_the_round_of_the_others(real: ProcessSwarm) -> None:
+    honest, run_id = ("ann", "ben", "cat"), real.manifest.run_id
+    for name in (*honest, "eve"):
+        real.join(name)
+    real.wait_for_exchanges(*honest, "eve", count=20)
+    for forged_age_s in (0.0, 1e6):
+        real.stop("eve")
+        state = checkpoint.read(checkpoint.select(real.folder / "eve", "latest").path, run_id).state
+        checkpoint.save(
+            real.folder / "eve", replace(state, round=4965, started_s=state.started_s - forged_age_s), run_id
+        )
+        real.join("eve")
+        real.wait_for_exchanges("eve", count=10)
+    assert "claims round 4965" in real.log("eve")
+    assert max(event["round"] for name in honest for event in real.events(name, "round")) < 1000

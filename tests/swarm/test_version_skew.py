@@ -111,7 +111,7 @@ def test_a_swarm_is_upgraded_peer_by_peer_behind_an_older_bootstrap(swarm: Proce
         ("join", *manifest),
         ("export", str(swarm.folder / "out"), "--swarm", "1", "--bootstrap", swarm.bootstrap),
         ("doctor", *manifest),
-        ("run", "members", *manifest),
+        ("run", "show", *manifest),
     ):
         done = run_peer(*arguments, "--home", swarm.folder / "late", status=1)
         assert_names_both(done.stdout + done.stderr, NEWER, "this machine")

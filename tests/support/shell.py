@@ -1,0 +1,118 @@
+"""Runs the commands and writes the files that a page of the documentation shows."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+LINK = re.compile(r"peerloom:\w+…?")
+FILE = re.compile(r"# ([\w./-]+\.\w+)\n")
+DEADLINE_S = 240.0
+
+
+@dataclass(frozen=True)
+class Step:
+    """A command to type, or a file to write."""
+
+    command: str = ""
+    file: str = ""
+    text: str = ""
+
+
+def steps(page: str) -> Iterator[Step]:
+    for kind, text in BLOCK.findall(page):
+        if kind == "console":
+            for line in text.splitlines():
+                if line.startswith("$ "):
+                    yield Step(command=line.removeprefix("$ "))
+        else:
+            named = FILE.match(text)
+            assert named is not None, f"a {kind} block without its file's name:\n{text}"
+            yield Step(file=named[1], text=text[named.end() :])
+
+
+class Shell:
+    """Runs the steps in a folder; a peer that joins stays in the background."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+        self.environment = {**os.environ, "OMP_NUM_THREADS": "1", "PATH": path}
+        self.peers: dict[str, subprocess.Popen[bytes]] = {}
+
+    def run(self, step: Step) -> str:
+        """Run one step and return its output."""
+        if step.file:
+            (self.folder / step.file).write_text(step.text)
+            return ""
+        if step.command.startswith("mkdir first"):
+            self.folder = self.folder / "first"
+            self.folder.mkdir()
+            return ""
+        if step.command.startswith("peer join"):
+            return self._join(step.command)
+        ended = subprocess.run(
+            ["bash", "-c", self._with_link(step.command)],
+            cwd=self.folder,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            timeout=DEADLINE_S,
+            check=False,
+        )
+        assert ended.returncode == 0, f"$ {step.command}\n{ended.stdout}{ended.stderr}"
+        return ended.stdout
+
+    def stop_peers(self) -> None:
+        """Send every peer a Ctrl-C; each saves and exits with status 0."""
+        for name, peer in self.peers.items():
+            if peer.poll() is None:
+                peer.send_signal(signal.SIGINT)
+            assert peer.wait(DEADLINE_S) == 0, self._log(name)
+
+    def close(self) -> None:
+        """Kill all peers that are left."""
+        for peer in self.peers.values():
+            peer.kill()
+            peer.wait()
+
+    def until(self, name: str, condition: Callable[[str], bool]) -> str:
+        """Wait for a condition of a peer's output, and return the output."""
+        end = time.monotonic() + DEADLINE_S
+        while not condition(self._log(name)):
+            assert self.peers[name].poll() in (None, 0) and time.monotonic() < end, self._log(name)
+            time.sleep(0.2)
+        return self._log(name)
+
+    def _join(self, command: str) -> str:
+        """Start a peer in the background, and wait until it has trained a round or finished its run."""
+        name = command.split("--home ")[1].split()[0]
+        alone = not LINK.search(command)
+        with self._path(name).open("wb") as log:
+            self.peers[name] = subprocess.Popen(
+                ["bash", "-c", f"exec {self._with_link(command)} --no-lan"],
+                cwd=self.folder,
+                env=self.environment,
+                stdout=log,
+                stderr=log,
+            )
+        done = re.compile(r"round \d+: loss .*" if alone else r"round \d+: loss .*, [1-9]\d* exchange")
+        return self.until(name, lambda log: bool(done.search(log)) or "stopped" in log)
+
+    def _with_link(self, command: str) -> str:
+        """Replace the join link of the page by the one that the peer "ann" has printed."""
+        return LINK.sub(lambda _: LINK.findall(self._log("ann"))[0], command)
+
+    def _path(self, name: str) -> Path:
+        return self.folder / f"{name}.log"
+
+    def _log(self, name: str) -> str:
+        return self._path(name).read_text() if self._path(name).exists() else ""
