@@ -278,7 +278,7 @@ def run_histories(machine: type[Histories], count: int, derandomize: bool = True
         report_multiple_bugs=False,
         suppress_health_check=list(HealthCheck),
     )
-    run_state_machine_as_test(machine, settings=options)  # type: ignore[no-untyped-call]
+    run_state_machine_as_test(machine, settings=options)
 
 
 @pytest.mark.parametrize("count", [60, pytest.param(10_000, marks=pytest.mark.slow)])
