@@ -88,6 +88,7 @@ WIDTH = 120
     type=click.Path(path_type=Path),
     help="New folder for the manifest and the homes of all peers.  [default: a temporary one, removed on success]",
 )
+@option("--device", default="auto", metavar="NAME", help="Shared by all peers: auto, cpu, cuda, cuda:1 or mps.")
 @option("--json", is_flag=True, help="Print the results as one JSON object.")
 def command(
     peers: int,
@@ -100,6 +101,7 @@ def command(
     inner: str | None,
     seed: int | None,
     home: Path | None,
+    device: str,
     json: bool,
 ) -> None:
     """Train one model with several daemons on this machine, and print the results.
@@ -120,7 +122,7 @@ def command(
         length = f"{counted(peers, 'peer')} for {counted(run.rounds, 'round')}"
         click.echo(f"training {run.model} with {length}; their homes are in {home}", err=True)
         with Progress(errors, run.rounds) as progress:
-            report = run_swarm(run, peers, home.absolute(), progress.show, init)
+            report = run_swarm(run, peers, home.absolute(), progress.show, init, device)
         if report.failures:
             stack.pop_all()  # keep the logs
     if json:

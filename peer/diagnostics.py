@@ -114,18 +114,15 @@ def check_device(name: str, gpus: Sequence[str] | None = None) -> Finding:
 
     gpus: names of the NVIDIA GPUs in this machine; None: ask the driver.
     """
-    import torch
-
-    from peer.training.device import choose_backend
+    from peer.training.device import choose_backend, unused_gpu_warning
 
     try:
         backends = [choose_backend(each) for each in name.split(",")]
     except ConfigError as error:
         return Finding("device", "error", str(error))
     gpus = installed_gpus() if gpus is None else gpus
-    if name == "auto" and gpus and backends[0].device.type == "cpu":
-        advice = "update the NVIDIA driver" if torch.version.cuda else f"install one for CUDA: {_REINSTALL}"
-        return Finding("device", "warning", f"this torch cannot use the {gpus[0]}, only the CPU; {advice}")
+    if warning := unused_gpu_warning(name, backends[0].device, gpus):
+        return Finding("device", "warning", warning)
     return Finding("device", "ok", ", ".join(map(str, backends)))
 
 

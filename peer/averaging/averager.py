@@ -48,7 +48,7 @@ from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
 from peer.net.base import Stream, cancel_tasks
 from peer.training.loop import TrainingLoop
-from peer.wire.peer_pb2 import Answer, Inquiry, Message, Offer
+from peer.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 
 MAX_ACTIVE = 3
 """Exchanges at once, so that a slow partner does not keep this peer from averaging with others."""
@@ -243,6 +243,9 @@ class Averager:
             exchange.mark_lost("unreachable", str(error))
         except ProtocolError as error:
             exchange.mark_lost(error.reason, error.detail)
+            if exchange.stream is not None and exchange.driver is None:  # a driver sends the reason itself
+                with suppress(Unreachable):
+                    await exchange.stream.send(Message(abort=Abort(reason=error.reason, detail=error.detail)), ANSWER_S)
         finally:
             self._conclude(exchange)
             if exchange.stream is not None:

@@ -9,14 +9,28 @@ On a GPU, reads run on a stream of their own (`peer.training.step_queue.SideStre
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
 
 from peer.core.divergence import WeightSample
 from peer.core.state import State, shapes_of
+from peer.errors import ProtocolError
+from peer.training.device import is_out_of_memory
 from peer.training.step_queue import WeightsLock
+
+
+@contextmanager
+def _busy_if_out_of_memory() -> Iterator[None]:
+    """Abort the exchange for a reason that counts against neither peer."""
+    try:
+        yield
+    except (RuntimeError, MemoryError) as error:
+        if not is_out_of_memory(error):
+            raise
+        raise ProtocolError("busy", "this peer's device is out of memory; the exchange is tried again later") from None
 
 
 class WeightsView:
@@ -36,6 +50,7 @@ class WeightsView:
         """Parameter name → number of elements."""
         return {name: weight.numel() for name, weight in self._state.weights.items()}
 
+    @_busy_if_out_of_memory()
     def read(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:
         """Return function(weight) in float32 on the CPU.
 
@@ -47,6 +62,7 @@ class WeightsView:
         with torch.cuda.stream(self._lock.side.stream):
             return found.float().cpu()  # waits for a GPU, but no longer holds the lock
 
+    @_busy_if_out_of_memory()
     def read_momentum(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:
         """Return function(outer momentum) in float32 on the CPU.
 

@@ -25,6 +25,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from itertools import groupby
 from math import prod
 
 import torch
@@ -361,13 +362,14 @@ class ModelDelta:
     def add_(self, weight: float, *models: Tensors) -> None:
         """Add weight × C in place, to one or several models of the same shapes (weights, anchor).
 
-        It is computed where the first model is.
+        It is computed where the first model is; an offloaded tensor is copied there and back once for all its slices.
         """
-        for delta in self.tensors:
-            device = models[0][delta.part.name].device
+        for name, group in groupby(self.tensors, lambda delta: delta.part.name):
+            deltas = list(group)
             for model in models:
-                with on_device(model[delta.part.name], device) as tensor:
-                    delta.add_(tensor, weight)
+                with on_device(model[name], models[0][name].device) as tensor:
+                    for delta in deltas:
+                        delta.add_(tensor, weight)
 
     def norm(self) -> float:
         """Return the L2 norm of C over all tensors."""

@@ -61,8 +61,8 @@ def adamw(weights: Tensors, inner: Inner) -> torch.optim.Optimizer:
         lr=inner.lr,
         betas=(inner.beta1, inner.beta2),
         eps=inner.epsilon,
-        # On a CPU the fused step reads memory once instead of a dozen times; elsewhere torch's default is as good.
-        fused=all(weight.device.type == "cpu" for weight in weights.values()),
+        # On a CPU the fused step reads memory once instead of a dozen times; elsewhere None selects foreach.
+        fused=all(weight.device.type == "cpu" for weight in weights.values()) or None,
     )
 
 

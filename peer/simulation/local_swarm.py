@@ -199,15 +199,21 @@ def _finite(value: float | None) -> float | None:
 
 
 def run_swarm(
-    run: Manifest, peers: int, folder: Path, show: Callable[[Sequence[LocalPeer]], None], init: Path | None = None
+    run: Manifest,
+    peers: int,
+    folder: Path,
+    show: Callable[[Sequence[LocalPeer]], None],
+    init: Path | None = None,
+    device: str = "auto",
 ) -> Report:
     """Train a run with several daemons on this machine and evaluate the result. Ctrl-C ends the training early.
 
     folder: empty or missing; gets the manifest, and a home for each process. show: called with all peers several times
     a second. init: folder of the run's initial weights, if it has any. Raises `ConfigError` before any process is
     started, and `Unreachable` if the bootstrap node does not start. All processes have ended when this returns, and end
-    when this process is killed.
+    when this process is killed. device: shared by all daemons and the evaluation.
     """
+    chosen = choose_device(device)
     heldout = heldout_tokens(run)
     if folder.is_dir() and any(folder.iterdir()):
         raise ConfigError(f"folder '{folder}' is not empty; give --home a new one for this swarm")
@@ -222,12 +228,13 @@ def run_swarm(
         bootstrap = children.start("bootstrap", "bootstrap", "--port", "0", "--announce", LOOPBACK)
         address = _bootstrap_address(bootstrap, interrupts)
         arguments = ["--run", str(manifest), "--bootstrap", address, "--announce", LOOPBACK]
+        arguments += ["--device", device, "--no-compile"]  # every daemon would compile at the same time
         arguments += [] if init is None else ["--init", str(init.absolute())]
         _train(children, several, arguments, interrupts, show)
         failures = [f"peer {p.number} failed at round {p.status.round}: {p.error}" for p in several if p.error]
         failures += _end_bootstrap(children, bootstrap)
     torch.set_num_threads(threads)  # with one thread per core, other programs on this machine would slow it down a lot
-    assessment = measure_losses(run, heldout, _weights(run, several), choose_device("auto"), init)
+    assessment = measure_losses(run, heldout, _weights(run, several), chosen, init)
     return Report(run.rounds, several, assessment, time.monotonic() - began, tuple(failures))
 
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -12,6 +16,9 @@ DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 _BF16_CAPABILITY, _TENSOR_CORE_CAPABILITY = (8, 0), (7, 0)
 """Lowest CUDA compute capability with bfloat16 and with tensor cores for float16."""
+
+_CUDA_13_CAPABILITY = (7, 5)
+"""Lowest compute capability that torch's default build has kernels for."""
 
 
 @dataclass(frozen=True)
@@ -31,32 +38,72 @@ class Backend:
 
 
 def choose_device(name: str) -> torch.device:
-    """Return a device by name; "auto" is CUDA or the CPU. Raises `ConfigError` if this machine does not have it.
+    """Return a device by name; "auto" is CUDA if torch supports the GPU, else the CPU.
 
     An Apple GPU has to be asked for: torch may crash when several threads use it.
+
+    Raises:
+        ConfigError: If torch cannot run a kernel on the device.
     """
     best = "cuda" if torch.cuda.is_available() else "cpu"
-    if name == "auto":
-        return torch.device(best)
     try:
-        device = torch.device(name)
-        torch.empty(1, device=device)
+        device = torch.device(best if name == "auto" else name)
+        torch.ones(1, device=device).item()  # allocation alone succeeds even without kernels for the GPU
     except (RuntimeError, AssertionError) as error:
         reason = str(error).splitlines()[0]
-        raise ConfigError(f"--device {name}: {reason}; this machine has {best}, use --device {best}") from None
+        if is_out_of_memory(error):
+            raise memory_error(device, "torch to start") from None
+        if name == "auto":
+            return torch.device("cpu")
+        other = "cpu" if name in (best, f"{best}:0") else best
+        advice = _installation_advice(device) if "no kernel image" in reason else f"use --device {other}"
+        raise ConfigError(f"--device {name}: {reason}; {advice}") from None
     return device
+
+
+def unused_gpu_warning(name: str, device: torch.device, gpus: Sequence[str]) -> str | None:
+    """Return a warning if the name "auto" resolved to the CPU although the NVIDIA driver lists ``gpus``."""
+    if name != "auto" or device.type != "cpu" or not gpus or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return None
+    return f"this torch cannot use the {gpus[0]}, only the CPU; {_installation_advice(torch.device('cuda'))}"
+
+
+def _installation_advice(gpu: torch.device) -> str:
+    install, version = f"{sys.executable} -m pip install", torch.__version__.partition("+")[0]
+    cuda_12 = f"{install} torch=={version}+cu126 --index-url https://download.pytorch.org/whl/cu126"
+    if torch.cuda.is_available() and torch.cuda.get_device_capability(gpu) < _CUDA_13_CAPABILITY:
+        return f"install the build for older GPUs: {cuda_12}"
+    if torch.version.cuda and not torch.cuda.is_available():
+        return f"update the NVIDIA driver for CUDA {torch.version.cuda}, or install the build for older ones: {cuda_12}"
+    return f"install a current build for CUDA: {install} --force-reinstall torch"
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether an error is a failed allocation; torch has an exception class only for GPUs."""
+    return isinstance(error, (torch.OutOfMemoryError, MemoryError)) or any(
+        words in str(error) for words in ("out of memory", "not enough memory", "can't allocate memory", "ALLOC_FAILED")
+    )
+
+
+def memory_error(device: torch.device, purpose: str) -> ConfigError:
+    """Return the error for a lack of memory that cannot be worked around."""
+    return ConfigError(
+        f"{device} has too little memory for {purpose}; close other programs that use it, or choose another --device "
+        "or a smaller model"
+    )
 
 
 def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None) -> Backend:
     """Return device and precision; raises `ConfigError` as `choose_device` does.
 
     name: of the device. dtype: a key of `DTYPES`, or "auto" for `default_dtype`. compiled: None compiles on GPUs with
-    tensor cores, where it saves most.
+    tensor cores, where it saves most, if the C compiler that Triton needs is installed.
     """
     device = choose_device(name)
     capability = torch.cuda.get_device_capability(device) if device.type == "cuda" else None
     if compiled is None:
-        compiled = capability is not None and capability >= _TENSOR_CORE_CAPABILITY
+        has_compiler = any(map(shutil.which, (os.environ.get("CC", "gcc"), "clang")))
+        compiled = has_compiler and capability is not None and capability >= _TENSOR_CORE_CAPABILITY
     return Backend(device, default_dtype(capability) if dtype == "auto" else DTYPES[dtype], compiled)
 
 

@@ -27,7 +27,8 @@ from peer.data.sampler import Ints, Tokens, heldout_batches
 from peer.models import causal_lm
 from peer.models.causal_lm import initial_weights
 from peer.models.tokenizer import Tokenizer
-from peer.training.gradient_accumulation import MICRO_TOKENS
+from peer.training.device import Backend
+from peer.training.gradient_accumulation import MICRO_TOKENS, batch_loss
 
 COMPARED_TOKENS, MIN_WINDOWS = 16384, 8
 """Size of the sample on which peers are compared, and the least number of windows, for models with long sequences."""
@@ -101,7 +102,7 @@ def evaluate(
     total, count, size_bytes, reported_s = 0.0, 0, 0, time.monotonic()
     for batch in heldout_batches(tokens, length, batch_size, windows):
         targets = batch[:, 1:]
-        total += _mean_loss(model, batch, device) * targets.size
+        total += batch_loss(model, batch, Backend(device), len(batch)) * targets.size
         count += targets.size
         size_bytes += int(tokenizer.sizes[targets].sum())
         if time.monotonic() - reported_s > PROGRESS_S:
@@ -114,13 +115,8 @@ def evaluate(
 def mean_loss(model: nn.Module, batches: Sequence[Ints], device: torch.device) -> float:
     """Return the mean loss in nats per token over batches of windows, each (sequences, length + 1) token ids."""
     model.eval()
-    total = sum(_mean_loss(model, batch, device) * len(batch) for batch in batches)
+    total = sum(batch_loss(model, batch, Backend(device), len(batch)) * len(batch) for batch in batches)
     return total / sum(map(len, batches))
-
-
-def _mean_loss(model: nn.Module, batch: Ints, device: torch.device) -> float:
-    windows = torch.from_numpy(batch).to(device)
-    return float(causal_lm.loss(model, windows[:, :-1], windows[:, 1:]))
 
 
 # ---------------------------------------------------------------- several peers
@@ -204,7 +200,8 @@ class HeldOutComparison:
     @torch.no_grad()
     def _loss(self, weights: Tensors) -> float:
         parameters = causal_lm.trained_parameters(self._model)
-        if self._last_loss is None or not all(torch.equal(weights[name], each) for name, each in parameters.items()):
+        unchanged = (torch.equal(weights[name].to(each.device), each) for name, each in parameters.items())
+        if self._last_loss is None or not all(unchanged):
             for name, parameter in parameters.items():
                 parameter.copy_(weights[name])
             self._last_loss = mean_loss(self._model, self._windows, self._device)

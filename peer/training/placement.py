@@ -25,6 +25,7 @@ from torch.utils._pytree import tree_leaves
 
 from peer.config.run import Manifest
 from peer.models import causal_lm
+from peer.models.loss import NextTokenLoss, fuse_rms_norms
 from peer.optim.inner import Inner
 from peer.optim.lordo import is_hidden_matrix, low_rank_state
 from peer.training.device import Backend
@@ -134,7 +135,7 @@ class PartwiseOptimizer(torch.optim.Optimizer):
     """Another optimizer's steps, taken for a part of the weights at a time, so that its state is needed in parts.
 
     The result is the same, since each weight has its own state. offloaded: weights whose state lies in main memory. A
-    step frees the gradients.
+    step frees the gradients. If it raises, some weights are not updated, but the state remains usable.
     """
 
     def __init__(
@@ -150,16 +151,36 @@ class PartwiseOptimizer(torch.optim.Optimizer):
         gradients = {weight: weight.grad for weight in self._weights if weight.grad is not None}
         for weight in gradients:
             weight.grad = None
-        for part in _in_parts(list(gradients)):
-            kept = {weight: dict(self.state[weight]) for weight in part if weight in self._offloaded}
-            for weight in part:
-                weight.grad = gradients.pop(weight)
-            for weight, slots in kept.items():
-                self.state[weight].update({slot: _copied(tensor, weight) for slot, tensor in slots.items()})
+        try:
+            for part in _in_parts(list(gradients)):
+                for weight in part:
+                    weight.grad = gradients.pop(weight)
+                self._step_part(part)
+        finally:
+            if self._offloaded and (device := self._weights[0].device).type == "cuda":
+                event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+                torch.cuda.current_stream(device).record_event(event).synchronize()  # the CPU may read the state next
+
+    def _step_part(self, part: list[Tensor]) -> None:
+        kept = {weight: dict(self.state.get(weight, {})) for weight in part}
+        offloaded = [weight for weight in part if weight in self._offloaded]
+        try:
+            for weight in offloaded:
+                self.state[weight] = {slot: _copied(tensor, weight) for slot, tensor in kept[weight].items()}
             self._optimizer.step()
-            for weight, slots in kept.items():
-                for slot, tensor in self.state[weight].items():
-                    self.state[weight][slot] = slots[slot].copy_(tensor) if slot in slots else to_main_memory(tensor)
+            for weight in offloaded:
+                slots = kept[weight]
+                self.state[weight] = {
+                    slot: slots[slot].copy_(tensor, non_blocking=True) if slot in slots else to_main_memory(tensor)
+                    for slot, tensor in self.state[weight].items()
+                }
+        except (RuntimeError, MemoryError):
+            for weight in part:  # discard half-initialized state, and the device's copies of offloaded state
+                self.state[weight] = kept[weight]
+                if not kept[weight]:
+                    del self.state[weight]
+            raise
+        finally:
             for weight in part:
                 weight.grad = None
 
@@ -204,11 +225,12 @@ def trace_pass(
 
     with FakeTensorMode():
         model = causal_lm.build_on_meta(config, "cpu")
+        fuse_rms_norms(model)
         tokens = torch.zeros(sequences, length, dtype=torch.int64)
         with observer:
             with torch.autocast("cpu", dtype, enabled=dtype is not torch.float32):
-                loss = causal_lm.loss(model, tokens, tokens)
-            loss.backward()  # type: ignore[no-untyped-call]
+                loss = NextTokenLoss(model)(tokens, tokens)
+            loss.backward()
 
 
 class PeakMemory(TorchDispatchMode):  # type: ignore[no-untyped-call]

@@ -18,7 +18,8 @@ from peer.models import causal_lm
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import malloc
-from peer.training.device import Backend, choose_backend
+from peer.system.gpu_usage import installed_gpus
+from peer.training.device import Backend, choose_backend, unused_gpu_warning
 from peer.training.gradient_accumulation import GradientAccumulator
 from peer.training.loss_guard import DeltaCheck, LossGuard
 from peer.training.multi_gpu import DataParallelGradients, WorkerGroup, WorkerTask
@@ -54,6 +55,8 @@ def set_up_training(config: Config, run: Manifest, home: Home, workers: WorkerGr
     """Build the model and open the data; raises `ConfigError`. workers: None if this peer has a single process."""
     device = config.device if workers is None else workers.device(config.device)
     backend = choose_backend(device, config.dtype, config.compile)
+    if warning := unused_gpu_warning(device, backend.device, installed_gpus()):
+        logger.warning("%s", warning)
     if backend.device.type == "cpu":
         malloc.keep_freed_memory()
     tokenizer, length = run.load_tokenizer(), run.data.sequence_length

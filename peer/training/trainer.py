@@ -5,6 +5,7 @@ The trainer owns the `State`: its weights are the model's parameters, its inner 
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from peer.optim.inner import Inner, amended_lr_factor
 from peer.optim.lordo import Lordo, adamw, state_bytes
 from peer.optim.muon import Muon, sensitivity
 from peer.optim.outer import outer_step
+from peer.training.device import is_out_of_memory, memory_error
 from peer.training.gradient_accumulation import GradientAccumulator
 from peer.training.placement import PartwiseOptimizer, Placement
 from peer.training.step_queue import WeightsLock
@@ -34,8 +36,13 @@ MAX_REPLAYED_ROUNDS = 64
 MIN_STEP_S = 0.001
 """No hardware takes an inner step faster. This bounds the round of a run whose rounds are counted in steps."""
 
+MAX_FAILED_UPDATES = 3
+"""Consecutive optimizer steps that may run out of memory."""
+
 ON_DEVICE = Placement()
 """All of the state lies where the weights are."""
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -105,7 +112,7 @@ class Trainer:
         )
         self.limits = RoundLimits(run.exchange.max_lag, run.round_seconds or MIN_STEP_S * (run.local_steps or 1))
         self.weights_status: WeightsStatus = "initial"
-        self.revision = 0
+        self.revision = self._failed_updates = 0
         self._placement, self._optimizer = placement, optimizer_for(run.inner, weights, run.seed)
         offloaded = [weights[name] for name in placement.moved.get("inner", ())]
         self._steps = PartwiseOptimizer(self._optimizer, weights.values(), offloaded)
@@ -280,7 +287,7 @@ class Trainer:
             if self._abandoned or total is None:
                 self.gradients.zero_grad()
                 return False
-            self._update(self.lr)
+            self._try_update()
             self._losses.append(total)
             state.step += 1
             self.weights_status = "trained"
@@ -336,22 +343,40 @@ class Trainer:
         self._scaler = torch.amp.GradScaler(self.device.type, enabled=self.dtype is torch.float16)
         self._scaler.scale(torch.zeros((), device=self.device))
 
+    def _try_update(self) -> None:
+        """Update the weights. Out of memory, drop the rest of the update: repeating it would apply a part twice."""
+        try:
+            self._update(self.lr)
+            self._failed_updates = 0
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            self._failed_updates += 1
+        self.gradients.zero_grad()
+        if len(self._optimizer.state) > self._known_states:  # a weight got its first gradient
+            self._collect_inner_state()
+        if self._failed_updates > MAX_FAILED_UPDATES:
+            raise memory_error(self.device, "the optimizer step")
+        if self._failed_updates:
+            logger.warning("out of memory in the optimizer: step skipped; anchor and outer momentum are on the CPU now")
+            for tensors in (self.state.anchor, self.state.outer["momentum"]):
+                tensors.update({name: tensor.cpu() for name, tensor in tensors.items()})
+            self._reset_scaler()
+
     def _update(self, lr: float) -> None:
         self._scaler.unscale_(self._steps)
         weights = self.state.weights.values()
         norm = nn.utils.clip_grad_norm_(weights, self.run.inner.clip or math.inf)
         # One bad batch must not spoil the weights. A GPU is not asked, which would wait for its backward pass.
         if self.device.type != "cpu" or not norm.isfinite():
+            is_bad = ~norm.isfinite()
             for weight in weights:
                 if weight.grad is not None:
-                    weight.grad.masked_fill_(~norm.isfinite().to(weight.grad.device), 0.0)
+                    weight.grad.masked_fill_(is_bad, 0.0)
         for group in self._optimizer.param_groups:
             group["lr"] = lr
         self._scaler.step(self._steps)
         self._scaler.update()
-        self.gradients.zero_grad()
-        if len(self._optimizer.state) > self._known_states:  # a weight got its first gradient
-            self._collect_inner_state()
 
     def _collect_inner_state(self) -> None:
         """Let `State.inner` refer to the optimizer's tensors, by slot and name."""

@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from peer.models import causal_lm
-from peer.training.gradient_accumulation import GradientAccumulator
+from peer.training.gradient_accumulation import GradientAccumulator, batch_loss
 from peer.training.trainer import Trainer
 from tests.support.messages import collect_messages
-from tests.training.test_trainer import gradients, sequences, tiny, weights
+from tests.training.test_trainer import gradients, limit_memory, sequences, tiny, weights
 
 RUN = tiny()
 WINDOWS = np.random.default_rng(1).integers(0, 256, (4, 17))
@@ -126,3 +126,37 @@ def test_a_model_that_cannot_be_compiled_runs_without(monkeypatch: pytest.Monkey
     assert accumulator.accumulate(WINDOWS) is not None and accumulator.accumulate(WINDOWS) is not None
     assert len(messages) == 1 and "torch.compile failed" in messages[0] and "no such chip" in messages[0]
     assert relative_error(accumulator, scale=2.0) < 1e-6
+
+
+def test_a_compiler_failure_in_the_backward_pass_repeats_the_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_once(weight: Tensor) -> None:
+        hook.remove()
+        raise OSError("no compiler")
+
+    monkeypatch.setattr(torch, "compile", lambda function: function)
+    accumulator = gradients(RUN, compiled=True)
+    weight: Any = next(accumulator.model.parameters())
+    hook = weight.register_post_accumulate_grad_hook(fail_once)
+    assert accumulator.accumulate(WINDOWS) is not None and relative_error(accumulator) < 1e-6
+
+
+def test_the_micro_batch_grows_again_when_memory_is_released(monkeypatch: pytest.MonkeyPatch) -> None:
+    def forward(module: nn.Module, inputs: Any) -> None:
+        if not module.is_gradient_checkpointing:
+            raise MemoryError
+
+    monkeypatch.setattr("peer.training.gradient_accumulation.GROWTH_STEPS", 1)
+    accumulator = gradients(RUN)
+    with accumulator.model.register_forward_pre_hook(forward):
+        accumulator.accumulate(WINDOWS)
+    assert accumulator.micro_batch == 1
+    for _ in range(24):
+        accumulator.accumulate(WINDOWS[:1])
+    assert accumulator.micro_batch == 4 and not accumulator.model.is_gradient_checkpointing
+
+
+def test_evaluation_that_is_out_of_memory_has_the_same_loss_in_smaller_batches() -> None:
+    peer = trainer(torch.float32)
+    expected = peer.gradients.loss(WINDOWS)
+    limit_memory(peer, 1, torch.OutOfMemoryError())
+    assert batch_loss(peer.model, WINDOWS, peer.gradients.backend, 4) == pytest.approx(expected)
