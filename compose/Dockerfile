@@ -11,6 +11,10 @@ ARG PIP_FIND_LINKS
 ARG PIP_NO_INDEX
 ARG TORCH=cpu
 
+# torch.compile needs a C compiler on a GPU.
+RUN if [ "$TORCH" = cuda ]; then \
+        apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -r /var/lib/apt/lists/*; fi
+
 # In a layer of their own, so that a change of the code does not fetch torch again. Every file has to have one of the
 # hashes that are written down there; setuptools is there first, since it builds the few that come as source. pip works
 # from outside, and goes; so do what builds and tests torch and other packages, a sixth of all.

@@ -6,17 +6,18 @@
 x-node: &node
   image: peerloom
   init: true
-  restart: on-failure
+  restart: on-failure:10  # not for ever: a wrong setting fails every time
   stop_grace_period: 2m
   logging: &log  # or what they print would fill the disk in the end
     driver: json-file
     options: {max-size: 10m, max-file: "3"}
   volumes:
     - data:/data
-    - ${RUN:-./run.toml}:/run.toml:ro
+    - {type: bind, source: "${RUN:-./run.toml}", target: /run.toml, read_only: true}
 
 x-peer: &peer
   <<: *node
+  pull_policy: never  # the service bootstrap builds the image
   entrypoint: [python, -P, /opt/peerloom/slot.py]
   depends_on:
     bootstrap:

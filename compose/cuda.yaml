@@ -9,7 +9,7 @@ x-gpus: &gpus
       reservations:
         devices:
           - driver: nvidia
-            count: all
+            count: all  # slot.py assigns one of them to each peer
             capabilities: [gpu]
 
 services:

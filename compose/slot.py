@@ -3,12 +3,16 @@
 Replicas of one service have one volume and names that change. Each takes the first of the folders STEM-1, STEM-2 and
 so on that no other one has, so that keys and checkpoints come back when all containers are made anew. ~/.peerloom leads
 there, which is where `peer` looks. @FILE in the command stands for what the file says.
+
+GPUs are assigned in the same way, by the folders gpu-1, gpu-2 and so on, which all services share.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import shutil
+import subprocess
 import sys
 from itertools import count
 from pathlib import Path
@@ -31,6 +35,17 @@ def take(stem: str) -> Path:
     raise AssertionError
 
 
+def assign_gpu(volume: Path) -> None:
+    """Make a single GPU visible, round-robin over the running containers, unless the user has chosen."""
+    if "CUDA_VISIBLE_DEVICES" in os.environ or not shutil.which("nvidia-smi"):
+        return
+    query = ["nvidia-smi", "--query-gpu=uuid", "--format=csv,noheader"]
+    listed = subprocess.run(query, capture_output=True, text=True, timeout=60, check=False)
+    if listed.returncode == 0 and (gpus := listed.stdout.split()):
+        number = int(take(str(volume / "gpu")).name.removeprefix("gpu-"))
+        os.environ["CUDA_VISIBLE_DEVICES"] = gpus[(number - 1) % len(gpus)]
+
+
 def spelled(word: str) -> str:
     """Return a word of the command, @FILE replaced."""
     return Path(word[1:]).read_text().strip() if word.startswith("@") else word
@@ -41,6 +56,7 @@ def main(stem: str, *command: str) -> None:
     home = Path.home() / ".peerloom"
     home.unlink(missing_ok=True)  # of an earlier start of this container
     home.symlink_to(take(stem))
+    assign_gpu(Path(stem).parent)
     words = [spelled(word) for word in command]
     os.execvp(words[0], words)
 

@@ -44,7 +44,8 @@ def test_panels_do_not_overlap_and_query_the_provisioned_source() -> None:
 def test_every_mounted_file_exists() -> None:
     for service in read("compose.yaml")["services"].values():
         for volume in service["volumes"]:
-            source = re.sub(r"\$\{\w+:-(.*?)\}", r"\1", volume).split(":")[0]
+            mount = volume if isinstance(volume, str) else volume["source"]
+            source = re.sub(r"\$\{\w+:-(.*?)\}", r"\1", mount).split(":")[0]
             assert source in read("compose.yaml")["volumes"] or (COMPOSE / source).is_file(), volume
 
 

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.compose.swarm import COMPOSE
@@ -30,7 +31,11 @@ def take(tmp_path: Path) -> Iterator[Take]:
         (tmp_path / name).mkdir(exist_ok=True)
         command = [sys.executable, SLOT, str(tmp_path / "volume" / "peer"), sys.executable, "-c", SHOW]
         process = subprocess.Popen(
-            command, env={"HOME": str(tmp_path / name)}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            command,
+            env={"HOME": str(tmp_path / name), "PATH": str(tmp_path)},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
         started.append(process)
         assert process.stdout is not None
@@ -70,3 +75,16 @@ def test_an_argument_with_at_is_the_content_of_a_file(tmp_path: Path) -> None:
     command = [sys.executable, SLOT, str(tmp_path / "peer"), *echo]
     done = subprocess.run(command, env={"HOME": str(tmp_path)}, capture_output=True, text=True, check=True)
     assert done.stdout == "--bootstrap /dns/bootstrap/tcp/7700\n"
+
+
+def test_gpus_are_assigned_in_turn_and_a_freed_one_is_used_again(take: Take, tmp_path: Path) -> None:
+    def gpu_of(process: subprocess.Popen[str]) -> str:
+        return str(psutil.Process(process.pid).environ()["CUDA_VISIBLE_DEVICES"])
+
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho GPU-a\necho GPU-b\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    processes = [take(name)[0] for name in "abc"]
+    assert list(map(gpu_of, processes)) == ["GPU-a", "GPU-b", "GPU-a"]
+    processes[0].kill()
+    processes[0].wait()
+    assert gpu_of(take("d")[0]) == "GPU-a"
