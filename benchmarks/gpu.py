@@ -30,11 +30,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when it is run a
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks.harness import Report, log, run_benchmark, run_in_process
+from benchmarks.step import plain_step
 from peer.averaging.weights_view import WeightsView
 from peer.config.daemon import Config
 from peer.config.run import Manifest
@@ -51,7 +52,7 @@ from peer.core.compression import (
 from peer.core.state import State, Tensors
 from peer.core.warm_start import Allocation, initial_bases, initial_warm_starts
 from peer.export import checkpoint_weights, load_model, write_model
-from peer.models.causal_lm import build_model, loss, trained_parameters
+from peer.models.causal_lm import build_model, trained_parameters
 from peer.monitoring.event_log import EventLog
 from peer.optim.lordo import adamw
 from peer.optim.outer import initial_momentum, outer_step
@@ -388,11 +389,11 @@ def measure_training(model: str, backend: Backend, folder: Path) -> dict[str, An
         "main_memory_bytes": sum(each.nbytes for each in tensors_of(trainer.state) if each.device.type != device.type),
     }
     trainer.close()
-    network, micro_batch = trainer.model, trainer.micro_batch
+    micro_batch = trainer.micro_batch
     del trainer
     details = f"{ours:,.0f} tokens/s, MFU {found['mfu']:.0%}"
     try:
-        plain = run.tokens_per_step / seconds_per_call(plain_step(network, run, backend, micro_batch), device)
+        plain = run.tokens_per_step / seconds_per_call(plain_step(run, backend, micro_batch), device)
         found["plain_tokens_per_s"] = plain
         details += f", {ours / plain:.0%} of a plain loop"
     except torch.cuda.OutOfMemoryError:
@@ -407,25 +408,6 @@ def tensors_of(state: State) -> list[Tensor]:
     """Return the tensors that may lie in main memory, without the optimizer's counts of steps."""
     slots = (state.anchor, *state.outer.values(), *state.inner.values())
     return [tensor for slot in slots for tensor in slot.values() if tensor.ndim]
-
-
-def plain_step(network: nn.Module, run: Manifest, backend: Backend, micro_batch: int) -> Callable[[], None]:
-    """Return a step of an ordinary training loop, with one batch in the device's memory."""
-    device, dtype = backend.device, backend.dtype
-    optimizer = torch.optim.AdamW(network.parameters(), lr=1e-5, fused=device.type != "mps")
-    tokens = torch.randint(run.config["vocab_size"], (run.data.batch, run.data.sequence_length + 1), device=device)
-    compute = torch.compile(loss) if backend.compiled else loss
-
-    def step() -> None:
-        for part in torch.split(tokens, micro_batch):
-            with torch.autocast(device.type, dtype, enabled=dtype is not torch.float32):
-                mean = compute(network, part[:, :-1], part[:, 1:]) * (len(part) / len(tokens))
-            mean.backward()  # type: ignore[no-untyped-call]
-        nn.utils.clip_grad_norm_(network.parameters(), 1.0)
-        optimizer.step()
-        optimizer.zero_grad(set_to_none=True)
-
-    return step
 
 
 def flops_per_token(run: Manifest) -> float:

@@ -33,6 +33,7 @@ COMMANDS = (
     "reach",
     "scale",
     "stall",
+    "step",
     "storm",
     "time_to_loss",
     "train",

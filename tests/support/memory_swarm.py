@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
@@ -22,6 +23,7 @@ from tests.support.messages import collect_messages
 # The threads that train have the priority of the tests beside them; else they take minutes on a busy machine.
 loop.lower_priority = lambda level=0: None  # type: ignore[attr-defined]
 
+DEVICE = os.environ.get("PEER_TEST_DEVICE", "cpu")
 DEADLINE_S = 180.0
 CORPUS = Path(__file__).with_name("chapter.txt")
 """50 kB of text: every daemon reads its corpus anew, and a novel takes half a second."""
@@ -61,7 +63,7 @@ class MemorySwarm:
         """Start a daemon; the task returns how it ended."""
         home = home or Home(self.folder / name)
         home.create()
-        config = Config(home=home.path, **{"device": "cpu", **settings})
+        config = Config(home=home.path, **{"device": DEVICE, **settings})
         network = network or self._network(self.hub, name)
         events = EventLog(home.events, self._records[name].append)
         daemon = Daemon(config, run or self.run, home, network, events)

@@ -1,0 +1,160 @@
+#!/usr/bin/env python3
+"""How much time and memory does an inner step take, relative to a nanoGPT-style loop?
+
+README.md in this folder explains the table.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from argparse import ArgumentParser, Namespace
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when it is run as a file
+
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.nn import functional
+
+from benchmarks.harness import Report, alternate, log, ratio_with_spread, run_benchmark
+from peer.config.daemon import Config
+from peer.config.run import Manifest
+from peer.models.causal_lm import config_settings
+from peer.storage.home import Home
+from peer.training.device import Backend
+from peer.training.placement import PeakMemory, pass_bytes
+from peer.training.setup import set_up_training
+
+TRACED = ("gpt2", "gpt-125m")
+COLUMNS = {
+    "model": ("model", ""),
+    "batch": ("batch", ""),
+    "method": ("method", ""),
+    "time ratio": ("ratio", ".2f"),
+    "lowest": ("lowest_ratio", ".2f"),
+    "highest": ("highest_ratio", ".2f"),
+    "plain GB": ("plain_gb", ".2f"),
+    "peerloom GB": ("gb", ".2f"),
+    "memory ratio": ("memory_ratio", ".2f"),
+}
+
+
+class Block(nn.Module):
+    """A transformer block of GPT-2."""
+
+    def __init__(self, width: int, heads: int) -> None:
+        super().__init__()
+        self.heads = heads
+        self.qkv, self.out = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 3 * width)), nn.Linear(width, width)
+        self.mlp = nn.Sequential(
+            nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width)
+        )
+
+    def forward(self, x: Tensor) -> Any:
+        """Transform (batch, length, width) hidden states."""
+        q, k, v = (each.unflatten(2, (self.heads, -1)).transpose(1, 2) for each in self.qkv(x).chunk(3, dim=2))
+        x = x + self.out(functional.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2))
+        return x + self.mlp(x)
+
+
+class PlainGpt(nn.Module):
+    """GPT-2 in plain PyTorch, with the depth, width and vocabulary of a run's model."""
+
+    def __init__(self, run: Manifest) -> None:
+        super().__init__()
+        config = config_settings(run.config)
+        width, heads = config.hidden_size, config.num_attention_heads
+        self.embedding = nn.Parameter(0.02 * torch.randn(config.vocab_size, width))
+        self.positions = nn.Parameter(0.02 * torch.randn(run.data.sequence_length, width))
+        self.body = nn.Sequential(*(Block(width, heads) for _ in range(config.num_hidden_layers)), nn.LayerNorm(width))
+
+    def forward(self, windows: Tensor) -> Tensor:
+        """Return the mean loss of (batch, length + 1) token ids."""
+        hidden = self.body(functional.embedding(windows[:, :-1], self.embedding) + self.positions)
+        logits = functional.linear(hidden, self.embedding)
+        return functional.cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())
+
+
+def plain_step(run: Manifest, backend: Backend, micro_batch: int) -> Callable[[], None]:
+    """Return a training step of `PlainGpt` with fused AdamW, on one batch in the device's memory."""
+    device, dtype = backend.device, backend.dtype
+    model = PlainGpt(run).to(device)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5, fused=device.type != "mps")
+    tokens = torch.randint(run.config["vocab_size"], (run.data.batch, run.data.sequence_length + 1), device=device)
+    loss = torch.compile(model) if backend.compiled else model
+
+    def step() -> None:
+        for part in torch.split(tokens, micro_batch):
+            with torch.autocast(device.type, dtype, enabled=dtype is not torch.float32):
+                mean = loss(part) * (len(part) / len(tokens))
+            mean.backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad(set_to_none=True)
+
+    return step
+
+
+def main() -> None:
+    """Parse, measure, print."""
+    parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--model", default="gpt-10m", help="preset that is timed (default: %(default)s)")
+    parser.add_argument("--pairs", type=int, default=5, help="steps of each (default: %(default)s)")
+    run_benchmark(parser, measure)
+
+
+def measure(options: Namespace, folder: Path) -> Report:
+    """Return a row for the timed preset, and one for each traced one."""
+    rows = []
+    for number, name in enumerate((options.model, *TRACED)):
+        log(name)
+        run = Manifest.preset(name)
+        row = trace_passes(run) if number else time_steps(run, options.pairs, folder)
+        batch = f"{run.data.batch} × {run.data.sequence_length}"
+        rows.append({"model": name, "batch": batch, "memory_ratio": row["gb"] / row["plain_gb"], **row})
+    return Report("An inner step relative to a nanoGPT-style loop, in eager mode", COLUMNS, rows)
+
+
+def time_steps(run: Manifest, pairs: int, folder: Path) -> dict[str, Any]:
+    """Take steps of both in turns, each with the whole batch in one pass as on a GPU."""
+
+    def cpu_s(step: Callable[[], object]) -> float:
+        began_s = time.thread_time()
+        step()
+        return time.thread_time() - began_s
+
+    def peak_gb(step: Callable[[], object]) -> float:
+        with PeakMemory() as memory:
+            step()
+        return float(memory.peak_bytes / 1e9)
+
+    run = replace(run, data=replace(run.data, corpus=("moby-dick",), shards=1))
+    trainer = set_up_training(Config(home=folder, device="cpu"), run, Home(folder)).trainer
+    trainer.gradients.micro_batch = run.data.batch
+    plain = plain_step(run, trainer.gradients.backend, run.data.batch)
+    peaks = {"plain_gb": peak_gb(plain), "gb": peak_gb(trainer.step)}  # also the warm-up
+    times = alternate(lambda: cpu_s(plain), lambda: cpu_s(trainer.step), pairs)
+    trainer.close()
+    return {"method": "run, fp32", **peaks, **ratio_with_spread(times)}
+
+
+def trace_passes(run: Manifest) -> dict[str, Any]:
+    """Count the memory of a forward and backward pass of both on fake tensors."""
+    batch, length = run.data.batch, run.data.sequence_length
+    with FakeTensorMode():
+        model, windows = PlainGpt(run), torch.zeros(batch, length + 1, dtype=torch.int64)
+        with PeakMemory() as memory:
+            with torch.autocast("cpu", torch.bfloat16):
+                loss = model(windows)
+            loss.backward()
+    peak_bytes = pass_bytes(run.config, batch, length, torch.bfloat16)
+    return {"method": "traced, bf16", "plain_gb": memory.peak_bytes / 1e9, "gb": peak_bytes / 1e9}
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,231 @@
+"""Tests that need the device "twin" in their process; test_second_device.py runs them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from click.testing import CliRunner
+
+from peer.cli.main import group
+from peer.config.run import Manifest
+from peer.core.compression import ModelDelta, TensorDelta, parse_codec
+from peer.core.state import State, all_finite
+from peer.core.warm_start import Allocation, initial_warm_starts
+from peer.diagnostics import check_device
+from peer.errors import ConfigError
+from peer.models import causal_lm
+from peer.storage.home import Home
+from peer.training.device import choose_backend, choose_device
+from peer.training.evaluation import HeldOutComparison
+from peer.training.gradient_accumulation import GradientAccumulator
+from peer.training.placement import Placement
+from peer.training.trainer import Trainer
+from tests.cli.test_compare import write_grid
+from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.second_device import twin
+from tests.support.second_device.twin import CARD, COUNTS
+from tests.swarm.test_nothing_is_lost import RUN, saved_state, start_donor
+from tests.training.test_trainer import sequences, tiny, train
+
+GPU: Any = twin
+SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "vocab_size": 257}
+QWEN3 = SMALL | {"model_type": "qwen3", "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 8}
+
+
+@pytest.fixture(autouse=True)
+def fresh_device(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr("peer.models.loss.CHUNK_LOGITS", 32 * 257)
+    before = dict(vars(CARD))
+    yield
+    vars(CARD).update(before)
+
+
+def trainer(optimizer: str, device: str = "auto", dtype: str = "auto", offloaded: bool = False) -> Trainer:
+    """Return a trainer of a tiny GPT-2 with AdamW, or else of a tiny Qwen3 with the settings of gpt-125m."""
+    run = tiny()
+    if optimizer != "adamw":
+        run = replace(run, config=QWEN3, inner=Manifest.preset("gpt-125m").with_optimizer(optimizer).inner)
+    model = causal_lm.build_model(run.config, run.seed)
+    parts = ("anchor", "momentum") if optimizer == "lordo" else ("anchor", "momentum", "inner")
+    placement = Placement(dict.fromkeys(parts if offloaded else (), tuple(causal_lm.trained_parameters(model))))
+    gradients = GradientAccumulator(model, choose_backend(device, dtype, False), run.data.batch, 16)
+    return Trainer(run, gradients, sequences(run), placement=placement)
+
+
+def test_the_device_refuses_what_cuda_refuses_and_finds_races(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("TWIN_LOG", str(tmp_path / "log"))
+    here, there = torch.ones(4), torch.ones(4, device="twin")
+    for wrong in (lambda: there + here, lambda: torch.equal(here, there), there.numpy):
+        with pytest.raises((RuntimeError, TypeError), match="twin"):
+            wrong()  # type: ignore[no-untyped-call]
+    with GPU.stream(GPU.Stream()):
+        there.sum()
+    assert "race" in (tmp_path / "log").read_text()
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "offloaded"), [("adamw", False), ("muon", False), ("lordo", False), ("muon", True)]
+)
+def test_a_bfloat16_step_has_one_host_sync_and_one_more_if_offloaded(optimizer: str, offloaded: bool) -> None:
+    peer, operations = trainer(optimizer, offloaded=offloaded), set[str]()
+    assert peer.dtype is torch.bfloat16 and peer.step()
+    COUNTS.clear()
+    CARD.before_op = operations.add
+    assert peer.step()
+    assert COUNTS["sync"].total() == 1 + offloaded, COUNTS["sync"]
+    assert "_foreach_addcdiv_" in operations
+
+
+def test_weights_on_the_cpu_are_compared_on_the_device() -> None:
+    here, there = trainer("adamw", "cpu"), trainer("adamw")
+    windows = np.arange(68).reshape(4, 17)
+    comparison = HeldOutComparison(there.model, [windows], there.device)
+    assert comparison.add(here.state.weights) == comparison.average() == pytest.approx(here.gradients.loss(windows))
+
+
+def test_an_offloaded_anchor_is_copied_once_for_all_slices_of_a_delta() -> None:
+    shapes: dict[str, tuple[int, ...]] = {"w": (2048, 1024)}
+    allocation = Allocation(shapes, parse_codec("int8"))
+    parts = allocation.parts(allocation.ranks(initial_warm_starts(shapes), {}))
+    delta = ModelDelta(tuple(TensorDelta(part, torch.ones(part.rows, part.columns), None) for part in parts))
+    anchor = torch.zeros(shapes["w"])
+    COUNTS.clear()
+    delta.add_(0.5, {"w": anchor.to("twin")}, {"w": anchor})
+    assert len(parts) > 1 and COUNTS["down"].total() == anchor.nbytes and (anchor == 0.5).all()
+
+
+def test_a_gpu_without_kernels_is_not_used_and_the_right_build_is_named() -> None:
+    def launch(name: str) -> None:
+        if "empty" not in name:
+            raise RuntimeError("CUDA error: no kernel image is available for execution on the device")
+
+    CARD.capability, CARD.before_op = (6, 1), launch
+    assert choose_device("auto").type == "cpu"
+    for name, level in (("auto", "warning"), ("twin", "error")):
+        finding = check_device(name, ["GTX 1080"])
+        assert finding.level == level and "whl/cu126" in finding.detail
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("optimizer", ["adamw", "lordo", "muon"])
+@pytest.mark.parametrize(("dtype", "offloaded"), [("fp32", True), ("bf16", False), ("fp16", True)])
+def test_training_resumes_on_the_device_with_the_losses_of_the_cpu(optimizer: str, dtype: str, offloaded: bool) -> None:
+    here, there = trainer(optimizer, "cpu"), trainer(optimizer, "twin", dtype, offloaded)
+    train(here, 3)
+    there.load_state(here.state)
+    for peer in (here, there):
+        train(peer, 4)
+    assert there.end_round().loss == pytest.approx(here.end_round().loss, rel=1e-3 if dtype == "fp32" else 1e-2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("optimizer", "dtype", "offloaded"), [("adamw", "fp16", False), ("muon", "bf16", True)])
+def test_training_survives_running_out_of_memory_in_the_optimizer(optimizer: str, dtype: str, offloaded: bool) -> None:
+    def allocate(name: str) -> None:
+        if name == failing and GPU.is_called_from("_update"):
+            raise torch.OutOfMemoryError
+
+    peer = trainer(optimizer, "twin", dtype, offloaded)
+    CARD.before_op = allocate
+    for failing in ("zeros_like", "", "_foreach_sqrt", ""):  # while the state is created, and while it is updated
+        before = {name: weight.detach().cpu() for name, weight in peer.state.weights.items()}
+        train(peer, 1)
+        assert failing or not any(weight.cpu().equal(before[name]) for name, weight in peer.state.weights.items())
+    assert all(anchor.is_cpu for anchor in peer.state.anchor.values())
+    assert all(each.is_cpu == offloaded for each in peer.state.inner["exp_avg"].values())
+    failing = "_foreach_sqrt"
+    with pytest.raises(ConfigError, match="too little memory"):
+        train(peer, 10)
+    assert all_finite(peer.state.weights)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("codec", ["rank2-int4", "int8"])
+async def test_running_out_of_memory_in_exchanges_only_postpones_them(tmp_path: Path, codec: str) -> None:
+    def allocate(name: str) -> None:
+        if GPU.current_stream() is not training_stream:
+            raise torch.OutOfMemoryError
+
+    run, training_stream = tiny_run(rounds=10**6), GPU.current_stream()
+    swarm = MemorySwarm(tmp_path, replace(run, exchange=replace(run.exchange, codec=codec)))
+    CARD.before_op, CARD.free_bytes = allocate, 0  # so all state is offloaded, too
+    swarm.join("ann")
+    swarm.join("ben")
+    await swarm.until(lambda: any("out of memory" in each["detail"] for each in swarm.events("ann", "skip")))
+    CARD.before_op = lambda name: None
+    await swarm.until(lambda: swarm.events("ann", "exchange"))
+    await swarm.train(1, "ann", "ben")
+    reasons = {each["reason"] for name in ("ann", "ben") for each in swarm.events(name, "skip")}
+    await swarm.stop()
+    assert "lost" not in reasons and math.isfinite(swarm.events("ann", "round")[-1]["loss"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("offloaded", [False, True])
+async def test_a_daemon_validates_replaces_its_state_and_recovers_from_nan(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, offloaded: bool
+) -> None:
+    monkeypatch.setattr("peer.training.validator.VALIDATION_SHARE", math.inf)
+    monkeypatch.setattr("peer.training.setup.MAX_SEQUENCES", 4)
+    CARD.free_bytes *= not offloaded
+    swarm = MemorySwarm(tmp_path, replace(RUN, local_steps=2))
+    await swarm.join("ann", rounds=30, device="cpu")
+    await swarm.join("ben", rounds=1)
+    await start_donor(swarm, saved_state(swarm, "ann"))
+    assert (await swarm.join("ben", rounds=1)).round == 31
+    assert saved_state(swarm, "ben", "replaced").round == 1
+    swarm = MemorySwarm(tmp_path, swarm.run)
+    swarm.join("ben", checkpoint="best")
+    for source in ("anchor", "checkpoint"):
+
+        def spoil(state: State, source: str = source) -> None:
+            for tensors in [state.weights] if source == "anchor" else [state.weights, state.anchor]:
+                next(iter(tensors.values())).detach().fill_(math.nan)
+
+        await swarm.train(2, "ben")
+        count = len(swarm.events("ben", "state-decision"))
+        await swarm.daemons["ben"].loop.run_between_steps(spoil, 60)
+        await swarm.until(lambda: swarm.events("ben", "state-decision")[count:])  # noqa: B023
+        assert swarm.events("ben", "state-decision")[count]["source"] == source
+    await swarm.join("joiner", rounds=1, guard=True)
+    await swarm.stop()
+    assert swarm.events("joiner", "start")[0]["how"] == "caught-up"
+    assert all_finite(saved_state(swarm, "ben", "best").weights)
+
+
+def run_command(line: str) -> str:
+    """Run `peer LINE` in this process, which has to use the device; return its output."""
+    COUNTS.clear()
+    result = CliRunner().invoke(group, line.split(), catch_exceptions=False)
+    assert result.exit_code == 0 and COUNTS["op"], result.output
+    return result.stdout
+
+
+@pytest.mark.slow
+def test_eval_export_and_doctor(tmp_path: Path) -> None:
+    async def train_one_round() -> None:
+        await MemorySwarm(tmp_path, RUN).join("ann", rounds=1)
+
+    asyncio.run(train_one_round())
+    home = Home(tmp_path / "ann")
+    home.manifest.write_text(RUN.to_toml())
+    run_command(f"export {tmp_path / 'out'} --home {home.path} --eval")
+    assert json.loads(run_command(f"eval {tmp_path / 'out'} --json"))["loss"] < math.log(257)
+    assert "twin" in run_command(f"doctor --home {home.path}")
+
+
+@pytest.mark.slow
+def test_simulate_and_compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_grid(tmp_path, 16, 'inner = { optimizer = "muon" }\nexchange = { codec = "rank2-int4" }\n')
+    run_command("simulate compare grid.toml")
+    run_command("simulate --peers 2 --rounds 2 --local-steps 1 --data text.txt")

@@ -1,0 +1,52 @@
+"""Executes the GPU code paths in child processes, on the device of tests/support/second_device."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.support.memory_swarm import tiny_run
+from tests.support.process_swarm import DEADLINE_S, run_peer
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture(autouse=True)
+def device_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Give child processes the device; they have to compute on it, without races between streams."""
+    log = tmp_path / "twin.log"
+    monkeypatch.setenv("PYTHONPATH", f"{ROOT / 'tests/support/second_device'}{os.pathsep}{ROOT}")
+    monkeypatch.setenv("TWIN_LOG", str(log))
+    monkeypatch.setenv("PEER_TEST_DEVICE", "twin")
+    monkeypatch.setenv("TORCHDYNAMO_DISABLE", "1")
+    yield log
+    assert set(log.read_text().splitlines()) == {"computed"}
+
+
+def run_tests(*arguments: str) -> None:
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *arguments]
+    assert subprocess.run(command, cwd=ROOT, timeout=DEADLINE_S, check=False).returncode == 0
+
+
+def test_steps_deltas_and_evaluation_run_on_a_second_device() -> None:
+    run_tests("tests/gpu/on_twin.py", "-m", "not slow")
+
+
+@pytest.mark.slow
+def test_daemons_and_commands_run_and_recover_on_a_second_device() -> None:
+    run_tests("tests/gpu/on_twin.py", "-m", "slow")
+
+
+@pytest.mark.slow
+def test_a_local_swarm_trains_and_is_evaluated_on_a_second_device(tmp_path: Path, device_log: Path) -> None:
+    (tmp_path / "run.toml").write_text(replace(tiny_run(), rounds=4).to_toml())
+    report = json.loads(run_peer("swarm", "--peers", "2", "--run", tmp_path / "run.toml", "--json").stdout)
+    assert report["heldout_average_end"] < report["heldout_start"]
+    assert device_log.read_text().count("computed") == 3  # two `peer join`, and the evaluation
