@@ -22,7 +22,8 @@ from tests.support.small_disk import small_disk as small_disk
 torch.set_num_threads(1)
 # of processes that tests start
 os.environ["OMP_NUM_THREADS"] = "1"
-os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
+if "TWIN_LOG" not in os.environ:  # else they inherit the second device
+    os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("full", deadline=None, max_examples=100)
 settings.load_profile("quick")

@@ -227,5 +227,6 @@ def test_eval_export_and_doctor(tmp_path: Path) -> None:
 def test_simulate_and_compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     write_grid(tmp_path, 16, 'inner = { optimizer = "muon" }\nexchange = { codec = "rank2-int4" }\n')
-    run_command("simulate compare grid.toml")
-    run_command("simulate --peers 2 --rounds 2 --local-steps 1 --data text.txt")
+    run_command("simulate compare grid.toml --jobs 1")
+    Path("run.toml").write_text(RUN.to_toml())
+    run_command("simulate --run run.toml --peers 2 --rounds 2 --local-steps 1")

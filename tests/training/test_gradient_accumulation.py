@@ -142,7 +142,7 @@ def test_a_compiler_failure_in_the_backward_pass_repeats_the_batch(monkeypatch: 
 
 def test_the_micro_batch_grows_again_when_memory_is_released(monkeypatch: pytest.MonkeyPatch) -> None:
     def forward(module: nn.Module, inputs: Any) -> None:
-        if not module.is_gradient_checkpointing:
+        if not module.get_submodule("transformer").gradient_checkpointing:
             raise MemoryError
 
     monkeypatch.setattr("peer.training.gradient_accumulation.GROWTH_STEPS", 1)
@@ -152,7 +152,7 @@ def test_the_micro_batch_grows_again_when_memory_is_released(monkeypatch: pytest
     assert accumulator.micro_batch == 1
     for _ in range(24):
         accumulator.accumulate(WINDOWS[:1])
-    assert accumulator.micro_batch == 4 and not accumulator.model.is_gradient_checkpointing
+    assert accumulator.micro_batch == 4 and not accumulator.model.get_submodule("transformer").gradient_checkpointing
 
 
 def test_evaluation_that_is_out_of_memory_has_the_same_loss_in_smaller_batches() -> None:
