@@ -265,6 +265,8 @@ def write_hf_folder(
             setattr(model.config, key, value)
     if tokenizer.is_shipped:  # another one came with a model, whose settings fit it
         _set_end_of_text(model, tokenizer.end_of_text)
+    if padding := causal_lm.padding_ids(model, tokenizer.vocabulary_size):
+        model.generation_config.suppress_tokens = padding
     out = out.resolve()
     parent = out if out.exists() else out.parent
     try:

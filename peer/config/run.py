@@ -217,7 +217,8 @@ class Manifest:
                 )
         else:
             run = cls.from_folder(folder, model)
-            run = replace(run, inner=replace(run.inner, lr=run.inner.lr * FINE_TUNING_LR))
+            # Plain AdamW: most published weights were trained with it, and the scales are meant for random weights.
+            run = replace(run, inner=Inner(lr=run.inner.lr * FINE_TUNING_LR))
         return replace(run, init=causal_lm.weights_hash_of_folder(folder, run.config)).check()
 
     @classmethod
@@ -384,7 +385,7 @@ def _preset(model: str, config: dict[str, Any], base: Path | None) -> dict[str, 
         return _read_preset(model)
     size = _estimate_parameters(config)
     near = min(
-        configs.preset_names(),
+        (name for name in configs.preset_names() if name != configs.BASELINE),
         key=lambda name: abs(math.log(_estimate_parameters(configs.resolve_config(name)) / size)),
     )
     table = _read_preset(near)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import re
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -26,6 +27,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from peer.errors import ConfigError
 from peer.models import hub
+from peer.models.configs import INIT_KEY
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig
@@ -91,10 +93,26 @@ def build_model(config: dict[str, Any], seed: int) -> torch.nn.Module:
     normal and uniform numbers, as GPT-2 and most others do. The global generators stay as they were.
     Raises ConfigError when transformers cannot make a model of the config.
     """
+    if INIT_KEY in config:
+        with torch.random.fork_rng(devices=[]), torch.device("cpu"):
+            return _initialize_by_fan_in(_instantiate(config), seed)
     with torch.random.fork_rng(devices=[]), torch.device("cpu"), PortableRandomInit(seed):
         # Not torch.manual_seed: it would seed the accelerators' generators too, which fork_rng does not restore.
         torch.default_generator.manual_seed(seed)
         return _instantiate(config)
+
+
+def _initialize_by_fan_in(model: Any, seed: int) -> nn.Module:
+    """Draw every matrix from N(0, 1 / (3 × columns)); those that end a residual branch with 1 / (2 × layers) of that.
+
+    Each has its own generator, seeded by its name, so the order of transformers' own draws does not matter.
+    """
+    for name, weight in model.named_parameters():
+        if weight.ndim == 2:
+            branches = 2 * model.config.num_hidden_layers if name.endswith(("o_proj.weight", "down_proj.weight")) else 1
+            with PortableRandomInit(int.from_bytes(hashlib.sha256(f"{seed} {name}".encode()).digest())):
+                weight.data.normal_(0, 1 / math.sqrt(3 * weight.shape[1] * branches))
+    return cast(nn.Module, model)
 
 
 def build_on_meta(config: dict[str, Any], device: str = "meta") -> torch.nn.Module:
@@ -173,6 +191,11 @@ def check_tokenizer_fits(config: dict[str, Any], vocabulary_size: int, sequence_
         )
 
 
+def padding_ids(model: Any, vocabulary_size: int) -> list[int]:
+    """Return the ids that have an embedding in the model but no token in a tokenizer of this size."""
+    return list(range(vocabulary_size, getattr(model.config.get_text_config(), "vocab_size", 0)))
+
+
 def _transformers() -> Any:
     """Import transformers: only when it is needed, since that takes seconds, and not in two threads at a time."""
     with _IMPORTING:
@@ -193,6 +216,8 @@ def config_settings(config: dict[str, Any]) -> PretrainedConfig:
 
 
 def _instantiate(config: dict[str, Any]) -> torch.nn.Module:
+    if INIT_KEY in config and (config[INIT_KEY], config.get("model_type")) != ("fan_in", "qwen3"):
+        raise ConfigError(f'{INIT_KEY} can only be "fan_in", in a qwen3 model; remove it from the model\'s config')
     plan = config_settings(config)
     try:
         model: torch.nn.Module = _transformers().AutoModelForCausalLM.from_config(plan, dtype=torch.float32)

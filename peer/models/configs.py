@@ -7,7 +7,6 @@ import json
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -29,29 +28,71 @@ _KERNELS = ("attn_implementation", "attn_implementation_internal", "experts_impl
 """Endings of keys that say by which code to compute, which may be a stranger's, fetched from the hub."""
 
 
-@dataclass(frozen=True)
-class Shape:
-    """One GPT-2: layers, width, heads, positions, vocabulary; the last token of the vocabulary ends a text."""
+GPT2_TOKENS = 50257
+"""Size of GPT-2's vocabulary, whose last token ends a text."""
 
-    layers: int
-    width: int
-    heads: int
-    positions: int
-    vocabulary: int = 50257
-    tokenizer: str = "gpt2"
+BASELINE = "gpt2-124m"
+"""The preset that keeps the original GPT-2 recipe, for comparisons."""
+
+INIT_KEY = "peerloom_init"
+"""Key of a config that selects peerloom's initialization in place of the architecture's; transformers ignores it."""
+
+
+def _gpt2(layers: int, width: int, heads: int, positions: int, vocabulary: int) -> dict[str, Any]:
+    # Everything that shapes the model is spelled out: the defaults of transformers may change, a run must not.
+    return {
+        "model_type": "gpt2",
+        "n_layer": layers,
+        "n_embd": width,
+        "n_head": heads,
+        "n_positions": positions,
+        "vocab_size": vocabulary,
+        "activation_function": "gelu_pytorch_tanh",
+        "layer_norm_epsilon": 1e-5,
+        "initializer_range": 0.02,
+        "embd_pdrop": 0.0,
+        "attn_pdrop": 0.0,
+        "resid_pdrop": 0.0,
+        "tie_word_embeddings": True,
+        "bos_token_id": vocabulary - 1,
+        "eos_token_id": vocabulary - 1,
+    }
+
+
+def _qwen3(layers: int, width: int, heads: int, mlp_width: int, positions: int) -> dict[str, Any]:
+    return {
+        "model_type": "qwen3",
+        "num_hidden_layers": layers,
+        "hidden_size": width,
+        "intermediate_size": mlp_width,
+        "num_attention_heads": heads,
+        "num_key_value_heads": heads,
+        "head_dim": width // heads,
+        "max_position_embeddings": positions,
+        "vocab_size": 50304,  # GPT-2's, padded to a multiple of 128 for tensor cores
+        "hidden_act": "silu",
+        "rms_norm_eps": 1e-6,
+        "rope_theta": 10000.0,
+        "attention_bias": False,
+        "tie_word_embeddings": True,
+        "bos_token_id": GPT2_TOKENS - 1,
+        "eos_token_id": GPT2_TOKENS - 1,
+        INIT_KEY: "fan_in",
+    }
 
 
 _PRESETS = {
-    "gpt-nano": Shape(5, 128, 4, 256, vocabulary=257, tokenizer="bytes"),  # 1.1 M
-    "gpt-10m": Shape(6, 160, 5, 512),  # 10.0 M, 8.0 M of them embeddings
-    "gpt-125m": Shape(12, 768, 12, 1024),  # GPT-2 small, 124.4 M
-    "gpt-350m": Shape(24, 1024, 16, 1024),  # GPT-2 medium, 354.8 M
-    "gpt-720m": Shape(30, 1344, 21, 1024),  # 719.7 M, heads of 64
+    "gpt-nano": _gpt2(5, 128, 4, 256, 257),  # 1.1 M, reads bytes
+    "gpt-10m": _qwen3(6, 160, 5, 448, 512),  # 10.0 M, 8.0 M of them embeddings
+    "gpt-125m": _qwen3(12, 768, 12, 2048, 1024),  # 123.6 M
+    "gpt-350m": _qwen3(24, 1024, 16, 2688, 1024),  # 350.4 M
+    "gpt-720m": _qwen3(30, 1344, 21, 3584, 1024),  # 718.0 M
+    BASELINE: _gpt2(12, 768, 12, 1024, GPT2_TOKENS),  # GPT-2 small as released, 124.4 M
 }
 
 
 def preset_names() -> tuple[str, ...]:
-    """Return the presets' names, smallest model first."""
+    """Return the presets' names."""
     return tuple(_PRESETS)
 
 
@@ -61,13 +102,13 @@ def tokenizer_for(model: str, config: Mapping[str, Any] = MappingProxyType({}), 
     Where there is none beside it: GPT-2's, or bytes for a vocabulary that has no room for that.
     """
     if model in _PRESETS:
-        return _PRESETS[model].tokenizer
+        return "bytes" if _PRESETS[model]["vocab_size"] < GPT2_TOKENS else "gpt2"
     path = (base or Path()) / ("" if _is_text(model) else model)
     beside = (path if os.path.isdir(path) else path.parent) / "tokenizer.json"
     if os.path.isfile(beside):
         return os.path.abspath(beside)
     words = config.get("vocab_size")
-    return "bytes" if isinstance(words, int) and words < Shape.vocabulary else "gpt2"
+    return "bytes" if isinstance(words, int) and words < GPT2_TOKENS else "gpt2"
 
 
 def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
@@ -78,7 +119,7 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
     model of transformers.
     """
     if model in _PRESETS:
-        return _gpt2(_PRESETS[model])
+        return dict(_PRESETS[model])
     if _is_text(model):
         where, config = "{…}", _parsed(model, "{…}")
     else:
@@ -101,7 +142,7 @@ def preset_text(config: Mapping[str, Any]) -> str:
 def preset_of_text(model: str) -> str | None:
     """Return the name of the preset whose config equals this JSON text, or None."""
     config = _parsed(model, "{…}") if _is_text(model) else None
-    return next((name for name, shape in _PRESETS.items() if _is_same_json(_gpt2(shape), config)), None)
+    return next((name for name, preset in _PRESETS.items() if _is_same_json(preset, config)), None)
 
 
 def _is_same_json(one: object, other: object) -> bool:
@@ -122,28 +163,7 @@ def _without_kernels(value: Any) -> Any:
     return {key: _without_kernels(inner) for key, inner in value.items() if not key.endswith(_KERNELS)}
 
 
-def _gpt2(shape: Shape) -> dict[str, Any]:
-    # Everything that shapes the model is spelled out: the defaults of transformers may change, a run must not.
-    return {
-        "model_type": "gpt2",
-        "n_layer": shape.layers,
-        "n_embd": shape.width,
-        "n_head": shape.heads,
-        "n_positions": shape.positions,
-        "vocab_size": shape.vocabulary,
-        "activation_function": "gelu_pytorch_tanh",
-        "layer_norm_epsilon": 1e-5,
-        "initializer_range": 0.02,
-        "embd_pdrop": 0.0,
-        "attn_pdrop": 0.0,
-        "resid_pdrop": 0.0,
-        "tie_word_embeddings": True,
-        "bos_token_id": shape.vocabulary - 1,
-        "eos_token_id": shape.vocabulary - 1,
-    }
-
-
-_OTHER_NAMES = {"gpt2": "gpt-125m", "gpt2-medium": "gpt-350m", "gpt-2": "gpt-125m"}
+_OTHER_NAMES = {"gpt2": BASELINE, "gpt2-medium": "gpt-350m", "gpt-2": BASELINE}
 
 
 def _unknown(model: str) -> ConfigError:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from transformers import TextIteratorStreamer
 
-from peer.models.causal_lm import quiet_transformers
+from peer.models.causal_lm import padding_ids, quiet_transformers
 from peer.models.tokenizer import Tokenizer
 from peer.system.cpu import LOWEST_NICE_LEVEL, lower_priority
 
@@ -79,6 +79,7 @@ def generate_text(
     sampling: dict[str, Any] = {"do_sample": False}
     if temperature > 0:
         sampling = {"do_sample": True, "temperature": temperature, "top_p": top_p, "top_k": 0}
+    sampling["suppress_tokens"] = padding_ids(model, tokenizer.vocabulary_size) or None
     streamer, closed = PieceStreamer(tokenizer), threading.Event()
     network: Any = model.eval()
 

@@ -24,11 +24,15 @@ class Inner:
 
     lr: learning rate at the peak of the schedule. clip: largest norm of the gradient. For "lordo" alone
     (`peer.optim.lordo`): rank of each hidden matrix, 0 for a twelfth of its shorter side; omega, the weight of the
-    low-rank term, while the full-rank term has the rest.
+    low-rank term, while the full-rank term has the rest. For "muon" alone: momentum, 0.95 if None.
+    embedding_lr_scale, vector_lr_scale: factors on lr for embeddings and heads, and for gains and biases; 1 if None.
     """
 
     optimizer: Literal["adamw", "lordo", "muon"] = "adamw"
     lr: Annotated[float, Field(ge=MIN_LR, le=MAX_LR)]
+    embedding_lr_scale: Annotated[float, Field(ge=1e-3, le=1e3)] | None = None
+    vector_lr_scale: Annotated[float, Field(ge=1e-3, le=1e3)] | None = None
+    momentum: Annotated[float, Field(gt=0, le=0.99999)] | None = None
     beta1: Annotated[float, Field(ge=0, le=0.99999)] = 0.9
     beta2: Annotated[float, Field(ge=0, le=0.99999)] = 0.95
     epsilon: Annotated[float, Field(ge=1e-20, le=1)] = 1e-8

@@ -41,6 +41,7 @@ Shape = tuple[int, ...]
 RANK_DIVISOR = 12
 """The default rank is the shorter side of the matrix divided by this: 64 at width 768."""
 
+_IN_LAYER = re.compile(r"(?:.*\.)?\d+\..+\.")
 _HIDDEN = re.compile(r"(?:.*\.)?\d+\..+\.weight")
 
 
@@ -52,12 +53,24 @@ def is_hidden_matrix(name: str, shape: Shape) -> bool:
     return len(shape) == 2 and _HIDDEN.fullmatch(name) is not None
 
 
+def set_lr(optimizer: torch.optim.Optimizer, lr: float) -> None:
+    """Set the learning rate of each parameter group to ``lr`` times the group's scale."""
+    for group in optimizer.param_groups:
+        group["lr"] = lr * group.get("lr_scale", 1.0)
+
+
 def adamw(weights: Tensors, inner: Inner) -> torch.optim.Optimizer:
-    """Return torch's AdamW, with weight decay on matrices only."""
-    matrices = [weight for weight in weights.values() if weight.ndim >= 2]
+    """Return torch's AdamW with three parameter groups: matrices of layers, embeddings, and vectors without decay."""
     vectors = [weight for weight in weights.values() if weight.ndim < 2]
+    embeddings = [weight for name, weight in weights.items() if weight.ndim >= 2 and not _IN_LAYER.match(name)]
+    matrices = [weight for name, weight in weights.items() if weight.ndim >= 2 and _IN_LAYER.match(name)]
+    groups: list[dict[str, Any]] = [
+        {"params": matrices, "weight_decay": inner.weight_decay},
+        {"params": embeddings, "weight_decay": inner.weight_decay, "lr_scale": inner.embedding_lr_scale or 1.0},
+        {"params": vectors, "weight_decay": 0.0, "lr_scale": inner.vector_lr_scale or 1.0},
+    ]
     return torch.optim.AdamW(
-        [{"params": matrices, "weight_decay": inner.weight_decay}, {"params": vectors, "weight_decay": 0.0}],
+        [group | {"lr": inner.lr * group.get("lr_scale", 1.0)} for group in groups],
         lr=inner.lr,
         betas=(inner.beta1, inner.beta2),
         eps=inner.epsilon,

@@ -19,7 +19,7 @@ from peer.data.loader import alone
 from peer.data.sampler import Sequences, Tokens
 from peer.models import causal_lm
 from peer.optim.inner import lr_factor
-from peer.optim.lordo import Lordo, shared_state
+from peer.optim.lordo import Lordo, set_lr, shared_state
 from peer.optim.muon import sensitivity
 from peer.optim.outer import initial_momentum, outer_step
 from peer.simulation.config import Experiment
@@ -125,8 +125,7 @@ class Population:
         for name, weight in state.weights.items():
             weight.grad = gradients[name]
         nn.utils.clip_grad_norm_(state.weights.values(), self.run.inner.clip)
-        for group in optimizer.param_groups:
-            group["lr"] = lr
+        set_lr(optimizer, lr)
         optimizer.step()
         for weight in state.weights.values():
             weight.grad = None

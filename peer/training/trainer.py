@@ -21,7 +21,7 @@ from peer.core.state import State, Tensors, all_finite
 from peer.data.sampler import Cancelled, Ints, Reader
 from peer.models.causal_lm import fixed_tensors, trained_parameters
 from peer.optim.inner import Inner, amended_lr_factor
-from peer.optim.lordo import Lordo, adamw, state_bytes
+from peer.optim.lordo import Lordo, adamw, set_lr, state_bytes
 from peer.optim.muon import Muon, sensitivity
 from peer.optim.outer import outer_step
 from peer.training.gradient_accumulation import GradientAccumulator
@@ -345,8 +345,7 @@ class Trainer:
             for weight in weights:
                 if weight.grad is not None:
                     weight.grad.masked_fill_(~norm.isfinite().to(weight.grad.device), 0.0)
-        for group in self._optimizer.param_groups:
-            group["lr"] = lr
+        set_lr(self._optimizer, lr)
         self._scaler.step(self._steps)
         self._scaler.update()
         self.gradients.zero_grad()

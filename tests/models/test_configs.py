@@ -26,10 +26,7 @@ def write(folder: Path, config: Any) -> Path:
     ("name", "layers", "width", "heads", "positions", "vocabulary", "count"),
     [
         ("gpt-nano", 5, 128, 4, 256, 257, 1_057_280),
-        ("gpt-10m", 6, 160, 5, 512, 50257, 9_979_040),
-        ("gpt-125m", 12, 768, 12, 1024, 50257, 124_439_808),  # GPT-2 small as released
-        ("gpt-350m", 24, 1024, 16, 1024, 50257, 354_823_168),  # GPT-2 medium as released
-        ("gpt-720m", 30, 1344, 21, 1024, 50257, 719_729_472),
+        ("gpt2-124m", 12, 768, 12, 1024, 50257, 124_439_808),  # GPT-2 small as released
     ],
 )
 def test_a_preset_is_a_gpt2_of_its_size(
@@ -45,8 +42,10 @@ def test_a_preset_is_a_gpt2_of_its_size(
     assert parameter_count(build_on_meta(config)) == count
 
 
-def test_the_presets_are_listed_from_small_to_large() -> None:
-    assert configs.preset_names() == ("gpt-nano", "gpt-10m", "gpt-125m", "gpt-350m", "gpt-720m")
+@pytest.mark.parametrize("millions", [10, 125, 350, 720])
+def test_a_preset_has_the_size_in_its_name(millions: int) -> None:
+    model = build_on_meta(configs.resolve_config(f"gpt-{millions}m"))
+    assert parameter_count(model) == pytest.approx(millions * 1e6, rel=0.015)
 
 
 def test_changing_a_resolved_preset_does_not_change_the_next_one() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from dataclasses import replace
+from typing import Any
 
 import pytest
 import torch
@@ -11,16 +12,16 @@ from torch import nn
 
 from peer.core.compression import ModelDelta, TensorDelta, parse_codec, tensor_slices
 from peer.core.state import Tensors
-from peer.errors import ConfigError
 from peer.optim.inner import Inner
-from peer.optim.lordo import is_hidden_matrix, state_bytes
-from peer.optim.muon import sensitivity
+from peer.optim.lordo import is_hidden_matrix, set_lr, state_bytes
+from peer.optim.muon import COEFFICIENTS, STEPS, orthogonalize, sensitivity
 from peer.training.trainer import Trainer, optimizer_for
 from tests.training.test_trainer import tiny, trainer
 
 INNER = Inner(optimizer="muon", lr=0.01, weight_decay=0.1)
 SHAPES: dict[str, tuple[int, ...]] = {
     "h.0.wide.weight": (6, 9),
+    "h.1.wide.weight": (6, 9),
     "h.0.high.weight": (10, 7),
     "h.0.wide.bias": (9,),
     "h.0.conv.weight": (4, 1, 3),
@@ -29,7 +30,7 @@ SHAPES: dict[str, tuple[int, ...]] = {
     "lm_head.weight": (11, 6),
     "scale": (),
 }
-HIDDEN = ("h.0.wide.weight", "h.0.high.weight")
+HIDDEN = ("h.0.wide.weight", "h.1.wide.weight", "h.0.high.weight")
 
 
 def parameters() -> Tensors:
@@ -43,7 +44,7 @@ def set_gradients(weights: Tensors, seed: int, scale: float = 1.0) -> None:
         weight.grad = scale * torch.randn(weight.shape, generator=draw)
 
 
-def torch_optimizers(weights: Tensors) -> list[torch.optim.Optimizer]:
+def torch_optimizers(weights: Tensors, momentum: float) -> list[torch.optim.Optimizer]:
     """Muon for the matrices of the layers and AdamW for the rest, in plain torch."""
     others = [weight for name, weight in weights.items() if name not in HIDDEN]
     matrices = [weight for weight in others if weight.dim() > 1]
@@ -51,15 +52,16 @@ def torch_optimizers(weights: Tensors) -> list[torch.optim.Optimizer]:
     # fused, since torch's two ways round differently on some processors
     adam = {"lr": 0.01, "betas": (0.9, 0.95), "eps": 1e-8, "fused": True}
     return [
-        torch.optim.Muon([weights[name] for name in HIDDEN], 0.01, 0.1, adjust_lr_fn="match_rms_adamw"),
+        torch.optim.Muon([weights[name] for name in HIDDEN], 0.01, 0.1, momentum, adjust_lr_fn="match_rms_adamw"),
         torch.optim.AdamW(matrices, **adam, weight_decay=0.1),  # type: ignore[arg-type]
         torch.optim.AdamW(vectors, **adam, weight_decay=0.0),  # type: ignore[arg-type]
     ]
 
 
-def test_it_is_torchs_muon_on_the_matrices_of_the_layers_and_torchs_adamw_on_all_else() -> None:
+@pytest.mark.parametrize("momentum", [None, 0.8])
+def test_it_is_torchs_muon_on_the_matrices_of_the_layers_and_torchs_adamw_on_all_else(momentum: float | None) -> None:
     ours, theirs = parameters(), parameters()
-    mine, plain = optimizer_for(INNER, ours), torch_optimizers(theirs)
+    mine, plain = optimizer_for(replace(INNER, momentum=momentum), ours), torch_optimizers(theirs, momentum or 0.95)
     for step in range(20):
         set_gradients(ours, step)
         set_gradients(theirs, step)
@@ -68,8 +70,9 @@ def test_it_is_torchs_muon_on_the_matrices_of_the_layers_and_torchs_adamw_on_all
         for optimizer in (mine, *plain):
             optimizer.step()
             optimizer.zero_grad(set_to_none=True)
-    for name in SHAPES:
-        assert torch.equal(ours[name], theirs[name]), name
+    for name, initial in parameters().items():
+        tolerance = 0.02 if name in HIDDEN else 0  # torch's Muon rounds to bfloat16
+        assert (ours[name] - theirs[name]).norm() <= tolerance * (theirs[name] - initial).norm(), name
     assert all(weight.grad is None for weight in ours.values())
 
 
@@ -91,7 +94,7 @@ def test_a_model_may_have_only_hidden_matrices_or_none(names: tuple[str, ...]) -
     optimizer = optimizer_for(INNER, some)
     set_gradients(some, 0)
     optimizer.step()
-    assert len(optimizer.state) == 2
+    assert len(optimizer.state) == len(names)
 
 
 def test_a_hidden_matrix_takes_half_of_adamws_memory() -> None:
@@ -102,13 +105,33 @@ def test_a_hidden_matrix_takes_half_of_adamws_memory() -> None:
         optimizer.step()
         sizes.append(state_bytes(optimizer))
     numbers = sum(weight.numel() for weight in hidden.values())
-    assert sizes == [4 * numbers + 8, 8 * numbers + 8]  # and 4 bytes a matrix: the mean square; the count of steps
+    assert sizes == [4 * numbers + 12, 8 * numbers + 12]  # and 4 bytes a matrix: the mean square; the count of steps
 
 
-def test_a_torch_without_muon_is_an_error_that_names_the_version_needed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(torch.optim, "Muon")
-    with pytest.raises(ConfigError, match=r"torch .* has no Muon; install torch 2.9 or newer, or join a run with"):
-        optimizer_for(INNER, parameters())
+@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-4), (torch.float16, 0.01), (torch.bfloat16, 0.06)])
+def test_orthogonalization_is_a_polynomial_of_the_singular_values(dtype: torch.dtype, tolerance: float) -> None:
+    matrix = torch.randn(48, 32, generator=torch.Generator().manual_seed(0))
+    left, values, right = torch.linalg.svd(matrix.double() / matrix.norm(), full_matrices=False)
+    for _ in range(STEPS):
+        values = sum(factor * values**power for factor, power in zip(COEFFICIENTS, (1, 3, 5), strict=True))
+    expected = left * values @ right
+    zero, *scaled = orthogonalize(torch.stack([scale * matrix for scale in (0, 1e-8, 1, 1e6)]), dtype)
+    assert not zero.any()
+    assert all((found - expected).norm() < tolerance * expected.norm() for found in scaled)
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "lordo", "muon"])
+def test_each_parameter_group_moves_by_its_own_learning_rate(optimizer: Any) -> None:
+    plain, scaled = parameters(), parameters()
+    inner = replace(INNER, optimizer=optimizer)
+    for weights, settings in ((plain, inner), (scaled, replace(inner, embedding_lr_scale=4, vector_lr_scale=2))):
+        steps = optimizer_for(settings, weights)
+        set_gradients(weights, 0)
+        set_lr(steps, 0.1)
+        steps.step()
+    scales = {"wte.weight": 4, "lm_head.weight": 4, "h.0.wide.bias": 2, "scale": 2}
+    for name, initial in parameters().items():
+        torch.testing.assert_close(scaled[name] - initial, scales.get(name, 1) * (plain[name] - initial))
 
 
 # ---------------------------------------------------------------- sensitivity
