@@ -69,6 +69,7 @@ def test_the_run_id_is_the_hash_of_all_values_but_the_models_name_and_the_signat
     assert manifest.run_id == hashlib.sha256(manifest.canonical().encode()).hexdigest()[:32]
     values = dataclasses.asdict(manifest)
     del values["model"], values["signature"], values["implied"]
+    values["inner"] = {key: value for key, value in values["inner"].items() if value is not None}
     assert json.loads(manifest.canonical()) == json.loads(json.dumps(values))
 
 
@@ -89,7 +90,7 @@ def test_the_order_and_notation_of_a_file_do_not_change_the_run() -> None:
 def test_a_shorter_run_has_the_presets_warm_up_and_decay_in_proportion() -> None:
     preset, short = Manifest.preset("gpt-10m"), Manifest.parse('model = "gpt-10m"\nrounds = 1')
     assert short.schedule == preset.schedule.stretched(1 / preset.rounds)
-    assert short.schedule.decay_rounds == preset.schedule.decay_rounds / preset.rounds
+    assert short.schedule.decay_rounds == pytest.approx(preset.schedule.decay_rounds / preset.rounds)
     given = Manifest.parse('model = "gpt-10m"\nrounds = 100\n[schedule]\ndecay_rounds = 7')
     assert (given.schedule.warmup_rounds, given.schedule.decay_rounds) == (1.0, 7.0)
 

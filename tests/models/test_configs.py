@@ -75,7 +75,8 @@ def test_a_config_file_goes_with_the_tokenizer_beside_it_or_one_that_it_has_room
     [
         ("GPT-125M", "gpt-125m"),
         ("gpt-350", "gpt-350m"),
-        ("zzz", "gpt-"),
+        ("gpt2", "gpt2-124m"),
+        ("zzz", "gpt"),
     ],
 )
 def test_an_unknown_name_is_refused_with_the_nearest_one(given: str, nearest: str) -> None:

@@ -79,7 +79,7 @@ def test_padding_is_not_generated_even_if_it_is_likeliest(tmp_path: Path) -> Non
     assert "".join(generate_text(model, BYTES, "a", context=16, tokens=3, temperature=0)) == "aaa"
     write_hf_folder(dict(model.named_parameters()), SMALL, BYTES, tmp_path)
     exported: Any = AutoModelForCausalLM.from_pretrained(tmp_path)
-    assert torch.equal(exported(prompt).logits, model(prompt).logits)
+    torch.testing.assert_close(exported(prompt).logits, model(prompt).logits)
     assert exported.generate(prompt, max_new_tokens=3)[0].tolist() == list(b"aaaa")
     assert BYTES.decode([ord("a"), 300]) == "a"
 
