@@ -30,7 +30,7 @@ from peer.training.device import Backend
 from peer.training.placement import PeakMemory, pass_bytes
 from peer.training.setup import set_up_training
 
-TRACED = ("gpt2", "gpt-125m")
+TRACED = ("gpt2-124m", "gpt-125m")
 COLUMNS = {
     "model": ("model", ""),
     "batch": ("batch", ""),

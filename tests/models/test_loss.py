@@ -86,6 +86,6 @@ def test_compiled_attention_is_causal(small_chunks: None, monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("preset", ["gpt2", "gpt-125m"])
+@pytest.mark.parametrize("preset", ["gpt2-124m", "gpt-125m"])
 def test_a_pass_takes_less_memory_than_the_unchunked_logits_alone(preset: str) -> None:
-    assert pass_bytes(resolve_config(preset), 8, 1024, torch.bfloat16) < 4.5e9
+    assert 2e9 < pass_bytes(resolve_config(preset), 8, 1024, torch.bfloat16) < 4.5e9
