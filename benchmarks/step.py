@@ -31,6 +31,7 @@ from peer.training.placement import PeakMemory, pass_bytes
 from peer.training.setup import set_up_training
 
 TRACED = ("gpt2-124m", "gpt-125m")
+BATCH = 8
 COLUMNS = {
     "model": ("model", ""),
     "batch": ("batch", ""),
@@ -114,6 +115,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     for number, name in enumerate((options.model, *TRACED)):
         log(name)
         run = Manifest.preset(name)
+        run = replace(run, data=replace(run.data, batch=BATCH))
         row = trace_passes(run) if number else time_steps(run, options.pairs, folder)
         batch = f"{run.data.batch} × {run.data.sequence_length}"
         rows.append({"model": name, "batch": batch, "memory_ratio": row["gb"] / row["plain_gb"], **row})
