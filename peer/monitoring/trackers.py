@@ -158,8 +158,9 @@ class TensorBoard:
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog
 
         if "tokens" in scalars:  # of a `round` event
-            if step <= self._round and self._writer.file_writer is not None:
-                self._writer.file_writer.add_event(Event(session_log=SessionLog(status=SessionLog.START)), step)
+            file_writer: Any = self._writer.file_writer
+            if step <= self._round and file_writer is not None:
+                file_writer.add_event(Event(session_log=SessionLog(status=SessionLog.START)), step)
             self._round = step
         for name, value in scalars.items():
             self._writer.add_scalar(name, value, step)
