@@ -162,7 +162,7 @@ class MemberList:
         Raises:
             ConfigError: If only incompatible members are found, unless they are older and there is a checkpoint.
         """
-        if not await self.refresh() and self._admitted:  # the sample may have missed the compatible ones
+        if not await self.refresh() and self._admitted and not self.knows_all:  # a sample may miss compatible ones
             self._sample.add(await self._network.members(self._own.run_id, everyone=True), self.now())
         version = _foreign_version(self._admitted)
         if version is not None and (version.protocol > PROTOCOL or not has_checkpoint):

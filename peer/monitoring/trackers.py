@@ -148,7 +148,7 @@ class TensorBoard:
         from torch.utils.tensorboard import SummaryWriter
 
         # purge_step: rounds after the last checkpoint are trained again
-        self._writer = SummaryWriter(str(folder), purge_step=start["round"] + 1, flush_secs=TENSORBOARD_FLUSH_S)
+        self._writer: Any = SummaryWriter(str(folder), purge_step=start["round"] + 1, flush_secs=TENSORBOARD_FLUSH_S)
         lines = "\n".join(f"    {line}" for line in run.to_toml().splitlines())
         self._writer.add_text("run", lines, start["round"])
         self._round = start["round"]
@@ -158,7 +158,7 @@ class TensorBoard:
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog
 
         if "tokens" in scalars:  # of a `round` event
-            if step <= self._round and self._writer.file_writer is not None:
+            if step <= self._round:
                 self._writer.file_writer.add_event(Event(session_log=SessionLog(status=SessionLog.START)), step)
             self._round = step
         for name, value in scalars.items():

@@ -119,7 +119,8 @@ async def fetch_run_config(network: Network, run_id: str, folder: Path, search_s
     while time.monotonic() < end_s:
         members, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
         if members and not any(each.version.is_compatible for each in members):
-            members = await network.members(run_id, everyone=True)  # the sample may have missed the compatible ones
+            if not network.swarm_size(run_id).is_counted:  # a sample may miss compatible ones
+                members = await network.members(run_id, everyone=True)
             require_compatible(members)
         members = [each for each in members if each.addresses and each.version.is_compatible]
         random.shuffle(members)
