@@ -78,7 +78,7 @@ async def _connect(options: ClientOptions) -> AsyncIterator[Network]:
         if options.ports_of is not None:
             with suppress(OSError):
                 shutil.copyfile(options.ports_of / PORTS_FILE, Path(folder) / PORTS_FILE)
-        endpoint = Endpoint(options.bootstraps, options.port, options.announce)
+        endpoint = Endpoint(options.bootstraps, options.port, options.announce, is_client=True)
         network = InternetNetwork(identity, Path(folder), endpoint, options.limits)
         try:
             await network.start(_refuse_stream)

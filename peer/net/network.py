@@ -64,6 +64,7 @@ class Endpoint:
     any free ones. announce: HOST or HOST:PORT that other peers should use, for a machine behind a router that forwards
     this port and the next one. dht_first: the other way round, the DHT has the given port, and the gRPC server the next
     one. lan: find peers on the local network, unless all bootstraps are on this machine, as in tests.
+    is_client: publishes no record, and so may use the identity of a running daemon.
     """
 
     bootstraps: Sequence[str] = ()
@@ -71,6 +72,7 @@ class Endpoint:
     announce: str | None = None
     dht_first: bool = False
     lan: bool = False
+    is_client: bool = False
 
 
 class InternetNetwork:
@@ -86,6 +88,7 @@ class InternetNetwork:
         bootstraps, announce = endpoint.bootstraps, endpoint.announce
         self._identity = identity
         self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
+        self._is_client = endpoint.is_client
         self._ports = _two_ports(endpoint.port, endpoint.dht_first)
         host, announced_port = parse_announce(announce) if announce else (LOOPBACK, None)
         outside, dht_outside = _two_ports(announced_port or 0, endpoint.dht_first)
@@ -209,7 +212,7 @@ class InternetNetwork:
 
     def _check_key(self, found: Member | None) -> None:
         """Raise `ConfigError` for a live record of this peer that expires later than any this home has published."""
-        is_own = found is not None and found.peer_id == self._identity.peer_id
+        is_own = found is not None and found.peer_id == self._identity.peer_id and not self._is_client
         if found and found.addresses and is_own and found.expires_s > self._last_expiry_s:
             where = ", ".join(map(location_of, found.addresses))
             raise ConfigError(

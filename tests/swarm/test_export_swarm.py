@@ -10,6 +10,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from peer.identity import Identity
 from peer.membership import member_list
 from peer.models import causal_lm
 from peer.storage.home import Home
@@ -67,7 +68,8 @@ def test_the_average_is_exported_by_address_and_through_the_home_of_a_daemon_tha
 
 @pytest.mark.parametrize("closed", [False, True])
 def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, closed: bool) -> None:
-    run, home = replace(swarm.manifest, local_steps=10**6), Home(swarm.folder / "ann")
+    run = replace(swarm.manifest, local_steps=10**6, exchange=replace(swarm.manifest.exchange, per_round=0))
+    home = Home(swarm.folder / "ann")
     swarm.run.write_text(run.to_toml())
     if closed:
         unsigned, swarm.run = swarm.run, swarm.folder / "closed.toml"
@@ -76,7 +78,12 @@ def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, closed: bool) -> N
     swarm.join("ann")
     swarm.until(lambda: swarm.events("ann", "start"))
     link = swarm.events("ann", "start")[0]["link"]
-    run_peer("export", swarm.folder / "out", link, *(("--home", home.path) if closed else ()))
+    if closed:  # with the identity of an invited peer whose daemon is running
+        swarm.join("ben")
+        swarm.until(lambda: swarm.events("ben", "pause"))
+        run_peer("run", "invite", Identity.load(swarm.folder / "ben").peer_id, "--home", home.path)
+        swarm.until(lambda: swarm.events("ben", "start"))
+    run_peer("export", swarm.folder / "out", link, *(("--home", swarm.folder / "ben") if closed else ()))
     weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "out").state_dict()
     initial = causal_lm.trained_parameters(causal_lm.build_model(run.config, run.seed))
     assert all(torch.allclose(weights[name], weight, rtol=1e-6, atol=1e-7) for name, weight in initial.items())
