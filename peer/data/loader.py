@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -190,6 +192,18 @@ class SourceLoader:
             return token_files.load_tokens(source.where, self.tokenizer, self.cache, self.field(source))
         return _Found(self, source, BadRows(source.name), files).ask(lambda documents: documents.first(most))
 
+    def count_tokens(self, source: Source) -> int:
+        """Return the number of training tokens in one source; see `estimate_tokens`."""
+        files, vocabulary = self._files(source), self.tokenizer.vocabulary_size
+        if _are_tokens(files, source):
+            return sum(map(len, token_files.load_token_file([file.path for file in files], vocabulary)[0]))
+        if _are_small(files):
+            return len(token_files.load_corpus(source.where, self.tokenizer, self.cache, self.field(source)).train)
+        with _reaching(source):
+            streamed: Sequence[File] = files or huggingface.hub_files(*source.dataset, self.cache / "hub")
+        bytes_per_token = 1.0 if vocabulary < 1000 else 4.5
+        return round(math.fsum(map(_text_bytes, streamed)) / bytes_per_token)
+
     def field(self, source: Source) -> TextField:
         """Return where the records of a source have their text."""
         return TextField(source.column, self.tokenizer.chat_text)
@@ -263,10 +277,8 @@ class _Found:
 
     def ask(self, question: Callable[[Documents], Tokens]) -> Tokens:
         """Ask the documents for tokens; raises Unreachable for the hub's."""
-        try:
+        with _reaching(self.source):
             return question(self.documents())
-        except RowsLost as error:
-            raise Unreachable(f"data '{self.source.name}' cannot be reached ({error}); try again later") from error
 
     def _divided(self) -> Documents:
         opening, source = self.opening, self.source
@@ -280,6 +292,37 @@ class _Found:
             raise ConfigError(f"data '{source.name}' is empty; give other data")
         length, shards, seed = opening.sequence_length, opening.shards, opening.seed
         return Documents(source.name, found, opening.tokenizer, length, shards, seed, self.rejects)
+
+
+@contextmanager
+def _reaching(source: Source) -> Iterator[None]:
+    try:
+        yield
+    except RowsLost as error:
+        raise Unreachable(f"data '{source.name}' cannot be reached ({error}); try again later") from error
+
+
+def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | None) -> int:
+    """Return the number of training tokens in all sources; the same data always gives the same number.
+
+    It is exact for token files and for text up to `SMALL_BYTES`, and otherwise estimated from the file sizes.
+
+    Args:
+        sources: As for `SourceLoader.open`, with paths instead of pins. Weights are ignored.
+        tokenizer: The run's tokenizer.
+        cache: Folder for tokenized text and unpacked archives.
+
+    Raises:
+        ConfigError: If a source is missing or unreadable.
+        Unreachable: If the hub cannot be reached.
+    """
+    loader = SourceLoader(tokenizer, sequence_length=1, shards=1, seed=0, cache=cache)
+    return sum(loader.count_tokens(each) for each in naming.parse(sources))
+
+
+def _text_bytes(file: File) -> float:
+    """Estimate the size of a file's text from typical compression ratios of English."""
+    return file.size_bytes * (1.6 if file.content.format is Format.PARQUET else 2.7 if file.content.compression else 1)
 
 
 def _are_tokens(files: Sequence[File], source: Source) -> bool:
