@@ -67,7 +67,12 @@ def measure(options: Namespace, folder: Path) -> Report:
     write_documents(folder)
     rows = []
     with serve_hub(folder / "hub") as server:
-        os.environ |= {"HF_ENDPOINT": server.endpoint, "HF_HOME": str(folder / "home"), "OMP_NUM_THREADS": "1"}
+        os.environ |= {
+            "HF_HUB_OFFLINE": "0",
+            "HF_ENDPOINT": server.endpoint,
+            "HF_HOME": str(folder / "home"),
+            "OMP_NUM_THREADS": "1",
+        }
         for source in options.sources or SOURCES:
             log(source)
             reading = run_in_process(read, source, folder, options.seconds)

@@ -234,7 +234,7 @@ def beside_training(
     """Run a check while a preset trains in the daemon's own thread."""
 
     async def run_both() -> dict[str, Any]:
-        run = replace(Manifest.preset(model), rounds=10**6)
+        run = replace(Manifest.preset(model).with_bundled_text(), rounds=10**6)
         config = Config(home=folder, device=str(backend.device), compile=backend.compiled)
         setup, events = set_up_training(config, run, Home(folder)), EventLog(folder / "events.jsonl")
         checkpoints = Checkpointer(folder, run.run_id, events)
@@ -320,7 +320,7 @@ def check_out_of_memory(backend: Backend, folder: Path) -> dict[str, Any]:
     """Take the gradient of a batch with enough memory, and again with too little."""
     if backend.device.type != "cuda":
         raise NotRun("only the memory of an NVIDIA or AMD GPU can be limited")
-    run = Manifest.preset("gpt-10m")
+    run = Manifest.preset("gpt-10m").with_bundled_text()
     batch, length = run.data.batch, run.data.sequence_length
     gradients = GradientAccumulator(build_model(run.config, run.seed), backend, batch, length)
     windows = np.random.default_rng(0).integers(0, run.config["vocab_size"], (batch, length + 1))
@@ -374,7 +374,7 @@ def check_yielding(device: str, folder: Path) -> dict[str, Any]:
 
 def measure_training(model: str, backend: Backend, folder: Path) -> dict[str, Any]:
     """Compare the daemon's trainer with a plain loop, and with what a large matrix product reaches."""
-    run, device = Manifest.preset(model), backend.device
+    run, device = Manifest.preset(model).with_bundled_text(), backend.device
     on_cuda = device.type == "cuda"
     if on_cuda:
         torch.cuda.reset_peak_memory_stats(device)

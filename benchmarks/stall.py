@@ -98,7 +98,7 @@ def start_peers(swarm: EmulatedSwarm, method: str) -> None:
 
 def run_config(round_s: float) -> Manifest:
     """Return a run with small batches, so that a step takes about as long on a CPU as a large one on a GPU."""
-    run = Manifest.preset(MODEL)
+    run = Manifest.preset(MODEL).with_bundled_text()
     return replace(
         run,
         round_seconds=round_s,

@@ -150,7 +150,11 @@ def start_daemon(
     """Start `peer join` with its home in the folder."""
     folder.mkdir(parents=True, exist_ok=True)
     file = folder / "run.toml"
-    file.write_text(replace(Manifest.preset(model), round_seconds=None, local_steps=max(1, local_steps)).to_toml())
+    file.write_text(
+        replace(
+            Manifest.preset(model).with_bundled_text(), round_seconds=None, local_steps=max(1, local_steps)
+        ).to_toml()
+    )
     options = ("--run", str(file), "--rounds", str(rounds), "--device", "cpu", *options)
     return processes.start("peer", "join", *options)
 

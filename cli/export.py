@@ -138,7 +138,7 @@ def _settings(flags: dict[str, Any], device: str | None, own: bool) -> tuple[Con
                 f"Home '{invited.path}' does not exist; give an invited peer's, or leave out --home."
             )
         return config, invited
-    home = Home(Path(flags["home"]) if flags["home"] else HOME)
+    home = Home(Path(flags["home"]) if flags["home"] else HOME).or_demo()
     home.check_trained("" if own else ", or give a join link, or say which run with --run or --model")
     return Config.load({"home": str(home.path), "device": device, "bootstrap": flags["bootstrap"]}), home
 

@@ -93,7 +93,7 @@ def command(
     from peer.models.generation import generate_text
 
     folder = expand_user(model or home or HOME)
-    found = load_model(folder) if count is None else load_average(Home(folder), count)
+    found = load_model(folder) if count is None else load_average(Home(folder).or_demo(), count)
     context = found.run.data.sequence_length
     seed = random.getrandbits(32) if seed is None else seed
     pieces = generate_text(found.model, found.tokenizer, prompt, context, tokens, temperature, top_p, seed)

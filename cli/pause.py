@@ -41,7 +41,7 @@ def command(home: str | None) -> None:
 
 def trained(home: str | None) -> Home:
     """Return the home of a peer; raises `ConfigError` if none was ever started there."""
-    owner = Home(Path(home) if home else HOME)
+    owner = Home(Path(home) if home else HOME).or_demo()
     if not os.path.exists(owner.manifest):  # not exists() of Path, which raises for a folder that may not be entered
         raise ConfigError(
             f"no peer was ever started in home '{owner.path}'; start one with: peer join, "

@@ -28,7 +28,7 @@ def command(home: str | None, as_json: bool) -> None:
 
     It reads the peer's event log, so it also works for a peer that has stopped, and says why it did.
     """
-    found = read_status(Home(Path(home) if home else HOME))
+    found = read_status(Home(Path(home) if home else HOME).or_demo())
     if as_json:
         click.echo(json.dumps(asdict(found)))
         return

@@ -72,7 +72,7 @@ WIDTH = 120
     group="Run",
     multiple=True,
     metavar="SOURCE[@WEIGHT]",
-    help="Train on this, as in `peer join`; may be repeated.  [default: the preset's]",
+    help="Train on this, as in `peer join`; may be repeated.  [default: the corpus of --run, or moby-dick]",
 )
 @option(
     "--codec",

@@ -54,7 +54,7 @@ def command(home: str | None, once: bool) -> None:
     What it shows of other peers is what they say themselves. q or Ctrl-C ends it, not the peer.
     """
     console = Console(width=None if sys.stdout.isatty() else WIDTH, highlight=False)
-    folder = Home(Path(home) if home else HOME)
+    folder = Home(Path(home) if home else HOME).or_demo()
     with closing(HomeReader(folder)) as reader:
 
         def view(height: int | None) -> Group:

@@ -45,4 +45,4 @@ def command(link: str | None, home: Path | None, host: str, port: int | None) ->
     else:
         from peer.web.server import serve_home
 
-        serve_home(Home(home or HOME), host, port)
+        serve_home(Home(home or HOME).or_demo(), host, port)

@@ -197,7 +197,7 @@ def load_model(path: Path, checkpoint_name: str | None = None) -> LoadedModel:
     path: may also be `hf:OWNER/NAME`. checkpoint_name: as in `checkpoint_weights`.
     Raises `ConfigError` if it is none of these.
     """
-    path = hub.local_folder(path)
+    path = Home(hub.local_folder(path)).or_demo().path
     has_config = os.path.exists(path / CONFIG_FILE)  # Path.exists raises for a folder without permission
     if has_config and checkpoint_name is not None:
         raise ConfigError(f"'{path}' is a model, not a home with checkpoints; leave out --checkpoint")
@@ -207,7 +207,7 @@ def load_model(path: Path, checkpoint_name: str | None = None) -> LoadedModel:
                 f"'{path}' is neither a peer's home nor a model's folder: it has no {RUN_FILE} and no {CONFIG_FILE}; "
                 "name one that is, or start a peer with: peer join"
             )
-        run = Manifest.from_folder(path)
+        run = Manifest.from_folder(path).with_bundled_text()
         return LoadedModel(causal_lm.read_weights(path, run.config), run, run.load_tokenizer())
     run = Manifest.load(path / RUN_FILE)
     if has_config:  # an exported one

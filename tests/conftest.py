@@ -16,12 +16,14 @@ import pytest
 import torch
 from hypothesis import settings
 
+from tests.support.fake_huggingface_hub import fake_hub as fake_hub
 from tests.support.process_swarm import Processes, ProcessSwarm
 from tests.support.small_disk import small_disk as small_disk
 
 torch.set_num_threads(1)
 # of processes that tests start
 os.environ["OMP_NUM_THREADS"] = "1"
+os.environ["HF_HUB_OFFLINE"] = "1"
 os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("full", deadline=None, max_examples=100)

@@ -114,7 +114,7 @@ def test_the_core_is_pure(path: Path) -> None:
     [
         ("hivemind", {"peer.net.hivemind_node", "peer.net.dht"}),
         ("grpc", {"peer.net.grpc_transport", "peer.net.nat_traversal", "peer.net.relay"}),
-        ("datasets", {"peer.data.huggingface"}),
+        ("datasets", set()),
     ],
 )
 def test_a_network_library_is_imported_in_few_modules(library: str, only: set[str]) -> None:

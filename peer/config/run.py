@@ -275,6 +275,10 @@ class Manifest:
         """Return this run with another corpus; raises `ConfigError` for an invalid one."""
         return replace(self, data=replace(self.data, corpus=tuple(corpus))).check()
 
+    def with_bundled_text(self) -> Manifest:
+        """Return this run on the text that comes with the package, which needs no network."""
+        return replace(self, data=replace(self.data, corpus=(source.BUILT_IN,), shards=min(self.data.shards, 256)))
+
     def sign(self, organizer: Identity, closed: bool = False) -> Manifest:
         """Return this run with an organizer and the organizer's signature."""
         run = replace(self, organizer=organizer.public_key.hex(), closed=closed)

@@ -17,6 +17,7 @@ from peer.config.daemon import Config, SavedSettings
 from peer.config.run import Manifest
 from peer.data import source
 from peer.data.files import unreadable
+from peer.data.loader import pin_commit
 from peer.data.source import Pin, Source
 from peer.data.token_files import find_paths
 from peer.errors import ConfigError
@@ -74,22 +75,27 @@ def pin_paths(sources: Sequence[str]) -> dict[str, Pin]:
 
 
 def pin_corpus(run: Manifest) -> Manifest:
-    """Return the run with pins in place of the paths in its corpus; raises `ConfigError` for a missing file."""
+    """Return the run with pins for its paths and commits for its datasets; raises `ConfigError` and `Unreachable`."""
     pins = pin_paths(run.data.corpus)
     sources = source.parse(run.data.corpus)
-    return run.with_corpus([each.moved(str(pins.get(each.location, each.where))) for each in sources])
+    return run.with_corpus(
+        [each.moved(str(pins[each.location])) if each.local else pin_commit(each) for each in sources]
+    )
 
 
 def select_data(config: Config, run: Manifest) -> DataSources:
     """Return the sources that a peer trains and validates on.
 
     If `config.data` names copies of the run's files, the peer trains on the run's corpus, with the run's weights and
-    columns. Any other `config.data` is the peer's own data.
+    columns. Any other `config.data` is the peer's own data. The run's hub datasets are read at the run's commits.
 
     Raises:
         MissingData: If the peer has nothing to train on.
     """
-    given, wanted = source.parse(config.data), source.parse(run.data.corpus)
+    wanted = source.parse(run.data.corpus)
+    pinned = {Source.parse(each.at_commit("")).where: each.where for each in wanted}
+    own = tuple(each.moved(pinned.get(each.where, each.where)) for each in source.parse(config.data))
+    given = source.parse(own)
     needed = {pin.fingerprint for pin in run.data.pins}
     saved = [path for path, value in SavedSettings.load(Home(config.home)).fingerprints.items() if value in needed]
     copies: dict[str, str] = {}  # fingerprint → path
@@ -102,9 +108,9 @@ def select_data(config: Config, run: Manifest) -> DataSources:
             lost = [path for path in saved if path not in map(copies.get, needed)]
             reason = f"'{lost[0]}' has changed or is missing" if lost else "no local copy is known"
             raise MissingData(f"run {run.name} trains on {run.data.description}, but {reason}")
-        return DataSources(config.data, ())
+        return DataSources(own, ())
     corpus = tuple(each.moved(copies[each.pin.fingerprint]) if each.pin else each.written for each in wanted)
-    return DataSources(corpus if not given or _supplies(given, source.parse(corpus)) else config.data, corpus)
+    return DataSources(corpus if not given or _supplies(given, source.parse(corpus)) else own, corpus)
 
 
 def _supplies(given: Sequence[Source], corpus: Sequence[Source]) -> bool:

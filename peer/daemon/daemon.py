@@ -319,7 +319,8 @@ class Daemon:
         while True:
             await asyncio.sleep(TICK_S)
             shard = trainer.state.cursor.shard
-            others = self.members.live if self.members.knows_all else []  # a large swarm has more peers than shards
+            can_move = self.members.knows_all or 2 * self.members.count < self._run.data.shards  # most shards are free
+            others = self.members.live if can_move else []
             if any(each.shard == shard and each.peer_id < self.members.peer_id for each in others):
                 free = self._free_shard()
                 if free not in {member.shard for member in self.members.live}:

@@ -12,8 +12,9 @@ from typing import Any
 
 from peer.config.daemon import Config
 from peer.daemon.daemon import Daemon
+from peer.daemon.demo import fall_back_to_demo
 from peer.daemon.startup import open_run
-from peer.data import token_files
+from peer.data import huggingface, token_files
 from peer.identity import Identity
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Record, Stop
@@ -37,11 +38,20 @@ def main(config: Config, on_event: Callable[[Record], None], options: Mapping[st
     on_event: called with every record of the event log. Messages for the user go to the logger "peer".
     options: command line options for the home to remember.
     """
-    home = Home(config.home)
-    home.create()
+    Home(config.home).create()
     _raise_file_limit()
     if is_worker(os.environ):
         run_worker(WorkerGroup(os.environ), config.device)
+    limits = RateLimits(config.max_upload, config.max_download, config.relay)
+    with huggingface.client.metered(limits.throttle_download):
+        chosen = fall_back_to_demo(config, options or {})
+        return _run_daemon(chosen, on_event, options if chosen is config else None, limits)
+
+
+def _run_daemon(
+    config: Config, on_event: Callable[[Record], None], options: Mapping[str, Any] | None, limits: RateLimits
+) -> Stop:
+    home = Home(config.home)
     identity = Identity.load(home.path)
     seen: set[str] = set()
 
@@ -53,7 +63,6 @@ def main(config: Config, on_event: Callable[[Record], None], options: Mapping[st
         token_files.sweep(home.cache)
         with event_listener(config, run, forward) as on_record, launch_workers(config.device, home.path) as workers:
             events = EventLog(home.events, on_record)
-            limits = RateLimits(config.max_upload, config.max_download, config.relay)
             endpoint = Endpoint(config.bootstrap, config.port, config.announce, lan=config.lan)
             network = InternetNetwork(identity, home.path, endpoint, limits)
             daemon = Daemon(config, run, home, network, events, workers)

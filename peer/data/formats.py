@@ -485,30 +485,31 @@ _BATCH_ROWS = 1024
 
 @dataclass(frozen=True)
 class RowGroups:
-    """Some row groups of a Parquet file, in order; end_group: None for all the rest."""
+    """One of `parts` equal ranges of a Parquet file's row groups; footer: its metadata, if that was read already."""
 
     file: File
     field: TextField
-    first_group: int = 0
-    end_group: int | None = None
+    part: int = 0
+    parts: int = 1
+    footer: parquet.FileMetaData | None = None
 
     @property
     def name(self) -> str:
         """The file's name, and where in it."""
-        return f"'{self.file.name}'" + (f" from row group {self.first_group + 1} on" if self.first_group else "")
+        return f"'{self.file.name}'" + (f", part {self.part + 1} of {self.parts}" if self.part else "")
 
     def rows(self, first: int, step: int) -> Iterator[tuple[int, Row]]:
         """Yield every step-th row from the first on, as `Unit` says; row groups before are not read."""
-        with self.file.open() as raw, parquet.ParquetFile(raw) as table:
-            number = 0
-            for group in range(table.num_row_groups)[self.first_group : self.end_group]:
+        with self.file.open() as raw, parquet.ParquetFile(raw, metadata=self.footer, pre_buffer=False) as table:
+            number, groups = 0, table.num_row_groups
+            for group in range(groups * self.part // self.parts, groups * (self.part + 1) // self.parts):
                 about = table.metadata.row_group(group)
                 if number + about.num_rows <= first:
                     number += about.num_rows
                     continue
                 a_row = max(1, about.total_byte_size // max(1, about.num_rows))
                 size = max(1, min(_BATCH_ROWS, _BATCH_BYTES // a_row))
-                for batch in table.iter_batches(size, [group], self._columns(table.schema_arrow)):
+                for batch in table.iter_batches(size, [group], self._columns(table.schema_arrow), use_threads=False):
                     start = first - number if number < first else (first - number) % step
                     chosen = batch.take(pyarrow.array(range(start, batch.num_rows, step), pyarrow.int64()))
                     for at, record in enumerate(_records(chosen, self.field.columns())):
@@ -530,8 +531,11 @@ RANGES = 1024
 """The files of a source are cut into about so many ranges, within these limits; whatever the number of shards, so that
 the same stretches of plain text are held out in every run."""
 
-TABLES_OPENED = 64
-"""Up to so many Parquet files, a row group is a unit; of more of them, a file is: their row groups aren't counted."""
+TABLES_OPENED, TABLE_BYTES_OPENED = 64, 8 << 30
+"""Up to so many Parquet files and bytes, all footers are read at the start, and each row group is a unit."""
+
+TABLE_UNIT_BYTES = 32 << 20
+"""Size of the units of a larger Parquet source, which follow from the file sizes alone."""
 
 _ROWS_TRIED = 100
 
@@ -543,16 +547,19 @@ def units(files: Sequence[File], field: TextField) -> list[Unit]:
     """
     ranged = [file for file in files if file.content.format in (Format.TEXT, Format.JSON) and file.content.is_plain]
     range_bytes = min(max(sum(file.size_bytes for file in ranged) // RANGES, LEAST_RANGE_BYTES), MOST_RANGE_BYTES)
-    tables = sum(file.content.format is Format.PARQUET for file in files)
+    tables = [file.size_bytes for file in files if file.content.format is Format.PARQUET]
+    counted = len(tables) <= TABLES_OPENED and sum(tables) <= TABLE_BYTES_OPENED
     found: list[Unit] = []
     left_out: list[NoText] = []
     has_text = False
     for file in files:
         try:
-            parts = _divide(file, field, range_bytes, counted=tables <= TABLES_OPENED)
+            parts = _divide(file, field, range_bytes, counted)
             has_text = has_text or _check_texts(parts)
             found += parts
         except NoText as error:
+            if not counted and len(left_out) >= 3:  # do not download thousands of footers for a mistyped column
+                raise
             left_out.append(error)
         except BROKEN as error:
             raise unreadable(file.name, error) from error
@@ -566,11 +573,11 @@ def units(files: Sequence[File], field: TextField) -> list[Unit]:
 def _divide(file: File, field: TextField, range_bytes: int, counted: bool) -> list[Unit]:
     match file.content.format:
         case Format.PARQUET if not counted:
-            return [RowGroups(file, field)]
+            parts = max(1, file.size_bytes // TABLE_UNIT_BYTES)
+            return [RowGroups(file, field, part, parts) for part in range(parts)]
         case Format.PARQUET:
-            with file.open() as raw, parquet.ParquetFile(raw) as table:
-                _check_schema(file, field, table.schema_arrow)
-                return [RowGroups(file, field, number, number + 1) for number in range(table.num_row_groups)]
+            footer = _read_footer(file, field)
+            return [RowGroups(file, field, n, footer.num_row_groups, footer) for n in range(footer.num_row_groups)]
         case Format.ARROW:
             return [Records(file, field, partial(_arrow_records, names=field.columns()))]
         case Format.CSV:
@@ -598,8 +605,10 @@ def _ranges(file: File, range_bytes: int) -> list[tuple[int, int | None]]:
 _TEXT_TYPES = ("string", "large_string", "string_view", "binary", "large_binary", "dictionary", "struct", "list")
 
 
-def _check_schema(file: File, field: TextField, schema: pyarrow.Schema) -> None:
-    """Raise `ConfigError` if no column of a table can hold the text; its rows may be far away, and are not read."""
+def _read_footer(file: File, field: TextField) -> parquet.FileMetaData:
+    """Return the metadata of a Parquet file; raises `NoText` if no column can hold the text."""
+    with file.open() as raw, parquet.ParquetFile(raw) as table:
+        footer, schema = table.metadata, table.schema_arrow
     texts = [each.name for each in schema if str(each.type).startswith(_TEXT_TYPES)]
     structs = [each.name for each in schema if pyarrow.types.is_struct(each.type)]
     if not field.names() & {*texts} and (field.name or not structs):
@@ -607,6 +616,7 @@ def _check_schema(file: File, field: TextField, schema: pyarrow.Schema) -> None:
             f"'{file.name}' has no text in a column \"{field.name or NAMES[0]}\", but in {_listed(texts) or 'none'}; "
             f"name the one that holds it behind a #, such as SOURCE#{texts[0] if texts else 'body'}"
         )
+    return footer
 
 
 def _check_texts(found: Sequence[Unit]) -> bool:
@@ -616,6 +626,8 @@ def _check_texts(found: Sequence[Unit]) -> bool:
     """
     for unit in found:
         if isinstance(unit, RowGroups):
+            if unit.footer is None:
+                _read_footer(unit.file, unit.field)
             return True
         reasons = []
         with suppress(*BROKEN):  # reported when it is read

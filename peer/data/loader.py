@@ -7,8 +7,10 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from threading import Lock
 
 import numpy as np
 
@@ -200,7 +202,7 @@ class SourceLoader:
         if _are_small(files):
             return len(token_files.load_corpus(source.where, self.tokenizer, self.cache, self.field(source)).train)
         with _reaching(source):
-            streamed: Sequence[File] = files or huggingface.hub_files(*source.dataset, self.cache / "hub")
+            streamed: Sequence[File] = huggingface.hub_files(source.dataset) if source.dataset else files
         bytes_per_token = 1.0 if vocabulary < 1000 else 4.5
         return round(math.fsum(map(_text_bytes, streamed)) / bytes_per_token)
 
@@ -250,7 +252,10 @@ class SourceLoader:
         stream = Prefetcher(source.name, found.windows, self.sequence_length, rejects, patience_s)
 
         def heldout(tokens: int, least: int) -> Tokens:
-            return found.ask(lambda documents: documents.heldout(tokens, least))
+            read = partial(found.ask, lambda documents: documents.heldout(tokens, least))
+            if self.cache is None or source.dataset is None or not source.dataset.commit:
+                return read()
+            return token_files.cached_tokens(f"{source.name} {tokens} {least}", read, self.tokenizer, self.cache)
 
         return Part(source.name, source.weight, stream, heldout, naming.absolute(source.name))
 
@@ -264,12 +269,14 @@ class _Found:
     rejects: BadRows
     files: Sequence[File]
     known: Documents | None = None
+    lock: Lock = field(default_factory=Lock)
 
     def documents(self) -> Documents:
         """Divide the files into units, the first time; raises ConfigError, and `RowsLost` for the hub."""
-        if self.known is None:
-            self.known = self._divided()
-        return self.known
+        with self.lock:  # training and validation start at the same time
+            if self.known is None:
+                self.known = self._divided()
+            return self.known
 
     def windows(self, shard: int, place: DataCursor, stopped: Callable[[], bool]) -> Iterator[Window]:
         """Yield windows as `Documents` does."""
@@ -282,11 +289,7 @@ class _Found:
 
     def _divided(self) -> Documents:
         opening, source = self.opening, self.source
-        files = self.files
-        if source.dataset is not None:
-            if opening.cache is None:
-                raise ConfigError(f"data '{source.name}' is on the hub, and cannot be read here; give a file")
-            files = huggingface.hub_files(*source.dataset, opening.cache / "hub")
+        files = huggingface.hub_files(source.dataset) if source.dataset else self.files
         found = units(files, opening.field(source))
         if not found:
             raise ConfigError(f"data '{source.name}' is empty; give other data")
@@ -300,6 +303,14 @@ def _reaching(source: Source) -> Iterator[None]:
         yield
     except RowsLost as error:
         raise Unreachable(f"data '{source.name}' cannot be reached ({error}); try again later") from error
+
+
+def pin_commit(source: Source) -> str:
+    """Return a hub source with its latest commit, unless it names one; raises `ConfigError` and `Unreachable`."""
+    if source.dataset is None or source.dataset.commit:
+        return source.written
+    with _reaching(source):
+        return source.at_commit(huggingface.client.listing(source.dataset).sha)
 
 
 def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | None) -> int:

@@ -21,6 +21,9 @@ from peer.models.tokenizer import Tokenizer
 HELD_OUT = 100
 """One document in so many is held out."""
 
+MAX_PARTS = 256
+"""Units are split only until a source has this many parts, because a peer reads a whole unit to use one part."""
+
 _BATCH_CHARACTERS = 1 << 19
 _BATCH_DOCUMENTS = 64
 """Documents are tokenized together up to so many characters and documents; one that is longer, in pieces."""
@@ -55,7 +58,7 @@ class Documents:
     ) -> None:
         self._name, self._units, self._tokenizer, self._rejects = name, units, tokenizer, rejects
         self._length, self._shards, self._seed = sequence_length, shards, seed
-        self._parts = max(1, -(-shards // len(units)))
+        self._parts = max(1, -(-min(shards, MAX_PARTS) // len(units)))
 
     def windows(self, shard: int, place: DataCursor, stopped: Callable[[], bool] = never) -> Iterator[Window]:
         """Yield a shard's windows from a place on, until stopped says so; raises ConfigError and `RowsLost`."""
@@ -88,7 +91,7 @@ class Documents:
                     return
                 row = 0
             epoch, done, row, empty = epoch + 1, 0, 0, empty + 1
-            if empty >= 2 * self._shards:  # there are so many between two epochs with the same part at most
+            if empty >= 2 * deal.groups:  # there are so many between two epochs with the same part at most
                 raise ConfigError(
                     f"data '{self._name}' holds no text to train on (rows of no use: {self._rejects.count}); "
                     "look at what it holds, or give other data"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import lru_cache
 from typing import Any, Protocol
 
 import numpy as np
@@ -27,30 +28,32 @@ class ShardSampler:
     The groups are equal but for one thing. In epoch p a peer with shard s reads all of group sigma_p(s), in an order
     seeded by (seed, p, group). sigma_p is a permutation, so peers with different shards never read the same thing in
     the same epoch; and in epochs k * shards to (k + 1) * shards - 1 each peer reads every group, hence all, once.
+    With fewer things than shards, each thing is a group, and the surplus shards read them in independent orders.
     """
 
     def __init__(self, count: int, shards: int, seed: int) -> None:
         self.count, self.shards = count, shards
+        self.groups = max(1, min(count, shards))
         self._seed = seed
+        self._shuffle = lru_cache(maxsize=4)(_permutation)  # an epoch of a small group may be a single window
         self._held: tuple[tuple[int, int], Ints] | None = None
 
     def group(self, shard: int, epoch: int) -> int:
         """Return sigma_epoch(shard), the group that a shard's peer reads in an epoch."""
-        # A Latin square for every `shards` epochs: rows shifted against each other, then both sides shuffled.
-        block, row = divmod(epoch, self.shards)
-        assignment = _permutation(self.shards, self._seed, _ASSIGNMENT, block)
-        offsets = _permutation(self.shards, self._seed, _OFFSETS, block)
-        return int(assignment[(shard + offsets[row]) % self.shards])
+        # A Latin square for every `groups` epochs: rows shifted against each other, then both sides shuffled.
+        block, row = divmod(epoch, self.groups)
+        assignment = self._shuffle(self.groups, self._seed, _ASSIGNMENT, block)
+        offsets = self._shuffle(self.groups, self._seed, _OFFSETS, block, shard // self.groups)
+        return int(assignment[(shard + offsets[row]) % self.groups])
 
     def order(self, shard: int, epoch: int) -> Ints:
         """Return what a shard's peer reads in an epoch, in order; raises ConfigError for a shard that there isn't."""
         if not 0 <= shard < self.shards:
             raise ConfigError(f"there is no shard {shard}; this run has shards 0 to {self.shards - 1}")
-        # Kept for the next call, for it takes a permutation of everything; only one group's part stays in memory.
         if self._held is None or self._held[0] != (shard, epoch):
             group = self.group(shard, epoch)
-            first, end = (self.count * each // self.shards for each in (group, group + 1))
-            members = _permutation(self.count, self._seed, _GROUPS)[first:end]
+            first, end = (self.count * each // self.groups for each in (group, group + 1))
+            members = self._shuffle(self.count, self._seed, _GROUPS)[first:end]
             order = members[_permutation(len(members), self._seed, _ORDER, epoch, group)]
             self._held = ((shard, epoch), order)
         return self._held[1]
@@ -147,8 +150,7 @@ class Sequences:
         self._vocabulary_size = vocabulary_size
         counts = [max(0, len(row) - 1) // sequence_length for row in self._rows]
         self._ends = np.cumsum(np.array(counts, np.int64))  # row → windows up to its end
-        self._shards = shards
-        self._deal = ShardSampler(sum(counts), max(1, min(shards, sum(counts))), seed)
+        self._deal = ShardSampler(sum(counts), shards, seed)
         if not self.windows:
             count = sum(len(row) for row in self._rows)
             raise ConfigError(
@@ -170,8 +172,6 @@ class Sequences:
         Raises ConfigError for a shard that there isn't.
         """
         epoch, row = place.epoch, place.row
-        if 0 <= shard < self._shards:
-            shard %= self._deal.shards
         parts = [np.empty(0, np.int64)]
         self._deal.order(shard, epoch)  # also when nothing is asked for, a shard has to be there
         missing = count

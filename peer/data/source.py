@@ -6,7 +6,7 @@ import math
 import os
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from peer.errors import ConfigError
@@ -15,9 +15,11 @@ from peer.units import size
 
 BUILT_IN = "moby-dick"
 
-_WEIGHTED = re.compile(r"(?P<rest>.+)@(?P<weight>[-+]?[\d.]+(?:e[-+]?\d+)?)", re.DOTALL | re.IGNORECASE)
+_WEIGHTED = re.compile(
+    r"(?P<rest>.+)@(?![0-9a-f]{40}$)(?P<weight>[-+]?[\d.]+(?:e[-+]?\d+)?)", re.DOTALL | re.IGNORECASE
+)
 _COLUMNED = re.compile(r"(?P<rest>.+)#(?P<column>[A-Za-z_]\w*(\.\w+)*)", re.DOTALL)
-_DATASET = re.compile(r"hf:(?P<dataset>[\w.-]+/[\w.-]+)(?::(?P<subset>[^:]+))?")
+_DATASET = re.compile(r"hf:(?P<dataset>[\w.-]+/[\w.-]+)(?:@(?P<commit>[0-9a-f]{40}))?(?::(?P<subset>[^:]+))?")
 _PIN = re.compile(r"local:([\w.*-]{0,100}):([0-9]{1,18}):([0-9a-f]{32})")
 
 
@@ -34,11 +36,23 @@ class Pin:
 
 
 @dataclass(frozen=True)
+class HubDataset:
+    """A dataset on the Hugging Face Hub. An empty subset is the default one, and an empty commit the latest."""
+
+    name: str
+    subset: str = ""
+    commit: str = ""
+
+    def __str__(self) -> str:
+        return HUB + self.name + (self.commit and f"@{self.commit}") + (self.subset and f":{self.subset}")
+
+
+@dataclass(frozen=True)
 class Source:
     """One source of data.
 
     name: all that was written but the weight; a peer's place in the source is kept under it. where: moby-dick, a path,
-    a glob, a `Pin`, or hf:OWNER/NAME[:SUBSET]. column: of JSON and tables, with dots between nested names; "": see
+    a glob, a `Pin`, or a `HubDataset`. column: of JSON and tables, with dots between nested names; "": see
     `peer.data.formats.TextField`. weight: against the other sources'. written: as a
     whole.
     """
@@ -61,7 +75,7 @@ class Source:
             raise ConfigError("data is empty; give a text file, a folder, a glob, hf:OWNER/NAME, or moby-dick")
         if where.startswith(HUB) and not _DATASET.fullmatch(where):
             raise ConfigError(
-                f"data '{where}' names no dataset of the hub; give hf:OWNER/NAME or hf:OWNER/NAME:SUBSET, "
+                f"data '{where}' names no dataset of the hub; give hf:OWNER/NAME[@COMMIT][:SUBSET], "
                 "such as hf:HuggingFaceFW/fineweb-edu:sample-10BT"
             )
         return cls(name, where, column["column"] if column else "", weight, text)
@@ -92,10 +106,14 @@ class Source:
         return where + self.written.removeprefix(self.where)
 
     @property
-    def dataset(self) -> tuple[str, str | None] | None:
-        """The name of a dataset of the hub and its subset; None for what is no dataset of the hub."""
+    def dataset(self) -> HubDataset | None:
+        """The dataset, if the source is on the hub."""
         found = _DATASET.fullmatch(self.where)
-        return (found["dataset"], found["subset"]) if found else None
+        return HubDataset(found["dataset"], found["subset"] or "", found["commit"] or "") if found else None
+
+    def at_commit(self, commit: str) -> str:
+        """Return a hub source at another commit ("": the latest); other sources are unchanged."""
+        return self.moved(str(replace(self.dataset, commit=commit))) if self.dataset else self.written
 
     def check_name(self) -> None:
         """Raise ConfigError when what is named isn't there, but a file whose name ends like a weight or a column."""

@@ -54,6 +54,8 @@ def find_paths(source: str) -> list[Path]:
         return [Path(__file__).with_name("assets") / "moby-dick.txt.gz"]
     if (named := Source(source, source)).pin:
         raise ConfigError(f"the run trains on {named.label}; give the path of a copy with --data")
+    if named.dataset:
+        raise ConfigError(f"data '{source}' is on the hub, but this command needs local text; give a file or moby-dick")
     path = Path(source).expanduser()
     if path.is_dir():
         return files_below(path)
@@ -196,6 +198,17 @@ def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, field: Text
         why = system_files.disk_error_advice(error, cache)
         logger.info(f"the tokens of data '{name}' are held in memory, and made anew at the next start: {why}")
     return _joined(_tokenize(files, tokenizer, field), tokenizer)
+
+
+def cached_tokens(key: str, read: Callable[[], Tokens], tokenizer: Tokenizer, cache: Path) -> Tokens:
+    """Return the tokens that are cached under a key; if there are none, read and cache them."""
+    name = hashlib.sha256(f"{_FORMAT} {key} {tokenizer.fingerprint}".encode()).hexdigest()
+    path = cache / f"tokens-{name[:32]}.npy"
+    if (tokens := _kept(path, tokenizer)) is None:
+        tokens = read()
+        with suppress(OSError):
+            _keep(iter([tokens]), path, tokenizer)
+    return tokens
 
 
 def sweep(cache: Path) -> None:

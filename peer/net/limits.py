@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections import Counter
+from collections.abc import Callable
+from threading import Lock
 from typing import Any
 
 from peer.errors import Refusal
@@ -92,18 +95,21 @@ class TokenBucket:
         self._burst_bytes = burst_bytes
         self._level_bytes = burst_bytes  # negative: debt
         self._last_s: float | None = None
+        self._lock = Lock()
 
     def take(self, size_bytes: int, now_s: float) -> float:
         """Take the tokens of one frame; return the seconds for which it has to wait."""
-        if self._last_s is not None and now_s > self._last_s:
-            self._fill(self._bytes_per_s * (now_s - self._last_s))
-        self._last_s = now_s if self._last_s is None else max(self._last_s, now_s)
-        self._level_bytes -= size_bytes
-        return max(0.0, -self._level_bytes / self._bytes_per_s)
+        with self._lock:
+            if self._last_s is not None and now_s > self._last_s:
+                self._fill(self._bytes_per_s * (now_s - self._last_s))
+            self._last_s = now_s if self._last_s is None else max(self._last_s, now_s)
+            self._level_bytes -= size_bytes
+            return max(0.0, -self._level_bytes / self._bytes_per_s)
 
     def give_back(self, size_bytes: int) -> None:
         """Return the tokens of a frame that was not sent."""
-        self._fill(size_bytes)
+        with self._lock:
+            self._fill(size_bytes)
 
     def _fill(self, size_bytes: float) -> None:
         self._level_bytes = min(self._burst_bytes, self._level_bytes + size_bytes)
@@ -121,6 +127,7 @@ class RateLimits:
     def __init__(self, max_upload: float | None = None, max_download: float | None = None, relay: bool = True) -> None:
         self.sent_bytes = 0
         self.received_bytes = 0
+        self._counting = Lock()
         self._max_upload, self._relay = max_upload, relay
         self._up = _bucket(max_upload)
         self._down = _bucket(max_download)
@@ -146,8 +153,16 @@ class RateLimits:
     async def wait_to_receive(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
         """Wait until a received message may be delivered, and count it; False if the stream is closed first."""
         passed = await _wait(self._down, size_bytes, closed)
-        self.received_bytes += size_bytes * passed
+        with self._counting:
+            self.received_bytes += size_bytes * passed
         return passed
+
+    def throttle_download(self, size_bytes: int, sleep: Callable[[float], None] = time.sleep) -> None:
+        """Count bytes that a worker thread has downloaded, and block it for as long as the download limit requires."""
+        with self._counting:
+            self.received_bytes += size_bytes
+        if self._down is not None:
+            sleep(self._down.take(size_bytes, time.monotonic()))
 
 
 def _bucket(bits_per_s: float | None) -> TokenBucket | None:

@@ -137,7 +137,7 @@ class InternetNetwork:
 
     @property
     def transferred_bytes(self) -> int:
-        """Bytes sent and received on all streams so far."""
+        """Bytes sent and received on all streams so far, and those of streamed datasets."""
         return self._limits.sent_bytes + self._limits.received_bytes
 
     @property

@@ -154,6 +154,8 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
     if settings.run is not None:
         table = toml.parse(Manifest.load(base / settings.run).to_toml())
     original = Manifest.of(table, base)
+    if settings.run is None:
+        table["data"] = asdict(original.with_bundled_text().data)
     if original.init:
         raise ConfigError("the simulator draws the initial weights from the seed; leave init out of the run's manifest")
     if unknown := settings.config.keys() - original.config.keys():

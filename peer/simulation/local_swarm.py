@@ -70,6 +70,8 @@ def swarm_manifest(
     run = Manifest.choose(file, model, inner, init)
     if run.init and init is None:
         raise ConfigError("this run begins from weights of its own; give the folder that holds them with --init")
+    if file is None and any(each.dataset for each in source.parse(run.data.corpus)):
+        run = run.with_bundled_text()  # a local swarm uses the hub only on request
     sources = tuple(map(source.absolute, data or run.data.corpus))
     return replace(
         run,

@@ -65,6 +65,17 @@ class Home:
         """What names this home at the end of a command: " --home FOLDER", or nothing for the default one."""
         return "" if self.path == HOME.expanduser() else f" --home {shlex.quote(str(self.path))}"
 
+    def demo(self, run_id: str) -> Home:
+        """Return the home of a demo, which is trained instead of a new run whose dataset is unreachable."""
+        return Home(self.path / f"demo-{run_id[:8]}")
+
+    def or_demo(self) -> Home:
+        """Return this home or, as long as it has no run, the demo that was last started from it."""
+        with suppress(OSError):
+            if not self.manifest.exists() and (locks := list(self.path.glob("demo-*/lock"))):
+                return Home(max(locks, key=os.path.getmtime).parent)
+        return self
+
     def amendment(self, run_id: str) -> Path:
         """Return the path of a run's amendment; an organizer's home can have those of several runs."""
         return self.path / f"amendment-{run_id}"

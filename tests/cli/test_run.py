@@ -55,9 +55,10 @@ def allowed(file: str = "a.toml") -> list[bool]:
 
 
 def test_a_new_run_has_its_organizers_key_and_a_join_link() -> None:
-    output = run("new", "a.toml", "--model", "gpt-nano", "--name", "ours", "--data", "hf:a/b", "--bootstrap", NODE)
+    data = "hf:a/b@" + "c" * 40
+    output = run("new", "a.toml", "--model", "gpt-nano", "--name", "ours", "--data", data, "--bootstrap", NODE)
     manifest = Manifest.load(Path("a.toml"))
-    assert (manifest.name, manifest.data.text, manifest.closed) == ("ours", "hf:a/b", False)
+    assert (manifest.name, manifest.data.text, manifest.closed) == ("ours", data, False)
     assert manifest.organizer == Identity.load(Path("home"), "organizer.key").public_key.hex()
     link = re.search(r"peer join (peerloom:\w+)", output)
     assert link and JoinLink.parse(link[1]) == JoinLink(manifest.run_id, manifest.organizer, (NODE,))

@@ -7,17 +7,18 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 from peer.core.state import Cursor, DataCursor
-from peer.data import loader, prefetch
+from peer.data import huggingface, loader, prefetch
 from peer.data.formats import RowsLost
 from peer.data.huggingface import hub_files
 from peer.data.packing import held_out
+from peer.data.source import HubDataset
 from peer.errors import ConfigError
 from tests.support.fake_huggingface_hub import FakeHub, serve_hub
 from tests.support.messages import collect_messages
@@ -65,43 +66,25 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def hub(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeHub]:
-    """The stand-in, which this process's libraries take for the hub."""
-    import datasets
-    import huggingface_hub
-
-    with serve_hub(folder) as server:
-        monkeypatch.setattr(huggingface_hub.constants, "ENDPOINT", server.endpoint)
-        template = server.endpoint + "/{repo_id}/resolve/{revision}/{filename}"
-        monkeypatch.setattr(huggingface_hub.constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
-        monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_CACHE", str(tmp_path / "users"))
-        monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_DOWNLOAD_TIMEOUT", 1)
-        monkeypatch.setattr(datasets.config, "HF_ENDPOINT", server.endpoint)
-        files_of = server.endpoint + "/datasets/{repo_id}/resolve/{revision}/{path}"
-        monkeypatch.setattr(datasets.config, "HUB_DATASETS_URL", files_of)
-        yield server
+def hub(folder: Path, fake_hub: FakeHub) -> FakeHub:
+    return fake_hub
 
 
-@pytest.mark.parametrize(("name", "subset"), [("a/set", "tables"), ("a/set", "lines"), ("a/plain", None)])
-def test_the_shards_share_all_documents_of_a_subset(
-    hub: FakeHub, tmp_path: Path, name: str, subset: str | None
-) -> None:
-    documents = open_documents(hub_files(name, subset, tmp_path / "cache"))
+@pytest.mark.parametrize(("name", "subset"), [("a/set", "tables"), ("a/set", "lines"), ("a/plain", "")])
+def test_the_shards_share_all_documents_of_a_subset(hub: FakeHub, tmp_path: Path, name: str, subset: str) -> None:
+    documents = open_documents(hub_files(HubDataset(name, subset)))
     texts = [text for shard in range(SHARDS) for text in read_epoch(documents, shard)]
     assert sorted(texts) == sorted(text for text in TEXTS if not held_out(text))
 
 
-def test_reading_resumes_without_downloading_what_comes_before(
-    hub: FakeHub, tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("peer.data.huggingface._BLOCK_BYTES", 1000)
+def test_reading_resumes_without_downloading_what_comes_before(hub: FakeHub, tmp_path: Path, folder: Path) -> None:
     write_parquet(folder / "a/set/tables/0.parquet", random_texts(20_000, seed=2), group=1000)
     for number in (1, 2):
         (folder / f"a/set/tables/{number}.parquet").unlink()
-    documents = open_documents(hub_files("a/set", "tables", tmp_path))
+    documents = open_documents(hub_files(HubDataset("a/set", "tables")))
     windows = list(itertools.islice(documents.windows(1, DataCursor()), 3000))
     sent_bytes = hub.sent_bytes
-    documents = open_documents(hub_files("a/set", "tables", tmp_path))
+    documents = open_documents(hub_files(HubDataset("a/set", "tables")))
     again = list(itertools.islice(documents.windows(1, windows[2899].place), 100))
     for one, other in zip(windows[2900:], again, strict=True):
         np.testing.assert_array_equal(one.tokens, other.tokens)
@@ -116,13 +99,13 @@ def test_held_out_documents_are_read_from_the_hub_too(hub: FakeHub, tmp_path: Pa
 @pytest.mark.parametrize(
     ("source", "words"),
     [
-        ("hf:a/none", "the hub has no dataset 'a/none' for us .*check its name, and log in with `hf auth login`"),
-        ("hf:a/set", "dataset 'a/set' cannot be read: Config name is missing.*'tables'.*name a subset as hf:"),
-        ("hf:a/set:none", "dataset 'a/set' cannot be read: BuilderConfig 'none' not found. Available: .*'lines'"),
-        ("hf:a/set:untrained", "has no files on the hub for the split 'train'; it has: test"),
+        ("hf:a/none", "does not provide dataset 'hf:a/none' .*check its name, and log in with `hf auth login`"),
+        ("hf:a/set", "write hf:a/set:SUBSET .*'tables'"),
+        ("hf:a/set:none", "no subset 'none'.*'lines'"),
+        ("hf:a/set:untrained", "files in the split 'train'"),
         ("hf:a/set:tables#body", '.* has no text in a column "body", but in text'),
-        ("hf:a/pictures", "dataset 'a/pictures' has files such as '.*/1.png', which can't be read here; give one of"),
-        ("hf:a/program", "dataset 'a/program' cannot be read: Dataset scripts are no longer supported"),
+        ("hf:a/pictures", "has no Parquet"),
+        ("hf:a/program", "scripts are never run"),
     ],
 )
 def test_a_dataset_that_cannot_be_read_is_refused_at_the_first_read(
@@ -132,24 +115,66 @@ def test_a_dataset_that_cannot_be_read_is_refused_at_the_first_read(
         source_loader(cache=tmp_path).open([source]).read(Cursor(), 1)
 
 
-def test_a_local_folder_with_the_name_of_a_dataset_is_refused(
-    hub: FakeHub, tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(folder)
-    with pytest.raises(ConfigError, match="a folder 'a/plain' lies here, which goes before the hub's"):
-        hub_files("a/plain", None, tmp_path)
+def test_a_gated_dataset_asks_for_a_login(hub: FakeHub) -> None:
+    hub.set_mode("gated")
+    with pytest.raises(ConfigError, match="hf auth login"):
+        hub_files(HubDataset("a/plain"))
 
 
-def test_less_than_10_kb_of_a_dataset_are_kept_and_only_in_the_cache(
-    hub: FakeHub, tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "names",
+    [
+        "TinyStories-train.txt data/train-00000-of-00004-2d5a.parquet data/validation-00000-of-00001-869c.parquet",
+        "train/a.csv en/train_2/b.csv test/a.csv train.csv",
+        "my-train.jsonl training1.jsonl constraint.jsonl dev.jsonl",
+        "shard_00000.parquet more/latest.parquet .hidden/a.parquet dataset_infos.json",
+    ],
+)
+def test_the_training_split_is_the_one_that_the_datasets_library_finds(fake_hub: FakeHub, names: str) -> None:
+    from datasets.data_files import DataFilesList, get_data_patterns
+
+    root = fake_hub.folder / "a/b"
+    for name in names.split():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text("x")
+    expected = DataFilesList.from_patterns(get_data_patterns(str(root))["train"], str(root))
+    assert {str(root / file.name.split("/", 5)[5]) for file in hub_files(HubDataset("a/b"))} == set(expected)
+
+
+@pytest.mark.parametrize(
+    ("headers", "pause_s"), [({"RateLimit": '"resolvers";r=0;t=55'}, 55), ({"Retry-After": "20"}, 20), ({}, 300)]
+)
+def test_no_request_is_sent_until_a_rate_limit_has_ended(
+    hub: FakeHub, monkeypatch: pytest.MonkeyPatch, headers: dict[str, str], pause_s: int
 ) -> None:
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    reader = source_loader(cache=tmp_path / "cache").open(["hf:a/set:tables", "hf:a/plain"])
-    reader.read(Cursor(), 200)
-    reader.close()
-    files = [path for path in tmp_path.rglob("*") if path.is_file() and folder not in path.parents]
-    assert files and all(tmp_path / "cache" in path.parents for path in files)
-    assert sum(path.stat().st_size for path in files) < 10_000
+    now_s = [0]
+    monkeypatch.setattr(huggingface, "client", huggingface.HubClient(lambda: now_s[0]))
+    hub.limited, hub.limit_headers = {1}, headers
+    for now_s[0] in (0, pause_s - 1):
+        with pytest.raises(RowsLost, match="rate limit"):
+            hub_files(HubDataset("a/plain"))
+    assert hub.requests == {"api": 1, "datasets": 1}
+    now_s[0] = pause_s
+    assert hub_files(HubDataset("a/plain"))
+
+
+@pytest.mark.parametrize("mode", ["truncating", "portal", "no-cdn"])
+def test_a_bad_response_is_an_outage_and_skips_no_rows(hub: FakeHub, mode: str) -> None:
+    documents = open_documents(hub_files(HubDataset("a/set", "tables")))
+    hub.set_mode(mode)
+    with pytest.raises(RowsLost):
+        read_epoch(documents)
+
+
+@pytest.mark.parametrize("unit_bytes", [500, 5000])
+def test_units_that_follow_from_file_sizes_cover_every_row_once(
+    hub: FakeHub, monkeypatch: pytest.MonkeyPatch, unit_bytes: int
+) -> None:
+    monkeypatch.setattr("peer.data.formats.TABLE_BYTES_OPENED", 0)
+    monkeypatch.setattr("peer.data.formats.TABLE_UNIT_BYTES", unit_bytes)
+    documents = open_documents(hub_files(HubDataset("a/set", "tables")))
+    texts = [text for shard in range(SHARDS) for text in read_epoch(documents, shard)]
+    assert sorted(texts) == sorted(text for text in TEXTS if not held_out(text))
 
 
 @pytest.mark.parametrize("mode", ["failing", "hanging"])
@@ -160,7 +185,7 @@ def test_while_the_hub_is_unreachable_other_data_is_read_and_no_window_is_lost_o
     monkeypatch.setattr(prefetch, "AHEAD_TOKENS", 0)
     monkeypatch.setattr(prefetch, "FIRST_RETRY_S", 0.01)
     (tmp_path / "a.txt").write_text("x" * 5000)
-    documents = open_documents(hub_files("a/set", "lines", tmp_path / "cache"))
+    documents = open_documents(hub_files(HubDataset("a/set", "lines")))
     expected = (window.tokens for window in documents.windows(2, DataCursor()))
     messages = collect_messages()
     reader = source_loader(cache=tmp_path / "cache").open([f"{tmp_path}/a.txt", "hf:a/set:lines"])
@@ -190,7 +215,7 @@ def test_while_the_hub_is_unreachable_other_data_is_read_and_no_window_is_lost_o
 
 
 def test_a_file_that_is_missing_for_a_while_can_be_read_afterwards(hub: FakeHub, tmp_path: Path, folder: Path) -> None:
-    (file, *_) = hub_files("a/set", "lines", tmp_path)
+    (file, *_) = hub_files(HubDataset("a/set", "lines"))
     path = folder / "a/set/lines/a.jsonl"
     path.rename(path.with_suffix(".away"))
     with file.open() as raw, pytest.raises(RowsLost, match="404"):
@@ -254,7 +279,7 @@ def test_a_process_that_is_killed_several_times_reads_the_same_windows(folder: P
 
     def start(home: Path) -> subprocess.Popen[bytes]:
         home.mkdir(exist_ok=True)
-        environment = {**os.environ, "HF_ENDPOINT": server.endpoint, "HF_HOME": str(home), "OMP_NUM_THREADS": "1"}
+        environment = {**os.environ, "HF_ENDPOINT": server.endpoint, "HF_HUB_OFFLINE": "0", "OMP_NUM_THREADS": "1"}
         command = [sys.executable, "-P", "-c", READER, str(home), *sources]
         return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from peer.data.source import Source, absolute, parse
+from peer.data.source import HubDataset, Source, absolute, parse
 from peer.errors import ConfigError
 
 
@@ -31,8 +31,11 @@ def test_a_source_is_a_name_a_column_and_a_weight(text: str, source: Source) -> 
 
 
 def test_a_dataset_of_the_hub_has_a_name_and_may_have_a_subset() -> None:
-    assert Source.parse("hf:some/thing").dataset == ("some/thing", None)
-    assert Source.parse("hf:some/thing:part.1@2").dataset == ("some/thing", "part.1")
+    assert Source.parse("hf:some/thing").dataset == HubDataset("some/thing")
+    assert Source.parse("hf:some/thing:part.1@2").dataset == HubDataset("some/thing", "part.1")
+    for commit in ("ab" * 20, "1" * 40):  # the second is no weight
+        assert Source.parse(f"hf:a/b@{commit}").dataset == HubDataset("a/b", "", commit)
+        assert Source.parse("hf:a/b:c#d@2").at_commit(commit) == f"hf:a/b@{commit}:c#d@2"
     assert Source.parse("some/thing").dataset is None
 
 

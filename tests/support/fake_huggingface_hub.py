@@ -1,14 +1,14 @@
-"""A stand-in for the Hugging Face hub: answers the requests of `datasets` and `huggingface_hub` from a folder.
+"""A stand-in for the Hugging Face hub: answers dataset listings and range requests from a folder.
 
 FOLDER/OWNER/NAME/... are the files of the dataset OWNER/NAME.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -16,15 +16,24 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
-COMMIT = "0123456789abcdef0123456789abcdef01234567"
+import pytest
+import yaml
 
-_RANGE = re.compile(r"bytes=(\d+)-(\d*)")
+from peer.data import huggingface
+
+COMMIT = "0123456789abcdef0123456789abcdef01234567"
 
 
 class FakeHub(ThreadingHTTPServer):
-    """The server. mode: "up", "failing" (503 to everything) or "hanging" (no answer until the mode changes).
+    """The server. Like the real hub, it redirects requests for Parquet files to another host.
 
-    sent_bytes: of files, so far.
+    Attributes:
+        mode: "up", "failing" (503), "hanging" (no answer until the mode changes), "portal" (a login page for every
+            URL), "no-cdn" (the other host is blocked), "gated", or "truncating" (files end early).
+        commit: The latest commit. All commits have the same files.
+        sent_bytes: Bytes of files sent so far.
+        requests: Number of requests by rate limit bucket: "api", "datasets" (files) and "cdn".
+        limited: Numbers of the file requests that are answered with 429 and `limit_headers`.
     """
 
     daemon_threads = True
@@ -34,7 +43,10 @@ class FakeHub(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _RequestHandler)
         self.folder = folder
         self.sent_bytes = 0
-        self.mode = "up"
+        self.mode, self.commit = "up", COMMIT
+        self.requests = Counter[str]()
+        self.limited = set[int]()
+        self.limit_headers = {"RateLimit": '"resolvers";r=0;t=1'}
         self.mode_changed = threading.Condition()
 
     @property
@@ -66,73 +78,73 @@ def serve_hub(folder: Path) -> Iterator[FakeHub]:
             thread.join()
 
 
+@pytest.fixture
+def fake_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeHub]:
+    """Serve the folder "hub" as the hub of this process and its children."""
+    from huggingface_hub import constants
+
+    with serve_hub(tmp_path / "hub") as server:
+        monkeypatch.setattr(constants, "ENDPOINT", server.endpoint)
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(huggingface, "client", huggingface.HubClient())
+        monkeypatch.setenv("HF_ENDPOINT", server.endpoint)
+        monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+        yield server
+
+
 class _RequestHandler(BaseHTTPRequestHandler):
+    disable_nagle_algorithm = True
     protocol_version = "HTTP/1.1"
     server: FakeHub
-
-    def do_HEAD(self) -> None:
-        self._answer(body=False)
-
-    def do_GET(self) -> None:
-        self._answer(body=True)
-
-    def do_POST(self) -> None:
-        self._answer(body=True)
 
     def log_message(self, format: str, *args: Any) -> None:
         pass
 
-    def _answer(self, body: bool) -> None:
-        self._body = body
-        length = int(self.headers.get("content-length") or 0)
-        self._received = self.rfile.read(length)
-        with self.server.mode_changed:
-            self.server.mode_changed.wait_for(lambda: self.server.mode != "hanging")
-        if self.server.mode == "failing":
-            return self._send(503, b"out of order")
-        url = urlsplit(self.path)
-        path = unquote(url.path)
-        if found := re.fullmatch(r"/datasets/([^/]+/[^/]+)/resolve/([^/]+)/(.+)", path):
-            return self._send_file(*found.groups())
-        if found := re.fullmatch(
-            r"/api/datasets/([^/]+/[^/]+)(?:/(revision|tree|paths-info)/([^/]+)(?:/(.*))?)?", path
-        ):
-            return self._send_description(found[1], found[2] or "revision", found[4] or "", parse_qs(url.query))
-        return self._send(404, b"")
+    def do_GET(self) -> None:
+        hub, url = self.server, urlsplit(self.path)
+        bucket = url.path.split("/")[1]
+        with hub.mode_changed:
+            hub.mode_changed.wait_for(lambda: hub.mode != "hanging")
+            hub.requests[bucket] += 1
+            is_limited = bucket == "datasets" and hub.requests[bucket] in hub.limited
+        if is_limited:
+            self._send(429, b"", hub.limit_headers)
+        elif hub.mode == "failing" or (hub.mode, bucket) == ("no-cdn", "cdn"):
+            self._send(503, b"out of order")
+        elif hub.mode == "portal":
+            self._send(200, b"<html>Please log in</html>")
+        elif found := re.fullmatch(r"/api/datasets/([^/]+/[^/]+)/revision/(\w+)", url.path):
+            self._send_listing(hub.folder / found[1], found[2], "blobs" in parse_qs(url.query))
+        elif hub.mode == "gated":
+            self._send(401, b"", {"X-Error-Code": "GatedRepo"})
+        elif bucket == "datasets" and url.path.endswith(".parquet"):
+            self._send(302, b"", {"Location": f"http://localhost:{hub.server_port}/cdn{url.path}"})
+        elif found := re.search(r"/datasets/([^/]+/[^/]+)/resolve/[0-9a-f]{40}/(.+)", unquote(url.path)):
+            self._send_file(hub.folder / found[1] / found[2])
+        else:
+            self._send(404, b"")
 
-    def _send_description(self, name: str, what: str, inside: str, query: dict[str, list[str]]) -> None:
-        root = self.server.folder / name
+    def _send_listing(self, root: Path, revision: str, sizes: bool) -> None:
         if not root.is_dir():
-            return self._send(401, b"{}", {"X-Error-Code": "RepoNotFound"})
-        if what == "tree":
-            return self._send_tree(root, inside, query.get("recursive", ["false"])[0].lower() == "true")
-        if what == "paths-info":
-            paths = [root / each for each in _paths(self._received)]
-            return self._send_json([_entry(root, path) for path in paths if path.exists()])
-        files = sorted(each.relative_to(root).as_posix() for each in root.rglob("*") if each.is_file())
-        about = {"_id": "0", "id": name, "author": name.split("/")[0], "sha": COMMIT, "private": False}
-        self._send_json({**about, "siblings": [{"rfilename": each} for each in files], "tags": []})
+            return self._send(401, b"{}")
+        siblings = [
+            {"rfilename": path.relative_to(root).as_posix(), **({"size": path.stat().st_size} if sizes else {})}
+            for path in root.rglob("*")
+            if path.is_file()
+        ]
+        readme = root / "README.md"
+        card = {"cardData": yaml.safe_load(readme.read_text().split("---")[1])} if readme.exists() else {}
+        self._send_json({"sha": self.server.commit if revision == "main" else revision, "siblings": siblings, **card})
 
-    def _send_tree(self, root: Path, inside: str, recursive: bool) -> None:
-        folder = root / inside
-        if not folder.is_dir():
-            return self._send(404, b"{}", {"X-Error-Code": "EntryNotFound"})
-        self._send_json([_entry(root, each) for each in sorted(folder.rglob("*") if recursive else folder.iterdir())])
-
-    def _send_file(self, name: str, revision: str, inside: str) -> None:
-        path = self.server.folder / name / inside
-        if not (self.server.folder / name).is_dir():
-            return self._send(401, b"", {"X-Error-Code": "RepoNotFound"})
+    def _send_file(self, path: Path) -> None:
         if not path.is_file():
-            return self._send(404, b"", {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": COMMIT})
-        raw, status = path.read_bytes(), 200
-        headers = {"ETag": f'"{_oid(path)}"', "X-Repo-Commit": COMMIT, "Accept-Ranges": "bytes"}
-        if found := _RANGE.fullmatch(self.headers.get("range") or ""):
-            first, end = int(found[1]), int(found[2]) + 1 if found[2] else len(raw)
-            headers["Content-Range"] = f"bytes {first}-{min(end, len(raw)) - 1}/{len(raw)}"
-            raw, status = raw[first:end], 206
-        self.server.sent_bytes += len(raw) if self._body else 0
-        self._send(status, raw, headers)
+            return self._send(404, b"", {"X-Error-Code": "EntryNotFound"})
+        first, last = map(int, self.headers["range"].removeprefix("bytes=").split("-"))
+        with path.open("rb") as file:
+            file.seek(first)
+            raw = file.read(last - first + (self.server.mode != "truncating"))
+        self.server.sent_bytes += len(raw)
+        self._send(206, raw, {"Content-Range": f"bytes {first}-{last}/{path.stat().st_size}"})
 
     def _send_json(self, value: Any) -> None:
         self._send(200, json.dumps(value).encode(), {"Content-Type": "application/json"})
@@ -142,22 +154,4 @@ class _RequestHandler(BaseHTTPRequestHandler):
         for key, value in {"Content-Length": str(len(raw)), **(headers or {})}.items():
             self.send_header(key, value)
         self.end_headers()
-        if self._body:
-            self.wfile.write(raw)
-
-
-def _paths(body: bytes) -> list[str]:
-    if body.startswith(b"{"):
-        paths = json.loads(body)["paths"]
-        return [paths] if isinstance(paths, str) else list(paths)
-    return parse_qs(body.decode()).get("paths", [])
-
-
-def _entry(root: Path, path: Path) -> dict[str, Any]:
-    kind = "directory" if path.is_dir() else "file"
-    size = 0 if path.is_dir() else path.stat().st_size
-    return {"type": kind, "oid": _oid(path), "size": size, "path": path.relative_to(root).as_posix()}
-
-
-def _oid(path: Path) -> str:
-    return hashlib.sha1(str(path).encode()).hexdigest()
+        self.wfile.write(raw)

@@ -1,0 +1,111 @@
+"""What a new peer does when its dataset on the Hugging Face Hub is unreachable: train a demo, or wait.
+
+A demo is a separate run with its own home inside the requested one, which therefore stays free for the real run.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import replace
+from threading import Thread
+from typing import Any
+
+from peer.config.daemon import Config, SavedSettings
+from peer.config.run import Manifest
+from peer.daemon.startup import requested_run, store_run
+from peer.data import huggingface, source
+from peer.data.formats import RowsLost
+from peer.errors import ConfigError
+from peer.storage.home import Home
+
+HUB_TIMEOUT_S, RETRY_S = 15.0, 3.0
+ROUNDS, ROUND_S, BATCH, SEQUENCE_LENGTH = 5, 20.0, 2, 128
+"""Size of a demo. The batch is small so that a CPU completes steps of a large model, too."""
+
+logger = logging.getLogger(__name__)
+
+
+def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
+    """Return the settings of a demo if the command starts a new run whose dataset is unreachable, else `config`.
+
+    A manifest file or a bootstrap address refers to a run that is shared with others. Then this waits for the hub.
+
+    Args:
+        config: Settings of the daemon.
+        options: Command line options to remember.
+
+    Raises:
+        ConfigError: If the options are invalid, or the hub refuses a dataset that the user has named.
+    """
+    home = Home(config.home)
+    if config.link is not None or home.manifest.exists():
+        return config
+    sources = source.parse(config.data or requested_run(config).data.corpus)
+    datasets = [each.dataset for each in sources if each.dataset]
+    if not datasets:
+        return config
+    names, is_shared = ", ".join(each.name for each in datasets), config.run is not None or bool(config.bootstrap)
+    logger.info("looking up %s on the Hugging Face Hub", names)
+    try:
+        while (problem := _probe_hub(datasets)) and is_shared:
+            logger.warning("waiting for dataset %s, which cannot be reached (%s)", names, problem)
+    except ConfigError as error:
+        if config.data or is_shared:
+            raise
+        problem = str(error)
+    if not problem:
+        return config
+    run = demo_run(requested_run(config))
+    demo = home.demo(run.run_id)
+    demo.create()
+    store_run(demo, run)
+    replace(SavedSettings.load(home), options={key: options[key] for key in options.keys() - {"data"}}).save(home)
+    rule = "=" * 80
+    logger.warning(
+        f"{rule}\nDEMO ONLY: dataset {names} cannot be reached ({problem}).\n"
+        f"Training {ROUNDS} short rounds on the bundled novel Moby-Dick instead; the model will not be useful.\n"
+        f"The demo is a separate run in '{demo.path}', which you can delete afterwards.\n"
+        f"For the real run, repeat this command when the hub is reachable, or give local text with --data.\n{rule}"
+    )
+    return replace(config, home=demo.path, run=demo.manifest, data=(), compile=bool(config.compile))
+
+
+def demo_run(run: Manifest) -> Manifest:
+    """Return a run of a few minutes with the same model and optimizer, on the bundled text."""
+    length = min(SEQUENCE_LENGTH, run.data.sequence_length)
+    return replace(
+        run,
+        name=f"demo-{run.name}"[:64],
+        rounds=ROUNDS,
+        local_steps=None,
+        round_seconds=ROUND_S,
+        data=replace(run.with_bundled_text().data, batch=BATCH, sequence_length=length),
+        schedule=replace(run.schedule, kind="wsd", warmup_rounds=1.0, decay_rounds=2.0),
+    ).check()
+
+
+def _probe_hub(datasets: Sequence[source.HubDataset]) -> str:
+    """Return why the datasets were not reached within `HUB_TIMEOUT_S`, or "" if they were; raises `ConfigError`."""
+
+    def probe(result: Future[object]) -> None:
+        try:
+            result.set_result([huggingface.hub_files(each) for each in datasets])
+        except (RowsLost, ConfigError) as error:
+            result.set_exception(error)
+
+    deadline_s, problem = time.monotonic() + HUB_TIMEOUT_S, f"no answer within {HUB_TIMEOUT_S:.0f} s"
+    with suppress(TimeoutError):
+        while (left_s := deadline_s - time.monotonic()) > 0:
+            result = Future[object]()
+            Thread(target=probe, args=(result,), name="hub", daemon=True).start()  # DNS lookups ignore HTTP timeouts
+            try:
+                result.result(left_s)
+                return ""
+            except RowsLost as error:
+                problem = str(error)
+            time.sleep(max(0.0, min(RETRY_S, deadline_s - time.monotonic())))
+    return problem
