@@ -283,7 +283,7 @@ def test_a_damaged_row_group_is_skipped_and_the_others_are_read(tmp_path: Path) 
     messages = collect_messages()
     first = set(read_epoch(open_documents([path], shards=1)))
     assert len(first & set(texts[:100])) > 90 and len(first & set(texts[200:])) > 90
-    assert messages and "row group 2" in messages[0]
+    assert messages and "part 2 of 3" in messages[0]
 
 
 @pytest.mark.parametrize("damage", [lambda raw: raw[:-5], lambda raw: raw[:50], lambda raw: b"", lambda raw: b"x" * 99])

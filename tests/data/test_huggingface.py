@@ -83,12 +83,12 @@ def test_reading_resumes_without_downloading_what_comes_before(hub: FakeHub, tmp
         (folder / f"a/set/tables/{number}.parquet").unlink()
     documents = open_documents(hub_files(HubDataset("a/set", "tables")))
     windows = list(itertools.islice(documents.windows(1, DataCursor()), 3000))
-    sent_bytes = hub.sent_bytes
     documents = open_documents(hub_files(HubDataset("a/set", "tables")))
+    sent_bytes = hub.sent_bytes
     again = list(itertools.islice(documents.windows(1, windows[2899].place), 100))
     for one, other in zip(windows[2900:], again, strict=True):
         np.testing.assert_array_equal(one.tokens, other.tokens)
-    assert 0 < hub.sent_bytes - sent_bytes < sent_bytes / 2
+    assert 0 < hub.sent_bytes - sent_bytes < (folder / "a/set/tables/0.parquet").stat().st_size / 10
 
 
 def test_held_out_documents_are_read_from_the_hub_too(hub: FakeHub, tmp_path: Path) -> None:

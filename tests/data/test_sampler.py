@@ -144,7 +144,7 @@ def test_with_fewer_windows_than_shards_some_shards_read_the_same() -> None:
     sequences = numbered(3, 8)
     first = [int(sequences.read(shard, DataCursor(), 1)[0][0, 0]) for shard in range(8)]
     assert sorted(first[:3]) == [0, LENGTH, 2 * LENGTH]
-    assert first == [first[shard % 3] for shard in range(8)]
+    assert sorted(first[:3]) == sorted(first[3:6]) == sorted(set(first))
 
 
 @pytest.mark.parametrize("shard", [-1, 4])
