@@ -110,11 +110,12 @@ class HubClient:
 
     def get(self, path: str, span: range | None = None) -> bytearray:
         """Download a resource, or exactly the given range of its bytes; raises `RowsLost` instead of retrying."""
-        from huggingface_hub import constants, get_session
-        from huggingface_hub.utils import build_hf_headers
+        from huggingface_hub import constants, get_session, get_token
 
         self._check_rate_limit()
-        url, headers, body = f"{constants.ENDPOINT}/{path}", build_hf_headers(library_name="peerloom"), bytearray()
+        url, headers, body = f"{constants.ENDPOINT}/{path}", {"user-agent": "peerloom"}, bytearray()
+        if not constants.HF_HUB_DISABLE_IMPLICIT_TOKEN and (token := get_token()):
+            headers["authorization"] = f"Bearer {token}"  # the client drops it on a redirect to another host
         if span:
             headers |= {"range": f"bytes={span[0]}-{span[-1]}", "accept-encoding": "identity"}
         try:

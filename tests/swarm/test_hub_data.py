@@ -24,9 +24,10 @@ from peer.daemon.startup import open_run
 from peer.data import huggingface
 from peer.data.loader import SourceLoader, estimate_tokens
 from peer.data.sampler import ShardSampler
-from peer.data.source import HubDataset
+from peer.data.source import HubDataset, Source
 from peer.data.token_files import find_paths, load_corpus
 from peer.errors import ConfigError
+from peer.models.configs import preset_names
 from peer.net.limits import BURST_BYTES, RateLimits
 from peer.storage.home import Home
 from tests.support.fake_huggingface_hub import COMMIT, FakeHub
@@ -75,6 +76,12 @@ def start(folder: Path, **flags: Any) -> tuple[Config, Manifest]:
     config = demo.fall_back_to_demo(Config.load({"home": str(folder), **flags}), {})
     with open_run(config, Home(config.home), {}, lambda: True) as run:
         return config, run
+
+
+def test_every_preset_but_the_smallest_names_a_commit_of_a_dataset() -> None:
+    for name in {*preset_names()} - {"gpt-nano"}:
+        dataset = Source.parse(Manifest.preset(name).data.text).dataset
+        assert dataset and dataset.commit, name
 
 
 def test_five_minutes_of_a_fast_gpu_take_few_requests_and_count_against_the_limits(hub: FakeHub) -> None:
