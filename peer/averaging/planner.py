@@ -120,7 +120,6 @@ class ExchangeSchedule:
             self._last = None
         if self._round != self._progress.round:
             self._round, self._done = self._progress.round, 0
-            self._last = self._last and min(self._last, self._round)  # rounds can go down
 
 
 class Planner:
