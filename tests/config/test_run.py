@@ -57,7 +57,7 @@ def test_a_preset_is_a_complete_run_of_its_model(model: str) -> None:
 def test_the_built_in_corpus_is_long_enough_for_every_preset(words: str, tmp_path: Path) -> None:
     for manifest in map(Manifest.preset, configs.preset_names()):
         if manifest.tokenizer == words:
-            texts = token_files.load_corpus(manifest.data.text, tokenizer.load_tokenizer(words), tmp_path)
+            texts = token_files.load_corpus("moby-dick", tokenizer.load_tokenizer(words), tmp_path)
             Sequences(texts.train, manifest.data.sequence_length, manifest.data.shards, manifest.seed)
 
 
