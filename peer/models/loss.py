@@ -90,8 +90,12 @@ def _chunk_gradients(hidden: Tensor, head: Tensor, targets: Tensor) -> tuple[Ten
     """Return the summed loss of a chunk, and its gradients with respect to ``hidden`` and ``head``."""
     log_probabilities = torch.log_softmax(hidden @ head.T, dim=1, dtype=torch.float32)
     loss = functional.nll_loss(log_probabilities, targets, reduction="sum")
-    is_target = torch.arange(len(head), device=head.device) == targets[:, None]
-    grad_logits = log_probabilities.exp_().add_(is_target, alpha=-1).to(head.dtype)
+    grad_logits = log_probabilities.exp_()
+    if torch.compiler.is_compiling():  # a comparison is fused with the softmax, a scatter is not
+        grad_logits = grad_logits - (torch.arange(len(head), device=head.device) == targets[:, None]).float()
+    else:
+        grad_logits.scatter_add_(1, targets[:, None], grad_logits.new_full((len(targets), 1), -1))
+    grad_logits = grad_logits.to(head.dtype)
     return loss, grad_logits @ head, grad_logits.T @ hidden
 
 
