@@ -63,6 +63,8 @@ def install(**flags: Any) -> None:
     Typed again, the command restarts the peer with the new options; as with `peer join`, the home remembers the others
     until --forget unsets them. To have it run while nobody is logged in, too: loginctl enable-linger.
     """
+    if flags["checkpoint"]:
+        raise click.UsageError("--checkpoint would rewind the peer at every start; give it to `peer join` once.")
     config, reused = load_config(flags)
     from peer.daemon.startup import requested_run  # torch and all: only now, so that --help and mistakes are quick
 

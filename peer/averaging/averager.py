@@ -41,7 +41,7 @@ from peer.core.exchange_protocol import Initiator, Responder
 from peer.core.negotiation import EXCHANGE_ID_BYTES, MAX_COMPUTE_MS, Terms
 from peer.core.peer_sampling import is_fresh
 from peer.core.peer_selection import Member, choose_partner
-from peer.core.replacement import StateSummary, check_partner
+from peer.core.replacement import StateSummary, check_partner, validate_on_different_data
 from peer.core.warm_start import exchange_seed, initial_bases, updated_warm_starts
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
@@ -212,6 +212,7 @@ class Averager:
         """Offer an exchange to one partner, and run it if the partner accepts."""
         exchange_id = os.urandom(EXCHANGE_ID_BYTES)
         exchange = Exchange("initiator", partner.peer_id, exchange_id, record_expires_s=partner.expires_s)
+        exchange.has_other_data = validate_on_different_data(self._progress.summary, partner.summary)
         self._open.append(exchange)
         try:
             exchange.stream = await self._members.dial(partner)
@@ -274,6 +275,8 @@ class Averager:
             return
         answer.records.extend(self._members.records_for_partner())
         exchange = Exchange("responder", offer.peer_id, offer.exchange_id, terms)
+        summary = StateSummary.from_wire(offer.summary)
+        exchange.has_other_data = validate_on_different_data(self._progress.summary, summary)
         exchange.partner_round, exchange.partner_compute_ms, exchange.stream = offer.round, offer.compute_ms, stream
         allocation = self._planner.allocations[terms.codec]
         exchange.protocol = Responder(

@@ -10,6 +10,7 @@ from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.weights_view import WeightsView
 from peer.core.clipping import DeltaClipper, DeltaNorms
+from peer.core.divergence import ALARM_ON
 from peer.core.state import State
 from peer.errors import Refusal, Unreachable
 from peer.training.loop import TrainingLoop
@@ -39,7 +40,8 @@ class DeltaQueue:
         assert exchange.protocol is not None and exchange.terms is not None
         norms = DeltaNorms(exchange.protocol.norms, exchange.protocol.size_bytes)
         offended = self._stats.scores.backoff(exchange.partner).offences > 0
-        exchange.suspicious = offended or self._clipper.is_outlier(norms, exchange.model_norm)
+        is_foreign = exchange.has_other_data and (exchange.protocol.divergence or 0.0) > ALARM_ON
+        exchange.suspicious = offended or is_foreign or self._clipper.is_outlier(norms, exchange.model_norm)
         factor = self._clipper.clip(exchange.partner, norms, exchange.model_norm)
         if isinstance(factor, Refusal):
             return factor

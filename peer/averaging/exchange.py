@@ -29,6 +29,7 @@ class Exchange:
     model_norm      L2 norm of this side's weights
     prepared_s      CPU time to choose what the exchange is about
     record_expires_s  expiry of the record by which the partner was dialled; 0 for the responder
+    has_other_data  whether the partner validates on other data, so that its model may be any amount worse
     suspicious      whether the delta has to be checked on held-out text: it is unusually large, or the partner has sent
                     something that had to be refused
     """
@@ -50,6 +51,7 @@ class Exchange:
     model_norm: float = 0.0
     prepared_s: float = 0.0
     record_expires_s: float = 0.0
+    has_other_data: bool = False
     suspicious: bool = False
 
     @property

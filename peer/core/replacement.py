@@ -109,6 +109,9 @@ class SwarmView:
         others: Peer id → summary, of the other live peers.
         generation: That of the organizer's latest rollback; 0 without one.
         limits: Bounds on the rounds of the run.
+        best: This peer's lowest validation loss so far. A slightly better model from an earlier round has to beat it,
+            since the loss rises for a while whenever the learning rate does.
+        is_returning: Whether this peer is not training yet. In a tie it then yields to the round of those that are.
         is_overdue: Whether this peer has been away from the swarm's round for long. Until then it leaves the others
             time to take its weights if it finds them better; afterwards it rejoins, and averaging merges the models.
     """
@@ -117,6 +120,8 @@ class SwarmView:
     others: Mapping[str, StateSummary]
     generation: int
     limits: RoundLimits
+    best: Validation | None = None
+    is_returning: bool = False
     is_overdue: bool = False
 
     @property
@@ -164,6 +169,11 @@ def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
     return None
 
 
+def validate_on_different_data(one: StateSummary, other: StateSummary) -> bool:
+    """Return whether the losses of two peers cannot be compared, so that `check_partner` does not protect them."""
+    return bool(one.validation and other.validation) and not _are_comparable(one.validation, other.validation)
+
+
 def find_donors(view: SwarmView) -> list[str]:
     """Return the ids of the peers whose state is worth downloading and measuring; empty in a healthy swarm."""
     own, limits = view.own, view.limits
@@ -181,7 +191,10 @@ def find_donors(view: SwarmView) -> list[str]:
             return False
         leads_back = limits.are_near(other.round, round) and not limits.are_near(own.round, round)
         is_unknown = other.validation is not None and not _are_comparable(own.validation, other.validation)
-        return leads_back or is_unknown or _is_better(other.validation, own.validation, NOISE_MARGIN)
+        if leads_back or is_unknown or _is_better(other.validation, own.validation, CLEAR_MARGIN):
+            return True
+        reference = view.best if other.round < own.round and view.best else own.validation
+        return _is_better(other.validation, reference, NOISE_MARGIN)
 
     return [peer_id for peer_id, other in trained.items() if is_promising(other)]
 
@@ -216,10 +229,9 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
     losses = f"its validation loss is {measured.loss:.3f}, this peer's {own.validation.loss:.3f}"
     if measured.loss <= own.validation.loss:
         return Decision("replace", "no-worse", losses, round, age_s)
-    if view.is_overdue and claimed.validation and not _are_comparable(own.validation, claimed.validation):
-        view = replace(view, others={**view.others, donor: claimed})  # each side may be better on its own data
-    elif _is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
-        return keep("worse", losses)
+    if _is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
+        advice = "; to take the swarm's model anyway, join with a new --home" if view.is_overdue else ""
+        return keep("worse", losses + advice)
     round, age_s = _vote(view, own.validation)
     if limits.are_near(claimed.round, round) and not limits.are_near(own.round, round):
         return Decision("rejoin", "majority", losses, round, age_s)
@@ -240,9 +252,18 @@ def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[in
 
     voters = [other for peer_id, other in view.candidates.items() if peer_id == donor or is_voter(other)]
     voters += [own] if has_vote else []
-    age_s = median_low(voter.age_s for voter in voters)
-    rounds = [voter.round for voter in voters if voter.round <= limits.max_round(age_s)]
-    return median_high(rounds or [own.round]), max(age_s, own.age_s)
+    # While most peers have yet to follow a rollback, the few that claim to have done so cannot move the run forward.
+    pending = [each for each in (own, *view.others.values()) if each.generation < view.generation and each.round]
+    if len(pending) > len(view.candidates) + has_vote:
+        age_s = median_low(each.age_s for each in pending)
+        max_round = median_low(each.round for each in pending) + limits.max_lag
+    else:
+        age_s = median_low(voter.age_s for voter in voters)
+        max_round = limits.max_round(age_s)
+    voters = [voter for voter in voters if voter.round <= max_round]
+    if view.is_returning and len(voters) % 2 == 0:
+        voters = [voter for voter in voters if voter is not own]
+    return median_high([voter.round for voter in voters] or [own.round]), max(age_s, own.age_s if has_vote else 0.0)
 
 
 def _are_comparable(one: Validation | None, other: Validation | None) -> bool:

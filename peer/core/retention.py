@@ -14,6 +14,9 @@ Kind = Literal["regular", "best", "replaced"]
 
 Reason = Literal["latest", "previous", "best", "replaced", "history"]
 
+Series = tuple[str, int]
+"""A validation set and a generation. Each series has its own best, so a rollback abandons the previous one."""
+
 MAX_REPLACED = 3
 """Number of replaced states that take precedence over the history."""
 
@@ -33,6 +36,7 @@ class CheckpointInfo:
         kind: Why it was written.
         validation: The last measurement before it was captured.
         measured: Whether `validation` is of exactly these weights. Only then can it be the best.
+        generation: See `peer.core.state.State`.
     """
 
     time: float
@@ -41,6 +45,7 @@ class CheckpointInfo:
     kind: Kind = "regular"
     validation: Validation | None = None
     measured: bool = False
+    generation: int = 0
 
     @property
     def size_bytes(self) -> int:
@@ -59,7 +64,7 @@ def default_budget(weights_bytes: int, optimizer_bytes: int) -> int:
 def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> list[list[Reason]]:
     """Decide which checkpoints to keep. Rounds play no part, since they can decrease.
 
-    The latest, the best of each validation set and the last replaced one are kept even if they exceed the budget. The
+    The latest, the best of each series and the last replaced one are kept even if they exceed the budget. The
     rest of it goes to the predecessor of the latest, then to further replaced ones, then to the history.
 
     Args:
@@ -81,7 +86,7 @@ def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> l
                 plan[index].pop()
 
     keep(regular[:1], "latest")
-    keep([checkpoints.index(each) for each in best_by_dataset(checkpoints).values()], "best")
+    keep([checkpoints.index(each) for each in best_by_series(checkpoints).values()], "best")
     keep(replaced[:1], "replaced")
     keep(previous[:1], "previous", max_bytes)
     keep(replaced[1:MAX_REPLACED], "replaced", max_bytes)
@@ -103,20 +108,20 @@ def planned_bytes(checkpoints: Sequence[CheckpointInfo], plan: Sequence[Sequence
     )
 
 
-def best_by_dataset(checkpoints: Sequence[Info]) -> dict[str, Info]:
-    """Return the checkpoint with the lowest measured loss on each validation set; the first one in case of a tie."""
+def best_by_series(checkpoints: Sequence[Info]) -> dict[Series, Info]:
+    """Return the checkpoint with the lowest measured loss of each series; the first one in case of a tie."""
     measured = [(each.validation, each) for each in checkpoints if each.measured and each.validation]
-    best: dict[str, Info] = {}
+    best: dict[Series, Info] = {}
     for validation, each in sorted(measured, key=lambda pair: pair[0].loss):
-        best.setdefault(validation.dataset, each)
+        best.setdefault((validation.dataset, each.generation), each)
     return best
 
 
 def current_best(checkpoints: Sequence[Info]) -> Info | None:
-    """Return the best checkpoint on the most recently used validation set; `checkpoints` are newest first."""
-    best = best_by_dataset(checkpoints)
-    datasets = (each.validation.dataset for each in checkpoints if each.validation)
-    return next((best[dataset] for dataset in datasets if dataset in best), None)
+    """Return the best checkpoint of the most recent series; `checkpoints` are newest first."""
+    best = best_by_series(checkpoints)
+    series = ((each.validation.dataset, each.generation) for each in checkpoints if each.validation)
+    return next((best[each] for each in series if each in best), None)
 
 
 def _select_history(checkpoints: Sequence[CheckpointInfo], plan: list[list[Reason]], max_bytes: float) -> list[int]:

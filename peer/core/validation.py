@@ -9,7 +9,7 @@ TOLERANCE = 0.05
 """A validation loss up to 5 % above the best one raises no alarm."""
 
 SPIKE = 0.2
-"""A rise by 20 % is a spike: since the last measurement, or since the best one if the training loss is high, too."""
+"""A rise by 20 % is a spike: within two measurements, or since the best one if the training loss is high, too."""
 
 
 @dataclass(frozen=True)
@@ -53,8 +53,9 @@ class ValidationMonitor:
         self._recent.append(loss)
         if loss <= (1 + TOLERANCE) * self.best.loss:
             self.alarms = frozenset()
-        elif training_loss < self.best.loss < self._recent[0] < previous < loss:
-            self.alarms = frozenset({"overfitting"})
-        elif loss > (1 + SPIKE) * (self.best.loss if training_loss >= self.best.loss else previous):
+            return self.best
+        if training_loss < self.best.loss < self._recent[0] < previous < loss:
+            self.alarms |= {"overfitting"}
+        if loss > (1 + SPIKE) * (self.best.loss if training_loss >= self.best.loss else min(self._recent)):
             self.alarms |= {"loss-spike"}
         return self.best

@@ -153,7 +153,7 @@ class Daemon:
         elif trainer.round >= trainer.rounds and not self._config.serve:
             await self._run_until(self._stopping, self._follow_amendment())
         where = f"at round {trainer.round} of {trainer.rounds}"
-        if trainer.round >= trainer.rounds and (self._stopping.is_set() or not self._config.serve):
+        if self._sync.has_finished and (self._stopping.is_set() or not self._config.serve):
             return self._end_of_run(trainer.round, where)
         if trainer.round >= self._last_round:
             return Stop(trainer.round, "finished", where)
@@ -246,13 +246,17 @@ class Daemon:
         trainer, sync = self.loop.trainer, self._sync
         if resumed and not trainer.check_finite():
             await sync.recover()
-        if not self._config.serve and (sync.has_finished if resumed else await sync.is_run_over()):
+        if not (resumed or self._config.serve) and await sync.is_run_over():
             return "over"
         if trainer.weights_status == "missing":
             await sync.download_initial_weights()
-        elif not await sync.catch_up():
-            return "resumed" if resumed else "fresh" if self.members.live else "fresh-alone"
-        return "caught-up"
+            return "caught-up"
+        has_caught_up = await sync.catch_up()
+        if sync.has_finished and not self._config.serve:
+            return "over"
+        return (
+            "caught-up" if has_caught_up else "resumed" if resumed else "fresh" if self.members.live else "fresh-alone"
+        )
 
     async def _follow_amendment(self) -> None:
         """Ask for a last-minute extension or rollback before leaving a run that is over."""
@@ -287,7 +291,7 @@ class Daemon:
     async def _take_part(self) -> None:
         """Train, average, follow the swarm and publish, until one of them ends or the peer has to leave."""
         trainer = self.loop.trainer
-        training = self.loop.start(self._last_round, self._final_averaging, self._config.serve)
+        training = self.loop.start(self._last_round, self._final_averaging, self._stays_online)
         self._active = True
         serving = asyncio.create_task(self.state_server.run())
         following = asyncio.create_task(self._follow())
@@ -342,6 +346,10 @@ class Daemon:
         """Return a shard of the data that no other peer reads, if there is one."""
         taken = {member.shard for member in self.members.live}
         return choose_shard(self.members.peer_id, self._run.data.shards, taken)
+
+    def _stays_online(self) -> bool:
+        """Return whether to stay after the last round: on request, or to wait for the weights of a rollback."""
+        return self._config.serve or not self._sync.has_finished
 
     def _final_averaging(self) -> bool:
         return bool(self._run.exchange.per_round and self.members.live)

@@ -136,7 +136,8 @@ class AmendmentStore:
             return 0
         self._read_file()
         found = among or await network.members(self._run.run_id)
-        members = [member for member in found if member.addresses and member.peer_id != network.peer_id]
+        # By address, since a client may share the peer id of the daemon in its home.
+        members = [member for member in found if member.addresses and member.addresses != network.addresses]
         chosen = random.sample(members, min(count, len(members)))
         return sum(await asyncio.gather(*(self._compare(network, member) for member in chosen)))
 

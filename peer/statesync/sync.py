@@ -23,6 +23,7 @@ from typing import NamedTuple
 from peer.core.peer_sampling import is_fresh
 from peer.core.peer_selection import Member, rank_donors
 from peer.core.replacement import (
+    CLEAR_MARGIN,
     Decision,
     RecoveryPolicy,
     ReplacementPolicy,
@@ -30,7 +31,7 @@ from peer.core.replacement import (
     SwarmView,
 )
 from peer.core.state import State, all_finite, shapes_of
-from peer.core.validation import Validation, ValidationMonitor
+from peer.core.validation import ValidationMonitor
 from peer.data.sampler import Ints
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
@@ -44,7 +45,7 @@ from peer.statesync.server import state_layout
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.training.loop import TrainingLoop
-from peer.units import duration
+from peer.units import duration, size
 
 MAX_DONORS = 8
 """Peers that are asked in one search."""
@@ -63,6 +64,13 @@ MIN_PATIENCE_S = 20.0
 
 SEARCHES, SEARCH_PAUSE_S = 10, 3.0
 """Searches by a peer that has no weights to start from."""
+
+MAX_BUSY_S = 3600.0
+"""Time that a peer without trained weights waits for busy donors. All others train at once, and keep asking."""
+
+DOWNLOAD_TIMEOUT_S, MIN_BITS_PER_S = 300.0, 1e6
+"""Deadline of a download: this, plus the time that the state takes at this rate. It doubles whenever it is missed,
+since this peer's own connection may be the slow one."""
 
 VALIDATION_SET_TIMEOUT_S = 30.0
 PROGRESS_S = 2.0
@@ -100,7 +108,7 @@ class StateSync:
         self._layout = state_layout(self._run, shapes_of(state.anchor), shapes_of(state.fixed))
         self._policy, self._recovery = ReplacementPolicy(MIN_PATIENCE_S), RecoveryPolicy()
         self._download: PartialDownload | None = None
-        self._generation = 0
+        self._generation = self._timeouts = 0
         self._pause_s, self._next_s, self._progress_s, self._download_s = FIRST_PAUSE_S, 0.0, 0.0, 0.0
         self.busy_donors = 0
         """Donors that declined the last search because they serve other peers."""
@@ -122,7 +130,7 @@ class StateSync:
             age = duration(loaded.age_s)
             logger.info("resuming at round %d from a checkpoint that is %s old", self._trainer.round, age)
         if name is not None:
-            state = await asyncio.to_thread(self._read_checkpoint, name)
+            state = await asyncio.to_thread(self._read_checkpoint, name, self._view([]).generation)
             await self._restore(state, "checkpoint", "requested", f"--checkpoint {name} was given")
         return loaded is not None or name is not None
 
@@ -140,7 +148,7 @@ class StateSync:
                 state = reset_to_anchor(own)
             elif source != "donor":
                 with suppress(ConfigError):
-                    state = await asyncio.to_thread(self._read_checkpoint, source)
+                    state = await asyncio.to_thread(self._read_checkpoint, source, own.generation)
             elif await self.catch_up():
                 return
             if state is not None and all_finite(state.weights):
@@ -152,12 +160,17 @@ class StateSync:
             f"--dtype fp32, or have the learning rate lowered{advice if checkpoint.newest(self._home.path) else ''}"
         )
 
-    def _read_checkpoint(self, name: str) -> State:
-        path = checkpoint.select(self._home.path, name).path
+    def _read_checkpoint(self, name: str, min_generation: int) -> State:
+        entry = checkpoint.select(self._home.path, name)
+        if entry.generation < min_generation:
+            raise ConfigError(
+                f"checkpoint '{entry.path}' predates the organizer's rollback; export it, or choose a later one: "
+                f"peer checkpoints{self._home.option}"
+            )
         try:
-            return self._with_plausible_round(checkpoint.read(path, self._run.run_id))
+            return self._with_plausible_round(checkpoint.read(entry.path, self._run.run_id))
         except checkpoint.DamagedCheckpoint as error:
-            raise ConfigError(f"checkpoint '{path}' cannot be read ({error}); choose another one") from error
+            raise ConfigError(f"checkpoint '{entry.path}' cannot be read ({error}); choose another one") from error
 
     def _with_plausible_round(self, loaded: checkpoint.LoadedCheckpoint) -> State:
         """Return a checkpoint's state at a round that its age explains, even if the clock was set back since."""
@@ -185,7 +198,7 @@ class StateSync:
         if self._home.rollback.exists():
             try:
                 if checkpoint.select(self._home.path, str(self._home.rollback)).sha256 == order.sha256:
-                    state = await asyncio.to_thread(self._read_checkpoint, str(self._home.rollback))
+                    state = await asyncio.to_thread(self._read_checkpoint, str(self._home.rollback), 0)
                     state.generation = order.generation
                     await self._restore(state, "checkpoint", "rollback", "the organizer has rolled the run back")
             except ConfigError as error:
@@ -221,10 +234,10 @@ class StateSync:
         )
 
     async def catch_up(self) -> bool:
-        """Apply the rule before training; return whether a donor's state was taken. Waits while all donors are busy."""
+        """Apply the rule before training; return whether a donor's state was taken."""
         await self._follow_rollback()
-        pause_s = FIRST_PAUSE_S
-        while (candidate := await self.fetch()) is None and self.busy_donors:
+        pause_s, end_s = FIRST_PAUSE_S, time.monotonic() + (MAX_BUSY_S if self._view([]).needs_state else 0.0)
+        while (candidate := await self.fetch()) is None and self.busy_donors and time.monotonic() < end_s:
             logger.info("all %d donors are serving other peers; asking again soon", self.busy_donors)
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))  # waiting joiners do not return all at once
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
@@ -258,7 +271,9 @@ class StateSync:
     def _view(self, members: list[Member]) -> SwarmView:
         own, order = self._trainer.summary, self._members.amendment.rollback
         others = {member.peer_id: member.summary for member in members}
-        return SwarmView(own, others, max(own.generation, order.generation if order else 0), self._trainer.limits)
+        generation, best = max(own.generation, order.generation if order else 0), self._loop.validator.monitor.best
+        is_returning = not self._loop.is_active and own.round < self._trainer.rounds
+        return SwarmView(own, others, generation, self._trainer.limits, best, is_returning)
 
     def _choose_donors(self, members: list[Member]) -> list[Member]:
         """Return the donors to ask: that of the partial download first, probably dead and rejected ones last."""
@@ -298,8 +313,17 @@ class StateSync:
     async def _fetch_from(self, donor: Member, partial: PartialDownload) -> State | None:
         origin = self._trainer.state.origin if self._trainer.summary.weights == "trained" else self._run.init or None
         download, began_s = Download(self._run, self._layout, origin, partial), time.monotonic()
+        timeout_s = (DOWNLOAD_TIMEOUT_S + 8 * download.size_bytes / MIN_BITS_PER_S) * 2**self._timeouts
         try:
-            state = await download.run(self._members, donor, self._report_progress)
+            async with asyncio.timeout(timeout_s):
+                state = await download.run(self._members, donor, self._on_progress)
+        except TimeoutError:
+            self._timeouts += 1
+            if not self._view([]).needs_state:
+                self._policy.reject(donor.peer_id, time.monotonic())
+            detail = f"the download did not finish within {duration(timeout_s)}; one of the two connections is too slow"
+            self._events.write(Skip(donor.peer_id, "failed", "state-sync", detail))
+            return None
         except (ProtocolError, Unreachable) as error:
             if isinstance(error, ProtocolError):
                 self.busy_donors += error.reason == "busy"
@@ -315,10 +339,14 @@ class StateSync:
         )
         return state
 
-    def _report_progress(self, donor: Member, done_bytes: int, size_bytes: int) -> None:
+    def _on_progress(self, donor: Member, done_bytes: int, size_bytes: int) -> None:
+        if (refusal := self._members.check_access(donor.peer_id)) is not None:
+            raise ProtocolError(refusal.reason, refusal.detail)
+        if donor.summary.generation < self._view([]).generation:
+            raise ProtocolError("rollback", "the organizer has rolled the run back during the download")
         if time.monotonic() - self._progress_s > PROGRESS_S:
             self._progress_s = time.monotonic()
-            done = f"{done_bytes / 1e6:.0f} of {size_bytes / 1e6:.0f} MB"
+            done = f"{size(done_bytes)} of {size(size_bytes)}"
             logger.info("downloading the state of peer %s: %s", donor.peer_id[:8], done)
 
     # ------------------------------------------------------------------ measuring and replacing
@@ -355,8 +383,9 @@ class StateSync:
                 view = replace(view, own=self._measure_own_weights(windows, is_validation_set, cancelled))
         decision = self._policy.decide(view, donor, measured, time.monotonic())
         if decision.action == "replace":
-            if windows is not None and not view.needs_state and view.own.validation is not None:
-                self._check_momentum(state, windows, view.own.validation, cancelled)
+            if windows is not None and measured is not None:
+                own = None if view.needs_state else view.own.validation
+                self._check_momentum(state, windows, own.loss if own else (1 + CLEAR_MARGIN) * measured.loss, cancelled)
             state.validation = replace(measured, round=decision.round) if measured and is_validation_set else None
             state.started_s = time.time() - decision.age_s
             missed_rounds, state.round = max(0, claimed.round - state.round), decision.round
@@ -376,8 +405,8 @@ class StateSync:
             self._loop.record_validation(weights, validation)
         return replace(self._trainer.summary, validation=validation)
 
-    def _check_momentum(self, state: State, windows: Ints, own: Validation, cancelled: Callable[[], bool]) -> None:
-        """Drop a donor's momentum if it would carry its weights to a higher loss than that of the weights given up."""
+    def _check_momentum(self, state: State, windows: Ints, max_loss: float, cancelled: Callable[[], bool]) -> None:
+        """Drop a donor's momentum if it would carry its weights to a loss above the limit."""
         ahead = self._loop.validator.measure(extrapolate_anchor(self._run.outer, state), windows, cancelled)
-        if not ahead.loss <= own.loss:  # also for NaN
+        if not ahead.loss <= max_loss:  # also for NaN
             state.outer = initial_momentum(state.anchor)

@@ -23,6 +23,7 @@ from peer.net.client_session import ClientOptions, client_session
 from peer.statesync.client import Download
 from peer.statesync.server import state_layout
 from peer.training.evaluation import WeightSpread
+from peer.units import size
 
 POLL_S = 1.0
 SEARCH_S = 20.0
@@ -153,7 +154,7 @@ class WeightsAverager:
         def progress(_: Member, done_bytes: int, size_bytes: int) -> None:
             if time.monotonic() - self._progress_s > PROGRESS_S:
                 self._progress_s = time.monotonic()
-                done = f"{done_bytes / 1e6:.0f} of {size_bytes / 1e6:.0f} MB"
+                done = f"{size(done_bytes)} of {size(size_bytes)}"
                 logger.info(f"peer {member.peer_id[:8]} ({number}): {done}")
 
         try:

@@ -65,7 +65,6 @@ class CheckpointEntry(retention.CheckpointInfo):
     run_id: str
     round: int
     step: int
-    generation: int
     sha256: str
     managed: bool
 

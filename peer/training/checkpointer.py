@@ -84,7 +84,7 @@ class Checkpointer:
         schedule: Decides when a checkpoint is due.
 
     Attributes:
-        best: The lowest loss on the most recently used validation set, including earlier sessions.
+        best: The lowest loss on the most recently used validation set, also before a restart.
     """
 
     def __init__(
@@ -100,8 +100,8 @@ class Checkpointer:
         self._schedule, self._lock = schedule or SaveSchedule(), Lock()
         self._errno: int | None = None
         saved = checkpoint.managed_entries(home, run_id)
-        self._best_by_dataset = {key: entry.validation for key, entry in retention.best_by_dataset(saved).items()}
-        self._unsaved_best: dict[str, tuple[State, Label]] = {}
+        self._best_by_series = {key: entry.validation for key, entry in retention.best_by_series(saved).items()}
+        self._unsaved_best: dict[retention.Series, tuple[State, Label]] = {}
         self.best: Validation | None = entry.validation if (entry := retention.current_best(saved)) else None
 
     @property
@@ -113,14 +113,15 @@ class Checkpointer:
         """Note that exactly these weights were measured as `state.validation`, and copy them if they are the best."""
         if (validation := state.validation) is None:
             return
+        series = validation.dataset, state.generation
         with self._lock:
-            best = self._best_by_dataset.get(validation.dataset)
+            best = self._best_by_series.get(series)
             if (best is None or validation.loss < best.loss) and all_finite(state.weights):
-                best = self._best_by_dataset[validation.dataset] = validation
-                self._unsaved_best.pop(validation.dataset, None)  # freed before the next copy is allocated
+                best = self._best_by_series[series] = validation
+                self._unsaved_best.pop(series, None)  # freed before the next copy is allocated
                 weights, fixed = _copy_to_cpu(state.weights), _copy_to_cpu(state.fixed)
                 copy = replace(state, weights=weights, fixed=fixed, anchor={}, outer={}, inner={})
-                self._unsaved_best[validation.dataset] = copy, Label("best", measured=True, time=time.time())
+                self._unsaved_best[series] = copy, Label("best", measured=True, time=time.time())
             self.best = best
 
     def save_if_due(self, state: State) -> bool:
@@ -147,8 +148,8 @@ class Checkpointer:
     def _write_with_best(self, state: State, kind: retention.Kind) -> SavedCheckpoint | None:
         """Write a state and the unsaved best weights, as a single checkpoint if they are the same."""
         same = next((key for key, (best, _) in self._unsaved_best.items() if _is_same_model(best, state)), None)
-        for dataset in [key for key in self._unsaved_best if key != same]:
-            self._write_best(dataset)
+        for series in [key for key in self._unsaved_best if key != same]:
+            self._write_best(series)
         saved = self._write(state, Label(kind, measured=same is not None))
         if same is not None:
             if saved:
@@ -157,9 +158,9 @@ class Checkpointer:
                 self._write_best(same)
         return saved
 
-    def _write_best(self, dataset: str) -> None:
-        if self._write(*self._unsaved_best[dataset]):
-            del self._unsaved_best[dataset]
+    def _write_best(self, series: retention.Series) -> None:
+        if self._write(*self._unsaved_best[series]):
+            del self._unsaved_best[series]
 
     def _write(self, state: State, label: Label) -> SavedCheckpoint | None:
         if self._lost():

@@ -20,7 +20,7 @@ import torch
 
 from peer.core.state import State, Tensors, all_finite
 from peer.core.validation import Validation, ValidationMonitor
-from peer.data.sampler import Cancelled
+from peer.data.sampler import Cancelled, never
 from peer.optim.outer import reset_to_anchor
 from peer.system.cpu import lower_priority, run_in_thread
 from peer.system.malloc import release_freed_memory
@@ -49,6 +49,7 @@ class TrainingLoop:
         on_round: Called in the training thread after each outer step.
 
     Attributes:
+        is_active: True from `start` to `finish`.
         is_serving: Whether the run is over and the thread only serves the final model.
     """
 
@@ -65,24 +66,27 @@ class TrainingLoop:
         self._queue = StepQueue()
         self._stopping = Event()
         self._saving = RLock()
-        self.is_serving = self._is_open = False
+        self.is_serving = self.is_active = False
         self._thread: asyncio.Future[None] | None = None
 
-    def start(self, last_round: int, final_averaging: Callable[[], bool], serve: bool = False) -> asyncio.Future[None]:
+    def start(
+        self, last_round: int, final_averaging: Callable[[], bool], serve: Callable[[], bool] = never
+    ) -> asyncio.Future[None]:
         """Train in a thread until the run ends, `stop` is called or the weights become non-finite.
 
         Args:
             last_round: Stop at this round even if the run is longer.
             final_averaging: Asked after the run's last round. If true, deltas are applied for as long as a round took,
                 without training, which removes most of the remaining divergence.
-            serve: Keep running queued jobs when the run is over, and train again if it is extended or rolled back.
+            serve: Asked when the run is over. If true, queued jobs keep running, and training resumes if the run is
+                extended or rolled back.
 
         Returns:
             A future that ends with the thread.
         """
         self._stopping.clear()
         self._queue.open()
-        self._is_open = True
+        self.is_active = True
         self.trainer.while_waiting = self.run_queued_jobs
         self.trainer.begin()
         self._thread = run_in_thread("training", lambda: self._run(last_round, final_averaging, serve))
@@ -102,7 +106,7 @@ class TrainingLoop:
         """Run the last queued jobs, refuse later ones, and save; blocks."""
         with self._saving, self.trainer.weights_lock.for_update():
             self._queue.close(self.trainer.state)
-            self._is_open = False
+            self.is_active = False
             if self.checkpoints.took_s > SLOW_SAVE_S:
                 logger.info("saving, which took %s the last time", duration(self.checkpoints.took_s))
             state = self.trainer.state
@@ -142,7 +146,7 @@ class TrainingLoop:
         The job receives a function that returns True once the caller has been cancelled.
         """
         cancelled = Event()
-        if self._is_open:
+        if self.is_active:
             working = asyncio.wrap_future(self.between_steps(lambda _: job(cancelled.is_set)))
         else:
             working = run_in_thread("replacing", lambda: job(cancelled.is_set))
@@ -151,7 +155,7 @@ class TrainingLoop:
         finally:
             cancelled.set()
             working.add_done_callback(lambda done: done.cancelled() or done.exception())
-            if not self._is_open:  # else `finish` waits for it
+            if not self.is_active:  # else `finish` waits for it
                 await asyncio.wait({working})
 
     def replace_state(self, state: State, missed_rounds: int = 0) -> None:
@@ -167,6 +171,7 @@ class TrainingLoop:
                 logger.warning("the weights of round %d could not be saved before they were replaced", trainer.round)
         if state.generation != trainer.state.generation:
             self.validator.monitor = ValidationMonitor()
+        self.guard.forget_losses()
         trainer.catch_up(state, missed_rounds)
         self.checkpoints.save(trainer.state)
 
@@ -177,7 +182,7 @@ class TrainingLoop:
 
     # ------------------------------------------------------------------ the thread
 
-    def _run(self, last_round: int, final_averaging: Callable[[], bool], serve: bool) -> None:
+    def _run(self, last_round: int, final_averaging: Callable[[], bool], serve: Callable[[], bool]) -> None:
         trainer = self.trainer
         if trainer.device.type == "cpu":
             lower_priority()
@@ -186,7 +191,7 @@ class TrainingLoop:
                 self._step()
                 if trainer.round >= trainer.rounds:
                     self._end_run(final_averaging())
-            elif serve:
+            elif serve():
                 self._serve_final_model()
             else:
                 break

@@ -76,6 +76,10 @@ class LossGuard:
         self._losses: deque[float] = deque(maxlen=ROUNDS)
         self._rounds_left = 0
 
+    def forget_losses(self) -> None:
+        """Begin a new series of training losses, after the state was replaced."""
+        self._losses.clear()
+
     def record_loss(self, loss: float) -> None:
         """Record a round's training loss, in nats per token; called in the training thread."""
         lowest = min(self._losses, default=math.inf)

@@ -9,6 +9,7 @@ from statistics import median
 import pytest
 import torch
 
+from peer.core.validation import Validation
 from peer.errors import Refusal
 from peer.training.loss_guard import AddDelta, ApplyDelta, apply_unchecked
 from tests.support.exchange_peer import ExchangePeer, training, until
@@ -78,6 +79,20 @@ async def test_a_delta_is_suspicious_if_it_is_larger_than_others_or_its_partner_
                 weight.copy_(ann.state.weights[name] + times * typical / size**0.5 * noise)
             await exchange(ann, "eve")
     assert suspicious == [True, False, False, False, True, True, False]
+
+
+async def test_every_delta_of_a_distant_model_that_is_validated_on_other_data_is_suspicious(tmp_path: Path) -> None:
+    suspicious = list[bool]()
+    ann, eve, _ = peers(tmp_path, lambda add, is_suspicious: suspicious.append(is_suspicious))
+    ann.state.validation = Validation(2.0, 0, "run")
+    async with training(ann, eve):
+        for dataset in ("run", "run", "other"):
+            eve.state.validation = Validation(2.0, 0, dataset)
+            for name, weight in eve.state.weights.items():
+                weight.copy_(0.5 * ann.state.weights[name])
+            await exchange(eve, "ann")
+            await until(lambda: not ann.averager._pending)
+    assert suspicious[1:] == [False, True]
 
 
 async def test_a_harmful_delta_is_taken_back_and_counted_against_the_partner(tmp_path: Path) -> None:

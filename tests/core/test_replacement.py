@@ -48,6 +48,13 @@ CASES = {
     "an equal majority elsewhere": (view(at(80, 2.0), at(40, 2.01), at(40, 2.01)), 2.01, "rejoin", 40),
     "an equal minority elsewhere": (view(at(40, 2.0), at(80, 2.01), at(40, 2.0)), 2.01, "keep", 40),
     "a signed rollback": (view(at(40, 2.0), at(9, 3.0, generation=7), at(40, 2.0), generation=7), 3.0, "replace", 9),
+    "a liar that is first to follow a rollback": (
+        view(at(40, 2.0), at(4965, 3.0, WEEK_S, generation=7), at(40, 2.0), generation=7),
+        3.0,
+        "replace",
+        40,
+    ),
+    "a tie on returning": (replace(view(at(90, 2.0), at(40, 2.01)), is_returning=True), 2.01, "rejoin", 40),
     "an unsigned rollback": (view(at(40, 2.0), at(9, 3.0, generation=7)), 3.0, "keep", 40),
     "a model from before a rollback": (view(at(9, 3.0, generation=7), at(40, 2.0), generation=7), 2.0, "keep", 9),
     "nothing to measure on": (view(at(25, 2.12), at(90, 1.8)), None, "keep", 25),
@@ -87,12 +94,18 @@ def test_a_clearly_worse_model_at_the_same_round_is_replaced_instead_of_averaged
     assert find_donors(view(bad, good)) and not find_donors(view(good, bad))
 
 
-def test_peers_that_each_prefer_their_own_model_merge_after_the_other_side_had_time_to_give_way() -> None:
+@pytest.mark.parametrize(("loss", "action"), [(1.6, "rejoin"), (3.0, "keep")])
+def test_after_the_other_side_had_time_to_give_way_only_similar_models_are_merged(loss: float, action: str) -> None:
     policy, swarm, actions = ReplacementPolicy(10.0), view(at(25, 1.5), at(90, 1.8, dataset="other")), {}
     for now_s in range(11):
         if policy.find_donors(swarm, now_s):
-            actions[now_s] = policy.decide(swarm, "0", Validation(3.0, 25, "run"), now_s).action
-    assert actions == {0: "keep", 10: "rejoin"}
+            actions[now_s] = policy.decide(swarm, "0", Validation(loss, 25, "run"), now_s).action
+    assert actions == {0: "keep", 10: action}
+
+
+def test_an_extended_run_does_not_fall_back_to_its_own_annealed_model() -> None:
+    swarm = view(at(90, 3.30), at(60, 3.22), at(90, 3.30))
+    assert find_donors(swarm) and not find_donors(replace(swarm, best=Validation(3.22, 60, "run")))
 
 
 def test_the_downloads_that_a_false_claim_causes_grow_with_the_logarithm_of_time() -> None:

@@ -49,7 +49,6 @@ class Model:
 class Saved(CheckpointInfo):
     model: Model
     round: int
-    generation: int
 
 
 @dataclass
@@ -98,7 +97,7 @@ class Histories(RuleBasedStateMachine):
             peer.model, peer.round, peer.status = Model(position=peer.model.position), 0, "initial"
             if latest := self.latest(peer):
                 self.load(peer, latest)
-            self.follow(peer)
+            self.follow(peer, is_returning=True)
 
     @rule(name=NAMES)
     def leave(self, name: str) -> None:
@@ -209,7 +208,7 @@ class Histories(RuleBasedStateMachine):
         for peer in online:
             self.follow(peer)
 
-    def follow(self, peer: Peer) -> None:
+    def follow(self, peer: Peer, is_returning: bool = False) -> None:
         """Do what `StateSync.poll` does."""
         seen = {name: each for name, each in self.peers.items() if each.online and each.side == peer.side}
         peer.known_generation = max(each.known_generation for each in seen.values())
@@ -218,7 +217,8 @@ class Histories(RuleBasedStateMachine):
         offers = {"eve": self.lie} if self.lie else {}
         offers |= {name: (self.summary(each), each.model) for name, each in seen.items() if each is not peer}
         claims = {name: claim for name, (claim, _) in offers.items()}
-        view = SwarmView(self.summary(peer), claims, peer.known_generation, LIMITS)
+        best = saved.validation if (saved := current_best(peer.disk)) else None
+        view = SwarmView(self.summary(peer), claims, peer.known_generation, LIMITS, best, is_returning)
         if not (donors := peer.policy.find_donors(view, self.now_s)):
             return
         donor = min(donors, key=donors.__getitem__)  # the liar is asked first

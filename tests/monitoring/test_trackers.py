@@ -126,7 +126,7 @@ def test_tensorboard_shows_the_rounds_and_after_a_restart_only_the_repeated_ones
     assert [(point.step, point.value) for point in found.Scalars("loss")] == [(4, 34), (5, 45), (6, 46), (7, 47)]
     assert {"lr", "tokens_per_s", "local_update_norm", "stall_s", "peers", "exchanges"} <= set(found.Tags()["scalars"])
     (text, *_) = found.Tensors("run/text_summary")
-    assert b'model = "gpt-nano"' in text.tensor_proto.string_val[0]
+    assert b'name = "gpt-nano"' in text.tensor_proto.string_val[0]
 
 
 def test_tensorboard_replaces_the_rounds_after_a_rollback(tmp_path: Path) -> None:

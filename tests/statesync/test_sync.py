@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from functools import partial
+from functools import partial, partialmethod
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
@@ -21,6 +22,7 @@ from peer.net.base import Stream
 from peer.statesync.server import MAX_SNAPSHOTS
 from peer.statesync.sync import Candidate, StateSync
 from peer.storage.home import Home
+from peer.training.validator import ValidationSet, Validator
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import (
     FAULTY_CHUNK,
@@ -40,10 +42,13 @@ from tests.support.idle_loop import IdleLoop
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
 from tests.support.small_disk import flip_bit
+from tests.support.virtual_time import use_virtual_time
 from tests.training.test_trainer import trainer
 
 STATE_BYTES, CHUNK_BYTES, CHUNKS = 63_488, 4096, 16
 """Size of a donor's state. Each chunk is one message."""
+
+WINDOWS = np.zeros((2, 33), np.int64)
 
 KEPT = 12
 """Chunks that an interrupted download has left."""
@@ -99,6 +104,10 @@ class Joiner:
         self.home.create()
         loop = IdleLoop(State({}, {}, {}))
         self.trainer = loop.trainer = trainer(run)
+        loop.is_active, loop.validator = (
+            False,
+            Validator(self.trainer, ValidationSet(lambda: WINDOWS), EventLog(self.home.events)),
+        )
         self.sync = StateSync(MemberList(self.network, run), loop, self.home, EventLog(self.home.events))
 
     async def fetch(self) -> Candidate:
@@ -199,6 +208,17 @@ async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_as
     assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
     (skip,) = joiner.events("skip")
     assert (skip["partner"], skip["outcome"], skip["reason"], skip["detail"]) == ("eve", "failed", "state-sync", detail)
+
+
+async def test_a_donor_that_trickles_its_state_is_given_up_at_the_deadline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_virtual_time(monkeypatch)
+    monkeypatch.setattr(IdleLoop, "take_steps", partialmethod(IdleLoop.take_steps, 1.0))
+    hub = MemoryHub()
+    eve, ben = await start_donors(hub, eve=12, ben=11)
+    eve.fault = lambda donor, message: asyncio.sleep(19)  # just within the timeout of each message
+    assert is_state_of((await Joiner(hub, tmp_path).fetch()).state, ben)
 
 
 async def test_a_donor_with_an_implausible_round_is_not_asked(tmp_path: Path) -> None:

@@ -79,10 +79,8 @@ async def test_a_peer_without_the_folder_downloads_all_of_it_from_another_one_ev
     await swarm.until(lambda: swarm.events("ben", "start"))
     start = swarm.events("ben", "start")[0]
     assert (start["how"], start["round"]) == ("caught-up", 0)
-    snapshot = swarm.daemons["ann"].state_server.snapshots[-1]
-    sent = dict(zip([entry.name for entry in snapshot.header.tensors], snapshot.tensors, strict=True))
-    weights = causal_lm.trained_parameters(model)
-    assert all(torch.equal(sent[f"anchor/{name}"], weight) for name, weight in weights.items())
+    anchor, weights = swarm.daemons["ben"].loop.trainer.state.anchor, causal_lm.trained_parameters(model)
+    assert all(torch.allclose(anchor[name], weight, atol=2e-3) for name, weight in weights.items())  # in the warm-up
     await swarm.stop()
     state = saved_state(swarm, "ben")
     assert state.origin == run.init

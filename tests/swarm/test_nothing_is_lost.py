@@ -218,6 +218,8 @@ async def test_a_rollback_reaches_a_training_peer_and_one_that_was_offline(swarm
         await swarm.until(lambda: "rollback" in {each["reason"] for each in swarm.events(name, "state-decision")})  # noqa: B023
         await swarm.train(2, name)
         assert losses(swarm, name)[-1] > 1.1 * before[-1]  # the worse model stays, because it was ordered
+    await swarm.stop()
+    assert checkpoint.select(home.path, "best").generation == version
 
 
 # ---------------------------------------------------------------- real processes
