@@ -57,12 +57,12 @@ class GradientAccumulator:
         scale: for float16. Raises `ConfigError` if a single sequence does not fit into memory.
         """
         self._grow_if_due()
-        while not self._abandoned:
+        while True:
             try:
                 return self._accumulate(windows, share, scale)
             except Exception as error:  # compilers raise anything, and as late as in the backward pass
                 if self._abandoned:  # torch raises if a delta is added during the backward pass
-                    break
+                    return None
                 if is_out_of_memory(error):
                     self._shrink(windows.shape[1] - 1)
                 elif self._loss.compiled:
@@ -72,7 +72,6 @@ class GradientAccumulator:
                     raise
             self.zero_grad()
             torch.cuda.empty_cache()
-        return None
 
     def wait_for_forward(self) -> None:
         """On a GPU, wait for the batch's last forward pass; its backward pass is queued already, so it stays busy.

@@ -66,7 +66,7 @@ def test_the_device_refuses_what_cuda_refuses_and_finds_races(monkeypatch: pytes
     here, there = torch.ones(4), torch.ones(4, device="twin")
     for wrong in (lambda: there + here, lambda: torch.equal(here, there), there.numpy):
         with pytest.raises((RuntimeError, TypeError), match="twin"):
-            wrong()  # type: ignore[no-untyped-call]
+            wrong()
     with GPU.stream(GPU.Stream()):
         there.sum()
     assert "race" in (tmp_path / "log").read_text()
