@@ -25,6 +25,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 from math import prod
 
 import torch
@@ -296,6 +297,7 @@ def _decode_p(part: TensorSlice, codec: Codec, leg2: memoryview) -> PartialDelta
 # ------------------------------------------------------------------ the result
 
 _CHUNK = 2**18
+_GRAM_ROWS = 1024
 
 _TINY = 1e-9
 """Added to the diagonal of P̂ᵀ P̂ to keep it positive definite."""
@@ -329,12 +331,16 @@ class TensorDelta:
 
     def squared_norm(self) -> float:
         """Return ‖C‖²; with factors tr((P̂ᵀP̂)(WᵀW)), without forming C."""
+        return self._squared_norm
+
+    @cached_property
+    def _squared_norm(self) -> float:
         if self.right is None:
             # in chunks: one float32 sum of so many squares has an error of 0.3 %
             chunks = torch.split(self.left.reshape(-1), _CHUNK)
             return math.fsum(float(torch.linalg.vector_norm(chunk)) ** 2 for chunk in chunks)
         right = self.right.double()
-        return float((self._gram() * (right.T @ right)).sum().clamp(min=0))
+        return float((self._gram * (right.T @ right)).sum().clamp(min=0))
 
     def reported_norm(self) -> float:
         """Return the largest norm of a column of P = D Q, as the responder reports it; 0 for rank 0."""
@@ -342,13 +348,17 @@ class TensorDelta:
 
     def gram_root(self) -> Tensor:
         """Return L (rank × rank, lower triangular) with L Lᵀ = P̂ᵀP̂: W L has the singular values of C."""
-        gram = self._gram()
+        gram = self._gram
         lower: Tensor = torch.linalg.cholesky_ex(gram.diagonal_scatter(gram.diagonal() + _TINY))[0]
         return lower.float()
 
+    @cached_property
     def _gram(self) -> Tensor:
-        left = self.left.double()
-        return left.T @ left
+        """P̂ᵀP̂ in float64: in float32, a partner could hide a large delta behind factors that nearly cancel."""
+        gram = self.left.new_zeros((self.left.shape[1],) * 2, dtype=torch.float64)
+        for rows in map(Tensor.double, self.left.split(_GRAM_ROWS)):
+            gram.addmm_(rows.T, rows)
+        return gram
 
 
 @dataclass(frozen=True)

@@ -33,9 +33,7 @@ from collections.abc import Iterator
 from enum import Enum
 from math import prod
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from peer.core.framing import Buffer
@@ -118,27 +116,24 @@ def decode(payload: Buffer, format: Format, shape: tuple[int, ...]) -> Tensor:
         return numbers.view(shape)
     scales = torch.frombuffer(payload, dtype=torch.bfloat16, count=-(-count // BLOCK)).float()
     _check_finite(scales * 2 * _LEVELS[format], "the partner sent numbers that are not finite")
-    out = torch.empty(count)
-    for first in range(0, count, CHUNK):
-        size = min(CHUNK, count - first)
-        steps = torch.nn.functional.pad(_steps(payload, format, first, size, count), (0, -size % BLOCK)).view(-1, BLOCK)
-        steps.mul_(scales[first // BLOCK : first // BLOCK + len(steps), None])
-        out[first : first + size] = steps.view(-1)[:size]
-    return out.view(shape)
+    integers = torch.frombuffer(payload, dtype=torch.int8, offset=2 * len(scales))
+    if format is Format.INT4:
+        integers = _unpack_nibbles(integers).sub_(8)
+    blocks = _pad(integers, BLOCK).view(-1, BLOCK).float().mul_(scales[:, None])
+    return blocks.view(-1)[:count].view(shape)
 
 
 def _encode_blocks(chunk: Tensor, format: Format, out: bytearray, first: int, count: int) -> None:
     levels, size, split = _LEVELS[format], chunk.numel(), 2 * -(-count // BLOCK)
-    blocks = torch.nn.functional.pad(chunk, (0, -size % BLOCK)).view(-1, BLOCK)
+    blocks = _pad(chunk, BLOCK).view(-1, BLOCK)
     # 1/128 more than needed, so that rounding the scale to bfloat16 never clips the largest number
     scales = (blocks.abs().amax(1) * ((1 + 2**-7) / levels)).bfloat16()
     wide = scales.float()[:, None]
     _check_finite(wide, "the values that this peer computed are not finite")
-    steps = torch.where(wide > 0, blocks / wide, 0).round_().clamp_(-levels, levels).view(-1)[:size]
+    steps = (blocks / torch.where(wide > 0, wide, 1)).round_().clamp_(-levels, levels).view(-1)[:size]
     _place(out, 2 * (first // BLOCK), scales, torch.bfloat16)
     if format is Format.INT4:
-        nibbles = torch.nn.functional.pad((steps + 8).to(torch.uint8), (0, size % 2))
-        _place(out, split + first // 2, nibbles[0::2] | (nibbles[1::2] << 4), torch.uint8)
+        _place(out, split + first // 2, _pack_nibbles(steps.to(torch.int8).add_(8)), torch.int8)
     else:
         _place(out, split + first * _WIDTH[format], steps, _DTYPE[format])
 
@@ -152,14 +147,22 @@ def _raw(x: Tensor) -> Buffer:
     return numbers.numpy().data.cast("B")
 
 
-def _steps(payload: Buffer, format: Format, first: int, size: int, count: int) -> Tensor:
-    """Return the integers from `first` on, as float32."""
-    split = 2 * -(-count // BLOCK)
-    if format is Format.INT4:
-        packed = torch.frombuffer(payload, dtype=torch.uint8, offset=split + first // 2, count=-(-size // 2))
-        return torch.stack((packed & 15, packed >> 4), 1).view(-1)[:size].float() - 8
-    offset = split + first * _WIDTH[format]
-    return torch.frombuffer(payload, dtype=_DTYPE[format], offset=offset, count=size).float()
+def _pad(flat: Tensor, multiple: int) -> Tensor:
+    """Append zeros up to a multiple of a length; a contiguous tensor that has it is not copied."""
+    missing = -len(flat) % multiple
+    return torch.nn.functional.pad(flat, (0, missing)) if missing else flat.contiguous()
+
+
+def _pack_nibbles(nibbles: Tensor) -> Tensor:
+    """Pack int8 values from 0 to 15 in pairs, low nibble first. Unlike strided access, int16 shifts are vectorized."""
+    pairs = _pad(nibbles, 2).view(torch.int16)
+    return (pairs | (pairs >> 4)).to(torch.int8)
+
+
+def _unpack_nibbles(packed: Tensor) -> Tensor:
+    """Invert `_pack_nibbles`."""
+    pairs = packed.view(torch.uint8).to(torch.int16)
+    return pairs.bitwise_or_(pairs << 4).bitwise_and_(0x0F0F).view(torch.int8)
 
 
 def _place(out: bytearray, offset: int, numbers: Tensor, dtype: torch.dtype) -> None:
@@ -173,8 +176,8 @@ def _check_finite(numbers: Tensor, complaint: str) -> None:
 
 BITS = (4, 8, 16)
 
-_CHUNK = 2**18
-"""Numbers that are rounded at once, so that they stay in a cache."""
+_REMAINDER_DTYPE = {4: torch.int8, 8: torch.int8, 16: torch.int16}
+"""Conversion to these types and subtraction in them wrap around, which takes the remainder at no cost."""
 
 _MAX_STEPS = 2.0**22
 """Largest |k|: up to there float32 still has half steps, and valid steps are never smaller."""
@@ -190,11 +193,11 @@ def encode_remainders(x: Tensor, steps: Tensor, bits: int) -> bytearray:
 
     Raises `ProtocolError` when x is not finite.
     """
-    rests, size = np.empty(x.numel(), np.uint16), x.shape[1]
+    rests = torch.empty(x.shape, dtype=_REMAINDER_DTYPE[bits])
     for first, last in _spans(x):
-        rest = _rounded(x[first:last], steps[first:last]) & (2**bits - 1)
-        rests[first * size : last * size] = rest.reshape(-1).numpy()
-    return bytearray(_pack(rests, bits))
+        rests[first:last] = _rounded(x[first:last], steps[first:last])
+    flat = rests.view(-1)
+    return bytearray((_pack_nibbles(flat & 15) if bits == 4 and len(flat) else flat).numpy().data)
 
 
 def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor, bits: int) -> Tensor:
@@ -205,13 +208,15 @@ def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor
     if len(packed) != packed_bytes(bits, own.numel()):
         shape = tuple(own.shape)
         raise ProtocolError("malformed", f"{len(packed)} bytes where {packed_bytes(bits, own.numel())} encode {shape}")
-    half, size = 2 ** (bits - 1), own.shape[1]
-    rests, out = _unpack(packed, bits, own.numel()), torch.empty(own.shape)
+    out = torch.empty(own.shape)
+    if not own.numel():
+        return out
+    rests = torch.frombuffer(bytearray(packed), dtype=_REMAINDER_DTYPE[bits])  # the copy is aligned
+    rests = (_unpack_nibbles(rests)[: own.numel()] if bits == 4 else rests).view(own.shape)
     for first, last in _spans(own):
-        ours = _rounded(own[first:last], steps[first:last])
-        theirs = torch.from_numpy(rests[first * size : last * size].astype(np.int32)).view_as(ours)
-        c = theirs.sub_(ours).add_(half).bitwise_and_(2 * half - 1).sub_(half).float()
-        out[first:last] = c.mul_((shrinkage_factor(c) * steps[first:last])[:, None])
+        wrapped = rests[first:last].sub_(_rounded(own[first:last], steps[first:last]).to(rests.dtype))
+        c = out[first:last].copy_(wrapped.add_(8).bitwise_and_(15).sub_(8) if bits == 4 else wrapped)
+        c.mul_((shrinkage_factor(c) * steps[first:last])[:, None])
     return out
 
 
@@ -225,7 +230,7 @@ def shrinkage_factor(c: Tensor) -> Tensor:
 def _spans(x: Tensor) -> Iterator[tuple[int, int]]:
     """Yield (begin, end) of consecutive groups that together stay in a cache."""
     groups, size = x.shape
-    high = max(1, _CHUNK // max(1, size))
+    high = max(1, CHUNK // max(1, size))
     return ((first, min(first + high, groups)) for first in range(0, groups, high))
 
 
@@ -236,17 +241,3 @@ def _rounded(x: Tensor, steps: Tensor) -> Tensor:
         raise ProtocolError("non-finite", "the values that this peer computed are not finite")
     whole = (numbers / steps[:, None]).clamp_(-_MAX_STEPS, _MAX_STEPS).add_(0.5).floor_()
     return whole.to(torch.int32)
-
-
-def _pack(rests: NDArray[np.uint16], bits: int) -> bytes:
-    if bits == 4:
-        pairs = np.pad(rests.astype(np.uint8), (0, len(rests) % 2)).reshape(-1, 2)
-        return (pairs[:, 0] | (pairs[:, 1] << np.uint8(4))).tobytes()
-    return rests.astype("<u2" if bits == 16 else np.uint8).tobytes()
-
-
-def _unpack(packed: bytearray | memoryview, bits: int, count: int) -> NDArray[np.uint8] | NDArray[np.uint16]:
-    if bits == 16:
-        return np.frombuffer(packed, "<u2")
-    raw = np.frombuffer(packed, np.uint8)
-    return raw if bits == 8 else np.stack((raw & np.uint8(15), raw >> np.uint8(4)), 1).reshape(-1)[:count]

@@ -99,8 +99,9 @@ class WarmStart:
             return InitialBasis(None, evenly, self.max_ratio)
         random = torch.randn(part.columns, part.rank, generator=generator)
         known = random[:, :0] if self.basis is None else self.basis[:, : part.rank]
-        # QR keeps the span of the first columns, but not their signs: so only the new ones are taken from it
-        new = torch.linalg.qr(torch.cat((known, random[:, known.shape[1] :]), 1))[0][:, known.shape[1] :]
+        new = random[:, known.shape[1] :]
+        if new.numel():  # QR keeps the span of the first columns, but not their signs: only the new ones are taken
+            new = torch.linalg.qr(torch.cat((known, new), 1))[0][:, known.shape[1] :]
         std = self.std
         if std is None and self.energy is not None:
             std = (self.energy / part.rows).sqrt()
@@ -191,7 +192,7 @@ def _turn_to_momentum(part: TensorSlice, start: InitialBasis, read_momentum: Rea
         return start
 
     def turn(m: Tensor) -> Tensor:
-        floor = FLOOR * float(torch.linalg.vector_norm(m)) ** 2 / part.columns + TINY
+        floor = FLOOR * torch.linalg.vector_norm(m) ** 2 / part.columns + TINY
         return part.transposed_times(m, part.times(m, q)) + floor * q.to(m.device)
 
     return replace(start, basis=torch.linalg.qr(read_momentum(part.name, turn))[0])
