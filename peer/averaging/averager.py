@@ -231,6 +231,7 @@ class Averager:
                 exchange.declined = terms
                 return
             exchange.terms = terms
+            self._schedule.begin(terms)
             self._members.add_records(answer.records, partner.peer_id)
             async with self._updating_warm_starts:
                 exchange.protocol = await asyncio.to_thread(self._initiator, exchange, terms)
@@ -283,6 +284,7 @@ class Averager:
             self._view.sample(offer.exchange_id),
         )
         self._open.append(exchange)
+        self._schedule.begin(terms)
         try:
             await stream.send(Message(answer=answer), ANSWER_S)
             layout = await stream.receive(ANSWER_S + 2 * offer.compute_ms / 1000)
@@ -350,7 +352,7 @@ class Averager:
         self._one_ended.set()
         if exchange.role == "responder":
             self._outcomes.add(exchange.exchange_id, exchange.applied)
-        self._schedule.spend(sum(exchange.bytes))
+        self._schedule.spend(sum(exchange.bytes) - (exchange.terms.budget_bytes if exchange.terms else 0))
         self.link.add(exchange.partner, exchange.throughput, exchange.rtt_s)
         refusal = self._deltas.clip(exchange) if exchange.applied else exchange.refusal()
         if refusal is None and self._deltas.add(exchange):
@@ -366,7 +368,7 @@ class Averager:
     def _learn_from(self, exchange: Exchange) -> None:
         """Report an exchange that took place, and plan later ones by what it has shown."""
         assert exchange.protocol is not None and exchange.terms is not None
-        self._schedule.done()
+        self._schedule.done(*exchange.bytes)
         self._planner.note_idle(exchange.idle_s)
         self._stats.done(exchange.event(self._progress.round))
         codec, size_bytes = exchange.terms.codec, sum(exchange.bytes)

@@ -6,9 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol
 
+import torch
+
 from peer.config.run import Exchange, Manifest
 from peer.core.bandwidth import LinkEstimates
 from peer.core.negotiation import (
+    CPU_SHARE,
+    CPU_SHARE_WITH_GPU,
     MAX_COMPUTE_MS,
     RELATIVE_CPU_COST,
     CodecCost,
@@ -37,12 +41,20 @@ ROUND_S = 10.0
 RELAYED_BITS_PER_S = 1e6
 """Assumed rate to a partner whose bytes a third peer passes on, so that there are few."""
 
+UNEVEN_RATIO = 1.5
+"""The initiator of a quantized whole model uploads twice as much as the responder. A peer that has received this many
+times what it sent offers its next exchange early, so that the roles alternate."""
+
 NEWEST_WEIGHT = 0.25
 """Weight of the newest measurement in a running mean."""
 
 
 class TrainingProgress(Protocol):
     """Where training is; `peer.training.trainer.Trainer` is one."""
+
+    @property
+    def device(self) -> torch.device:
+        """Where the model is trained."""
 
     @property
     def round(self) -> int:
@@ -73,26 +85,44 @@ class ExchangeSchedule:
         self._round, self._done = 0, 0
         self._paid_round, self._bytes = progress.round, 0.0
         self._last: float | None = None
+        self._codecs: list[str] = []
+        self._is_early = False
 
     def due(self, per_round: float, active: int) -> bool:
         """Return whether to offer an exchange now. per_round: planned number; active: number that are going on."""
         if per_round <= 0:
             return False
-        self._begin_round()
+        self._begin_round(active if per_round >= 1 else 0)
         fraction, done = self._progress.fraction, self._done + active
         if per_round >= 1:
-            return done < int(per_round) and fraction >= (done + 0.5) / int(per_round)
-        return not done and (self._last is None or self._progress.round + fraction >= self._last + 1 / per_round)
+            return done < int(per_round) and fraction >= (done + (0 if self._is_early else 0.5)) / int(per_round)
+        return (
+            not active
+            and done <= 0
+            and (self._last is None or self._progress.round + fraction >= self._last + 1 / per_round)
+        )
+
+    def begin(self, terms: Terms) -> None:
+        """Charge the budget of an exchange to the round in which it begins."""
+        self.codecs.append(terms.codec)
+        self.spend(terms.budget_bytes)
 
     def spend(self, size_bytes: int) -> None:
-        """Charge an exchange to the round's budget, however it ended."""
+        """Charge bytes to the round's budget; a negative number refunds what an exchange has not used."""
         self._bytes += size_bytes
 
-    def done(self) -> None:
+    def done(self, sent_bytes: int = 0, received_bytes: int = 0) -> None:
         """Count an exchange that took place, whichever side offered it."""
         self._begin_round()
         self._done += 1
         self._last = self._progress.round + self._progress.fraction
+        self._is_early = received_bytes > UNEVEN_RATIO * sent_bytes
+
+    @property
+    def codecs(self) -> list[str]:
+        """Codecs of the exchanges that have begun in this round."""
+        self._begin_round()
+        return self._codecs
 
     def spent(self, round_bytes: float) -> bool:
         """Return whether this round's byte budget is used up; overdraft counts against the next round."""
@@ -115,11 +145,12 @@ class ExchangeSchedule:
         """Longest time that this peer may be silent while it computes; announced to the partner."""
         return min(MAX_COMPUTE_MS, int(2000 * self._progress.step_s) + 1000)
 
-    def _begin_round(self) -> None:
+    def _begin_round(self, active: int = 0) -> None:
+        """Reset the counts if the round has changed; exchanges that are still active belong to the previous one."""
         if self._progress.round < self._round:  # a rollback
             self._last = None
         if self._round != self._progress.round:
-            self._round, self._done = self._progress.round, 0
+            self._round, self._done, self._codecs = self._progress.round, -active, []
             self._last = self._last and min(self._last, self._round)  # rounds can go down
 
 
@@ -167,15 +198,18 @@ class Planner:
         )
         return plan_exchanges(limits, self._exchange.codec, self._costs)
 
-    def codec_and_budget(self, partner: str, is_relayed: bool = False) -> tuple[str, int]:
-        """Return codec and byte budget for an exchange with a partner; a relayed one is as small as on a slow link."""
+    def codec_and_budget(self, partner: str, is_relayed: bool = False, used: Sequence[str] = ()) -> tuple[str, int]:
+        """Return codec and byte budget for an exchange with a partner; a relayed one is as small as on a slow link.
+
+        ``used`` is `ExchangeSchedule.codecs`.
+        """
         plan = self.plan
         if self._budget_bytes is not None:
             return plan.codec, self._budget_bytes
         bits_per_s = self.link.bits_per_s_to(partner)
         if is_relayed:
             bits_per_s = min(bits_per_s, RELAYED_BITS_PER_S)
-        return codec_within_budget(plan, self._costs, bits_per_s, self._round_s)
+        return codec_within_budget(plan, self._costs, bits_per_s, self._round_s, used)
 
     def most_bytes(self, codec: str) -> int | None:
         """Return the largest budget of this codec that the processor can keep up with; None: no limit."""
@@ -202,8 +236,9 @@ class Planner:
 
     @property
     def _costs(self) -> dict[str, CodecCost]:
+        cpu_share = CPU_SHARE if self._progress.device.type == "cpu" else CPU_SHARE_WITH_GPU
         return {
-            spec: CodecCost(allocation.least_bytes, allocation.whole_bytes, self._cpu_of(spec))
+            spec: CodecCost(allocation.least_bytes, allocation.whole_bytes, self._cpu_of(spec), cpu_share)
             for spec, allocation in self.allocations.items()
         }
 
@@ -243,7 +278,7 @@ class Negotiator:
 
     def preferred_terms(self, partner: str, active: int, is_relayed: bool = False) -> Terms:
         """Return the terms that this peer prefers. active: number of its exchanges, with this one."""
-        codec, budget_bytes = self._planner.codec_and_budget(partner, is_relayed)
+        codec, budget_bytes = self._planner.codec_and_budget(partner, is_relayed, self._schedule.codecs)
         return Terms(codec, budget_bytes, pair_weight(self._run.outer.alpha, active))
 
     def offer(self, exchange_id: bytes, terms: Terms) -> Offer:

@@ -4,7 +4,8 @@ sides.
 **Plan.** A peer plans as many exchanges a round as the run wants, and its bandwidth decides how rich each one is: the
 whole model, exact or quantized, or as many directions of it as fit. At equal bytes many cheap exchanges converge better
 than a few rich ones (docs/algorithms.md). There are fewer only when the bytes are too few for a single tensor, or when
-latency, CPU time or training would suffer.
+latency, CPU time or training would suffer. If the budget lies between two codecs, some exchanges of each round are
+*upgraded* to the richer one.
 
 **Terms.** The offer and the answer each state the terms that their side can afford. The poorer codec, the smaller
 budget and the smaller weight hold for both.
@@ -16,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from peer.core.compression import Codec, parse_codec
 from peer.core.version import check_protocol
@@ -33,10 +34,10 @@ MAX_COMPUTE_MS = 60_000
 AUTO = "auto"
 """Codec of a manifest under which the two peers choose one from `LADDER`."""
 
-LADDER = ("none", "int8", "rank-int4")
+LADDER = ("none", "int8", "int4", "rank-int4")
 """Codecs to choose from, the richest first."""
 
-RELATIVE_CPU_COST = {"none": 0.3, "int8": 1.0, "rank-int4": 25.0}
+RELATIVE_CPU_COST = {"none": 0.3, "int8": 1.0, "int4": 2.0, "rank-int4": 25.0}
 """CPU time per byte relative to int8, as measured by benchmarks/exchange.py."""
 
 EXCHANGE_SHARE = 0.25
@@ -50,6 +51,13 @@ STALL_SHARE = 0.005
 
 CPU_SHARE = 0.1
 """Largest share of a round that one core may compute for exchanges. Without a GPU, training needs that core as well."""
+
+CPU_SHARE_WITH_GPU = 0.5
+"""The same for a peer that trains on a GPU. Its cores are idle, but an exchange also needs time for the transfer."""
+
+LOW_RANK_SHARE = 1 / 3
+"""Size of a low-rank exchange, relative to its largest one, beyond which upgrades are preferred to higher ranks: the
+CPU time grows with the square of the rank, while every further direction holds less of the difference."""
 
 MIN_EXCHANGES = 2
 """Exchanges a round that latency and stalls do not reduce any further."""
@@ -210,16 +218,17 @@ class CodecCost:
     """Cost of exchanges with a codec. Bytes of all legs together: least_bytes for the smallest, whole_bytes for the
     largest.
 
-    cpu_s_per_byte: CPU time of one core.
+    cpu_s_per_byte: CPU time of one core. cpu_share: share of a round that this core may compute for exchanges.
     """
 
     least_bytes: int
     whole_bytes: int
     cpu_s_per_byte: float = 0.0
+    cpu_share: float = CPU_SHARE
 
     def affordable_bytes(self, round_s: float) -> float:
         """Return the bytes of a round's exchanges that the processor can keep up with."""
-        return _ratio(CPU_SHARE * round_s, self.cpu_s_per_byte)
+        return _ratio(self.cpu_share * round_s, self.cpu_s_per_byte)
 
 
 @dataclass(frozen=True)
@@ -247,14 +256,17 @@ class ExchangePlan:
     """Planned exchanges a round, below 1 for one in several rounds.
 
     budget_bytes: of an exchange, all legs together. round_bytes: of all exchanges of a round, both directions. why:
-    what the plan was made from, and what limits it.
+    what the plan was made from, and what limits it. upgrades: how many of the exchanges send the whole model with
+    upgrade_codec, the next richer one, instead.
     """
 
     exchanges: float
     codec: str
     budget_bytes: int
     round_bytes: float
-    why: str
+    why: str = ""
+    upgrades: int = 0
+    upgrade_codec: str = ""
 
 
 def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, CodecCost]) -> ExchangePlan:
@@ -282,32 +294,88 @@ def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, Codec
         exchanges = _round_down(affordable[spec] / budget)
     if exchanges < (fewest := min(MIN_FREQUENCY, limits.max_exchanges)):
         exchanges, reason = fewest, "every peer has that many, however slow its link is"
-    content = "all of the model" if budget >= costs[spec].whole_bytes else f"{budget / 1e6:.3g} MB of the model"
+    plan = ExchangePlan(exchanges, spec, budget, allowed)
+    if spec != next(iter(affordable)) and budget * exchanges <= affordable[spec]:
+        plan = _add_upgrades(plan, limits, costs)
+    return replace(plan, why=_explain(plan, limits, costs, reason))
+
+
+def _add_upgrades(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, CodecCost]) -> ExchangePlan:
+    """Return the mix of the plan's codec and the next richer one that makes the most of bandwidth and CPU time."""
+    ladder = list(costs)
+    richer = ladder[ladder.index(plan.codec) - 1]
+    cost, upgrade_bytes = costs[plan.codec], costs[richer].whole_bytes
+    if upgrade_bytes > _max_exchange_bytes(limits.bits_per_s, limits.round_s):
+        return plan
+    mixes = [plan]
+    for upgrades in range(1, int(plan.exchanges)):
+        cpu_left = 1 - upgrades * upgrade_bytes / costs[richer].affordable_bytes(limits.round_s)
+        bytes_left = min(plan.round_bytes - upgrades * upgrade_bytes, cpu_left * cost.affordable_bytes(limits.round_s))
+        budget = min(plan.budget_bytes, bytes_left / (plan.exchanges - upgrades))
+        if budget < cost.least_bytes:
+            break
+        mixes.append(replace(plan, budget_bytes=int(budget), upgrades=upgrades, upgrade_codec=richer))
+
+    def useful_bytes(mix: ExchangePlan) -> float:
+        excess = max(0.0, mix.budget_bytes - max(cost.least_bytes, LOW_RANK_SHARE * cost.whole_bytes))
+        return mix.upgrades * upgrade_bytes + (mix.exchanges - mix.upgrades) * (mix.budget_bytes - excess / 2)
+
+    # Of mixes that differ by rounding alone, the most even one is taken.
+    enough = max(map(useful_bytes, mixes)) - plan.exchanges
+    return next(mix for mix in mixes if useful_bytes(mix) >= enough)
+
+
+def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, CodecCost], reason: str) -> str:
+    """Describe a plan and what limits the size of its exchanges; ``reason`` is what limits their number."""
+    cost, ladder = costs[plan.codec], list(costs)
+    is_whole = plan.budget_bytes >= cost.whole_bytes
+    content = (
+        f"all of the model in codec {plan.codec}" if is_whole else f"{plan.budget_bytes / 1e6:.3g} MB of the model"
+    )
+    bytes_left = plan.round_bytes - (plan.exchanges - plan.upgrades) * plan.budget_bytes
+    if plan.upgrades:
+        content += f" or, {plan.upgrades} of them, all of it in codec {plan.upgrade_codec}"
+        bytes_left -= plan.upgrades * costs[plan.upgrade_codec].whole_bytes
+    if limits.budget_bytes is None and not (is_whole and plan.codec == ladder[0]):
+        next_bytes = costs[ladder[ladder.index(plan.codec) - 1]].whole_bytes if is_whole else plan.budget_bytes + 1
+        fits = bytes_left >= (next_bytes - plan.budget_bytes if is_whole else plan.exchanges)
+        fits &= next_bytes <= _max_exchange_bytes(limits.bits_per_s, limits.round_s)
+        content += f" (size limited by {'CPU time' if fits and cost.cpu_s_per_byte else 'bandwidth'})"
     bandwidth = rate(limits.bits_per_s)
     share = f"the limit of {bandwidth}" if limits.limited else f"{limits.share:.0%} of {bandwidth}"
-    why = (
-        f"{share} for a round of {limits.round_s:.3g} s is {size(allowed / 2)} each way: "
-        f"{exchanges:.3g} exchange{'' if exchanges == 1 else 's'} with {content}, as {reason}"
+    return (
+        f"{share} for a round of {limits.round_s:.3g} s is {size(plan.round_bytes / 2)} each way: "
+        f"{plan.exchanges:.3g} exchange{'' if plan.exchanges == 1 else 's'}, as {reason}, with {content}"
     )
-    return ExchangePlan(exchanges, spec, budget, allowed, why)
 
 
 def codec_within_budget(
-    plan: ExchangePlan, costs: Mapping[str, CodecCost], bits_per_s: float, round_s: float
+    plan: ExchangePlan, costs: Mapping[str, CodecCost], bits_per_s: float, round_s: float, used: Sequence[str] = ()
 ) -> tuple[str, int]:
-    """Return codec and budget of an exchange over a link of this rate, so that it takes at most `EXCHANGE_SHARE` of a
-    round.
+    """Return codec and byte budget of the next exchange, so that it takes at most `EXCHANGE_SHARE` of a round.
 
-    costs: of every codec that the run allows, the richest first.
+    Args:
+        costs: Of every codec that the run allows, the richest first.
+        bits_per_s: Rate of the link to the partner.
+        used: Codecs of the exchanges that have begun in this round.
     """
-    link = int(2 * EXCHANGE_SHARE * round_s * bits_per_s / 8)
+    link = _max_exchange_bytes(bits_per_s, round_s)
+    may_upgrade = used.count(plan.upgrade_codec) < plan.upgrades
+    if may_upgrade and costs[plan.upgrade_codec].whole_bytes <= link:
+        return plan.upgrade_codec, costs[plan.upgrade_codec].whole_bytes
     ladder = list(costs)
+    # Upgrades that partners could not afford leave their bytes to the other exchanges.
+    budget = plan.round_bytes / plan.exchanges if may_upgrade else plan.budget_bytes
     most = {
-        spec: min(plan.budget_bytes, link, costs[spec].affordable_bytes(round_s) / max(plan.exchanges, 1.0))
+        spec: min(budget, link, costs[spec].affordable_bytes(round_s) / max(plan.exchanges, 1.0))
         for spec in ladder[ladder.index(plan.codec) :]
     }
     spec = _richest(costs, most)
     return spec, max(min(int(most[spec]), costs[spec].whole_bytes), costs[spec].least_bytes)
+
+
+def _max_exchange_bytes(bits_per_s: float, round_s: float) -> int:
+    return int(2 * EXCHANGE_SHARE * round_s * bits_per_s / 8)
 
 
 def _richest(costs: Mapping[str, CodecCost], each_bytes: Mapping[str, float]) -> str:

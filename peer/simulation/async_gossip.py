@@ -70,14 +70,15 @@ class _Pending:
     delta: ModelDelta
     weight: float
     partner: int
+    codec: str
 
 
 @dataclass
 class _Peer:
     """What a peer knows beside its training state.
 
-    exchanges: in this round, whoever began them. last_exchange: for each peer the number of the last exchange with it,
-    0 without any. available_s: when a joining peer has downloaded its state.
+    codecs: of this round's exchanges, whoever began them. last_exchange: for each peer the number of the last exchange
+    with it, 0 without any. available_s: when a joining peer has downloaded its state.
     """
 
     warm_starts: WarmStarts
@@ -86,7 +87,7 @@ class _Peer:
     step_end_s: float
     round_start_s: float = 0.0
     available_s: float = 0.0
-    exchanges: int = 0
+    codecs: list[str] = field(default_factory=list)
     plan: ExchangePlan | None = None
     scores: PeerScores = field(default_factory=PeerScores)
     pending: list[_Pending] = field(default_factory=list)
@@ -143,7 +144,7 @@ class AsyncGossip:
             return
         self._training = False
         for peer in self._peers:
-            peer.exchanges, peer.round_start_s = 0, self._world.now_s
+            peer.codecs, peer.round_start_s = [], self._world.now_s
         self.simulate_round(number)
         self._await_deltas()
 
@@ -166,7 +167,7 @@ class AsyncGossip:
         own, world = self._peers[peer], self._world
         if self._training and world.now_s - own.round_start_s >= world.round_s - EPSILON_S:
             world.population.end_round(peer)
-            own.round_start_s, own.exchanges = world.now_s, 0
+            own.round_start_s, own.codecs = world.now_s, []
         own.step_end_s += world.links.peers[peer].step_s
 
     def _update_membership(self) -> None:
@@ -180,7 +181,7 @@ class AsyncGossip:
         for joined in sorted(present - self._present):
             own, ready_s = self._peers[joined], world.now_s + world.join(joined, stayed)
             own.round_start_s = own.available_s = ready_s
-            own.step_end_s, own.exchanges = ready_s + world.links.peers[joined].step_s, 0
+            own.step_end_s, own.codecs = ready_s + world.links.peers[joined].step_s, []
         self._present = present
 
     # ---------------------------------------------------------------- exchanges
@@ -188,7 +189,7 @@ class AsyncGossip:
     def _begin_exchanges(self, ready: list[int]) -> None:
         """Let each peer at a step boundary begin an exchange if one is due by now; they are spread over the round."""
         for peer in self._world.draw.sample(ready, len(ready)):
-            if self._peers[peer].exchanges < self._exchanges_due(peer):
+            if len(self._peers[peer].codecs) < self._exchanges_due(peer):
                 self._begin_exchange(peer, ready)
 
     def _exchanges_due(self, peer: int) -> int:
@@ -224,10 +225,10 @@ class AsyncGossip:
     def _exchange(self, pairs: Sequence[tuple[int, int]], ready: list[int]) -> None:
         """Run the exchanges of some pairs (caller, callee) at once; peers in `ready` are at a step boundary."""
         world = self._world
-        exchanges = [(pair, self._run_exchange(*pair)) for pair in pairs]
+        exchanges = [(pair, self._terms(*pair)[0].codec.spec, self._run_exchange(*pair)) for pair in pairs]
         at_once = max((len(self._peers[peer].pending) for pair in pairs for peer in pair), default=0)
         together = {peer for pair in pairs for peer in pair}
-        for (caller, callee), found in exchanges:
+        for (caller, callee), codec, found in exchanges:
             world.sent[caller] += found.caller_bytes
             world.sent[callee] += found.callee_bytes
             if found.delta is None:
@@ -238,8 +239,8 @@ class AsyncGossip:
             # α/2 for a pair, α/3 for two at once, α/n if all n peers exchange at once
             weight = world.experiment.run.outer.alpha / (len(together) + at_once)
             arrives_s = world.now_s + took_s
-            self._accept(caller, _Pending(arrives_s, found.delta, -weight, callee), found.norms)
-            self._accept(callee, _Pending(arrives_s, found.delta, weight, caller), found.norms)
+            self._accept(caller, _Pending(arrives_s, found.delta, -weight, callee, codec), found.norms)
+            self._accept(callee, _Pending(arrives_s, found.delta, weight, caller, codec), found.norms)
         self._apply_deltas([peer for peer in together if peer in ready])
 
     def _run_exchange(self, caller: int, callee: int) -> Exchange:
@@ -270,10 +271,12 @@ class AsyncGossip:
         return self._allocations[terms.codec], terms.budget_bytes
 
     def _preferred_terms(self, peer: int, partner: int) -> Terms | None:
-        planned, rate = self._peers[peer].plan, self._world.links.bits_per_s(peer, partner)
-        if planned is None:
+        own, rate = self._peers[peer], self._world.links.bits_per_s(peer, partner)
+        if own.plan is None:
             return None
-        wish = codec_within_budget(planned, self._costs, min(rate, FASTEST_BITS_PER_S), self._world.round_s)
+        wish = codec_within_budget(
+            own.plan, self._costs, min(rate, FASTEST_BITS_PER_S), self._world.round_s, own.codecs
+        )
         return Terms(*wish, self._world.experiment.run.outer.alpha / 2)
 
     # ---------------------------------------------------------------- deltas
@@ -289,8 +292,8 @@ class AsyncGossip:
             return
         own.scores.record_exchange(partner)
         own.scores.reset_failures(partner)
-        own.pending.append(_Pending(delta.arrives_s, delta.delta, share * delta.weight, delta.partner))
-        own.exchanges += 1
+        own.pending.append(_Pending(delta.arrives_s, delta.delta, share * delta.weight, delta.partner, delta.codec))
+        own.codecs.append(delta.codec)
         self._exchanges += 1
         own.last_exchange[delta.partner] = self._exchanges
         own.warm_starts = updated_warm_starts(delta.delta, own.warm_starts)

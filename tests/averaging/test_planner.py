@@ -6,13 +6,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
 from peer.averaging.planner import ROUND_S, ExchangeSchedule, Planner
 from peer.config.run import Exchange
 from peer.core.bandwidth import MAX_EXCHANGES, START_BITS_PER_S, ThroughputEstimator
-from peer.core.negotiation import EXCHANGE_SHARE, MAX_COMPUTE_MS, MIN_EXCHANGES, RELATIVE_CPU_COST
+from peer.core.negotiation import EXCHANGE_SHARE, MAX_COMPUTE_MS, MIN_EXCHANGES, RELATIVE_CPU_COST, Terms
 
 SHAPES: dict[str, tuple[int, ...]] = {"a": (512, 256), "b": (256, 512), "bias": (512,)}
 MBIT_PER_S = 1e6
@@ -27,6 +28,7 @@ class Progress:
     step_s: float = 0.1
     round_s: float = 10.0
     sensitivity: Mapping[str, float] = field(default_factory=dict)
+    device: torch.device = field(default_factory=lambda: torch.device("cpu"))
 
     def move_to(self, rounds: float) -> None:
         self.round, self.fraction = int(rounds), rounds % 1
@@ -153,6 +155,13 @@ def test_exchanges_that_take_much_cpu_time_become_smaller() -> None:
     assert ours.plan.budget_bytes * ours.plan.exchanges == 10_000  # a second, a tenth of the round
 
 
+def test_a_peer_with_a_gpu_computes_for_half_of_a_round() -> None:
+    ours = Planner(Exchange(4, "rank-int4", 5), SHAPES, Progress(device=torch.device("cuda")), 0.5)
+    ours.note_cpu("rank-int4", 1.0, 10_000)
+    assert ours.plan.budget_bytes * ours.plan.exchanges == 50_000
+    assert "limited by CPU time" in ours.plan.why
+
+
 def test_every_codec_has_its_own_limit_of_cpu_time() -> None:
     """So a peer that agrees to the poorer codec of a partner does not take over its budget."""
     ours = planner()
@@ -228,7 +237,7 @@ def test_several_open_exchanges_count_each() -> None:
     assert [schedule.due(8, active) for active in range(6)] == [True] * 4 + [False] * 2
 
 
-def test_an_exchange_counts_in_the_round_in_which_it_ends() -> None:
+def test_an_exchange_that_is_not_seen_active_counts_in_the_round_in_which_it_ends() -> None:
     progress = Progress(fraction=0.9)
     schedule = ExchangeSchedule(progress)
     schedule.done()
@@ -239,6 +248,28 @@ def test_an_exchange_counts_in_the_round_in_which_it_ends() -> None:
     assert not schedule.due(2, 0)
     progress.move_to(2.3)
     assert schedule.due(2, 0)
+
+
+def test_an_exchange_that_outlasts_its_round_takes_nothing_from_the_next() -> None:
+    progress, ends = Progress(), list[int]()
+    schedule = ExchangeSchedule(progress)
+    for tick in range(500):
+        progress.move_to(tick / 100)
+        if not schedule.spent(800) and schedule.due(8, sum(end >= tick for end in ends)):
+            schedule.begin(Terms("int4", 100, 0.5))
+            ends.append(tick + 10)
+        if tick in ends:
+            schedule.done()
+    assert len(ends) == 5 * 8
+    assert schedule.codecs == ["int4"] * 8
+
+
+def test_the_peer_that_uploaded_less_offers_the_next_exchange() -> None:
+    progress = Progress(fraction=0.15)
+    initiator, responder = ExchangeSchedule(progress), ExchangeSchedule(progress)
+    initiator.done(124, 66)
+    responder.done(66, 124)
+    assert responder.due(8, 0) and not initiator.due(8, 0)
 
 
 def test_too_many_bytes_in_one_round_are_paid_by_the_next_rounds() -> None:

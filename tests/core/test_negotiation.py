@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from peer.core.compression import parse_codec
 from peer.core.negotiation import (
     AUTO,
+    CPU_SHARE_WITH_GPU,
     EXCHANGE_SHARE,
     LADDER,
     MIN_EXCHANGES,
@@ -72,9 +73,10 @@ any_limits = st.builds(
 def any_costs(draw: st.DrawFn) -> Mapping[str, CodecCost]:
     """Costs as a model of some size has them: full codecs all or nothing, low-rank ones from a little to a lot."""
     numbers = draw(st.integers(1000, 10**9))
-    least = draw(st.integers(10, 3 * numbers))
-    low = CodecCost(least, draw(st.integers(least, 3 * numbers)))
-    return {"none": CodecCost(8 * numbers, 8 * numbers), "int8": CodecCost(3 * numbers, 3 * numbers), "rank-int4": low}
+    least = draw(st.integers(10, 2 * numbers))
+    low = CodecCost(least, draw(st.integers(least, 2 * numbers)))
+    whole = {"none": 8 * numbers, "int8": 3 * numbers, "int4": 2 * numbers}
+    return {spec: CodecCost(size, size) for spec, size in whole.items()} | {"rank-int4": low}
 
 
 def plan_for(limits: ResourceLimits, codec: str = AUTO, costs: Mapping[str, CodecCost] = COSTS) -> ExchangePlan:
@@ -87,7 +89,31 @@ def with_cpu_cost(s_per_byte: float) -> Mapping[str, CodecCost]:
 
 
 def reason(planned: ExchangePlan) -> str:
-    return planned.why.rpartition(", as ")[2]
+    return planned.why.partition(", as ")[2].partition(", with ")[0]
+
+
+def planned_bytes(planned: ExchangePlan, costs: Mapping[str, CodecCost]) -> float:
+    upgraded = planned.upgrades and planned.upgrades * costs[planned.upgrade_codec].whole_bytes
+    return upgraded + (planned.exchanges - planned.upgrades) * planned.budget_bytes
+
+
+@given(st.floats(1, 500), st.floats(0.1, 20))
+def test_a_round_uses_the_bandwidth_or_the_plan_blames_cpu_time(mbit_per_s: float, slowdown: float) -> None:
+    """At a slowdown of 1 the costs are about those of a server's core."""
+    ns_per_byte = {"none": 1.6, "int8": 5, "int4": 8, "rank-int4": 80}
+    costs = {
+        spec: replace(cost, cpu_s_per_byte=slowdown * 1e-9 * ns_per_byte[spec], cpu_share=CPU_SHARE_WITH_GPU)
+        for spec, cost in COSTS.items()
+    }
+    planned = plan_for(replace(LIMITS, bits_per_s=mbit_per_s * MBIT_PER_S), costs=costs)
+    used, total_bytes, cpu_s = list[str](), 0, 0.0
+    for _ in range(8):
+        codec, budget = codec_within_budget(planned, costs, mbit_per_s * MBIT_PER_S, 120.0, used)
+        used.append(codec)
+        total_bytes, cpu_s = total_bytes + budget, cpu_s + budget * costs[codec].cpu_s_per_byte
+    assert total_bytes == pytest.approx(planned_bytes(planned, costs))
+    assert total_bytes <= planned.round_bytes and cpu_s <= 60.001
+    assert total_bytes >= 0.8 * planned.round_bytes or (slowdown > 1 and "limited by CPU time" in planned.why)
 
 
 @given(any_limits, any_costs())
@@ -98,7 +124,7 @@ def test_exchanges_take_no_more_than_their_share_of_the_bandwidth(
     planned = plan_exchanges(limits, AUTO, costs)
     allowed = 2 * limits.share * limits.bits_per_s * limits.round_s / 8
     assert planned.round_bytes == pytest.approx(allowed)
-    if planned.exchanges * planned.budget_bytes > allowed * (1 + 1e-9):
+    if planned_bytes(planned, costs) > allowed * (1 + 1e-9):
         assert planned.exchanges == MIN_FREQUENCY
         assert planned.budget_bytes == costs["rank-int4"].least_bytes
         assert reason(planned) == "every peer has that many, however slow its link is"
@@ -128,7 +154,7 @@ def test_with_more_bandwidth_exchanges_are_never_poorer_or_fewer(
     slow = plan_exchanges(limits, AUTO, costs)
     fast = plan_exchanges(replace(limits, bits_per_s=faster * limits.bits_per_s), AUTO, costs)
     assert LADDER.index(fast.codec) <= LADDER.index(slow.codec)
-    assert fast.budget_bytes >= slow.budget_bytes
+    assert fast.upgrades or fast.budget_bytes >= slow.budget_bytes
     assert fast.exchanges >= slow.exchanges * (1 - 1e-9)
 
 
@@ -147,7 +173,7 @@ def test_a_fixed_budget_makes_exchanges_fewer_and_not_smaller(limits: ResourceLi
     [
         (10 * GBIT_PER_S, "none", 8, 995.5),  # a data centre: all of the model, exact
         (300 * MBIT_PER_S, "int8", 8, 377.4),
-        (100 * MBIT_PER_S, "rank-int4", 8, 172.6),  # every direction there is
+        (110 * MBIT_PER_S, "int4", 8, 190.8),
         (20 * MBIT_PER_S, "rank-int4", 8, 37.5),
         (1 * MBIT_PER_S, "rank-int4", 8, 1.875),
         (50 * KBIT_PER_S, "rank-int4", 8, 0.09375),  # less than one direction of everything: some tensors
@@ -185,9 +211,10 @@ def test_the_plan_says_what_limits_it(limits: ResourceLimits, s_per_byte: float,
 def test_the_plan_says_what_it_was_made_from() -> None:
     assert plan_for(LIMITS).why == (
         "50% of 20 Mbit/s for a round of 120 s is 150.0 MB each way: "
-        "8 exchanges with 37.5 MB of the model, as the run wants no more"
+        "8 exchanges, as the run wants no more, with 37.5 MB of the model (size limited by bandwidth)"
     )
-    assert "8 exchanges with all of the model" in plan_for(replace(LIMITS, bits_per_s=10 * GBIT_PER_S)).why
+    assert plan_for(replace(LIMITS, bits_per_s=10 * GBIT_PER_S)).why.endswith("all of the model in codec none")
+    assert "7 of them, all of it in codec int4" in plan_for(replace(LIMITS, bits_per_s=100 * MBIT_PER_S)).why
 
 
 @pytest.mark.parametrize(
@@ -233,7 +260,7 @@ def test_an_exchange_over_a_slower_link_keeps_to_the_limit_of_cpu_time() -> None
 
 
 def test_an_exchange_over_a_slower_link_takes_its_share_of_a_round() -> None:
-    planned, cost = plan_for(replace(LIMITS, bits_per_s=100 * MBIT_PER_S)), COSTS["rank-int4"]
+    planned, cost = plan_for(replace(LIMITS, bits_per_s=20 * MBIT_PER_S)), COSTS["rank-int4"]
     assert codec_within_budget(planned, COSTS, 100 * MBIT_PER_S, 120.0) == (planned.codec, planned.budget_bytes)
     assert codec_within_budget(planned, COSTS, 4 * MBIT_PER_S, 120.0) == (
         "rank-int4",
@@ -251,8 +278,12 @@ def test_the_budget_for_a_partner_is_within_the_plan_and_large_enough_for_an_exc
 ) -> None:
     planned = plan_exchanges(limits, AUTO, costs)
     codec, budget = codec_within_budget(planned, costs, bits_per_s, limits.round_s)
-    assert list(costs).index(codec) >= list(costs).index(planned.codec)
-    assert costs[codec].least_bytes <= budget <= max(planned.budget_bytes, costs[codec].least_bytes)
+    if codec == planned.upgrade_codec:
+        assert budget == costs[codec].whole_bytes <= planned.round_bytes
+    else:
+        assert list(costs).index(codec) >= list(costs).index(planned.codec)
+        most = planned.round_bytes / planned.exchanges if planned.upgrades else planned.budget_bytes
+        assert costs[codec].least_bytes <= budget <= max(most, costs[codec].least_bytes)
 
 
 any_terms = st.builds(
