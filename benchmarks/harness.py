@@ -280,19 +280,19 @@ class EmulatedSwarm:
         """Start `peer join` on a host, or another command that prints the same events; name: of its home."""
         name = name or f"peer-{host}"
         home = Home(self.folder / name)
-        child = self._launch(host, name, command or self._join_command(host, home))
+        child = self._launch(host, name, command or self.join_command(host, home))
         self.peers.append(EmulatedPeer(host, home, child, Tail(child.log)))
         return self.peers[-1]
 
     def restart_peer(self, peer: EmulatedPeer) -> None:
         """Start `peer join` again with the same home."""
-        peer.child = self._launch(peer.host, peer.home.path.name, self._join_command(peer.host, peer.home))
+        peer.child = self._launch(peer.host, peer.home.path.name, self.join_command(peer.host, peer.home))
 
-    def _join_command(self, host: int, home: Home) -> list[str]:
+    def join_command(self, host: int, home: Home, program: Sequence[str] = PEER) -> list[str]:
         """Return `peer join` for a host; without a bootstrap node the peer trains alone."""
         where = ["--home", str(home.path), "--announce", self.network.address(host), "--device", "cpu", "--no-lan"]
         where += ["--bootstrap", self.bootstrap_address] if self.bootstrap_address else []
-        return [*PEER, "join", "--run", str(self.run_file), "--json", *where]
+        return [*program, "join", "--run", str(self.run_file), "--json", *where]
 
     def wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
         """Read events until a condition holds; raises `BenchmarkError` when a peer fails, or after a timeout."""

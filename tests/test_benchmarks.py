@@ -36,6 +36,7 @@ COMMANDS = (
     "storm",
     "time_to_loss",
     "train",
+    "upload",
 )
 CODEC = "rank4-int8"
 OVERHEAD_BYTES = 2048 + 4 * MAX_SAMPLES

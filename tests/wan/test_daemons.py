@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks import upload
 from benchmarks.harness import BOOTSTRAP, EmulatedPeer, EmulatedSwarm
 from peer.config.run import Manifest
 from peer.monitoring.events import Record
@@ -122,3 +124,9 @@ def test_exchanges_over_a_slow_link_with_losses_are_as_large_as_it_affords(tmp_p
         sent_bytes = rounds[-1]["bytes_sent"] - rounds[0]["bytes_sent"]
         seconds = sum(event["seconds"] for event in rounds[1:])
         assert 8 * sent_bytes / seconds < 0.75 * 0.25e6  # a share of one half, over many rounds
+
+
+def test_the_upload_benchmark_counts_exchanges_within_the_line_rate(tmp_path: Path) -> None:
+    options = Namespace(model="gpt-10m", mbit=[2.0], rounds=1, round_seconds=15.0)
+    (row,) = upload.measure(options, tmp_path).rows
+    assert 0 < row["sent_mb"] <= row["max_sent_mb"] < 2.0 * 15.0 / 8
