@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+import psutil
 import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when it is run as a file
@@ -46,6 +47,7 @@ COLUMNS = {
     "used": ("used_share", ".0%"),
     "busier peer MB": ("max_sent_mb", ".1f"),
     "exchanges": ("exchanges", ".1f"),
+    "memory GB": ("memory_gb", ".1f"),
     "failed": ("failed", ""),
     "codecs": ("codecs", ""),
 }
@@ -65,7 +67,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     """Return one row for each rate."""
     offline_data = Manifest.preset("gpt-nano").data
     run = Manifest.preset(options.model)
-    run = replace(run, data=offline_data, rounds=1000, local_steps=None, round_seconds=options.round_seconds)
+    run = replace(run, data=offline_data, rounds=100_000, local_steps=None, round_seconds=options.round_seconds)
     rows = [measure_rate(run, mbit, options.rounds, folder / f"{mbit:g}") for mbit in options.mbit or RATES_MBIT]
     title = f"2 peers of {options.model} without training, rounds of {options.round_seconds:g} s; per peer and round"
     return Report(title, COLUMNS, rows, [row["plan"] for row in rows])
@@ -85,6 +87,7 @@ def measure_rate(run: Manifest, mbit: float, rounds: int, folder: Path) -> dict[
         begin_s = time.time() + run.round_seconds
         end_s = begin_s + rounds * run.round_seconds
         swarm.wait(lambda: all(has_exchange_after(peer, end_s) for peer in peers), (rounds + 3) * run.round_seconds)
+        memory_bytes = max(psutil.Process(peer.child.process.pid).memory_info().rss for peer in peers)
     shares = [[(each, share_within(each, begin_s, end_s)) for each in peer.events_of("exchange")] for peer in peers]
     sent_mb = [sum(each["bytes_sent"] * share for each, share in own) / rounds / 1e6 for own in shares]
     allowed_mb = Config.share * mbit * run.round_seconds / 8
@@ -95,6 +98,7 @@ def measure_rate(run: Manifest, mbit: float, rounds: int, folder: Path) -> dict[
         "used_share": sum(sent_mb) / 2 / allowed_mb,
         "max_sent_mb": max(sent_mb),
         "exchanges": sum(share for _, share in shares[0]) / rounds,
+        "memory_gb": memory_bytes / 1e9,
         "failed": sum(each["outcome"] == "failed" for each in peers[0].events_of("skip")),
         "codecs": ", ".join(sorted({each["codec"] for each, share in shares[0] if share})),
         "plan": peers[0].events_of("plan")[-1]["detail"],

@@ -364,6 +364,8 @@ class Averager:
             self._stats.declined(exchange.partner, refusal, *exchange.bytes, exchange.retry_after_s)
         else:
             self._stats.failed(exchange, refusal)
+        # The protocol refers back to the exchange. That cycle would keep a whole delta until a full garbage collection.
+        exchange.protocol = exchange.driver = None
 
     def _learn_from(self, exchange: Exchange) -> None:
         """Report an exchange that took place, and plan later ones by what it has shown."""

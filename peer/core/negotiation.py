@@ -330,7 +330,9 @@ def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, Cod
     cost, ladder = costs[plan.codec], list(costs)
     is_whole = plan.budget_bytes >= cost.whole_bytes
     content = (
-        f"all of the model in codec {plan.codec}" if is_whole else f"{plan.budget_bytes / 1e6:.3g} MB of the model"
+        f"all of the model in codec {plan.codec}"
+        if cost.least_bytes == cost.whole_bytes
+        else f"{plan.budget_bytes / 1e6:.3g} MB of the model"
     )
     bytes_left = plan.round_bytes - (plan.exchanges - plan.upgrades) * plan.budget_bytes
     if plan.upgrades:

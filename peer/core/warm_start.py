@@ -221,6 +221,9 @@ VECTOR_SHARE = 1 / 4
 MAX_GROWTH = 4
 """A tensor gets at most a quarter more directions than are known, and at least one more."""
 
+MAX_QR_WORK = 2**32
+"""Largest rows × rank² of a slice, about a second of CPU time. The partner hears nothing while a slice is computed."""
+
 MAX_IDLE = 16
 """After so many exchanges without a tensor, one direction of it is exchanged, whatever its expected energy."""
 
@@ -244,9 +247,7 @@ class Allocation:
     def __init__(self, shapes: Mapping[str, Sequence[int]], codec: Codec) -> None:
         self.codec = codec
         self._shapes = {name: tuple(shape) for name, shape in shapes.items() if prod(shape)}  # nothing to exchange else
-        self._max_ranks = {
-            name: max(1, min(shape[0], prod(shape[1:]))) if shape else 1 for name, shape in self._shapes.items()
-        }
+        self._max_ranks = {name: _max_rank(shape) for name, shape in self._shapes.items()}
         self._slices: dict[tuple[str, int], TensorSlice] = {}
         self.whole_bytes = sum(_bytes(self._slice(name, self._max_ranks[name])) for name in self._shapes)
         least = max(_bytes(self._slice(name, 1)) for name in self._shapes)
@@ -331,6 +332,11 @@ class Allocation:
         if (name, rank) not in self._slices:
             self._slices[name, rank] = tensor_slice(name, self._shapes[name], self.codec, rank)
         return self._slices[name, rank]
+
+
+def _max_rank(shape: tuple[int, ...]) -> int:
+    columns, rows = sorted((prod(shape[:1]), prod(shape[1:])))
+    return max(1, min(columns, math.isqrt(MAX_QR_WORK // rows)))
 
 
 def _in_order(parts: list[TensorSlice]) -> list[TensorSlice]:

@@ -208,7 +208,7 @@ class Plan:
 
     round: outer steps done
     exchanges: exchanges per round; below 1 for one in several rounds
-    codec: richest codec to offer
+    codec: codec to offer; `detail` names any richer one
     budget_bytes: byte budget to offer for an exchange, sent and received together
     up_bits_per_s: estimated upload rate in bits per second
     rtt_s: median round-trip time to partners in seconds

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -13,6 +14,7 @@ import pytest
 import torch
 
 from peer.averaging.averager import MAX_ACTIVE
+from peer.core.compression import TensorDelta
 from peer.core.framing import FRAME_BYTES
 from peer.core.version import PROTOCOL
 from peer.errors import Unreachable
@@ -83,6 +85,20 @@ async def test_both_sides_add_the_same_delta_to_weights_and_anchor_and_the_mean_
                 assert ours[key] == theirs[key]
             assert ours["bytes_sent"] == theirs["bytes_received"]
         assert ann.events("exchange")[0]["divergence"] == pytest.approx(before, rel=0.25)
+
+
+async def test_deltas_are_freed_without_the_garbage_collector(tmp_path: Path) -> None:
+    gc.disable()
+    gc.freeze()  # hides the objects of earlier tests
+    try:
+        async with pair(tmp_path) as (ann, ben):
+            await until(
+                lambda: ann.averager.counts.exchanges == ben.averager.counts.exchanges == RUN.exchange.per_round
+            )
+            await until(lambda: not any(type(each) is TensorDelta for each in gc.get_objects()))
+    finally:
+        gc.unfreeze()
+        gc.enable()
 
 
 async def test_exchanges_are_spread_over_the_round(tmp_path: Path) -> None:

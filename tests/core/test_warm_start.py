@@ -203,3 +203,9 @@ def test_ranks_that_do_not_fit_the_model_or_the_budget_are_refused(spec: str, ra
     shapes: Shapes = {"a": (96, 64), "b": (64, 128), "bias": (96,)}
     with pytest.raises(ProtocolError, match=why):
         Allocation(shapes, parse_codec(spec)).parts(ranks)
+
+
+def test_neither_side_computes_a_large_embedding_at_full_rank() -> None:
+    allocation = Allocation({"embedding": (50304, 768)}, parse_codec("rank-int4"))
+    assert allocation.ranks({"embedding": known([1.0] * 768)}, {}, 10**9) == [292]
+    assert [part.rank for part in allocation.parts([768], 10**9)] == [292]

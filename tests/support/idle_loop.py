@@ -7,11 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import cast
 
+import torch
+
 from peer.core.replacement import StateSummary
 from peer.core.state import State
 from peer.training.loop import TrainingLoop
 from peer.training.loss_guard import ApplyDelta, LossGuard, apply_unchecked
-from peer.training.step_queue import StepQueue, WeightsLock
+from peer.training.step_queue import CPU, StepQueue, WeightsLock
 from peer.training.trainer import Trainer
 
 AGE_S = 86_400.0
@@ -28,6 +30,7 @@ class Progress:
     sensitivity: Mapping[str, float] = field(default_factory=dict)
     weights_lock: WeightsLock = field(default_factory=WeightsLock)
     revision: int = 0
+    device: torch.device = CPU
 
     @property
     def summary(self) -> StateSummary:
