@@ -233,7 +233,7 @@ def test_exchanges_that_take_long_or_delay_training_become_fewer_and_richer(
 ) -> None:
     planned = plan_for(replace(LIMITS, waiting_s=waiting_s, stall_s=stall_s))
     assert planned.exchanges == pytest.approx(exchanges)
-    assert planned.budget_bytes == pytest.approx(300e6 / exchanges)
+    assert planned.budget_bytes == pytest.approx(min(300e6 / exchanges, COSTS["rank-int4"].whole_bytes))
 
 
 def test_a_codec_that_takes_much_cpu_time_makes_exchanges_smaller() -> None:

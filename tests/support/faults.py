@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from peer.averaging.exchange import Exchange
-from peer.core.exchange_protocol import MESSAGE_EVENTS, TABLE, Event, Phase
+from peer.core.exchange_protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, Phase
 from peer.wire.peer_pb2 import Message, Outcome
 from tests.support.exchange_peer import RUN, ExchangePeer
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
@@ -86,6 +86,7 @@ class Scenario:
             name: ExchangePeer(network(hub, name, self._on_message), folder, LOW_RANK) for name in (*PAIR, "cat")
         }
         self.exchanges: dict[str, Exchange] = {}
+        self._protocols: dict[str, ExchangeProtocol] = {}
         self.survivors = set(PAIR)
         self.frozen: str | None = None
         self._step, self._fault = step, fault
@@ -149,9 +150,9 @@ class Scenario:
         (ending,) = peer.events("exchange", "skip")[self._endings[name] :]
         applied: bool = ending["event"] == "exchange"
         if applied:
-            assert exchange.protocol is not None and exchange.terms is not None
+            assert exchange.terms is not None
             sign = 1 if exchange.role == "responder" else -1
-            exchange.protocol.delta.add_(sign * exchange.terms.weight, expected)
+            self._protocols[name].delta.add_(sign * exchange.terms.weight, expected)
         for weights in (peer.state.weights, peer.state.anchor):
             assert all(torch.equal(weights[key], expected[key]) for key in expected)
         return applied
@@ -172,7 +173,7 @@ class Scenario:
         exchange = next((each for each in open_exchanges if each.stream is stream or each.in_doubt), None)
         if self._happened or exchange is None or exchange.protocol is None:
             return message
-        self.exchanges[stream.owner] = exchange
+        self.exchanges[stream.owner], self._protocols[stream.owner] = exchange, exchange.protocol
         phase, event = exchange.protocol.phase, _event(message, sending)
         if event is Event.COMMIT_SENT:  # the phase changes before the message is sent
             phase = Phase.INITIATING
