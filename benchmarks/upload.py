@@ -135,7 +135,7 @@ def run_daemon(ready: str) -> None:
             return False
         weights = list(trainer.state.weights.values())
         with trainer.weights_lock.for_update():
-            for chunk in weights[next(steps) % len(weights)].detach().view(-1).split(len(noise) // 2):
+            for chunk in torch.split(weights[next(steps) % len(weights)].detach().view(-1), len(noise) // 2):
                 chunk.add_(noise[random.randrange(len(noise) // 2) :][: len(chunk)])
         trainer._losses.append(torch.tensor(LOSS))
         trainer.step_s, trainer.weights_status = STEP_S, "trained"

@@ -356,7 +356,7 @@ class TensorDelta:
     def _gram(self) -> Tensor:
         """P̂ᵀP̂ in float64: in float32, a partner could hide a large delta behind factors that nearly cancel."""
         gram = self.left.new_zeros((self.left.shape[1],) * 2, dtype=torch.float64)
-        for rows in map(Tensor.double, self.left.split(_GRAM_ROWS)):
+        for rows in map(Tensor.double, torch.split(self.left, _GRAM_ROWS)):
             gram.addmm_(rows.T, rows)
         return gram
 

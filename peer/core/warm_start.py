@@ -192,7 +192,7 @@ def _turn_to_momentum(part: TensorSlice, start: InitialBasis, read_momentum: Rea
         return start
 
     def turn(m: Tensor) -> Tensor:
-        floor = FLOOR * torch.linalg.vector_norm(m) ** 2 / part.columns + TINY
+        floor: Tensor = FLOOR * torch.linalg.vector_norm(m) ** 2 / part.columns + TINY
         return part.transposed_times(m, part.times(m, q)) + floor * q.to(m.device)
 
     return replace(start, basis=torch.linalg.qr(read_momentum(part.name, turn))[0])
