@@ -27,7 +27,7 @@ RETRY_S = 30.0
 PROGRESS_S = 20.0
 
 _ADVICE = {
-    "overfitting": "the model is overfitting; add data or end the run",
+    "overfitting": "the model is overfitting its training data; check that data, add more, or end the run",
     "loss-spike": "check the data and the learning rate",
 }
 

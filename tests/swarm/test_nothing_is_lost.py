@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 import shutil
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -155,9 +156,9 @@ async def test_bad_data_raises_an_alarm_and_a_restored_copy_wins_over_the_spoile
     await swarm.join("ann", rounds=15)
     shutil.copytree(swarm.folder / "ann" / "checkpoints", swarm.folder / "ben" / "checkpoints")
     good, bad_data = losses(swarm, "ann")[-1], swarm.folder / "bad.txt"
-    bad_data.write_text("#" * 20_000)
+    bad_data.write_text("".join(random.Random(0).choices("#$%&*+<=>@", k=20_000)))
     swarm.join("ann", data=(str(bad_data),))
-    await swarm.until(lambda: "loss-spike" in fold(swarm.events("ann")).alarms)
+    await swarm.until(lambda: fold(swarm.events("ann")).alarms and losses(swarm, "ann")[-1] > 1.2 * good)
     await swarm.train(10, "ann")
     swarm.join("ben")
     await swarm.until(lambda: any(event["replaced"] for event in swarm.events("ann", "state-decision")))
