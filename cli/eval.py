@@ -14,6 +14,7 @@ from peer.config.daemon import EVALUATED_TOKENS, Config
 from peer.models import hub
 from peer.storage.home import HOME
 from peer.system.files import expand_user
+from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread
 from peer.units import size
 
@@ -48,6 +49,7 @@ from .help import Command, examples, option
 )
 @option("--device", default="auto", metavar="NAME", help="auto, cpu, cuda, cuda:1 or mps.  [default: auto]")
 @option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@activity("evaluating")
 def command(
     model: Path | None,
     home: Path | None,

@@ -12,6 +12,7 @@ import click
 from peer.config.daemon import Config
 from peer.config.join_link import PREFIX
 from peer.storage.home import HOME, Home
+from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread
 from peer.units import duration
 
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
     metavar="MULTIADDR",
     help="Address of a node of the swarm; may be repeated.  [default: those that the home knows]",
 )
+@activity("exporting")
 def command(
     out: Path, checkpoint: str | None, count: int | None, evaluate: bool, device: str | None, **flags: Any
 ) -> None:

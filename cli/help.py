@@ -60,6 +60,20 @@ def option(*names: str, **settings: Any) -> Callable[[F], F]:
     return click.option(*names, cls=Option, **settings)
 
 
+def length_options(group: str | None = None) -> Callable[[F], F]:
+    """Declare the options that set the length of a new run."""
+    default = "[default: the preset's, at most 4 epochs]"
+    tokens, epochs, duration = (
+        option(name, group=group, metavar=metavar, help=f"Length of a new run in {text}")
+        for name, metavar, text in (
+            ("--tokens", "COUNT", f"tokens of all peers together, such as 300M or 5B.  {default}"),
+            ("--epochs", "N", "passes of all peers together over the corpus."),
+            ("--duration", "TIME", "training time, such as 30min, 8h or 2d. Of two limits, the earlier one ends it."),
+        )
+    )
+    return lambda command: tokens(epochs(duration(command)))
+
+
 def examples(*lines: str) -> str:
     """Return an epilog with command lines, which click does not rewrap."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)

@@ -14,9 +14,10 @@ from peer.config.daemon import MODEL, REMEMBERED, Config, forget_options, option
 from peer.models import configs
 from peer.storage.home import HOME, Home
 from peer.system import malloc
+from peer.system.progress import activity
 from peer.system.signals import exit_process
 
-from .help import Command, examples, option, refuse_empty
+from .help import Command, examples, length_options, option, refuse_empty
 from .printer import Printer, print_messages
 
 logger = logging.getLogger("peer")
@@ -56,7 +57,7 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
         "peer join --model gpt-125m",
         "peer join --model gpt-125m --bootstrap /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW...",
         "peer join --model gpt-125m --inner lordo",
-        "peer join --init hf:HuggingFaceTB/SmolLM2-135M --data ~/texts",
+        "peer join --init hf:HuggingFaceTB/SmolLM2-135M --data ~/texts --epochs 2",
         "peer join --run our-run.toml --data ~/texts --device cuda:1",
     ),
 )
@@ -93,12 +94,13 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
     "Hugging Face hub; may be repeated, with weights. Starts a run of your own on this data. With a join link, a "
     "signed manifest or a home that has a run: your copy of that run's corpus, or other data to train on.",
 )
+@length_options("Run")
 @option(
     "--rounds",
     group="Run",
     type=int,
     metavar="N",
-    help="Stop after N rounds.  [default: at the end of the run]",
+    help="Leave after N rounds; the length of the run stays the same.  [default: at the end of the run]",
 )
 @option(
     "--checkpoint",
@@ -243,6 +245,7 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
     help="Log loss, speed and more to tensorboard/ in the home, or to Weights & Biases; may be repeated.",
 )
 @option("--json", is_flag=True, default=None, group="This machine", help="Print events as JSON Lines.")
+@activity("connecting to the swarm")
 def command(**flags: Any) -> None:
     """Join a swarm and train a model with it, until the run ends or Ctrl-C.
 
@@ -260,7 +263,8 @@ def command(**flags: Any) -> None:
     if reused:
         logger.info("%s", reused)
     malloc.use_one_arena()
-    from peer.daemon.main import main  # torch and all: only now, so that --help and mistakes are quick
+    with activity("loading torch"):
+        from peer.daemon.main import main  # torch and all: only now, so that --help and mistakes are quick
 
     main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
     exit_process(0)

@@ -16,6 +16,7 @@ from click.exceptions import NoArgsIsHelpError
 from peer import __version__
 from peer.config.toml import nearest
 from peer.errors import PeerError, Unreachable
+from peer.system.progress import heartbeat
 from peer.system.signals import Interrupts, exit_process, has_worker_threads, interrupt_main_thread
 
 from .help import WIDTH
@@ -88,7 +89,7 @@ def main(arguments: list[str] | None = None) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):  # as stderr: what a terminal cannot show ends no training
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
-        with Interrupts(interrupt_main_thread, [signal.SIGINT]):
+        with Interrupts(interrupt_main_thread, [signal.SIGINT]), heartbeat.running():
             sys.exit(group.main(arguments, prog_name="peer", standalone_mode=False))
     except PeerError as error:
         _fail(str(error), PASSING if isinstance(error, Unreachable) else TO_MEND)
@@ -116,7 +117,7 @@ def spin_briefly(environment: MutableMapping[str, str]) -> None:
 
 
 def _print_message(sentence: str) -> None:
-    click.echo(f"peer: {sentence}", err=True)
+    print(f"peer: {sentence}", file=sys.stderr, flush=True)  # unlike click.echo, it stays above a live table
 
 
 def _fail(sentence: str, status: int) -> None:

@@ -9,7 +9,8 @@ from contextlib import suppress
 from typing import TextIO
 
 from peer.monitoring.events import Record
-from peer.units import counted, size
+from peer.system.progress import heartbeat
+from peer.units import counted, describe_epoch, size
 
 
 class MessageHandler(logging.Handler):
@@ -21,6 +22,7 @@ class MessageHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Print one message."""
+        heartbeat.record_output()
         self._write(record.getMessage())
 
 
@@ -40,6 +42,7 @@ class Printer:
 
     def print(self, line: str) -> None:
         """Print a line."""
+        heartbeat.record_output()
         with suppress(OSError):
             print(line, file=self._out, flush=True)
 
@@ -73,7 +76,7 @@ def describe(record: Record) -> str | None:
             return _round(record)
         case "validation":
             return (
-                f"validation loss {_loss(record['loss'])} at round {record['round']}, epoch {record['epoch']} "
+                f"validation loss {_loss(record['loss'])} at round {record['round']}{describe_epoch(record['epoch'])} "
                 f"(best {_loss(record['best_loss'])} at round {record['best_round']})"
             )
         case "state-decision":

@@ -17,9 +17,10 @@ from peer.config.daemon import MODEL, Config, SavedSettings
 from peer.errors import ConfigError
 from peer.models import configs
 from peer.storage.home import HOME, Home
+from peer.system.progress import activity
 from peer.units import counted
 
-from .help import WIDTH, Command, examples, option
+from .help import WIDTH, Command, examples, length_options, option
 from .pause import named
 
 logger = logging.getLogger("peer")
@@ -84,10 +85,12 @@ def command() -> None:
 @option("--init", metavar="FOLDER", help="Initial weights, as for peer join.")
 @option("--run", metavar="FILE", help="Manifest to start from, instead of a preset.")
 @option("--data", multiple=True, metavar="SOURCE[@WEIGHT]", help="Corpus of all peers, as for peer join.")
+@length_options()
 @option("--name", metavar="NAME", help="Name of the run.  [default: the model's]")
 @option("--closed", is_flag=True, help="Admit only peers that you invite.")
 @option("--bootstrap", multiple=True, metavar="MULTIADDR", help="Address of a node of the swarm, for the join link.")
 @option("--home", metavar="FOLDER", help=_HOME)
+@activity("creating the run")
 def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **flags: Any) -> None:
     """Write the manifest of a new run to FILE, with your key as that of its organizer.
 
@@ -96,7 +99,8 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     config = Config.load(flags)
     from peer.config.join_link import JoinLink
     from peer.config.run import Manifest
-    from peer.config.run_data import pin_corpus, pin_paths
+    from peer.config.run_data import pin_corpus, pin_paths, plan_length
+    from peer.core.amendment import Amendment
     from peer.membership.organizer import create_run
 
     run = Manifest.choose(config.run, config.model, config.inner, config.init)
@@ -105,11 +109,14 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     saved = SavedSettings.load(home)
     copies = {path: pin.fingerprint for path, pin in pin_paths(run.data.corpus).items()}
     with _new_file(file) as text:
+        home.create()
+        run = plan_length(replace(config, data=data), run, run.data.corpus, home.cache)
         run = create_run(home, pin_corpus(run), closed or run.closed)
         replace(saved, fingerprints=saved.fingerprints | copies).save(home)
         text.write(run.to_toml())
     access = "only for peers that you invite" if run.closed else "open to all peers but those you block"
     click.echo(f"Wrote '{file}': run {run.run_id} ({run.name}), {access}.")
+    click.echo(f"It {Amendment().describe_end(run.rounds, run.tokens)}.")
     click.echo(f"Your organizer's key is '{home.organizer_key}'; keep a copy, and keep it secret.")
     where = "".join(f" --bootstrap {address}" for address in config.bootstrap)
     click.echo(f"Start it:   peer join --run {file}{where}{named(flags['home'])}")
@@ -177,7 +184,8 @@ _finish_in = option(
     short_help="Change the length or the learning rate.",
     epilog=examples("peer run amend --rounds 8000", "peer run amend --lr 3e-4", "peer run amend --finish-in 100"),
 )
-@option("--rounds", type=int, metavar="TOTAL", help="New length of the run; cancels --finish-in.")
+@option("--rounds", type=int, metavar="TOTAL", help="New length in rounds; replaces all other limits.")
+@option("--tokens", metavar="TOTAL", help="New length in tokens, such as 10B; replaces all other limits.")
 @_lr
 @_finish_in
 @_start_over
@@ -188,22 +196,23 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
     A finished run can be extended, too; its peers continue when they are started again.
     """
     _check_ranges(rounds, lr, finish_in)
-    if not (rounds or lr or finish_in) or (rounds and finish_in):
-        raise ConfigError("give --lr, or one of --rounds and --finish-in")
+    tokens = Config.of({"tokens": flags.pop("tokens")}).tokens
+    lengths = sum(map(bool, (rounds, tokens, finish_in)))
+    if lengths > 1 or not (lengths or lr):
+        raise ConfigError("give --lr, or one of --rounds, --tokens and --finish-in")
     from peer.membership import organizer
-    from peer.optim.inner import amended_lr_factor
 
     def revise(run: Manifest, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         present = organizer.present_round(home, run, old, connected, strict=bool(finish_in))
+        spent = organizer.present_tokens(home, present, connected)
         new = replace(old, lr=lr or old.lr)
+        if tokens:
+            new = organizer.with_tokens(new, spent, tokens)
         if rounds:
             new = organizer.with_rounds(new, run, present, rounds)
         if finish_in:
-            new = organizer.with_finish(new, run, present, finish_in)
-        before, after = (
-            (each.lr or run.inner.lr) * amended_lr_factor(run.schedule, run.rounds, each, present)
-            for each in (old, new)
-        )
+            new = organizer.with_finish(new, run, present, finish_in, spent)
+        before, after = ((each.lr or run.inner.lr) * run.lr_factor(each, present, spent) for each in (old, new))
         click.echo(f"The run is at round {present}; the learning rate there is {after:.3g} (before: {before:.3g}).")
         return new
 
@@ -234,7 +243,7 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
         entry = checkpoint.select(home.path, name)
         new = organizer.with_rollback(replace(old, lr=lr or old.lr), run, entry.round, entry.sha256)
         if finish_in:
-            new = organizer.with_finish(new, run, entry.round, finish_in)
+            new = organizer.with_finish(new, run, entry.round, finish_in, entry.tokens)
         organizer.pin_checkpoint(home, run, entry.path)
         return new
 
@@ -264,7 +273,7 @@ def show(**flags: Any) -> None:
         logger.info("no node of the swarm is known yet, so this is the amendment in this home")
     kind = "closed" if run.closed else "open"
     click.echo(f"run {run.run_id} ({run.name}), {kind}; {counted(len(found), 'peer')} connected")
-    click.echo(store.current.describe(run.rounds, run.inner.lr))
+    click.echo(store.current.describe(run.rounds, run.inner.lr, run.tokens))
     rounds = {member.peer_id: f"at round {member.round}" for member in found}
     rounds |= {each.peer_id: f"incompatible, uses {each.version}" for each in found if not each.version.is_compatible}
     for peer_id in sorted({*rounds, *store.current.access.peers}):
@@ -327,7 +336,8 @@ def _publish(
         old = organizer.draft_amendment(home, run, store.current, confirmed, start_over)
         new = revise(run, home, old, connected)
         organizer.sign_and_save(store, new, key)
-        click.echo(f"{summary}. Run {run.run_id[:8]} ({run.name}) {new.describe(run.rounds, run.inner.lr)}.")
+        terms = new.describe(run.rounds, run.inner.lr, run.tokens)
+        click.echo(f"{summary}. Run {run.run_id[:8]} ({run.name}) {terms}.")
         if old.decay and not new.decay:
             click.echo(f"The early finish at round {old.decay.end} is cancelled.")
         if not confirmed:

@@ -18,8 +18,9 @@ from rich.live import Live
 from rich.table import Table
 
 from peer.models import configs
+from peer.system.progress import activity, heartbeat
 from peer.system.signals import Interrupts, interrupt_main_thread
-from peer.units import counted, size
+from peer.units import counted, quantity, size
 
 from .help import Command, examples, option
 
@@ -89,6 +90,7 @@ WIDTH = 120
     help="New folder for the manifest and the homes of all peers.  [default: a temporary one, removed on success]",
 )
 @option("--json", is_flag=True, help="Print the results as one JSON object.")
+@activity("preparing the swarm")
 def command(
     peers: int,
     model: str | None,
@@ -117,9 +119,10 @@ def command(
         if home is None:
             home = Path(tempfile.mkdtemp(prefix="peer-swarm-"))
             stack.callback(shutil.rmtree, home, ignore_errors=True)
-        length = f"{counted(peers, 'peer')} for {counted(run.rounds, 'round')}"
+        limit = f"up to {quantity(run.tokens)} tokens" if run.tokens else counted(run.rounds, "round")
+        length = f"{counted(peers, 'peer')} for {limit}"
         click.echo(f"training {run.model} with {length}; their homes are in {home}", err=True)
-        with Progress(errors, run.rounds) as progress:
+        with Progress(errors, 0 if run.tokens else run.rounds) as progress:
             report = run_swarm(run, peers, home.absolute(), progress.show, init)
         if report.failures:
             stack.pop_all()  # keep the logs
@@ -157,13 +160,17 @@ class Progress:
     def show(self, peers: Sequence[LocalPeer]) -> None:
         """Show the peers' present status."""
         if self._live is not None:
+            if any(self._printed.get(peer.number) != (peer.stage, peer.status.round) for peer in peers):
+                self._printed = {peer.number: (peer.stage, peer.status.round) for peer in peers}
+                heartbeat.record_output()
             self._live.update(progress_table(peers, self._rounds), refresh=True)
             return
         for peer in peers:
             if self._printed.get(peer.number, ("waiting", 0)) != (peer.stage, peer.status.round):
                 self._printed[peer.number] = (peer.stage, peer.status.round)
-                text = f"peer {peer.number} {peer.stage}: round {peer.status.round}/{self._rounds}, loss "
+                text = f"peer {peer.number} {peer.stage}: round {_round(peer, self._rounds)}, loss "
                 text += f"{_loss(peer.status.loss)}, {counted(peer.status.exchanges, 'exchange')}"
+                heartbeat.record_output()
                 self._console.print(text, highlight=False, soft_wrap=True)
 
 
@@ -176,7 +183,7 @@ def progress_table(peers: Sequence[LocalPeer], rounds: int) -> Table:
         table.add_row(
             str(peer.number),
             peer.stage,
-            f"{found.round}/{rounds}",
+            _round(peer, rounds),
             _loss(found.loss),
             numbers.get(found.partner, "-") if found.partner else "-",
             str(found.exchanges),
@@ -221,6 +228,10 @@ def _table(*headings: str) -> Table:
     for heading in headings:
         table.add_column(heading, justify="left" if heading in ("state", "reasons") else "right")
     return table
+
+
+def _round(peer: LocalPeer, rounds: int) -> str:
+    return f"{peer.status.round}/{rounds or peer.status.rounds or '?'}"
 
 
 def _loss(loss: float | None) -> str:

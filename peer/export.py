@@ -90,7 +90,7 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
         logger.info(warning)
     holder, state = home.holder(), found.state
     peer = PeerWeights(holder.peer_id if holder else "", state.round, state.step * run.tokens_per_step)
-    rounds = AmendmentStore(run, home.amendment(run.run_id)).current.last_round(run.rounds)
+    rounds = run.expected_rounds(AmendmentStore(run, home.amendment(run.run_id)).current, state.round, state.tokens)
     return ModelSource(
         state.weights | state.fixed, (peer,), rounds, averaged=False, age_s=found.age_s, validation=state.validation
     )

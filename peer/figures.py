@@ -12,7 +12,7 @@ from peer.membership.member_list import PeerList
 from peer.monitoring.event_log import Record, Tail
 from peer.monitoring.status import Incident, Status, read_status, update
 from peer.storage.home import Home
-from peer.units import counted, duration, exact_size, percent, rate, size
+from peer.units import counted, describe_epoch, duration, exact_size, percent, rate, size
 
 Point = tuple[float, float, float]
 """Unix time, round and value of a point of a curve."""
@@ -88,7 +88,7 @@ def _lines(found: Status) -> Iterator[tuple[str, str]]:
     if found.started:
         processes = f", {found.processes} processes" if found.processes > 1 else ""
         yield "model", f"{found.model}, {found.parameters:,} parameters, {found.dtype} on {found.device}{processes}"
-        yield "round", f"{_round(found)}, loss {_loss(found)}" + (f", epoch {found.epoch}" if found.round_s else "")
+        yield "round", f"{_round(found)}, loss {_loss(found)}" + (describe_epoch(found.epoch) if found.round_s else "")
         if last := found.validation:
             best = f"best {last.best_loss:.4f} at round {last.best_round}"
             yield "validation", f"loss {last.loss:.4f} at round {last.round}, {best}"

@@ -12,6 +12,8 @@ LOWEST_RATE = 32e3
 _NUMBER = r"(?P<number>\d{1,9}(?:\.\d{1,9})?)"
 _RATE = re.compile(rf"{_NUMBER}\s*(?P<prefix>[kmg]?)bit(?:/s)?", re.IGNORECASE | re.ASCII)
 _SIZE = re.compile(rf"{_NUMBER}\s*(?P<prefix>[kKMGT]?)B", re.ASCII)
+_COUNTS = {"T": 10**12, "B": 10**9, "M": 10**6, "K": 10**3, "": 1}
+_SECONDS = {"s": 1, "min": 60, "m": 60, "h": 3600, "d": 86_400}
 _POWERS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 
 
@@ -41,6 +43,35 @@ def parse_size(text: str) -> int:
     if size_bytes < 1:
         raise ConfigError(f"'{text}' is nothing at all; give a size above 0, or leave it out for no limit")
     return size_bytes
+
+
+def parse_count(text: str) -> int:
+    """Parse a count such as "2.5B", "300M" or "1e9"; raises `ConfigError`."""
+    match = re.fullmatch(r"(\d{1,19}(?:\.\d{1,9})?(?:E\+?\d{1,2})?) ?([KMBT]?)", text.strip().upper(), re.ASCII)
+    if match is None:
+        raise ConfigError(f"'{text}' is not a count; write a number such as 500K, 300M or 2.5B")
+    return round(float(match[1]) * _COUNTS[match[2]])
+
+
+def parse_duration(text: str) -> float:
+    """Parse a duration such as "90min", "1h30m" or "2d"; return seconds. Raises `ConfigError`."""
+    part = rf"{_NUMBER} ?({'|'.join(_SECONDS)}) ?"
+    parts = re.findall(part, text) if re.fullmatch(f"(?:{part}){{1,4}}", text) else []
+    seconds = sum(float(number) * _SECONDS[unit] for number, unit in parts)
+    if seconds < 10:
+        raise ConfigError(f"'{text}' is not a duration of 10s or more; write it with a unit, such as 30min, 8h or 2d")
+    return seconds
+
+
+def quantity(count: float) -> str:
+    """Return a count with three digits, as `parse_count` reads it: "2.5B"."""
+    count = float(f"{count:.3g}")
+    return next((f"{count / power:g}{suffix}" for suffix, power in _COUNTS.items() if count >= power), "0")
+
+
+def describe_epoch(epoch: float | None) -> str:
+    """Return a clause such as ", epoch 0.25"; empty if the epoch is unknown."""
+    return "" if epoch is None else f", epoch {epoch:g}"
 
 
 def exact_size(size_bytes: int) -> str:

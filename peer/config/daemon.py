@@ -15,6 +15,7 @@ from pydantic import AfterValidator, BeforeValidator, Field
 from peer import units
 from peer.config import toml
 from peer.config.join_link import JoinLink
+from peer.core.token_count import MAX_TOKENS
 from peer.data import source
 from peer.errors import ConfigError
 from peer.models import hub
@@ -34,6 +35,8 @@ REMEMBERED = (
 
 LocalPath = Annotated[Path, BeforeValidator(toml.from_text(files.expand_user))]
 Rate = Annotated[float, BeforeValidator(toml.from_text(units.parse_rate))]
+TokenCount = Annotated[int, Field(ge=1, le=MAX_TOKENS), BeforeValidator(toml.from_text(units.parse_count))]
+Epochs = Annotated[float, Field(gt=0, le=10**6)]
 
 _DEVICE = toml.match(
     r"auto|(cpu|mps|cuda(:\d{1,3})?)(,(cpu|cuda:\d{1,3}))*", "auto, cpu, cuda, cuda:1 or mps, or several: cuda:0,cuda:1"
@@ -49,6 +52,7 @@ class Config:
     transformers config.json; empty when run, init or link name the model. init: folder with the initial weights, or
     hf:OWNER/NAME. inner: inner optimizer in place of the preset's. bootstrap: multiaddrs of DHT nodes, with the link's.
     data: sources in place of the run's corpus. rounds: stop after so many; None: at the end of the run.
+    tokens, epochs, duration (seconds): length of a new run.
     device: "auto" or torch devices, separated by commas. dtype: to compute in. compile: use torch.compile; None: where
     it is faster.
     port: TCP port; the next one is used, too. 0 takes free ones. announce: HOST or HOST:PORT that other peers connect
@@ -73,6 +77,9 @@ class Config:
     bootstrap: tuple[Annotated[str, BeforeValidator(toml.from_text(parse_bootstrap))], ...] = ()
     data: Annotated[tuple[str, ...], BeforeValidator(toml.as_tuple)] = ()
     rounds: Annotated[int, Field(ge=1)] | None = None
+    tokens: TokenCount | None = None
+    epochs: Epochs | None = None
+    duration: Annotated[float, BeforeValidator(toml.from_text(units.parse_duration))] | None = None
     device: Annotated[str, AfterValidator(_DEVICE)] = "auto"
     dtype: Literal["auto", "bf16", "fp16", "fp32"] = "auto"
     compile: bool | None = None
@@ -116,7 +123,7 @@ class Config:
         home = Home(cls.of({"home": given.get("home", values["home"])}).home)
         written = _read(home.config)
         if {"run", "link"} & given.keys():
-            for key in ("run", "link", "model", "inner"):  # they belong to another run
+            for key in ("run", "link", "model", "inner", "tokens", "epochs", "duration"):  # they belong to another run
                 written.pop(key, None)
         if not {"run", "model"} & {*written, *given} and os.path.exists(home.manifest):
             values["run"] = home.manifest
@@ -124,6 +131,11 @@ class Config:
         if {"run", "init", "link"} & values.keys():
             values.setdefault("model", "")
         return cls.of(values)
+
+    @property
+    def length(self) -> tuple[int | None, float | None, float | None]:
+        """The arguments of `Manifest.with_length`."""
+        return self.tokens, self.epochs, self.duration
 
     @property
     def max_rate(self) -> float | None:

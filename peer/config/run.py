@@ -24,16 +24,26 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field
 
 from peer.config import toml
+from peer.config.daemon import Epochs, TokenCount
 from peer.core import negotiation
+from peer.core.amendment import UNLIMITED_ROUNDS, Amendment
 from peer.core.version import describe_unknown_format
 from peer.data import source
 from peer.errors import ConfigError
 from peer.identity import SIGNATURE_BYTES, Identity, verify
 from peer.models import configs, hub, tokenizer
 from peer.models.tokenizer import Tokenizer
-from peer.optim.inner import Inner, Schedule, check_schedule
+from peer.optim.inner import Inner, Schedule, amended_lr_factor, check_schedule, lr_factor
 from peer.optim.outer import Outer
 from peer.storage.home import RUN_FILE
+from peer.units import parse_duration
+
+LENGTH_KEYS = frozenset({"rounds", "tokens", "epochs", "duration"})
+MIN_ROUNDS, ROUND_S = 20, 120.0
+"""A run with a token budget or a duration shortens its rounds to have about this many; default round duration."""
+
+MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1
+"""The warm-up of a run with a token budget takes at least so many steps, or this share of the budget if that is less."""
 
 FINE_TUNING_LR = 0.1
 """Share of the preset's learning rate for a run that starts from trained weights, which the full rate would destroy."""
@@ -103,6 +113,8 @@ class Manifest:
     init: hash of the initial weights (`peer.models.causal_lm.weights_hash_of_folder`); empty if they are drawn from
     the seed. organizer: public key that signs the manifest and its amendments; empty without one. closed: only
     invited peers may take part, otherwise all but the blocked ones.
+    The run ends after `rounds`, or when all peers together have trained on `tokens`, whichever comes first.
+    epochs: passes over the corpus, from which `peer.config.run_data.plan_length` computes `tokens` for a new run.
     A round has local_steps inner steps, or as many as a peer takes in round_seconds; exactly one of the two is set.
     implied: defaults of the fields that a complete manifest does not mention, by dotted key; they are not hashed.
     """
@@ -120,6 +132,8 @@ class Manifest:
     closed: bool = False
     seed: Annotated[int, Field(ge=0, lt=2**32)]
     rounds: Annotated[int, Field(ge=1, le=10**9)]
+    tokens: TokenCount | None = None
+    epochs: Epochs | None = None
     local_steps: Annotated[int, Field(ge=1, le=10**6)] | None = None
     round_seconds: Annotated[float, Field(ge=0.1, le=86400)] | None = None
     data: Data
@@ -168,7 +182,12 @@ class Manifest:
         base: folder from which relative paths start. config: overrides of the model's configuration, for the simulator.
         """
         values = with_defaults(table, base, config or {}) | {"implied": {}}
+        duration = values.pop("duration", None)
         run = toml.validate(cls, values)
+        if duration is not None and "rounds" in table:
+            raise ConfigError("give either rounds or duration")
+        if LENGTH_KEYS & table.keys() and "rounds" not in table:
+            run = run.with_length(run.tokens, run.epochs, None if duration is None else parse_duration(str(duration)))
         return (replace(run, implied=_missing(asdict(run), values)) if table.get("complete") else run).check()
 
     @classmethod
@@ -275,6 +294,37 @@ class Manifest:
         """Return this run with another corpus; raises `ConfigError` for an invalid one."""
         return replace(self, data=replace(self.data, corpus=tuple(corpus))).check()
 
+    def with_length(self, tokens: int | None, epochs: float | None, duration_s: float | None) -> Manifest:
+        """Return this run with other limits in place of all present ones; the schedule keeps its proportions."""
+        if tokens and epochs:
+            raise ConfigError("give either tokens or epochs")
+        run = replace(self, rounds=UNLIMITED_ROUNDS, tokens=tokens, epochs=epochs)
+        if duration_s:
+            rounds = max(MIN_ROUNDS, round(duration_s / (self.round_seconds or ROUND_S)))
+            run = replace(run, rounds=rounds, round_seconds=duration_s / rounds, local_steps=None)
+        return replace(run, schedule=self.schedule.stretched(run.rounds / self.rounds)).check()
+
+    def is_over(self, amendment: Amendment, round: int, tokens: int) -> bool:
+        """Return whether a state at this round and token count has finished the run."""
+        return round >= amendment.last_round(self.rounds) or tokens >= (amendment.budget(self.tokens) or math.inf)
+
+    def expected_rounds(self, amendment: Amendment, round: int, tokens: int) -> int:
+        """Return the round at which the run ends if it keeps its average pace; 0 if that is unknown yet."""
+        last, budget = amendment.last_round(self.rounds), amendment.budget(self.tokens)
+        return min(last, max(round, -(-round * budget // max(1, tokens)))) if budget else last
+
+    def lr_factor(self, amendment: Amendment, round: float, tokens: int) -> float:
+        """Return the learning rate relative to its peak. The schedule follows the limit that is nearer to its end."""
+        rounds, budget = amendment.rounds or self.rounds, amendment.budget(self.tokens)
+        schedule = self.schedule.stretched(rounds / self.rounds) if self.tokens or budget else self.schedule
+        by_rounds = amended_lr_factor(schedule, rounds, amendment, round)
+        if not budget:
+            return by_rounds
+        factor = lr_factor(schedule, rounds, max(round, rounds * tokens / budget))
+        if schedule.warmup_rounds:
+            factor = min(factor, tokens / min(MIN_WARMUP_STEPS * self.tokens_per_step, MAX_WARMUP_SHARE * budget))
+        return min(factor, by_rounds) if amendment.decay and round >= amendment.decay.start else factor
+
     def sign(self, organizer: Identity, closed: bool = False) -> Manifest:
         """Return this run with an organizer and the organizer's signature."""
         run = replace(self, organizer=organizer.public_key.hex(), closed=closed)
@@ -368,6 +418,8 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
     defaults: dict[str, Any] = _OPTIONAL if table.get("complete") else _preset(model, config, base)
     if {"local_steps", "round_seconds"} & table.keys():  # they exclude each other
         defaults = {key: value for key, value in defaults.items() if key not in ("local_steps", "round_seconds")}
+    if LENGTH_KEYS & table.keys():
+        defaults.pop("tokens", None)
     if isinstance(rounds := table.get("rounds"), int) and rounds > 0 and "schedule" in defaults:
         schedule = Schedule(**defaults["schedule"]).stretched(rounds / defaults["rounds"])
         defaults["schedule"] = asdict(schedule)

@@ -7,20 +7,26 @@ them only among the paths that its user has named.
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from peer.config import toml
 from peer.config.daemon import Config, SavedSettings
-from peer.config.run import Manifest
+from peer.config.run import LENGTH_KEYS, Manifest
 from peer.data import source
 from peer.data.files import unreadable
 from peer.data.source import Pin, Source
 from peer.data.token_files import find_paths
 from peer.errors import ConfigError
 from peer.storage.home import Home
+from peer.system.progress import activity
+
+DEFAULT_EPOCHS = 4
+"""Up to four passes, repeated data is almost as useful as new data (Muennighoff et al., arXiv:2305.16264)."""
 
 BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
 """A fingerprint covers all bytes of a source up to the product, 256 MiB, and evenly spaced blocks of a larger one."""
@@ -78,6 +84,39 @@ def pin_corpus(run: Manifest) -> Manifest:
     pins = pin_paths(run.data.corpus)
     sources = source.parse(run.data.corpus)
     return run.with_corpus([each.moved(str(pins.get(each.location, each.where))) for each in sources])
+
+
+def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
+    """Return a new run with the length that the options, its manifest file or the size of its corpus determine.
+
+    Without any stated length, a run on other data than the preset's makes at most `DEFAULT_EPOCHS` passes.
+
+    Args:
+        config: The options that named the run.
+        run: The run, not signed yet.
+        sources: Its corpus at this machine's paths.
+        cache: Folder for tokenized text.
+
+    Raises:
+        PeerError: If the size of the corpus is needed and cannot be determined.
+    """
+
+    @activity("measuring the corpus")
+    def tokens_in(epochs: float) -> int:
+        from peer.data.loader import estimate_tokens  # imports torch
+
+        return max(run.tokens_per_step, round(epochs * estimate_tokens(sources, run.load_tokenizer(), cache)))
+
+    table = toml.parse(toml.read(config.run)) if config.run else {}
+    if any(config.length):
+        run = run.with_length(*config.length)
+    if run.epochs and (config.data or not run.tokens):
+        return replace(run, tokens=tokens_in(run.epochs)).check()
+    if any(config.length) or LENGTH_KEYS & table.keys() or not (config.data or "corpus" in table.get("data", {})):
+        return run
+    limit = tokens_in(DEFAULT_EPOCHS)
+    planned = run.tokens or run.rounds * (run.local_steps or math.inf) * run.tokens_per_step
+    return replace(run, tokens=limit) if limit < planned else run
 
 
 def select_data(config: Config, run: Manifest) -> DataSources:

@@ -14,8 +14,13 @@ from typing import Annotated
 from pydantic import Field, TypeAdapter
 
 from peer.core.allowlist import AccessRules, join_parts
+from peer.core.token_count import MAX_TOKENS
+from peer.units import quantity
 
 MAX_ROUNDS = 10**9
+UNLIMITED_ROUNDS = 10**7
+"""The `rounds` of a run that only its token budget ends."""
+
 MIN_LR, MAX_LR = 1e-9, 10.0
 
 _Round = Annotated[int, Field(ge=0, le=MAX_ROUNDS)]
@@ -58,10 +63,11 @@ class Amendment:
     Attributes:
         version: The highest version is in force; 0 if none is known.
         access: The access list.
-        rounds: Replaces the manifest's `rounds`. See `last_round` for the end of the run.
+        rounds: Replaces the manifest's `rounds` and its token budget. See `last_round` for the end of the run.
         lr: Replaces the manifest's peak learning rate.
         decay: Finishes the run before `rounds`.
         rollback: The latest rollback.
+        tokens: The new token budget; only together with `rounds`.
     """
 
     version: int = 0
@@ -70,9 +76,14 @@ class Amendment:
     lr: Annotated[float, Field(ge=MIN_LR, le=MAX_LR)] | None = None
     decay: Decay | None = None
     rollback: Rollback | None = None
+    tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)] | None = None
+
+    def budget(self, manifest_tokens: int | None) -> int | None:
+        """Return the token budget in force, if any."""
+        return self.tokens if self.rounds else manifest_tokens
 
     def last_round(self, manifest_rounds: int) -> int:
-        """Return the round at which the run ends."""
+        """Return the round at which the run ends, unless its token budget is spent earlier."""
         return self.decay.end if self.decay else self.rounds or manifest_rounds
 
     def encode_terms(self) -> bytes:
@@ -88,10 +99,18 @@ class Amendment:
         """
         return replace(_JSON.validate_json(terms), version=version, access=AccessRules(join_parts(parts)))
 
-    def describe(self, manifest_rounds: int, manifest_lr: float) -> str:
+    def describe_end(self, manifest_rounds: int, manifest_tokens: int | None) -> str:
+        """Return when the run ends, as a clause."""
+        last, budget = self.last_round(manifest_rounds), self.budget(manifest_tokens)
+        if not budget:
+            return f"ends at round {last}"
+        limit = "" if last == UNLIMITED_ROUNDS else f", or at round {last} if that comes first"
+        return f"ends after {quantity(budget)} tokens of all peers together{limit}"
+
+    def describe(self, manifest_rounds: int, manifest_lr: float, manifest_tokens: int | None = None) -> str:
         """Return what is in force, as one line."""
         clauses = [
-            f"ends at round {self.last_round(manifest_rounds)}",
+            self.describe_end(manifest_rounds, manifest_tokens),
             f"peak learning rate {self.lr or manifest_lr:g}",
         ]
         if self.decay:

@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from statistics import median_high, median_low
 from typing import Literal
 
+from peer.core.token_count import MAX_TOKENS, tokens_at_round
 from peer.core.validation import Validation
 from peer.errors import ProtocolError, Refusal
 from peer.wire.peer_pb2 import Summary
@@ -47,6 +48,7 @@ class StateSummary:
         age_s: Seconds since the training of this model began, including pauses.
         validation: The latest measurement, if any.
         weights: "initial" before any training worth keeping; "missing" if they are unavailable or not finite.
+        tokens: See `peer.core.state.State`.
     """
 
     round: int = 0
@@ -54,12 +56,14 @@ class StateSummary:
     age_s: float = 0.0
     validation: Validation | None = None
     weights: WeightsStatus = "trained"
+    tokens: int = 0
 
     def to_wire(self) -> Summary:
         """Return the protobuf message."""
         message = Summary(
             round=self.round, generation=self.generation, age_s=self.age_s, untrained=self.weights != "trained"
         )
+        message.tokens = self.tokens
         if (found := self.validation) is not None:
             message.loss, message.loss_round, message.dataset = found.loss, found.round, found.dataset
         return message
@@ -72,7 +76,9 @@ class StateSummary:
             raise ProtocolError("malformed", "the state summary has values out of range")
         validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
         weights: WeightsStatus = "initial" if message.untrained else "trained"
-        return cls(message.round, message.generation, message.age_s, validation, weights)
+        return cls(
+            message.round, message.generation, message.age_s, validation, weights, min(message.tokens, MAX_TOKENS)
+        )
 
 
 @dataclass(frozen=True)
@@ -224,6 +230,12 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
     if limits.are_near(claimed.round, round) and not limits.are_near(own.round, round):
         return Decision("rejoin", "majority", losses, round, age_s)
     return keep("worse", losses)
+
+
+def vote_on_tokens(view: SwarmView, round: int) -> int:
+    """Return the token count with which to continue at a round after a replacement, by majority."""
+    voters = [*view.candidates.values(), *([] if view.needs_state else [view.own])]
+    return tokens_at_round(round, [(voter.round, voter.tokens) for voter in voters])
 
 
 def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[int, float]:

@@ -64,6 +64,7 @@ class State:
     validation: the latest measurement; the weights may have been trained further since.
     generation: identifies the organizer's latest rollback that this state descends from; 0 without one.
     started_s: Unix time, by this machine's clock, at which the training of this model began.
+    tokens: estimate of the tokens that all peers together have trained this model on.
     """
 
     weights: Tensors
@@ -78,6 +79,7 @@ class State:
     validation: Validation | None = None
     generation: int = 0
     started_s: float = 0.0
+    tokens: int = 0
 
     @property
     def shared_weights(self) -> Tensors:

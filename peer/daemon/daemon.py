@@ -28,6 +28,7 @@ from peer.config.run import Manifest
 from peer.core.amendment import MAX_ROUNDS
 from peer.core.peer_selection import Claims
 from peer.daemon.availability import Availability
+from peer.daemon.plan import PlanReporter
 from peer.daemon.request_server import ANSWER_TIMEOUT_S, RequestServer
 from peer.data.sampler import choose_shard
 from peer.errors import PeerError, Refusal
@@ -46,6 +47,7 @@ from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
 from peer.system import gpu_usage
 from peer.system.cpu import run_in_thread, use_one_executor_thread
+from peer.system.progress import activity
 from peer.training.checkpointer import Checkpointer
 from peer.training.loop import TrainingLoop
 from peer.training.multi_gpu import WorkerGroup
@@ -127,21 +129,25 @@ class Daemon:
         if not await self._wait_until_available():
             return too_early
         saved = checkpoint.newest(self._home.path)
-        rounds = self.members.amendment.last_round(self._run.rounds)
+        is_over = saved is not None and self._run.is_over(self.members.amendment, saved.round, saved.tokens)
         may_continue = self._run.organizer or self._config.serve or self._config.checkpoint
-        if saved is not None and saved.run_id == self._run.run_id and saved.round >= rounds and not may_continue:
-            return self._end_of_run(saved.round, f"all {rounds} rounds were done before")
+        if saved is not None and saved.run_id == self._run.run_id and is_over and not may_continue:
+            return self._end_of_run(saved.round, f"all {saved.round} rounds were done before")
         setup = await self._run_until(self._stopping, self._load_and_connect())
         if setup is None or (how := await self._start()) is None:
             return too_early
         trainer = setup.trainer
         if how == "over":
-            return self._end_of_run(trainer.rounds, f"all {trainer.rounds} rounds were done before")
+            rounds = trainer.expected_rounds or self.members.expected_rounds
+            return self._end_of_run(rounds, f"all {rounds} rounds were done before")
         if self._config.rounds:
             self._last_round = trainer.round + self._config.rounds
         self._events.write(self._start_event(setup, how))
+        self._plan = PlanReporter(self._config, setup)
+        self._plan.report_start()
         while True:
-            await self._take_part()
+            with activity(self._plan.describe_progress):
+                await self._take_part()
             if (end := await self._prepare_next_period()) is not None:
                 return end
 
@@ -152,7 +158,7 @@ class Daemon:
             await self._run_until(self._stopping, self._sync.recover())
         elif trainer.round >= trainer.rounds and not self._config.serve:
             await self._run_until(self._stopping, self._follow_amendment())
-        where = f"at round {trainer.round} of {trainer.rounds}"
+        where = f"at round {trainer.round}" + (f" of {trainer.expected_rounds}" if trainer.expected_rounds else "")
         if trainer.round >= trainer.rounds and (self._stopping.is_set() or not self._config.serve):
             return self._end_of_run(trainer.round, where)
         if trainer.round >= self._last_round:
@@ -267,8 +273,8 @@ class Daemon:
         previous, trainer.amendment = trainer.amendment, amendment
         if replace(previous, version=amendment.version) != amendment:
             self.averager.abandon_refused()
-            detail = amendment.describe(self._run.rounds, self._run.inner.lr)
-            self._events.write(Amended(amendment.version, trainer.rounds, detail))
+            detail = amendment.describe(self._run.rounds, self._run.inner.lr, self._run.tokens)
+            self._events.write(Amended(amendment.version, trainer.expected_rounds, detail))
 
     async def _reach_bootstrap(self) -> bool:
         """Wait a little until a bootstrap answers."""
@@ -351,6 +357,8 @@ class Daemon:
         stats, averager = self._stats, self.averager
         loss = stats.loss if stats and math.isfinite(stats.loss) else None
         tokens_per_s = stats.tokens / stats.seconds if stats and stats.seconds else None
+        if self.loop.trainer.round >= self.loop.trainer.rounds:
+            tokens_per_s = 0.0
         return Claims(loss, tokens_per_s, averager.link.seen_bits_per_s, averager.partners, self.loop.trainer.summary)
 
     def _report_round(self, stats: RoundStats) -> None:
@@ -361,9 +369,10 @@ class Daemon:
         counts = asdict(self.averager.counts)
         losses = [member.claims.loss for member in self.members.live if member.claims.loss is not None]
         others = {"peers": self.members.count, "others_loss": median(losses) if losses else None}
-        figures = {**asdict(stats), **counts, **others, "stall_s": stall_s}
+        figures = {**asdict(stats), **counts, **others, "stall_s": stall_s, "swarm_tokens": trainer.state.tokens}
         figures |= {name: getattr(self._network, name) for name in ("relayed_bytes", "discovery_bytes")}
-        self._events.write(Round(round=trainer.round, **figures))
+        self._events.write(Round(round=trainer.round, rounds=trainer.expected_rounds, **figures))
+        self._plan.update(self.members)
 
     # ------------------------------------------------------------------ waiting
 
@@ -387,6 +396,8 @@ class Daemon:
                 if self._active and self._network.reachability.way != reachability.way:
                     reachability = self._network.reachability
                     self._report_reachability(reachability)
+                if self._active:
+                    self._plan.update(self.members)
                 self._check_availability(now)
         finally:
             self._traffic.flush()
@@ -441,7 +452,8 @@ class Daemon:
                 reported = refusal
                 self._events.write(Pause(self._trainer.round if self._trainer else 0, refusal.reason, refusal.detail))
                 logger.info("waiting, without training: %s", refusal.detail)
-            await asyncio.sleep(TICK_S)
+            with activity(""):
+                await asyncio.sleep(TICK_S)
         return False
 
     async def _while_available(self, work: Callable[[], Awaitable[T]]) -> T | None:
@@ -472,7 +484,7 @@ class Daemon:
             dtype=str(trainer.dtype).removeprefix("torch."),
             processes=1 if self._workers is None else self._workers.size,
             round=trainer.round,
-            rounds=trainer.rounds,
+            rounds=trainer.expected_rounds,
             how=how,
             addresses=tuple(map(location_of, self._network.addresses)),
             bootstraps=self._network.bootstraps,

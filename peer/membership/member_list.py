@@ -106,7 +106,7 @@ class MemberList:
         is_client: bool = False,
     ) -> None:
         self.amendments = amendments or AmendmentStore(run)
-        self._network, self._file = network, file
+        self._network, self._run, self._file = network, run, file
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0)
         self._sample = PeerSample[Member]("" if is_client else network.peer_id, random.Random())
         self._warned_of_newer = set[bool]()
@@ -151,6 +151,12 @@ class MemberList:
     def is_isolated(self) -> bool:
         """Whether bootstraps were given, and no other node can be reached."""
         return self._network.is_isolated
+
+    @property
+    def expected_rounds(self) -> int:
+        """Median of the live members' `Manifest.expected_rounds`."""
+        states = [member.summary for member in self.live] or [StateSummary()]
+        return median_low(self._run.expected_rounds(self.amendment, each.round, each.tokens) for each in states)
 
     def now(self) -> float:
         """Return the time that records go by: the DHT's, Unix time."""

@@ -16,17 +16,19 @@ from statistics import median_low
 
 from peer.config.run import Manifest
 from peer.core.allowlist import MAX_LISTED_PEERS, AccessRules
-from peer.core.amendment import Amendment, Decay, Rollback, next_version
+from peer.core.amendment import UNLIMITED_ROUNDS, Amendment, Decay, Rollback, next_version
 from peer.core.peer_selection import Member
 from peer.core.state import all_finite
+from peer.core.token_count import tokens_at_round
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.membership.amendment_store import AmendmentStore
 from peer.monitoring.status import read_status
-from peer.optim.inner import amended_lr_factor, check_schedule
+from peer.optim.inner import check_schedule
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import files
+from peer.units import quantity
 
 logger = logging.getLogger(__name__)
 
@@ -138,7 +140,7 @@ def with_access(draft: Amendment, run: Manifest, peers: Collection[str], invite:
 
 
 def with_rounds(draft: Amendment, run: Manifest, present: int, rounds: int) -> Amendment:
-    """Set the length of a run that is at round `present`, and cancel an early finish.
+    """Set the length of a run that is at round `present`, and cancel a token budget and an early finish.
 
     Raises:
         ConfigError: If these rounds are done already, or are too few for the schedule.
@@ -147,13 +149,20 @@ def with_rounds(draft: Amendment, run: Manifest, present: int, rounds: int) -> A
         raise ConfigError(
             f"the run is at round {present} already; give --rounds a larger total, or end the run with --finish-in"
         )
-    if check_schedule(run.schedule, rounds) is not None:
+    if not run.tokens and check_schedule(run.schedule, rounds) is not None:
         raise ConfigError(f"{rounds} rounds are too few for the run's warm-up and decay; give more, or use --finish-in")
-    return replace(draft, rounds=rounds, decay=None)
+    return replace(draft, rounds=rounds, tokens=None, decay=None)
 
 
-def with_finish(draft: Amendment, run: Manifest, present: int, rounds: int) -> Amendment:
-    """End a run `rounds` rounds after round `present`, decaying from the learning rate that it has there.
+def with_tokens(draft: Amendment, spent: int, tokens: int) -> Amendment:
+    """Make a token budget the only limit of a run; raises `ConfigError` if it is `spent` already."""
+    if tokens <= spent:
+        raise ConfigError(f"the run is at {quantity(spent)} tokens; give --tokens a larger total, or use --finish-in")
+    return replace(draft, rounds=UNLIMITED_ROUNDS, tokens=tokens, decay=None)
+
+
+def with_finish(draft: Amendment, run: Manifest, present: int, rounds: int, tokens: int = 0) -> Amendment:
+    """End a run `rounds` rounds after round `present`, decaying from the learning rate at that round and `tokens`.
 
     Raises:
         ConfigError: If the run has not begun, or would end earlier anyway.
@@ -163,7 +172,9 @@ def with_finish(draft: Amendment, run: Manifest, present: int, rounds: int) -> A
         raise ConfigError("no finished round is known; name a node of the swarm with --bootstrap, or use --rounds")
     if present >= last or end > (draft.rounds or run.rounds):
         raise ConfigError(f"the run is at round {present} and ends at round {last}; extend it with --rounds {end}")
-    return replace(draft, decay=Decay(present, end, amended_lr_factor(run.schedule, run.rounds, draft, present)))
+    if run.is_over(draft, present, tokens):
+        raise ConfigError("the run has spent its token budget; extend it with --tokens")
+    return replace(draft, decay=Decay(present, end, run.lr_factor(draft, present, tokens)))
 
 
 def with_rollback(draft: Amendment, run: Manifest, round: int, sha256: str) -> Amendment:
@@ -203,6 +214,14 @@ def present_round(home: Home, run: Manifest, amendment: Amendment, connected: Se
             f"while this home's peer trains: peer join{home.option}"
         )
     return saved.round if saved else 0
+
+
+def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
+    """Return the swarm's token count at a round: that of this home's peer if it is there, otherwise the median."""
+    if (status := read_status(home)).round == round and status.swarm_tokens:
+        return status.swarm_tokens
+    states = [checkpoint.newest(home.path), *(member.summary for member in connected)]
+    return tokens_at_round(round, [(each.round, each.tokens) for each in states if each])
 
 
 def pin_checkpoint(home: Home, run: Manifest, path: Path) -> None:

@@ -27,7 +27,7 @@ class Start:
     device: torch device
     dtype: torch dtype of the forward and backward pass
     round: outer steps done
-    rounds: outer steps of the whole run
+    rounds: outer steps of the whole run; with a token budget an estimate, 0 if there is none yet
     how: source of the initial state: "fresh" (the run's initial weights), "resumed" (a checkpoint), "caught-up"
         (another peer), "fresh-alone" (initial weights, because no other peer was found)
     addresses: "host:port" at which other peers reach this one, best first
@@ -89,7 +89,9 @@ class Round:
     relayed_bytes: bytes that this peer has passed on between others since the start
     discovery_bytes: most bytes that finding other peers can have sent and received since the start; 0 if unknown
     others_loss: median of the losses that the other live peers give, null if none does
-    epoch: completed passes over this peer's shard; with several sources, the highest number
+    epoch: passes of all peers together over the run's corpus (an estimate), null if its size is unknown
+    swarm_tokens: estimate of the tokens that all peers together have trained on
+    rounds: as in the event `start`
     """
 
     kind: ClassVar[str] = "round"
@@ -115,7 +117,9 @@ class Round:
     relayed_bytes: int = 0
     discovery_bytes: int = 0
     others_loss: float | None = None
-    epoch: int = 0
+    epoch: float | None = None
+    swarm_tokens: int = 0
+    rounds: int = 0
 
 
 @dataclass(frozen=True)
@@ -132,7 +136,7 @@ class Evaluation:
 
     kind: ClassVar[str] = "validation"
     round: int
-    epoch: int
+    epoch: float | None
     loss: float
     best_loss: float
     best_round: int

@@ -69,7 +69,7 @@ def _skips(status: Status) -> Mapping[str, float]:
 METRICS = (
     Metric("peerloom_round", "outer steps done", lambda s: s.round if s.started else None),
     Metric("peerloom_loss_nats", "mean training loss of the last round, nats per token", lambda s: s.loss),
-    Metric("peerloom_epoch", "completed passes over this peer's shard", lambda s: s.epoch if s.round_s else None),
+    Metric("peerloom_epoch", "passes of all peers over the corpus", lambda s: s.epoch if s.round_s else None),
     Metric("peerloom_validation_loss_nats", "latest validation loss, nats per token", _validation("loss")),
     Metric("peerloom_best_validation_loss_nats", "lowest validation loss, nats per token", _validation("best_loss")),
     Metric("peerloom_best_validation_round", "round of the lowest validation loss", _validation("best_round")),

@@ -89,7 +89,8 @@ class Status:
     rounds: int = 0
     loss: float | None = None
     losses: list[float] = field(default_factory=list)
-    epoch: int = 0
+    epoch: float | None = None
+    swarm_tokens: int = 0
     validation: Evaluation | None = None
     lr: float | None = None
     local_update_norm: float | None = None
@@ -131,7 +132,7 @@ _COPIED = {
         *("addresses", "bootstraps", "link", "round", "rounds", "max_upload", "max_download", "quota"),
     ),
     "round": (
-        *("round", "epoch", "loss", "lr", "local_update_norm", "peers", "partner"),
+        *("round", "epoch", "swarm_tokens", "loss", "lr", "local_update_norm", "peers", "partner"),
         *("optimizer_bytes", "stall_s", "data_wait_s", "bad_rows", "relayed_bytes", "discovery_bytes"),
     ),
     "exchange": ("partner", "delta_norm"),
@@ -206,6 +207,7 @@ def update(status: Status, record: Record) -> Status:
 def _add_round(status: Status, record: Record) -> None:
     seconds = status.round_s = record["seconds"]
     status.tokens_per_s = record["tokens"] / seconds if seconds else None
+    status.rounds = record.get("rounds") or status.rounds
     status.total_tokens += record["tokens"]
     if record["loss"] is not None:
         status.losses = [*status.losses, record["loss"]][-RECENT_ROUNDS:]

@@ -20,8 +20,9 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
+from peer.config.daemon import Config
 from peer.config.run import Manifest
-from peer.config.run_data import pin_corpus
+from peer.config.run_data import pin_corpus, plan_length
 from peer.core.state import Tensors
 from peer.data import source
 from peer.data.loader import SourceLoader
@@ -31,6 +32,7 @@ from peer.monitoring.event_log import Tail
 from peer.monitoring.status import Status, update
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from peer.system.progress import activity
 from peer.system.signals import Interrupts
 from peer.system.subprocesses import GRACE_S, ChildProcess, ChildProcesses, core_count
 from peer.training.device import choose_device
@@ -71,6 +73,11 @@ def swarm_manifest(
     if run.init and init is None:
         raise ConfigError("this run begins from weights of its own; give the folder that holds them with --init")
     sources = tuple(map(source.absolute, data or run.data.corpus))
+    if rounds is None:
+        with tempfile.TemporaryDirectory() as cache:
+            run = plan_length(Config(run=file, data=data), run, sources, Path(cache))
+    else:
+        run = replace(run, tokens=None, epochs=None)
     return replace(
         run,
         name=f"swarm-{run.name}"[:64],
@@ -227,8 +234,10 @@ def run_swarm(
         failures = [f"peer {p.number} failed at round {p.status.round}: {p.error}" for p in several if p.error]
         failures += _end_bootstrap(children, bootstrap)
     torch.set_num_threads(threads)  # with one thread per core, other programs on this machine would slow it down a lot
-    assessment = measure_losses(run, heldout, _weights(run, several), choose_device("auto"), init)
-    return Report(run.rounds, several, assessment, time.monotonic() - began, tuple(failures))
+    with activity("evaluating the peers' models"):
+        assessment = measure_losses(run, heldout, _weights(run, several), choose_device("auto"), init)
+    rounds = max(peer.status.round for peer in several) if run.tokens else run.rounds
+    return Report(rounds, several, assessment, time.monotonic() - began, tuple(failures))
 
 
 def heldout_tokens(run: Manifest) -> Tokens:
@@ -255,6 +264,7 @@ def _bootstrap_address(bootstrap: ChildProcess, interrupts: Interrupts) -> str:
     return ""
 
 
+@activity("training")
 def _train(
     children: ChildProcesses,
     peers: Sequence[LocalPeer],

@@ -28,6 +28,7 @@ from peer.core.replacement import (
     ReplacementPolicy,
     StateSummary,
     SwarmView,
+    vote_on_tokens,
 )
 from peer.core.state import State, all_finite, shapes_of
 from peer.core.validation import Validation, ValidationMonitor
@@ -202,7 +203,9 @@ class StateSync:
     async def is_run_over(self) -> bool:
         """Return whether most live peers have finished the run."""
         view = self._view(await self._members.refresh())
-        finished = sum(other.round >= self._trainer.rounds for other in view.candidates.values())
+        finished = sum(
+            self._run.is_over(self._trainer.amendment, each.round, each.tokens) for each in view.candidates.values()
+        )
         return 2 * finished > len(view.candidates)
 
     async def download_initial_weights(self) -> None:
@@ -360,10 +363,11 @@ class StateSync:
             state.validation = replace(measured, round=decision.round) if measured and is_validation_set else None
             state.started_s = time.time() - decision.age_s
             missed_rounds, state.round = max(0, claimed.round - state.round), decision.round
+            state.tokens = vote_on_tokens(view, decision.round)
             self._loop.replace_state(state, missed_rounds)
         elif decision.action == "rejoin":
             trainer.state.started_s = time.time() - decision.age_s
-            trainer.set_round(decision.round)
+            trainer.set_round(decision.round, vote_on_tokens(view, decision.round))
         return decision
 
     def _measure_own_weights(self, windows: Ints, record: bool, cancelled: Callable[[], bool]) -> StateSummary:

@@ -117,7 +117,7 @@ class WeightsAverager:
             )
         if len(others) == len(peers):
             logger.warning("as many peers gave another model; average more of them to learn which one is the run's")
-        rounds = self._members.amendment.last_round(self._run.rounds)
+        rounds = self._members.expected_rounds
         return AveragedWeights(mean.mean | first.fixed, tuple(peers), mean.divergence or 0.0, self._refused, rounds)
 
     def _refuse(self, peer_id: str, why: str) -> None:

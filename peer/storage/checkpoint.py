@@ -6,7 +6,7 @@ saves; rounds can decrease. A folder contains
     weights.safetensors     "weights/P", "fixed/P"
     optimizer.safetensors   "anchor/P", "outer/SLOT/P", "inner/SLOT/P"; absent in a weights-only checkpoint
     state.json
-        format, run_id, origin, round, step, cursor, validation, generation, started_s
+        format, run_id, origin, round, step, cursor, validation, generation, started_s, tokens
         kind, measured, time    see `peer.core.retention.CheckpointInfo`
         slots                   {"outer": [...], "inner": [...]}
         files                   file name → size_bytes, sha256, tensors (names in the model's order)
@@ -43,6 +43,7 @@ from peer.errors import ConfigError
 from peer.system import files
 
 FORMAT = 4
+_SCALARS = ("round", "step", "tokens", "origin", "generation", "started_s")
 PARTS = ("weights", "anchor", "outer", "inner", "fixed")
 WEIGHTS, OPTIMIZER, ABOUT = "weights.safetensors", "optimizer.safetensors", "state.json"
 MANAGED = ".managed"
@@ -66,6 +67,7 @@ class CheckpointEntry(retention.CheckpointInfo):
     round: int
     step: int
     generation: int
+    tokens: int
     sha256: str
     managed: bool
 
@@ -232,7 +234,7 @@ def _describe_entry(path: Path) -> CheckpointEntry:
         validation=about["validation"] and Validation(**about["validation"]),
         sha256=about["files"][WEIGHTS]["sha256"],
         managed=os.path.exists(path.parent / MANAGED / path.name),
-        **{key: about[key] for key in ("run_id", "round", "step", "generation", "kind", "measured", "time")},
+        **{key: about[key] for key in ("run_id", "round", "step", "tokens", "generation", "kind", "measured", "time")},
     )
 
 
@@ -307,7 +309,7 @@ def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
     if about["run_id"] != run_id:
         raise ConfigError(f"checkpoint '{path}' belongs to run {about['run_id']}, not to {run_id}; choose another one")
     places = {name: DataCursor(**place) for name, place in about["cursor"]["places"].items()}
-    state = State({}, {}, {}, **{key: about[key] for key in ("round", "step", "origin", "generation", "started_s")})
+    state = State({}, {}, {}, **{key: about[key] for key in _SCALARS})
     state.cursor = Cursor(**about["cursor"] | {"places": places})
     state.validation = about["validation"] and Validation(**about["validation"])
     _read_tensors(path / WEIGHTS, about, {*parts, "weights"}, state)
@@ -446,7 +448,7 @@ def _write(folder: Path, state: State, run_id: str, label: Label) -> int:
     about: dict[str, Any] = {
         "format": FORMAT,
         "run_id": run_id,
-        **{key: getattr(state, key) for key in ("round", "step", "origin", "generation", "started_s")},
+        **{key: getattr(state, key) for key in _SCALARS},
         "cursor": asdict(state.cursor),
         "validation": state.validation and asdict(state.validation),
         **asdict(replace(label, time=time.time()) if label.time is None else label),

@@ -20,6 +20,7 @@ from peer.monitoring.events import Alarm, Checkpoint
 from peer.storage import checkpoint
 from peer.storage.checkpoint import Label, SavedCheckpoint
 from peer.system import files
+from peer.system.progress import activity
 from peer.units import duration
 
 SAVING_SHARE = 0.05
@@ -161,6 +162,7 @@ class Checkpointer:
         if self._write(*self._unsaved_best[dataset]):
             del self._unsaved_best[dataset]
 
+    @activity("saving a checkpoint")
     def _write(self, state: State, label: Label) -> SavedCheckpoint | None:
         if self._lost():
             return None

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass
+from threading import Thread
 
 from torch import nn
 
@@ -11,13 +13,14 @@ from peer.config.daemon import Config
 from peer.config.run import Manifest
 from peer.config.run_data import select_data
 from peer.core.state import shapes_of
-from peer.data.loader import Mixture, SourceLoader
+from peer.data.loader import Mixture, SourceLoader, estimate_tokens
 from peer.data.sampler import Ints, heldout_batches
-from peer.errors import ConfigError
+from peer.errors import ConfigError, PeerError
 from peer.models import causal_lm
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import malloc
+from peer.system.progress import activity
 from peer.training.device import Backend, choose_backend
 from peer.training.gradient_accumulation import GradientAccumulator
 from peer.training.loss_guard import DeltaCheck, LossGuard
@@ -29,6 +32,7 @@ from peer.training.validator import ValidationSet
 VALIDATION_TOKENS, MIN_SEQUENCES, MAX_SEQUENCES = 16_384, 8, 32
 """Size of the validation set. It depends on the run alone, so that the losses of its peers are comparable."""
 
+CORPUS_SIZE_WAIT_S = 5.0
 GUARD_TIMEOUT_S = 300.0
 """With --guard, the time to wait for the validation set."""
 
@@ -50,6 +54,7 @@ class TrainingSetup:
     guard: LossGuard
 
 
+@activity("loading the model and the data")
 def set_up_training(config: Config, run: Manifest, home: Home, workers: WorkerGroup | None = None) -> TrainingSetup:
     """Build the model and open the data; raises `ConfigError`. workers: None if this peer has a single process."""
     device = config.device if workers is None else workers.device(config.device)
@@ -72,6 +77,14 @@ def set_up_training(config: Config, run: Manifest, home: Home, workers: WorkerGr
     trainer = Trainer(run, gradients, reader, placement=placement)
     trainer.state.origin = origin
     trainer.weights_status = "initial" if complete else "missing"
+
+    def measure_corpus() -> None:
+        with suppress(PeerError):  # the size is only displayed
+            trainer.corpus_tokens = estimate_tokens(data.corpus, tokenizer, home.cache) if data.corpus else None
+
+    measuring = Thread(target=measure_corpus, name="corpus-size", daemon=True)
+    measuring.start()
+    measuring.join(CORPUS_SIZE_WAIT_S)
     validation_set = ValidationSet(
         lambda: _validation_windows(reader if data.validation == data.train else loader.open(data.validation), length)
     )

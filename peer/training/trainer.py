@@ -14,13 +14,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from peer.config.run import Manifest
+from peer.config.run import MIN_ROUNDS, Manifest
 from peer.core.amendment import Amendment
 from peer.core.replacement import RoundLimits, StateSummary, WeightsStatus
 from peer.core.state import State, Tensors, all_finite
+from peer.core.token_count import SwarmProgress
 from peer.data.sampler import Cancelled, Ints, Reader
 from peer.models.causal_lm import fixed_tensors, trained_parameters
-from peer.optim.inner import Inner, amended_lr_factor
+from peer.optim.inner import Inner
 from peer.optim.lordo import Lordo, adamw, state_bytes
 from peer.optim.muon import Muon, sensitivity
 from peer.optim.outer import outer_step
@@ -58,7 +59,7 @@ class RoundStats:
     optimizer_bytes: int
     data_wait_s: float
     bad_rows: int
-    epoch: int
+    epoch: float | None
 
 
 def optimizer_for(inner: Inner, weights: Tensors, seed: int = 0) -> torch.optim.Optimizer:
@@ -76,7 +77,8 @@ class Trainer:
     step_s: duration of the last inner step in seconds, 0 before the first. sensitivity: see `peer.optim.muon`; updated
     at each outer step. weights_lock: held while the weights change. while_waiting: called repeatedly while a step waits
     for data; may change the state. placement: what of the state lies in main memory. weights_status: see
-    `StateSummary.weights`. revision: number of times that the state was replaced.
+    `StateSummary.weights`. revision: number of times that the state was replaced. swarm: what other peers add to the
+    token count. corpus_tokens: size of the run's corpus, None while unknown.
     """
 
     def __init__(
@@ -106,6 +108,8 @@ class Trainer:
         self.limits = RoundLimits(run.exchange.max_lag, run.round_seconds or MIN_STEP_S * (run.local_steps or 1))
         self.weights_status: WeightsStatus = "initial"
         self.revision = 0
+        self.swarm = SwarmProgress()
+        self.corpus_tokens: int | None = None
         self._placement, self._optimizer = placement, optimizer_for(run.inner, weights, run.seed)
         offloaded = [weights[name] for name in placement.moved.get("inner", ())]
         self._steps = PartwiseOptimizer(self._optimizer, weights.values(), offloaded)
@@ -131,7 +135,7 @@ class Trainer:
         self.state.round, self.state.step = state.round, state.step
         self.state.cursor, self.state.origin = state.cursor, state.origin
         self.state.validation, self.state.generation = state.validation, state.generation
-        self.state.started_s = state.started_s
+        self.state.started_s, self.state.tokens = state.started_s, state.tokens
         self.weights_status, self.revision = "trained", self.revision + 1
         self._optimizer.state.clear()
         self._reset_scaler()
@@ -163,10 +167,11 @@ class Trainer:
         self._due_s = due_s
         for _ in range(min(MAX_REPLAYED_ROUNDS, missed_rounds)):
             outer_step(self.run.outer, self.state)
-        self.set_round(state.round)
+        self.set_round(state.round, state.tokens)
 
-    def set_round(self, round: int) -> None:
-        """Move to another round without changing the weights."""
+    def set_round(self, round: int, tokens: int) -> None:
+        """Move to another round and token count without changing the weights."""
+        self.state.tokens = self._began_tokens = tokens
         self.state.round, self.revision = round, self.revision + 1
 
     def check_finite(self) -> bool:
@@ -184,7 +189,7 @@ class Trainer:
 
     def begin_round(self) -> None:
         """Start to count a round's steps and time."""
-        self._began_s = self._clock()
+        self._began_s, self._began_tokens = self._clock(), self.state.tokens
         self._due_s = self._began_s + (self.run.round_seconds or 0.0)
         self._losses: list[Tensor] = []
         self._data_wait_s, self._is_final_round = 0.0, False
@@ -206,20 +211,41 @@ class Trainer:
 
     @property
     def rounds(self) -> int:
-        """Length of the run as amended."""
-        return self.amendment.last_round(self.run.rounds)
+        """The last round as amended; the current one once a round has ended with the token budget spent."""
+        last = self.amendment.last_round(self.run.rounds)
+        return min(last, self.round) if self._began_tokens >= (self.budget or math.inf) else last
 
     @property
-    def epoch(self) -> int:
-        """Completed passes over this peer's shard; with several sources, the highest number."""
-        return max((place.epoch for place in self.state.cursor.places.values()), default=0)
+    def budget(self) -> int | None:
+        """The token budget as amended, if any."""
+        return self.amendment.budget(self.run.tokens)
+
+    @property
+    def expected_rounds(self) -> int:
+        """The round at which the run ends at its average pace so far; 0 if unknown."""
+        return self.run.expected_rounds(self.amendment, self.round, self._began_tokens)
+
+    @property
+    def round_steps(self) -> int:
+        """Inner steps taken in this round."""
+        return len(self._losses)
+
+    @property
+    def tokens_per_s(self) -> float:
+        """This peer's speed in its last step; 0 before the first."""
+        return self.run.tokens_per_step / self.step_s if self.step_s else 0.0
+
+    @property
+    def epoch(self) -> float | None:
+        """Passes of all peers together over the run's corpus; None if its size is unknown."""
+        return round(self.state.tokens / self.corpus_tokens, 3) if self.corpus_tokens else None
 
     @property
     def summary(self) -> StateSummary:
         """The state as the replacement rule and other peers see it."""
         state = self.state
         age_s = max(time.time() - state.started_s, self.limits.min_age_s(state.round))  # the clock can be set back
-        return StateSummary(state.round, state.generation, age_s, state.validation, self.weights_status)
+        return StateSummary(state.round, state.generation, age_s, state.validation, self.weights_status, state.tokens)
 
     @property
     def micro_batch(self) -> int:
@@ -238,13 +264,17 @@ class Trainer:
 
     @property
     def fraction(self) -> float:
-        """Part of the round that is done, from 0 to 1, by steps or by time as the run defines it."""
+        """Part of the round that is done, from 0 to 1, by steps or time, or by its share of the token budget."""
         if self._is_final_round:
             return min(1.0, self.elapsed_s / self.round_s) if self.round_s else 1.0
+        spent = 0.0
+        if budget := self.budget:
+            share = min(budget / MIN_ROUNDS, budget - self._began_tokens)
+            spent = max(0, self.state.tokens - self._began_tokens) / max(1, share)
         if self.run.local_steps is not None:
-            return min(1.0, len(self._losses) / self.run.local_steps)
+            return min(1.0, max(spent, len(self._losses) / self.run.local_steps))
         left_s = self._due_s - self._clock()
-        return min(1.0, max(0.0, 1 - left_s / (self.run.round_seconds or 1.0)))
+        return min(1.0, max(spent, 1 - left_s / (self.run.round_seconds or 1.0)))
 
     @property
     def round_is_over(self) -> bool:
@@ -255,7 +285,7 @@ class Trainer:
     def lr(self) -> float:
         """Inner learning rate at this point of the run."""
         run, amendment = self.run, self.amendment
-        factor = amended_lr_factor(run.schedule, run.rounds, amendment, self.state.round + self.fraction)
+        factor = run.lr_factor(amendment, self.state.round + self.fraction, self.state.tokens)
         return (amendment.lr or run.inner.lr) * factor
 
     def abandon(self) -> None:
@@ -272,7 +302,8 @@ class Trainer:
             windows, cursor = self._reader.read(before, batch, self._wait_for_data)
         except Cancelled:
             return False
-        self._data_wait_s += self._clock() - began_s
+        read_s = self._clock()
+        self._data_wait_s += read_s - began_s
         self.last_batch = windows
         total = self.gradients.accumulate(windows, scale=self._scaler.get_scale())
         self.gradients.wait_for_forward()
@@ -281,6 +312,7 @@ class Trainer:
                 self.gradients.zero_grad()
                 return False
             self._update(self.lr)
+            self._count_tokens(self._clock() - read_s)
             self._losses.append(total)
             state.step += 1
             self.weights_status = "trained"
@@ -288,6 +320,14 @@ class Trainer:
                 state.cursor = cursor
         self.step_s = self._clock() - began_s
         return True
+
+    def _count_tokens(self, seconds: float) -> None:
+        """Count an inner step, and what the other peers have trained on while it was computed."""
+        state, swarm = self.state, self.swarm
+        seconds = min(seconds, 2 * self.step_s)  # the process may have been suspended
+        state.tokens += self.run.tokens_per_step + int(seconds * swarm.tokens_per_s)
+        if swarm.revision == self.revision:
+            state.tokens = max(state.tokens, swarm.min_tokens)
 
     def _wait_for_data(self) -> bool:
         """Return whether to stop waiting."""
@@ -311,7 +351,7 @@ class Trainer:
         self.state.started_s = min(self.state.started_s, time.time() - self.limits.min_age_s(self.round))
         due_s = self._due_s + (self.run.round_seconds or 0.0)
         self.begin_round()
-        self._due_s = due_s if due_s > self._began_s else self._due_s
+        self._due_s = min(due_s, self._due_s) if due_s > self._began_s else self._due_s
         self._last_round_s = seconds
         return RoundStats(
             steps=steps,

@@ -18,13 +18,13 @@ from peer.data.sampler import Cancelled, Ints
 from peer.errors import ConfigError, PeerError
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Evaluation
+from peer.system.progress import activity
 from peer.training.trainer import Trainer
 
 VALIDATION_SHARE = 0.02
 """Largest share of the training time that periodic validation takes."""
 
 RETRY_S = 30.0
-PROGRESS_S = 20.0
 
 _ADVICE = {
     "overfitting": "the model is overfitting; add data or end the run",
@@ -98,14 +98,11 @@ class Validator:
             Cancelled: If ``cancelled`` returns True.
         """
         trainer, total = self._trainer, 0.0
-        began_s = reported_s = self._clock()
-        with _swap_weights(trainer.state.weights, weights):
+        began_s = self._clock()
+        with activity("measuring the validation loss"), _swap_weights(trainer.state.weights, weights):
             for first in range(0, len(windows), trainer.micro_batch):
                 if cancelled():
                     raise Cancelled
-                if self._clock() - reported_s > PROGRESS_S:
-                    reported_s = self._clock()
-                    logger.info("measuring the validation loss: %d of %d sequences", first, len(windows))
                 batch = windows[first : first + trainer.micro_batch]
                 total += trainer.gradients.loss(batch) * len(batch)
         self._ended_s = self._clock()

@@ -19,7 +19,7 @@ from peer.membership.member_list import MemberList, PeerList
 from peer.monitoring.status import Status
 from peer.net.base import Network
 from peer.storage.home import Home
-from peer.units import exact_size, rate, size
+from peer.units import describe_epoch, exact_size, rate, size
 from peer.web.texts import BEGINNING, Samples, TextProcess
 
 if TYPE_CHECKING:  # it loads torch, which the page of a home does not need
@@ -65,7 +65,11 @@ class HomePage:
             "button": None if state == "finished" else "resume" if self.home.paused_s is not None else "pause",
             "loss": status.loss,
             "tiles": [
-                ("round", f"{status.round:,}", f"of {status.rounds:,}, epoch {status.epoch}" if status.rounds else ""),
+                (
+                    "round",
+                    f"{status.round:,}",
+                    f"of {status.rounds:,}{describe_epoch(status.epoch)}" if status.rounds else "",
+                ),
                 ("validation loss", *_validation(status)),
                 ("speed", f"{status.tokens_per_s or 0:,.0f}", "tokens/s"),
                 ("other peers", f"{others:,}", _known_here(known)),
@@ -179,7 +183,7 @@ class RunPage:
         members = MemberList(self._network, run)
         while True:
             await members.refresh_amendment()
-            self._rounds = members.amendment.last_round(run.rounds)
+            self._rounds = members.expected_rounds
             found = await members.refresh()
             self._add(PeerList(members.now(), members.count, tuple(found)))
             await asyncio.sleep(REFRESH_S)

@@ -161,7 +161,7 @@ class Outcome(_message.Message):
     def __init__(self, result: _Optional[_Union[Outcome.Result, str]] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("round", "generation", "age_s", "untrained", "dataset", "loss", "loss_round")
+    __slots__ = ("round", "generation", "age_s", "untrained", "dataset", "loss", "loss_round", "tokens")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     AGE_S_FIELD_NUMBER: _ClassVar[int]
@@ -169,6 +169,7 @@ class Summary(_message.Message):
     DATASET_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     LOSS_ROUND_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
     round: int
     generation: int
     age_s: float
@@ -176,7 +177,8 @@ class Summary(_message.Message):
     dataset: str
     loss: float
     loss_round: int
-    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., age_s: _Optional[float] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ...) -> None: ...
+    tokens: int
+    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., age_s: _Optional[float] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ...) -> None: ...
 
 class SummaryRequest(_message.Message):
     __slots__ = ()

@@ -1,0 +1,48 @@
+"""Estimates of the tokens that a whole swarm has trained on, which end a run that has a token budget.
+
+A peer counts its own tokens exactly. Those of other peers are claims, so they enter only through medians, or capped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from statistics import fmean, median_low
+
+MAX_TOKENS = 10**18
+MAX_SPEED_RATIO = 3.0
+"""A peer that claims to be faster than this one counts as at most this many peers of median speed."""
+
+
+@dataclass(frozen=True)
+class SwarmProgress:
+    """What the other peers add to this peer's count.
+
+    Attributes:
+        tokens_per_s: Their combined speed.
+        min_tokens: A count that a majority has reached.
+        revision: `Trainer.revision` of the state to which `min_tokens` applies.
+    """
+
+    tokens_per_s: float = 0.0
+    min_tokens: int = 0
+    revision: int = 0
+
+
+def combined_speed(own: float, claims: Sequence[float | None], peers: int) -> float:
+    """Return the tokens per second of all other peers together.
+
+    Args:
+        own: This peer's speed.
+        claims: Speeds of a random sample of the others. None, for a peer in its first round, counts as the median.
+        peers: Number of other peers.
+    """
+    typical = median_low([own, *(own if claim is None else claim for claim in claims)])
+    cap = max(own, MAX_SPEED_RATIO * typical)
+    return peers * fmean(typical if claim is None else min(claim, cap) for claim in claims) if claims else 0.0
+
+
+def tokens_at_round(round: int, claims: Iterable[tuple[int, int]]) -> int:
+    """Return the median of several (round, tokens) claims, each scaled to the given round; 0 without any."""
+    scaled = [tokens * max(1, round) // max(1, at) for at, tokens in claims]
+    return min(MAX_TOKENS, median_low(scaled or [0]))

@@ -1,0 +1,73 @@
+"""Keeps long operations from being silent: code names its `activity`, and `Heartbeat` reports it after a silence."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from threading import Event, Thread
+
+from peer.units import duration
+
+MAX_SILENCE_S = 25.0
+
+logger = logging.getLogger(__name__)
+
+
+class Heartbeat:
+    """Logs the most recently started activity whenever nothing has been printed for `MAX_SILENCE_S`."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock, self._output_s = clock, clock()
+        self._activities: dict[object, Callable[[], str]] = {}
+
+    @contextmanager
+    def activity(self, what: str | Callable[[], str]) -> Iterator[None]:
+        """Name what a block or a decorated function does, in any thread.
+
+        Args:
+            what: A phrase such as "loading the model", or a function that returns the whole line. An empty line marks
+                a deliberate wait, which is not reported.
+        """
+        key, began_s = object(), self._clock()
+        self._activities[key] = (
+            what if callable(what) else lambda: what and f"still {what} ({duration(self._clock() - began_s)})"
+        )
+        try:
+            yield
+        finally:
+            del self._activities[key]
+
+    def record_output(self) -> None:
+        """Note that the user has just been shown something."""
+        self._output_s = self._clock()
+
+    def poll(self) -> None:
+        """Log the current activity if that is due."""
+        activities = list(self._activities.values())
+        if activities and self._clock() - self._output_s >= MAX_SILENCE_S and (line := activities[-1]()):
+            self.record_output()
+            logger.info("%s", line)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Poll in a thread, so that neither a long step nor a blocked event loop delays the report."""
+        stopped = Event()
+
+        def run() -> None:
+            while not stopped.wait(1.0):
+                self.poll()
+
+        self.record_output()
+        thread = Thread(target=run, name="heartbeat", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stopped.set()
+            thread.join(1.0)
+
+
+heartbeat = Heartbeat()
+activity = heartbeat.activity
