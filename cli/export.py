@@ -97,7 +97,7 @@ def command(
     config, home = _settings(flags, device, count is None)
     from peer import export as model_export  # imports torch: only now, so that --help and mistakes are quick
     from peer.config.run import Manifest
-    from peer.config.run_data import pin_corpus, with_validation_data
+    from peer.config.run_data import complete_run, with_validation_data
 
     model_export.check_free(out)
     if flags["link"] and config.link:
@@ -107,7 +107,7 @@ def command(
         run = Manifest.choose(config.run, config.model) if home is None else Manifest.load(home.manifest)
     cache = None if home is None else home.cache
     test = model_export.HeldOutTest(with_validation_data(run, config.home), config.device, cache) if evaluate else None
-    run = pin_corpus(run) if home is None else run
+    run = complete_run(config, run) if home is None and not flags["link"] else run
     if count is None:
         found = model_export.checkpoint_weights(Home(config.home), run, checkpoint)
     else:

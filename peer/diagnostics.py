@@ -271,11 +271,11 @@ def check_clock(own_s: float, dht_s: float) -> Finding:
 
 async def _find_run(network: Network, config: Config) -> Manifest:
     """Return the run that `peer join` would take part in; raises `PeerError`."""
-    from peer.config.run_data import pin_corpus
+    from peer.config.run_data import complete_run
     from peer.daemon.startup import requested_run
     from peer.statesync.run_config import fetch_run_config
 
-    run = pin_corpus(requested_run(config)) if config.run or config.model else None
+    run = complete_run(config, requested_run(config)) if config.run or config.model else None
     if run is not None and (config.link is None or config.link.run_id == run.run_id):
         return run
     assert config.link is not None  # without a link there is a default model

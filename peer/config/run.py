@@ -43,7 +43,7 @@ MIN_ROUNDS, ROUND_S = 20, 120.0
 """A run with a token budget or a duration shortens its rounds to have about this many; default round duration."""
 
 MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1
-"""The warm-up of a run with a token budget takes at least so many steps, or this share of the budget if that is less."""
+"""With a token budget, the warm-up takes at least this many steps, or this share of the budget if that is less."""
 
 FINE_TUNING_LR = 0.1
 """Share of the preset's learning rate for a run that starts from trained weights, which the full rate would destroy."""

@@ -93,18 +93,21 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
 
     Args:
         config: The options that named the run.
-        run: The run, not signed yet.
+        run: The run.
         sources: Its corpus at this machine's paths.
         cache: Folder for tokenized text.
 
     Raises:
         PeerError: If the size of the corpus is needed and cannot be determined.
     """
+    is_pinned = any(each.pin for each in source.parse(sources))
 
     @activity("measuring the corpus")
     def tokens_in(epochs: float) -> int:
         from peer.data.loader import estimate_tokens  # imports torch
 
+        if is_pinned:
+            raise ConfigError(f"counting epochs needs a copy of {run.data.description}; give its path with --data")
         return max(run.tokens_per_step, round(epochs * estimate_tokens(sources, run.load_tokenizer(), cache)))
 
     table = toml.parse(toml.read(config.run)) if config.run else {}
@@ -112,11 +115,19 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
         run = run.with_length(*config.length)
     if run.epochs and (config.data or not run.tokens):
         return replace(run, tokens=tokens_in(run.epochs)).check()
-    if any(config.length) or LENGTH_KEYS & table.keys() or not (config.data or "corpus" in table.get("data", {})):
+    has_own_corpus = config.data or "corpus" in table.get("data", {})
+    if any(config.length) or LENGTH_KEYS & table.keys() or is_pinned or not has_own_corpus:
         return run
     limit = tokens_in(DEFAULT_EPOCHS)
     planned = run.tokens or run.rounds * (run.local_steps or math.inf) * run.tokens_per_step
     return replace(run, tokens=limit) if limit < planned else run
+
+
+def complete_run(config: Config, run: Manifest) -> Manifest:
+    """Return the run that `peer join` makes of a preset or a manifest file: length planned, corpus pinned."""
+    if run.organizer:
+        return run
+    return pin_corpus(plan_length(replace(config, data=()), run, run.data.corpus, Home(config.home).cache))
 
 
 def select_data(config: Config, run: Manifest) -> DataSources:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import math
 import os
 import shlex
 import tempfile
@@ -17,7 +18,7 @@ from peer.config import toml
 from peer.config.daemon import Config, SavedSettings
 from peer.config.join_link import JoinLink
 from peer.config.run import Manifest
-from peer.config.run_data import MissingData, pin_corpus, pin_paths, select_data
+from peer.config.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
 from peer.errors import ConfigError
 from peer.export import run_files
 from peer.identity import Identity
@@ -92,6 +93,7 @@ def _hash_request(config: Config) -> str:
         return model if model in ("", *configs.preset_names()) else configs.resolve_config(model, base)
 
     request = [resolve(config.model), config.inner, config.init and config.init.name]
+    request += [config.length] if any(config.length) else []
     if config.run is not None:
         with suppress(ConfigError):  # `Manifest.load` reports it, with the name of the file
             table = toml.parse(toml.read(config.run))
@@ -110,7 +112,11 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
     paths, is_new = config.data or run.data.corpus, not home.manifest.exists()
     if not run.organizer and config.run != home.manifest:
         is_own = is_new and config.data and config.link is None
-        run = _start_on_own_data(config, run, home) if is_own else pin_corpus(run)
+        if is_own:
+            run = _start_on_own_data(config, run, home)
+        elif (config.run or config.model or config.init) and (is_new or run.run_id != _stored_run(home).run_id):
+            run = complete_run(config, run)
+    _check_length(config, run, home)
     if config.link is not None:
         _check_link(config.link, run, home)
     if not is_new and (owner := _stored_run(home)).run_id != run.run_id:
@@ -124,6 +130,7 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
 def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     """Return a new run on --data, organized by this home, unless --data only supplies the corpus of a shared run."""
     data = select_data(config, run)
+    run = plan_length(config, run, data.train, home.cache)
     if data.train == data.corpus and (config.run is not None or config.init is None):
         return pin_corpus(run)
     run = create_run(home, pin_corpus(run.with_corpus(data.train)), closed=False)
@@ -131,6 +138,20 @@ def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     if config.bootstrap:
         logger.info("to bring this data to an existing run instead, give that run's join link, --data and a new --home")
     return run
+
+
+def _check_length(config: Config, run: Manifest, home: Home) -> None:
+    """Raise `ConfigError` if the options ask for another length than an existing run has."""
+    stated = (run.tokens, run.epochs, run.rounds * (run.round_seconds or 0))
+    for name, wanted, value in zip(("tokens", "epochs", "duration"), config.length, stated, strict=True):
+        if wanted and not math.isclose(wanted, value or 0):
+            amend = (
+                f". Its organizer can change it: peer run amend --tokens TOTAL{home.option}" if run.organizer else ""
+            )
+            raise ConfigError(
+                f"--{name} sets the length of a new run, but run {run.name} has one already; leave it out, or leave "
+                f"the run early with --rounds N{amend}"
+            )
 
 
 def _check_unchanged(sources: tuple[str, ...], run: Manifest, saved: SavedSettings, home: Home) -> dict[str, str]:

@@ -9,6 +9,7 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from statistics import median_low
 from typing import Any
 
 import torch
@@ -108,6 +109,7 @@ class Trainer:
         self.limits = RoundLimits(run.exchange.max_lag, run.round_seconds or MIN_STEP_S * (run.local_steps or 1))
         self.weights_status: WeightsStatus = "initial"
         self.revision = 0
+        self._recent_steps_s: list[float] = []
         self.swarm = SwarmProgress()
         self.corpus_tokens: int | None = None
         self._placement, self._optimizer = placement, optimizer_for(run.inner, weights, run.seed)
@@ -232,8 +234,8 @@ class Trainer:
 
     @property
     def tokens_per_s(self) -> float:
-        """This peer's speed in its last step; 0 before the first."""
-        return self.run.tokens_per_step / self.step_s if self.step_s else 0.0
+        """Median speed of the last steps; 0 before the first."""
+        return self.run.tokens_per_step / max(1e-6, median_low(self._recent_steps_s)) if self.step_s else 0.0
 
     @property
     def epoch(self) -> float | None:
@@ -318,13 +320,14 @@ class Trainer:
             self.weights_status = "trained"
             if state.cursor.shard == before.shard:
                 state.cursor = cursor
-        self.step_s = self._clock() - began_s
+        self._recent_steps_s = [*self._recent_steps_s[-15:], self._clock() - began_s]
+        self.step_s = self._recent_steps_s[-1]
         return True
 
     def _count_tokens(self, seconds: float) -> None:
         """Count an inner step, and what the other peers have trained on while it was computed."""
         state, swarm = self.state, self.swarm
-        seconds = min(seconds, 2 * self.step_s)  # the process may have been suspended
+        seconds = min(seconds, 2 * max(self._recent_steps_s, default=0.0))  # the process may have been suspended
         state.tokens += self.run.tokens_per_step + int(seconds * swarm.tokens_per_s)
         if swarm.revision == self.revision:
             state.tokens = max(state.tokens, swarm.min_tokens)

@@ -1,0 +1,126 @@
+"""The length of a run follows from its options and its data, whatever the number and the speed of its peers."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from peer.cli import run as run_commands
+from peer.core.amendment import Amendment
+from peer.core.peer_selection import Claims
+from peer.core.replacement import RoundLimits, StateSummary, SwarmView, vote_on_tokens
+from peer.core.token_count import SwarmProgress, combined_speed
+from peer.errors import ConfigError
+from peer.membership.member_list import MemberList
+from peer.membership.organizer import with_finish, with_rounds, with_tokens
+from peer.optim.inner import Schedule
+from peer.training.trainer import Trainer
+from tests.support.memory_network import MemoryNetwork
+from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
+from tests.swarm.test_run_data import start
+from tests.training.test_trainer import gradients, one_round, sequences, tiny
+
+TRAINING_BYTES = 0.95 * 20_000
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("small.txt").write_text("x = x + 1\n" * 2000)
+
+
+@pytest.mark.parametrize(
+    ("options", "key", "tokens", "seconds"),
+    [
+        ("", "", 4 * TRAINING_BYTES, None),
+        ("--epochs 10", "epochs = 10", 10 * TRAINING_BYTES, None),
+        ("--tokens 2.5B", 'tokens = "2.5B"', 2.5e9, None),
+        ("--duration 1h30m", 'duration = "90min"', None, 5400),
+        ("--duration 60s --tokens 1e6", 'duration = "1m"\ntokens = 1_000_000', 1e6, 60),
+    ],
+)
+def test_options_and_manifests_give_the_same_length(
+    options: str, key: str, tokens: int | None, seconds: int | None
+) -> None:
+    Path("a.toml").write_text(f'model = "gpt-nano"\n{key}\n[data]\ncorpus = "small.txt"')
+    command = f"--model gpt-nano --data small.txt {options}"
+    CliRunner().invoke(run_commands.new, shlex.split(f"b.toml --home cat {command}"), catch_exceptions=False)
+    for name, arguments in (("ann", command), ("ben", "--run a.toml"), ("cat", "--run b.toml")):
+        run = start(name, arguments)[1]
+        assert run.tokens == pytest.approx(tokens, rel=0.01)
+        assert (run.round_seconds and run.rounds * run.round_seconds) == seconds
+        assert {start(name, each)[1].run_id for each in (arguments, options, "")} == {run.run_id}
+        with pytest.raises(ConfigError, match="--tokens"):
+            start(name, "--tokens 7M")
+
+
+def test_explicit_rounds_have_no_budget() -> None:
+    Path("a.toml").write_text('model = "gpt-125m"\nrounds = 5000')
+    assert '"tokens"' not in start("ann", "--run a.toml --data small.txt")[1].canonical()
+
+
+@pytest.mark.parametrize(("step_s", "peers"), [(0.05, 1), (0.05, 20), (100.0, 1), (100.0, 20)])
+def test_the_budget_is_spent_and_the_decay_complete_at_any_speed(step_s: float, peers: int) -> None:
+    run = replace(tiny(), local_steps=None, round_seconds=120.0).with_length(50 * 64 * peers, None, None)
+    accumulator, passes = gradients(run), list[None]()
+    accumulator.model.get_input_embeddings().register_forward_hook(lambda *_: passes.append(None))  # type: ignore[operator]
+    peer = Trainer(run, accumulator, sequences(run), lambda: step_s * len(passes))
+    peer.swarm = SwarmProgress(combined_speed(64 / step_s, [64 / step_s] * 3, peers - 1))
+    rates = []
+    while peer.round < peer.rounds:
+        one_round(peer)
+        rates.append(peer.lr / run.inner.lr)
+    assert 50 <= peer.state.step <= 52 and peer.expected_rounds == peer.round > 15
+    assert max(rates) > 0.9 and rates[-1] == pytest.approx(run.schedule.floor)
+
+
+def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
+    assert combined_speed(100, [*[100] * 8, 1e12], 9) + 100 == pytest.approx(900 / 0.75)
+    assert combined_speed(100, [100, 1, 1, 1, 1], 5) == pytest.approx(104)
+    honest = StateSummary(10, age_s=100, tokens=1000)
+    view = SwarmView(honest, {"liar": replace(honest, tokens=10**15)}, 0, RoundLimits(2, 1))
+    assert vote_on_tokens(view, 20) == 2000
+
+
+def test_a_run_with_a_budget_can_be_extended_and_finished_early() -> None:
+    run = tiny_run(rounds=100, schedule=Schedule("wsd", 1, 20, 0)).with_length(10**6, None, None)
+    assert run.is_over(Amendment(), 50, 10**6)
+    for longer in (with_tokens(Amendment(), 10**6, 2 * 10**6), with_rounds(Amendment(), run, 50, 100)):
+        assert [run.is_over(longer, at, at * 20_000) for at in (99, 100)] == [False, True]
+        assert [run.lr_factor(longer, at, at * 20_000) for at in (50, 90, 100)] == pytest.approx([1, 0.5, 0])
+    early = with_finish(Amendment(), run, 10, 4, 200_000)
+    assert [run.lr_factor(early, at, at * 20_000) for at in (9, 10, 12, 14)] == pytest.approx([1, 1, 0.5, 0])
+    assert run.is_over(early, 14, 0)
+
+
+async def test_a_peer_resumes_its_count_and_ignores_that_of_a_liar(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, tiny_run().with_length(40 * 128, None, None))
+    await swarm.join("ann", rounds=5)
+    network = MemoryNetwork(swarm.hub, "liar")
+    await network.start(lambda _: asyncio.sleep(0))
+    await MemberList(network, swarm.run).publish(5, 0, Claims(tokens_per_s=0, state=StateSummary(tokens=10**15)))
+    for _ in range(2):  # the second start finds the run finished
+        assert (await swarm.join("ann")).reason == "finished"
+    await network.close()
+    rounds = swarm.events("ann", "round")
+    assert rounds[-1]["peers"] == 1 and sum(each["steps"] for each in rounds) == 40
+    assert rounds[-1]["epoch"] == pytest.approx(40 * 128 / (0.95 * CORPUS.stat().st_size), rel=0.02)
+
+
+@pytest.mark.slow
+async def test_every_peer_counts_the_tokens_of_all_also_a_latecomer(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, tiny_run(local_steps=None, round_seconds=2.0).with_length(10**8, None, None))
+    await swarm.join_and_exchange("ann", "ben")
+    await swarm.train(6, "ann", "ben")
+    swarm.join("cat")
+    await swarm.train(6, "cat")
+    await swarm.stop()
+    states = [daemon.loop.trainer.state for daemon in swarm.daemons.values()]
+    total = sum(state.step for state in states) * swarm.run.tokens_per_step
+    print("TOTAL", total, [s.tokens for s in states])
+    assert [state.tokens for state in states] == pytest.approx([total] * 3, rel=0.4)
