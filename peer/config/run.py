@@ -322,8 +322,13 @@ class Manifest:
             return by_rounds
         factor = lr_factor(schedule, rounds, max(round, rounds * tokens / budget))
         if schedule.warmup_rounds:
-            factor = min(factor, tokens / min(MIN_WARMUP_STEPS * self.tokens_per_step, MAX_WARMUP_SHARE * budget))
+            warmup_tokens = min(MIN_WARMUP_STEPS * self.tokens_per_step, MAX_WARMUP_SHARE * budget)
+            factor = min(factor, max(round / schedule.warmup_rounds, tokens / warmup_tokens))
         return min(factor, by_rounds) if amendment.decay and round >= amendment.decay.start else factor
+
+    def with_bundled_text(self) -> Manifest:
+        """Return this run on the text that comes with the package, which needs no network."""
+        return replace(self, data=replace(self.data, corpus=(source.BUILT_IN,), shards=min(self.data.shards, 256)))
 
     def sign(self, organizer: Identity, closed: bool = False) -> Manifest:
         """Return this run with an organizer and the organizer's signature."""

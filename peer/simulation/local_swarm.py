@@ -72,6 +72,8 @@ def swarm_manifest(
     run = Manifest.choose(file, model, inner, init)
     if run.init and init is None:
         raise ConfigError("this run begins from weights of its own; give the folder that holds them with --init")
+    if file is None and any(each.dataset for each in source.parse(run.data.corpus)):
+        run, data = run.with_bundled_text(), data or (source.BUILT_IN,)  # the hub only on request
     sources = tuple(map(source.absolute, data or run.data.corpus))
     if rounds is None:
         with tempfile.TemporaryDirectory() as cache:

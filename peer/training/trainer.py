@@ -271,7 +271,7 @@ class Trainer:
             return min(1.0, self.elapsed_s / self.round_s) if self.round_s else 1.0
         spent = 0.0
         if budget := self.budget:
-            share = min(budget / MIN_ROUNDS, budget - self._began_tokens)
+            share = min(budget / min(MIN_ROUNDS, self.amendment.rounds or self.run.rounds), budget - self._began_tokens)
             spent = max(0, self.state.tokens - self._began_tokens) / max(1, share)
         if self.run.local_steps is not None:
             return min(1.0, max(spent, len(self._losses) / self.run.local_steps))
