@@ -9,7 +9,7 @@ import re
 import shutil
 import time
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from statistics import median_low
@@ -218,8 +218,9 @@ def present_round(home: Home, run: Manifest, amendment: Amendment, connected: Se
 
 def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
     """Return the swarm's token count at a round: that of this home's peer if it is there, otherwise the median."""
-    if (status := read_status(home)).round == round and status.swarm_tokens:
-        return status.swarm_tokens
+    with suppress(ConfigError):  # no peer has run in this home
+        if (status := read_status(home)).round == round and status.swarm_tokens:
+            return status.swarm_tokens
     states = [checkpoint.newest(home.path), *(member.summary for member in connected)]
     return tokens_at_round(round, [(each.round, each.tokens) for each in states if each])
 

@@ -56,7 +56,7 @@ def allowed(file: str = "a.toml") -> list[bool]:
 
 def test_a_new_run_has_its_organizers_key_and_a_join_link() -> None:
     data = "hf:a/b@" + "c" * 40
-    output = run("new", "a.toml", "--model", "gpt-nano", "--name", "ours", "--data", data, "--bootstrap", NODE)
+    output = run("new", "a.toml", "--tokens", "1B", "--name", "ours", "--data", data, "--bootstrap", NODE)
     manifest = Manifest.load(Path("a.toml"))
     assert (manifest.name, manifest.data.text, manifest.closed) == ("ours", data, False)
     assert manifest.organizer == Identity.load(Path("home"), "organizer.key").public_key.hex()
@@ -171,7 +171,7 @@ def test_a_file_that_cannot_be_written_or_read_leaves_no_home(folder: Path) -> N
         (["new", "a.toml"], "'a.toml' exists already; give the name of a new file"),
         (["invite", "ben", "--run", "a.toml"], "'ben' is no peer id, which has 32 letters and digits"),
         (["amend", "--run", "a.toml"], "give --lr"),
-        (["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"], "one of --rounds and --finish-in"),
+        (["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"], "one of --rounds, --tokens and --finish-in"),
         (["amend", "--lr", "nan", "--run", "a.toml"], "give a number from"),
         (["amend", "--rounds", "1", "--run", "a.toml"], "too few for the run's warm-up"),
         (["amend", "--finish-in", "2", "--run", "a.toml"], "no finished round is known"),
@@ -268,3 +268,11 @@ def test_a_refused_rollback_leaves_the_earlier_one() -> None:
         with pytest.raises(ConfigError, match=r"checksum|belongs to run|ends at 10"):
             run("rollback", str(path), "--run", "a.toml")
     assert stored().current == before and checkpoint.describe(Home("home").rollback)["round"] == 2
+
+
+def test_a_token_budget_is_raised_or_replaced_by_rounds() -> None:
+    run("new", "a.toml", "--model", "gpt-nano", "--tokens", "1M")
+    run("amend", "--run", "a.toml", "--tokens", "3M")
+    assert stored().current.budget(10**6) == 3 * 10**6
+    run("amend", "--run", "a.toml", "--rounds", "30")
+    assert (stored().current.budget(10**6), stored().current.rounds) == (None, 30)

@@ -248,7 +248,7 @@ def test_the_command_shows_a_running_peer(home: Home) -> None:
     assert {line[:15].strip(): line[16:] for line in lines[1:]} == {
         "run": "nano 9f3a",
         "model": "gpt-nano, 1,100,000 parameters, float32 on cpu",
-        "round": "4 of 200, loss 2.2500, epoch 0",
+        "round": "4 of 200, loss 2.2500",
         "speed": "512 tokens/s, 8 s per round, waited 3.1% for exchanges, 0.0% for data",
         "optimizer": "8.8 MB of memory",
         "peers": "3 other peers, last partner ab",
@@ -317,7 +317,7 @@ def test_the_command_shows_the_exchanges_after_the_last_round(home: Home) -> Non
 
 def test_the_command_shows_that_training_diverged(home: Home) -> None:
     write_log(home, START, replace(ROUND, loss=math.nan))
-    assert "  round         4 of 200, loss not a finite number: training has diverged," in run(home).output
+    assert "  round         4 of 200, loss not a finite number: training has diverged" in run(home).output
 
 
 def test_the_command_prints_one_json_object(home: Home) -> None:

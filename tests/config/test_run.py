@@ -68,7 +68,7 @@ def test_the_run_id_is_the_hash_of_all_values_but_the_models_name_and_the_signat
     manifest = Manifest.preset("gpt-nano")
     assert manifest.run_id == hashlib.sha256(manifest.canonical().encode()).hexdigest()[:32]
     values = dataclasses.asdict(manifest)
-    del values["model"], values["signature"], values["implied"]
+    del values["model"], values["signature"], values["implied"], values["tokens"], values["epochs"]
     assert json.loads(manifest.canonical()) == json.loads(json.dumps(values))
 
 

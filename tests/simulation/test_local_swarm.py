@@ -212,7 +212,7 @@ def test_peers_of_a_local_swarm_need_no_invitation_to_a_closed_run(tmp_path: Pat
 def test_every_daemon_reads_the_same_data_and_has_a_shard(tmp_path: Path) -> None:
     assert swarm_manifest("gpt-nano", 4).data.text == "moby-dick"
     assert swarm_manifest("gpt-nano", 4, data=("moby-dick",)).data.text == "moby-dick"
-    assert swarm_manifest("gpt-nano", 4, data=("some/*.txt",)).data.text == os.path.join(os.getcwd(), "some/*.txt")
+    assert swarm_manifest("gpt-nano", 4, 2, ("some/*.txt",)).data.text == os.path.join(os.getcwd(), "some/*.txt")
     assert swarm_manifest("gpt-nano", 100).data.shards == 100
 
 

@@ -52,7 +52,7 @@ def test_options_and_manifests_give_the_same_length(
     CliRunner().invoke(run_commands.new, shlex.split(f"b.toml --home cat {command}"), catch_exceptions=False)
     for name, arguments in (("ann", command), ("ben", "--run a.toml"), ("cat", "--run b.toml")):
         run = start(name, arguments)[1]
-        assert run.tokens == pytest.approx(tokens, rel=0.01)
+        assert run.tokens == (tokens and pytest.approx(tokens, rel=0.01))
         assert (run.round_seconds and run.rounds * run.round_seconds) == seconds
         assert {start(name, each)[1].run_id for each in (arguments, options, "")} == {run.run_id}
         with pytest.raises(ConfigError, match="--tokens"):
