@@ -266,7 +266,7 @@ def _bootstrap_address(bootstrap: ChildProcess, interrupts: Interrupts) -> str:
     return ""
 
 
-@activity("training")
+@activity("running the peers")
 def _train(
     children: ChildProcesses,
     peers: Sequence[LocalPeer],
