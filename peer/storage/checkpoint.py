@@ -66,7 +66,6 @@ class CheckpointEntry(retention.CheckpointInfo):
     run_id: str
     round: int
     step: int
-    generation: int
     tokens: int
     sha256: str
     managed: bool
