@@ -246,7 +246,8 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
 
 def vote_on_tokens(view: SwarmView, round: int) -> int:
     """Return the token count with which to continue at a round after a replacement, by majority."""
-    voters = [*view.candidates.values(), *([] if view.needs_state else [view.own])]
+    # All generations vote, or the first peer that claims to have followed a rollback would decide alone.
+    voters = [*view.others.values(), *([view.own] if view.own.tokens else [])]
     return tokens_at_round(round, [(voter.round, voter.tokens) for voter in voters])
 
 

@@ -85,6 +85,8 @@ def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
     honest = StateSummary(10, age_s=100, tokens=1000)
     view = SwarmView(honest, {"liar": replace(honest, tokens=10**15)}, 0, RoundLimits(2, 1))
     assert vote_on_tokens(view, 20) == 2000
+    rolled_back = replace(view, others={"liar": replace(honest, tokens=10**15, generation=1)}, generation=1)
+    assert vote_on_tokens(rolled_back, 5) == 500
 
 
 def test_a_run_with_a_budget_can_be_extended_and_finished_early() -> None:
