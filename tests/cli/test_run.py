@@ -171,7 +171,10 @@ def test_a_file_that_cannot_be_written_or_read_leaves_no_home(folder: Path) -> N
         (["new", "a.toml"], "'a.toml' exists already; give the name of a new file"),
         (["invite", "ben", "--run", "a.toml"], "'ben' is no peer id, which has 32 letters and digits"),
         (["amend", "--run", "a.toml"], "give --lr"),
-        (["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"], "one of --rounds, --tokens and --finish-in"),
+        (
+            ["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"],
+            "one of --rounds, --tokens and --finish-in",
+        ),
         (["amend", "--lr", "nan", "--run", "a.toml"], "give a number from"),
         (["amend", "--rounds", "1", "--run", "a.toml"], "too few for the run's warm-up"),
         (["amend", "--finish-in", "2", "--run", "a.toml"], "no finished round is known"),

@@ -124,5 +124,4 @@ async def test_every_peer_counts_the_tokens_of_all_also_a_latecomer(tmp_path: Pa
     await swarm.stop()
     states = [daemon.loop.trainer.state for daemon in swarm.daemons.values()]
     total = sum(state.step for state in states) * swarm.run.tokens_per_step
-    print("TOTAL", total, [s.tokens for s in states])
     assert [state.tokens for state in states] == pytest.approx([total] * 3, rel=0.4)
