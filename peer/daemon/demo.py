@@ -26,6 +26,9 @@ HUB_TIMEOUT_S, RETRY_S = 15.0, 3.0
 ROUNDS, ROUND_S, BATCH, SEQUENCE_LENGTH = 5, 20.0, 2, 128
 """Size of a demo. The batch is small so that a CPU completes steps of a large model, too."""
 
+MAX_TOKENS = 1_000_000
+"""About three passes over the bundled text."""
+
 logger = logging.getLogger(__name__)
 
 
@@ -71,6 +74,7 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
         f"The demo is a separate run in '{demo.path}', which you can delete afterwards.\n"
         f"For the real run, repeat this command when the hub is reachable, or give local text with --data.\n{rule}"
     )
+    config = replace(config, tokens=None, epochs=None, duration=None)
     return replace(config, home=demo.path, run=demo.manifest, data=(), compile=bool(config.compile))
 
 
@@ -81,6 +85,8 @@ def demo_run(run: Manifest) -> Manifest:
         run,
         name=f"demo-{run.name}"[:64],
         rounds=ROUNDS,
+        tokens=MAX_TOKENS,
+        epochs=None,
         local_steps=None,
         round_seconds=ROUND_S,
         data=replace(run.with_bundled_text().data, batch=BATCH, sequence_length=length),
