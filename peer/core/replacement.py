@@ -248,7 +248,7 @@ def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[in
             return not _is_better(kept, other.validation, CLEAR_MARGIN)
         if limits.are_near(own.round, other.round):  # it averages with this peer, so it has the same model
             return has_vote
-        return other.validation is not None or kept is None
+        return other.round > 0
 
     voters = [other for peer_id, other in view.candidates.items() if peer_id == donor or is_voter(other)]
     voters += [own] if has_vote else []
