@@ -232,6 +232,7 @@ class Averager:
                 exchange.declined = terms
                 return
             exchange.terms = terms
+            self._schedule.begin(terms)
             self._members.add_records(answer.records, partner.peer_id)
             async with self._updating_warm_starts:
                 exchange.protocol = await asyncio.to_thread(self._initiator, exchange, terms)
@@ -289,6 +290,7 @@ class Averager:
             self._view.sample(offer.exchange_id),
         )
         self._open.append(exchange)
+        self._schedule.begin(terms)
         try:
             await stream.send(Message(answer=answer), ANSWER_S)
             layout = await stream.receive(ANSWER_S + 2 * offer.compute_ms / 1000)
@@ -356,7 +358,7 @@ class Averager:
         self._one_ended.set()
         if exchange.role == "responder":
             self._outcomes.add(exchange.exchange_id, exchange.applied)
-        self._schedule.spend(sum(exchange.bytes))
+        self._schedule.spend(sum(exchange.bytes) - (exchange.terms.budget_bytes if exchange.terms else 0))
         self.link.add(exchange.partner, exchange.throughput, exchange.rtt_s)
         refusal = self._deltas.clip(exchange) if exchange.applied else exchange.refusal()
         if refusal is None and self._deltas.add(exchange):
@@ -368,11 +370,13 @@ class Averager:
             self._stats.declined(exchange.partner, refusal, *exchange.bytes, exchange.retry_after_s)
         else:
             self._stats.failed(exchange, refusal)
+        # The protocol refers back to the exchange. That cycle would keep a whole delta until a full garbage collection.
+        exchange.protocol = exchange.driver = None
 
     def _learn_from(self, exchange: Exchange) -> None:
         """Report an exchange that took place, and plan later ones by what it has shown."""
         assert exchange.protocol is not None and exchange.terms is not None
-        self._schedule.done()
+        self._schedule.done(*exchange.bytes)
         self._planner.note_idle(exchange.idle_s)
         self._stats.done(exchange.event(self._progress.round))
         codec, size_bytes = exchange.terms.codec, sum(exchange.bytes)
