@@ -296,14 +296,16 @@ class Manifest:
         return replace(self, data=replace(self.data, corpus=tuple(corpus))).check()
 
     def with_length(self, tokens: int | None, epochs: float | None, duration_s: float | None) -> Manifest:
-        """Return this run with other limits in place of all present ones; the schedule keeps its proportions."""
+        """Return this run with other limits in place of all present ones; the schedule is stretched to fit."""
         if tokens and epochs:
             raise ConfigError("give either tokens or epochs")
         run = replace(self, rounds=UNLIMITED_ROUNDS, tokens=tokens, epochs=epochs)
         if duration_s:
             rounds = max(MIN_ROUNDS, round(duration_s / (self.round_seconds or ROUND_S)))
             run = replace(run, rounds=rounds, round_seconds=duration_s / rounds, local_steps=None)
-        return replace(run, schedule=self.schedule.stretched(run.rounds / self.rounds)).check()
+        schedule = self.schedule.stretched(run.rounds / self.rounds)
+        min_warmup = min(self.schedule.warmup_rounds, MAX_WARMUP_SHARE * run.rounds, run.rounds - schedule.decay_rounds)
+        return replace(run, schedule=replace(schedule, warmup_rounds=max(schedule.warmup_rounds, min_warmup))).check()
 
     def is_over(self, amendment: Amendment, round: int, tokens: int) -> bool:
         """Return whether a state at this round and token count has finished the run."""

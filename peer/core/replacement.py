@@ -246,9 +246,13 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
 
 def vote_on_tokens(view: SwarmView, round: int) -> int:
     """Return the token count with which to continue at a round after a replacement, by majority."""
-    # All generations vote, or the first peer that claims to have followed a rollback would decide alone.
-    voters = [*view.others.values(), *([view.own] if view.own.tokens else [])]
-    return tokens_at_round(round, [(voter.round, voter.tokens) for voter in voters])
+    own = view.own
+    # A stale count cannot be scaled to a much later round, since the swarm may have grown meanwhile.
+    voters = [*view.others.values(), *([own] if own.tokens and own.round + view.limits.max_lag >= round else [])]
+    # All generations set the upper bound, or the first peer that claims to have followed a rollback would decide alone.
+    current = [voter for voter in voters if voter.generation == view.generation]
+    voted = min(tokens_at_round(round, [(each.round, each.tokens) for each in group]) for group in (voters, current))
+    return voted if view.needs_state else max(voted, own.tokens)  # the weights are no worse than those it has counted
 
 
 def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[int, float]:

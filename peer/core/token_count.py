@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from statistics import fmean, median_low
 
 MAX_TOKENS = 10**18
-MAX_SPEED_RATIO = 3.0
-"""A peer that claims to be faster than this one counts as at most this many peers of median speed."""
+MAX_SPEED_RATIO = 10.0
+"""A peer that claims to be faster than this one counts as at most this many peers of median speed. Honest GPUs
+differ by up to this factor, and peers agree on the learning rate only while none of them is capped."""
 
 
 @dataclass(frozen=True)

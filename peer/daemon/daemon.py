@@ -56,7 +56,7 @@ from peer.training.trainer import RoundStats, Trainer
 from peer.training.validator import Validator
 
 TICK_S = 1.0
-FLUSH_S = 10.0
+FLUSH_S = STALL_S = 10.0
 BOOTSTRAP_TRIES, BOOTSTRAP_PAUSE_S = 10, 3.0
 """Tries to reach a bootstrap before a new peer trains alone; that work is lost when it finds the swarm later."""
 
@@ -366,9 +366,11 @@ class Daemon:
         stats, averager = self._stats, self.averager
         loss = stats.loss if stats and math.isfinite(stats.loss) else None
         tokens_per_s = stats.tokens / stats.seconds if stats and stats.seconds else None
-        if self.loop.trainer.round >= self.loop.trainer.rounds:
+        trainer = self.loop.trainer
+        is_stalled = stats is not None and trainer.elapsed_s > 2 * trainer.round_s + STALL_S  # e.g. waiting for data
+        if is_stalled or trainer.round >= trainer.rounds:
             tokens_per_s = 0.0
-        return Claims(loss, tokens_per_s, averager.link.seen_bits_per_s, averager.partners, self.loop.trainer.summary)
+        return Claims(loss, tokens_per_s, averager.link.seen_bits_per_s, averager.partners, trainer.summary)
 
     def _report_round(self, stats: RoundStats) -> None:
         """Write the round's event; in the training thread."""

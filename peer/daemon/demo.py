@@ -6,6 +6,7 @@ A demo is a separate run with its own home inside the requested one, which there
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
@@ -23,6 +24,7 @@ from peer.errors import ConfigError
 from peer.storage.home import Home
 
 HUB_TIMEOUT_S, RETRY_S = 15.0, 3.0
+RATE_LIMIT_WINDOW_S = 300.0
 ROUNDS, ROUND_S, BATCH, SEQUENCE_LENGTH = 5, 20.0, 2, 128
 """Size of a demo. The batch is small so that a CPU completes steps of a large model, too."""
 
@@ -35,7 +37,8 @@ logger = logging.getLogger(__name__)
 def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
     """Return the settings of a demo if the command starts a new run whose dataset is unreachable, else `config`.
 
-    A manifest file or a bootstrap address refers to a run that is shared with others. Then this waits for the hub.
+    A manifest file or a bootstrap address refers to a run that is shared with others. Then this waits for the hub,
+    and so does a systemd service, which would not be restarted after a demo.
 
     Args:
         config: Settings of the daemon.
@@ -51,13 +54,15 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
     datasets = [each.dataset for each in sources if each.dataset]
     if not datasets:
         return config
-    names, is_shared = ", ".join(each.name for each in datasets), config.run is not None or bool(config.bootstrap)
+    names = ", ".join(each.name for each in datasets)
+    is_service = os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
+    must_wait = config.run is not None or bool(config.bootstrap) or is_service
     logger.info("looking up %s on the Hugging Face Hub", names)
     try:
-        while (problem := _probe_hub(datasets)) and is_shared:
+        while (problem := _probe_hub(datasets)) and must_wait:
             logger.warning("waiting for dataset %s, which cannot be reached (%s)", names, problem)
     except ConfigError as error:
-        if config.data or is_shared:
+        if config.data or must_wait:
             raise
         problem = str(error)
     if not problem:
@@ -75,11 +80,11 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
         f"For the real run, repeat this command when the hub is reachable, or give local text with --data.\n{rule}"
     )
     config = replace(config, tokens=None, epochs=None, duration=None)
-    return replace(config, home=demo.path, run=demo.manifest, data=(), compile=bool(config.compile))
+    return replace(config, home=demo.path, run=demo.manifest, data=(), inner=None, compile=bool(config.compile))
 
 
 def demo_run(run: Manifest) -> Manifest:
-    """Return a run of a few minutes with the same model and optimizer, on the bundled text."""
+    """Return a run of a few minutes with the same model, on the bundled text."""
     length = min(SEQUENCE_LENGTH, run.data.sequence_length)
     return replace(
         run,
@@ -90,6 +95,7 @@ def demo_run(run: Manifest) -> Manifest:
         local_steps=None,
         round_seconds=ROUND_S,
         data=replace(run.with_bundled_text().data, batch=BATCH, sequence_length=length),
+        inner=replace(run.inner, optimizer="adamw"),  # on a CPU, Muon would take most of the time of so small a step
         schedule=replace(run.schedule, kind="wsd", warmup_rounds=1.0, decay_rounds=2.0),
     ).check()
 
@@ -104,6 +110,7 @@ def _probe_hub(datasets: Sequence[source.HubDataset]) -> str:
             result.set_exception(error)
 
     deadline_s, problem = time.monotonic() + HUB_TIMEOUT_S, f"no answer within {HUB_TIMEOUT_S:.0f} s"
+    is_limited = False
     with suppress(TimeoutError):
         while (left_s := deadline_s - time.monotonic()) > 0:
             result = Future[object]()
@@ -111,6 +118,11 @@ def _probe_hub(datasets: Sequence[source.HubDataset]) -> str:
             try:
                 result.result(left_s)
                 return ""
+            except huggingface.RateLimited as error:
+                if not is_limited:
+                    is_limited, deadline_s = True, deadline_s + RATE_LIMIT_WINDOW_S
+                    logger.info("waiting: %s", error)
+                problem = str(error)
             except RowsLost as error:
                 problem = str(error)
             time.sleep(max(0.0, min(RETRY_S, deadline_s - time.monotonic())))

@@ -10,6 +10,7 @@ from peer.config.daemon import Config
 from peer.config.run_data import DEFAULT_EPOCHS
 from peer.core.retention import default_budget
 from peer.core.token_count import SwarmProgress, combined_speed
+from peer.data import source
 from peer.membership.member_list import MemberList
 from peer.storage.home import Home
 from peer.training.setup import TrainingSetup
@@ -56,12 +57,14 @@ class PlanReporter:
         disk_bytes = config.max_disk or default_budget(weights_bytes, 4 * weights_bytes)
         hourly = size((config.max_upload or config.share * EXAMPLE_BITS_PER_S) * 3600 / 8)
         link = "(--max-upload)" if config.max_upload else f"for every {rate(EXAMPLE_BITS_PER_S)} of upload bandwidth"
+        is_streamed = any(each.dataset for each in source.parse(config.data or run.data.corpus))
         rows = {
             "model": f"{run.model}, {quantity(self._parameters)} parameters, {run.inner.optimizer}",
             "data": run.data.description + (f", about {quantity(corpus)} tokens" if corpus else ""),
             "length": trainer.amendment.describe_end(run.rounds, run.tokens),
             "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
             "traffic": f"exchanges use up to {hourly} per hour each way {link}"
+            + ("; the dataset adds about 3 bytes of download per token" if is_streamed else "")
             + (f"; quota {size(config.quota)} per month" if config.quota else ""),
         }
         logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
@@ -103,7 +106,8 @@ class PlanReporter:
     def _forecast(self, tokens_per_s: float) -> tuple[float, float]:
         """Return the seconds until the end of the run at this speed, and the token count at the end."""
         trainer, tokens = self._trainer, self._trainer.state.tokens
-        left_s = (trainer.rounds - trainer.round - trainer.fraction) * (self._run.round_seconds or trainer.round_s)
+        round_s = max(self._run.round_seconds or trainer.round_s, self._run.tokens_per_step / trainer.tokens_per_s)
+        left_s = (trainer.rounds - trainer.round - trainer.fraction) * round_s
         if trainer.budget:
             left_s = min(left_s, (trainer.budget - tokens) / tokens_per_s)
         return max(0.0, left_s), tokens + max(0.0, left_s) * tokens_per_s

@@ -42,6 +42,10 @@ _TRAIN_NAMES = (
 _METADATA = re.compile(r"(^|/)(\.|__|README\.md$|(config|dataset_infos?|dataset_dict)\.json$)")
 
 
+class RateLimited(RowsLost):
+    """The hub is reachable, but has asked this machine to wait."""
+
+
 class AccessDenied(RowsLost):
     """The hub has no such dataset or commit, or requires a login for it."""
 
@@ -145,7 +149,7 @@ class HubClient:
 
     def _check_rate_limit(self) -> None:
         if (wait_s := self._resume_s - self._clock()) > 0:
-            raise RowsLost(f"the hub's rate limit is reached for {wait_s:.0f} s; `hf auth login` raises the limit")
+            raise RateLimited(f"the hub's rate limit is reached for {wait_s:.0f} s; `hf auth login` raises the limit")
 
 
 client = HubClient()

@@ -72,7 +72,7 @@ class Home:
     def or_demo(self) -> Home:
         """Return this home or, as long as it has no run, the demo that was last started from it."""
         with suppress(OSError):
-            if not self.manifest.exists() and (locks := list(self.path.glob("demo-*/lock"))):
+            if not self.manifest.exists() and (locks := list(self.path.glob("demo-????????/lock"))):
                 return Home(max(locks, key=os.path.getmtime).parent)
         return self
 

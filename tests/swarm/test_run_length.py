@@ -80,13 +80,31 @@ def test_the_budget_is_spent_and_the_decay_complete_at_any_speed(step_s: float, 
 
 
 def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
-    assert combined_speed(100, [*[100] * 8, 1e12], 9) + 100 == pytest.approx(900 / 0.75)
+    assert combined_speed(100, [*[100] * 8, 1e12], 9) + 100 == pytest.approx(1900)
     assert combined_speed(100, [100, 1, 1, 1, 1], 5) == pytest.approx(104)
     honest = StateSummary(10, age_s=100, tokens=1000)
     view = SwarmView(honest, {"liar": replace(honest, tokens=10**15)}, 0, RoundLimits(2, 1))
-    assert vote_on_tokens(view, 20) == 2000
+    assert vote_on_tokens(view, 12) == 1200
     rolled_back = replace(view, others={"liar": replace(honest, tokens=10**15, generation=1)}, generation=1)
     assert vote_on_tokens(rolled_back, 5) == 500
+
+
+def test_peers_with_different_gpus_agree_on_the_speed_of_the_swarm() -> None:
+    speeds = [150e3] * 5 + [60e3] * 4 + [20e3] * 11
+    for at, own in enumerate(speeds):
+        assert own + combined_speed(own, speeds[:at] + speeds[at + 1 :], 19) == pytest.approx(sum(speeds))
+
+
+def test_the_count_returns_to_the_checkpoints_in_a_rollback_and_falls_at_no_other_time() -> None:
+    grown, early = StateSummary(1000, tokens=63_000), StateSummary(500, tokens=3000)
+    others = {"organizer": replace(early, generation=1), "ben": grown}
+    assert vote_on_tokens(SwarmView(grown, others, 1, RoundLimits(2, 1)), 500) == 3000
+    assert vote_on_tokens(SwarmView(grown, {"slow": early, "slower": early}, 0, RoundLimits(2, 1)), 500) == 63_000
+
+
+def test_a_short_duration_keeps_a_warm_up() -> None:
+    run = Manifest.preset("gpt-125m").with_length(None, None, 600)
+    assert run.schedule.warmup_rounds / run.rounds == pytest.approx(0.1)
 
 
 def test_a_run_with_a_budget_can_be_extended_and_finished_early() -> None:
