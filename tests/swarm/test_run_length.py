@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from peer.cli import run as run_commands
+from peer.config.run import Manifest
 from peer.core.amendment import Amendment
 from peer.core.peer_selection import Claims
 from peer.core.replacement import RoundLimits, StateSummary, SwarmView, vote_on_tokens
