@@ -78,6 +78,12 @@ def test_the_simulator_accepts_the_experiments(name: str) -> None:
         assert experiment.run.data.corpus == ("moby-dick",)  # needs no download
 
 
+def test_the_recipe_is_compared_at_a_third_of_the_tokens() -> None:
+    grid = Grid.load(ROOT / "benchmarks" / "recipe.toml")
+    tokens = {e.label: e.peers * e.run.rounds * e.local_steps * e.run.tokens_per_step for e in grid.experiments}
+    assert {tokens[grid.references[label]] / tokens[label] for label in tokens if label.startswith("Qwen3")} == {3}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_benchmark_has_help_and_a_section_in_the_readme(name: str) -> None:

@@ -84,7 +84,7 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
     """
     is_tall = matrices.shape[1] > matrices.shape[2]
     norms = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True).clamp(min=EPSILON)
-    wide = ((matrices.mT if is_tall else matrices) / norms).to(dtype)
+    wide: Tensor = ((matrices.mT if is_tall else matrices) / norms).to(dtype)
     a, b, c = COEFFICIENTS
     for _ in range(STEPS):
         gram = wide @ wide.mT
