@@ -89,6 +89,7 @@ WIDTH = 120
     type=click.Path(path_type=Path),
     help="New folder for the manifest and the homes of all peers.  [default: a temporary one, removed on success]",
 )
+@option("--device", default="auto", metavar="NAME", help="Shared by all peers: auto, cpu, cuda, cuda:1 or mps.")
 @option("--json", is_flag=True, help="Print the results as one JSON object.")
 @activity("preparing the swarm")
 def command(
@@ -102,6 +103,7 @@ def command(
     inner: str | None,
     seed: int | None,
     home: Path | None,
+    device: str,
     json: bool,
 ) -> None:
     """Train one model with several daemons on this machine, and print the results.
@@ -123,7 +125,7 @@ def command(
         length = f"{counted(peers, 'peer')} for {limit}"
         click.echo(f"training {run.model} with {length}; their homes are in {home}", err=True)
         with Progress(errors, 0 if run.tokens else run.rounds) as progress:
-            report = run_swarm(run, peers, home.absolute(), progress.show, init)
+            report = run_swarm(run, peers, home.absolute(), progress.show, init, device)
         if report.failures:
             stack.pop_all()  # keep the logs
     if json:
