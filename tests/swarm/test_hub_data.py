@@ -84,6 +84,15 @@ def test_every_preset_but_the_smallest_names_a_commit_of_a_dataset() -> None:
         assert dataset and dataset.commit, name
 
 
+@pytest.mark.slow
+def test_a_rate_limit_that_outlasts_the_timeout_is_waited_for_instead_of_starting_a_demo(
+    hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(demo, "HUB_TIMEOUT_S", 5.0)
+    hub.limited, hub.limit_headers = {1}, {"RateLimit": '"resolvers";r=0;t=6'}
+    assert start(tmp_path / "home", model="gpt-125m")[1].name == "gpt-125m"
+
+
 def test_five_minutes_of_a_fast_gpu_take_few_requests_and_count_against_the_limits(hub: FakeHub) -> None:
     tokens, limits, waits = 150_000 * 300, RateLimits(max_download=8), list[float]()
     with huggingface.client.metered(lambda size_bytes: limits.throttle_download(size_bytes, waits.append)):
