@@ -152,7 +152,9 @@ def start_daemon(
     file = folder / "run.toml"
     file.write_text(
         replace(
-            Manifest.preset(model).with_bundled_text(), round_seconds=None, local_steps=max(1, local_steps)
+            Manifest.preset(model).with_bundled_text().with_optimizer("adamw"),
+            round_seconds=None,
+            local_steps=max(1, local_steps),
         ).to_toml()
     )
     options = ("--run", str(file), "--rounds", str(rounds), "--device", "cpu", *options)

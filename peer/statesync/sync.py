@@ -254,11 +254,10 @@ class StateSync:
             if self._members.live and self._download is not None:
                 self._download.clear()
         elif time.monotonic() >= self._next_s:
-            pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, MAX_PAUSE_S)
             if (candidate := await self.fetch()) is not None:
                 await self._consider(candidate)
-                pause_s = max(pause_s, self._download_s / DOWNLOAD_SHARE)
-            self._next_s = time.monotonic() + pause_s * random.uniform(1.0, 1.5)
+            self._next_s = max(self._next_s, time.monotonic() + self._pause_s * random.uniform(1.0, 1.5))
+            self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
 
     async def fetch(self) -> Candidate | None:
         """Download the most promising state that a donor serves, resuming a partial download; None if there is none."""
@@ -337,6 +336,7 @@ class StateSync:
             self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
             return None
         self._download_s, fetched_bytes = time.monotonic() - began_s, download.size_bytes - download.kept_bytes
+        self._next_s = began_s + self._download_s / DOWNLOAD_SHARE
         self._events.write(
             event_types.StateSync(donor.peer_id, state.round, fetched_bytes, self._download_s, download.kept_bytes)
         )
@@ -389,7 +389,8 @@ class StateSync:
             if windows is not None and measured is not None:
                 own = None if view.needs_state else view.own.validation
                 self._check_momentum(state, windows, own.loss if own else (1 + CLEAR_MARGIN) * measured.loss, cancelled)
-            state.validation = replace(measured, round=decision.round) if measured and is_validation_set else None
+            if measured is not None and is_validation_set:  # after a slow download, that is an earlier round's loss
+                state.validation = replace(measured, round=min(state.round, decision.round))
             state.started_s = time.time() - decision.age_s
             missed_rounds, state.round = max(0, claimed.round - state.round), decision.round
             state.tokens = vote_on_tokens(view, decision.round)
