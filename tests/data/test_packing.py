@@ -12,7 +12,7 @@ from peer.core.state import DataCursor
 from peer.data import formats, packing
 from peer.data.files import Local
 from peer.data.formats import RowsLost
-from peer.data.packing import HELD_OUT, Documents, held_out
+from peer.data.packing import HELD_OUT, MAX_PARTS, Documents, held_out
 from peer.errors import ConfigError
 from tests.support.text_samples import (
     FIELD,
@@ -51,7 +51,7 @@ def trained_texts(documents: Documents, kind: str) -> list[str]:
     return sorted(text for text in texts if not held_out(text))
 
 
-@pytest.mark.parametrize("shards", [1, SHARDS, pytest.param(300, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("shards", [1, SHARDS, pytest.param(MAX_PARTS, marks=pytest.mark.slow)])
 def test_in_every_epoch_the_shards_share_all_documents(tmp_path: Path, kind: str, shards: int) -> None:
     documents = open_documents(write_files(tmp_path, kind, TEXTS), shards)
     for epoch in (0, 1) if shards > SHARDS else range(2 * shards):

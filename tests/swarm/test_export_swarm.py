@@ -30,8 +30,9 @@ def averaged(swarm: ProcessSwarm, out: str) -> set[str]:
 def test_the_average_is_exported_by_address_and_through_the_home_of_a_daemon_that_runs_or_has_left(
     swarm: ProcessSwarm,
 ) -> None:
-    # In a first round without end, and without exchanges, every anchor stays the run's initial weights.
+    # In a first round without end, at a negligible learning rate, every peer keeps the initial weights.
     run = replace(swarm.manifest, local_steps=10**6, exchange=replace(swarm.manifest.exchange, per_round=0))
+    run = replace(run, inner=replace(run.inner, lr=1e-9))
     swarm.run.write_text(run.to_toml())
     for name in NAMES:
         swarm.join(name)
@@ -69,6 +70,7 @@ def test_the_average_is_exported_by_address_and_through_the_home_of_a_daemon_tha
 @pytest.mark.parametrize("closed", [False, True])
 def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, closed: bool) -> None:
     run = replace(swarm.manifest, local_steps=10**6, exchange=replace(swarm.manifest.exchange, per_round=0))
+    run = replace(run, inner=replace(run.inner, lr=1e-9))
     home = Home(swarm.folder / "ann")
     swarm.run.write_text(run.to_toml())
     if closed:
