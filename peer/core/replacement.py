@@ -280,7 +280,8 @@ def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[in
     voters = [voter for voter in voters if voter.round <= max_round]
     if view.is_returning and len(voters) % 2 == 0:
         voters = [voter for voter in voters if voter is not own]
-    return median_high([voter.round for voter in voters] or [own.round]), max(age_s, own.age_s if has_vote else 0.0)
+    round = median_high([voter.round for voter in voters] or [own.round])
+    return round, max(age_s, limits.min_age_s(round), own.age_s if has_vote else 0.0)
 
 
 def _are_comparable(one: Validation | None, other: Validation | None) -> bool:

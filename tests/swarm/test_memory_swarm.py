@@ -281,7 +281,13 @@ async def test_a_pause_ends_a_first_download_which_begins_again_after_it(swarm: 
     home.resume()
     await swarm.train(1, "ben")
     assert len(requests) == 2
-    assert [event["event"] for event in swarm.events("ben")][:3] == ["pause", "state-sync", "start"]
+    assert [event["event"] for event in swarm.events("ben")][:5] == [
+        "pause",
+        "state-sync",
+        "checkpoint",
+        "state-decision",
+        "start",
+    ]
     await swarm.stop()
 
 

@@ -195,7 +195,7 @@ UPGRADE = [
     ("optim/inner.py", "    rank: Ann", "    nesterov: bool = False\n    rank: Ann"),
     ("optim/inner.py", "= 0.5\n", "= 0.25\n"),
     ("manifests/gpt-nano.toml", "lr = 2e-3", "lr = 1e-3\nnesterov = true"),
-    ("models/configs.py", "Shape(5, 128", "Shape(4, 128"),
+    ("models/configs.py", "_gpt2(5, 128", "_gpt2(4, 128"),
 ]
 UPGRADED_IDS = """
 from pathlib import Path
