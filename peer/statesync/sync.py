@@ -39,7 +39,6 @@ from peer.membership.member_list import MemberList
 from peer.monitoring import events as event_types
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Skip, StateDecision
-from peer.net.base import cancel_tasks
 from peer.optim.outer import extrapolate_anchor, initial_momentum, reset_to_anchor
 from peer.statesync.client import Download, PartialDownload, request_summary
 from peer.statesync.server import state_layout
@@ -51,8 +50,8 @@ from peer.units import duration, size
 MAX_DONORS = 8
 """Peers that are asked in one search."""
 
-SUMMARY_TIMEOUT_S = 5.0
-"""Time for peers to send their current summaries. For slower ones the record in the DHT counts."""
+SUMMARY_TIMEOUT_S = 15.0
+"""Time for peers to send their current summaries."""
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 60.0
 """Pause between searches; doubled each time until there is nothing to search for."""
@@ -296,21 +295,21 @@ class StateSync:
         Records are several seconds old and outlive their peers. Members that cannot be reached are left out.
         """
         live = self._members.live
-        members = {member.peer_id: member for member in (*first, *random.sample(live, len(live)))}
+        members = list({member.peer_id: member for member in (*first, *random.sample(live, len(live)))}.values())
+        began_s = time.monotonic()
+        answers = await self._request_summaries(members[:MAX_DONORS])
+        if time.monotonic() - began_s > max(1.0, self._trainer.round_s):  # the first answers are outdated by now
+            answers = await self._request_summaries(answers)
+        return answers + members[MAX_DONORS:]
 
-        async def update(member: Member) -> None:
-            try:
-                members[member.peer_id] = member.with_summary(await request_summary(self._members, member))
-            except (Unreachable, ProtocolError):
-                del members[member.peer_id]
+    async def _request_summaries(self, members: list[Member]) -> list[Member]:
+        async def ask(member: Member) -> Member | None:
+            with suppress(Unreachable, ProtocolError, TimeoutError):
+                async with asyncio.timeout(SUMMARY_TIMEOUT_S):
+                    return member.with_summary(await request_summary(self._members, member))
+            return None
 
-        tasks = [asyncio.create_task(update(member)) for member in list(members.values())[:MAX_DONORS]]
-        try:
-            if tasks:
-                await asyncio.wait(tasks, timeout=SUMMARY_TIMEOUT_S)
-        finally:
-            await cancel_tasks(tasks)
-        return list(members.values())
+        return [member for member in await asyncio.gather(*map(ask, members)) if member is not None]
 
     async def _fetch_from(self, donor: Member, partial: PartialDownload) -> State | None:
         origin = self._trainer.state.origin if self._trainer.summary.weights == "trained" else self._run.init or None

@@ -109,7 +109,7 @@ def test_a_swarm_is_upgraded_peer_by_peer_behind_an_older_bootstrap(swarm: Proce
     for arguments in (
         ("join", link),
         ("join", *manifest),
-        ("export", str(swarm.folder / "out"), "--swarm", "1", "--bootstrap", swarm.bootstrap),
+        ("export", str(swarm.folder / "out"), link),
         ("doctor", *manifest),
         ("run", "show", *manifest),
     ):
