@@ -121,7 +121,9 @@ def test_exchanges_over_a_slow_link_with_losses_are_as_large_as_it_affords(tmp_p
         chosen = slow.events_of("plan")[-1]
         assert chosen["up_bits_per_s"] < 0.4e6, chosen["detail"]
         rounds = since(slow, "round", slow.events_of("exchange")[6]["time"])
-        sent_bytes = rounds[-1]["bytes_sent"] - rounds[0]["bytes_sent"]
+        firsts = {event["partner"]: event for event in reversed(slow.events_of("exchange"))}.values()  # may end late
+        planned = [event for event in since(slow, "exchange", rounds[0]["time"]) if event not in firsts]
+        sent_bytes = sum(event["bytes_sent"] for event in planned if event["time"] <= rounds[-1]["time"])
         seconds = sum(event["seconds"] for event in rounds[1:])
         assert 8 * sent_bytes / seconds < 0.75 * 0.25e6  # a share of one half, over many rounds
 
