@@ -138,7 +138,7 @@ def run_daemon(ready: str) -> None:
             for chunk in torch.split(weights[next(steps) % len(weights)].detach().view(-1), len(noise) // 2):
                 chunk.add_(noise[random.randrange(len(noise) // 2) :][: len(chunk)])
         trainer._losses.append(torch.tensor(LOSS))
-        trainer.step_s, trainer.weights_status = STEP_S, "trained"
+        trainer.step_s, trainer._recent_steps_s, trainer.weights_status = STEP_S, [STEP_S], "trained"
         return True
 
     with (

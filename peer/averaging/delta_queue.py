@@ -56,6 +56,8 @@ class DeltaQueue:
         apply = self._loop.guard if self.check else apply_unchecked
 
         def add_delta(state: State) -> Refusal | None:
+            if self._loop.is_serving:  # the final model has been saved, and must stay the one that is served
+                return Refusal("finished", "the run ended before the delta could be applied")
             began_s = time.perf_counter()
             refusal = apply(lambda times: delta.add_(times * weight, state.weights, state.anchor), exchange.suspicious)
             self._stall_s += time.perf_counter() - began_s

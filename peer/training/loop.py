@@ -233,6 +233,7 @@ class TrainingLoop:
     def _serve_final_model(self) -> None:
         logger.info("the run is over; serving its model to other peers until Ctrl-C")
         self.is_serving = True
+        self.trainer.revision += 1  # snapshots from before the final averaging are outdated
         with self._saving:
             self.checkpoints.save(self.trainer.state)
         self._idle_while(lambda: True)

@@ -95,6 +95,15 @@ async def test_every_delta_of_a_distant_model_that_is_validated_on_other_data_is
     assert suspicious[1:] == [False, True]
 
 
+async def test_a_late_delta_does_not_change_the_final_model_that_is_served(tmp_path: Path) -> None:
+    ann, eve, _ = peers(tmp_path)
+    async with training(ann, eve):
+        before, ann.loop.is_serving = ann.weights(), True
+        await exchange(ann, "eve")
+    assert [event["reason"] for event in ann.events("skip")] == ["finished"]
+    assert all(torch.equal(ann.state.weights[name], weight) for name, weight in before.items())
+
+
 async def test_a_harmful_delta_is_taken_back_and_counted_against_the_partner(tmp_path: Path) -> None:
     def guard(add: AddDelta, is_suspicious: bool) -> Refusal:
         add(1.0)
