@@ -114,6 +114,7 @@ def test_exchanges_over_a_slow_link_with_losses_are_as_large_as_it_affords(tmp_p
         fast, _, slow = swarm.peers
         swarm.wait(lambda: len(slow.events_of("exchange")) >= 12 and len(fast.events_of("exchange")) >= 24, DEADLINE_S)
         slow_id = slow.events_of("start")[0]["peer_id"]
+        swarm.wait(lambda: sum(event["partner"] == slow_id for event in fast.events_of("exchange")) > 4, DEADLINE_S)
         with_slow = [event["budget_bytes"] for event in fast.events_of("exchange") if event["partner"] == slow_id]
         with_fast = [event["budget_bytes"] for event in fast.events_of("exchange") if event["partner"] != slow_id]
         # The first exchanges did not know the bandwidth yet.
