@@ -22,25 +22,25 @@ VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
 
-# A file's tests run in one process, in their order.
+# The tests of each file run in order, in one process.
 PYTEST := $(BIN)/pytest --dist loadscope --no-loadscope-reorder
 
-# The oldest protoc that pyproject.toml allows for: newer runtimes accept what it writes, the reverse fails.
+# The oldest protoc that pyproject.toml supports. Newer runtimes accept its output, but not vice versa.
 PROTOC := grpcio-tools==1.70.0 setuptools<81
 
 .PHONY: swarm install test test-all gpu lint site docs wire lock clean
 
 swarm: $(VENV)/installed
-	@$(BIN)/peer swarm $(or $(ARGS),--rounds 6)
+	@$(BIN)/peer swarm $(ARGS)
 
 install: $(VENV)/installed
 
 test: lint
 	$(PYTEST) -n 2 -m 'not slow'
 
-# An hour of processor time, most of it of daemons that train while tests wait for them: 40 minutes on two cores.
+# Takes about an hour of CPU time, or 40 minutes on two cores.
 test-all: lint
-	$(PYTEST) -n 3 --hypothesis-profile=full  # many of them mostly wait for a network
+	$(PYTEST) -n 3 --hypothesis-profile=full  # many tests mostly wait for the network
 
 lint: $(VENV)/installed-dev
 	$(BIN)/ruff format --check .
@@ -56,7 +56,7 @@ site: $(VENV)/installed-dev
 docs: $(VENV)/installed-dev
 	$(BIN)/python docs/cli.py > docs/cli.md
 
-# The first is resolved as for a Mac, where torch brings nothing for CUDA; the hashes are those of all platforms' files.
+# requirements.txt is resolved for macOS, where torch has no CUDA dependencies. The hashes cover all platforms.
 LOCKED := uv pip compile -q -c constraints.txt --generate-hashes --python-version 3.11 --no-annotate --no-header
 
 lock:
@@ -83,12 +83,12 @@ clean:
 $(VENV)/installed: what := .
 $(VENV)/installed-dev: what := .[dev]
 
-# Both are one environment; it is filled again when the dependencies change, and made anew when its pip does not work.
+# Both targets share one environment. It is updated when the dependencies change, and recreated if its pip is broken.
 $(VENV)/installed $(VENV)/installed-dev: pyproject.toml constraints.txt
 	@if [ -z "$(PYTHON)" ] || ! "$(PYTHON)" $(FITS); then \
-		echo "peerloom needs Python 3.11 or newer; name yours: make PYTHON=/path/to/python3.12" >&2; exit 1; fi
+		echo "peerloom needs Python 3.11 or newer; select one with: make PYTHON=/path/to/python3.12" >&2; exit 1; fi
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || "$(PYTHON)" -m venv --clear $(VENV)
-	@echo "installing into $(VENV) (some minutes and gigabytes the first time):"
+	@echo "installing into $(VENV) (the first installation downloads several gigabytes):"
 	@$(BIN)/python -m pip install --disable-pip-version-check --no-input --progress-bar off \
 		-c constraints.txt -e '$(what)' 2>&1 | tee $(VENV)/install.log | while read -r verb name rest; do \
 		case "$$verb $$name" in \

@@ -51,7 +51,7 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--requests", type=int, default=1000, help="[%(default)s]")
     parser.add_argument("--joins", type=int, default=10, help="[%(default)s]")
-    parser.add_argument("--connections", type=int, default=300, help="at the same time [%(default)s]")
+    parser.add_argument("--connections", type=int, default=300, help="concurrency [%(default)s]")
     run_benchmark(parser, lambda options, folder: asyncio.run(measure(options, folder)))
 
 
@@ -69,7 +69,7 @@ async def measure(options: Namespace, folder: Path) -> Report:
             await asyncio.sleep(0.1)
         address, meter = parse_multiaddr(file.read_text().strip()), Meter(child.process.pid)
 
-        node = await join(address, folder / "key")  # it knows no other node, so all its requests go there
+        node = await join(address)  # it knows no other node, so all its requests go there
         await node.get(["nothing"], TIMEOUT_S)
         meter.row("", 1)
         for number in range(options.requests):
@@ -77,8 +77,8 @@ async def measure(options: Namespace, folder: Path) -> Report:
         rows = [meter.row("request", options.requests)]
         await node.stop()
 
-        for number in range(options.joins):
-            await (await join(address, folder / f"key-{number}")).stop()
+        for _ in range(options.joins):
+            await (await join(address)).stop()
         rows.append(meter.row("join", options.joins))
 
         connections = [await connect(address, folder) for _ in range(WARM_UP)]
@@ -109,8 +109,9 @@ class Meter:
         return row | {"memory_kb": each_kb if what == "connection" else None, "memory_mb": memory_kb / 1000}
 
 
-async def join(address: Multiaddr, key: Path) -> HivemindNode:
+async def join(address: Multiaddr) -> HivemindNode:
     """Start a node, and connect it as a peer does."""
+    key = Identity.generate().dht_key()
     node = await HivemindNode.start(key, 0, ("127.0.0.1", 0), lambda value, expires_s: None, DhtClock())
     if not await node.connect(address, TIMEOUT_S):
         raise BenchmarkError("the bootstrap node does not answer")

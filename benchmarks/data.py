@@ -100,7 +100,7 @@ def write_documents(folder: Path) -> None:
         parquet.write_table(pyarrow.table({"text": texts}), path, row_group_size=1000)
     for name in ("gpt2", "bytes"):
         encoder = tokenizer.load_tokenizer(name)
-        rows = [np.append(row, encoder.end_of_text) for row in encoder.encode_several(texts[:4000])]
+        rows = encoder.encode_documents(texts[:4000])
         np.concatenate(rows).astype("<u2").tofile(folder / f"{name}.bin")
 
 

@@ -63,13 +63,12 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--nodes", type=int, default=100, help="[%(default)s]")
     parser.add_argument("--minutes", type=float, default=3.0, help="time in which a tenth is replaced [%(default)s]")
-    run_benchmark(parser, lambda options, folder: asyncio.run(measure(options, folder)))
+    run_benchmark(parser, lambda options, _: asyncio.run(measure(options)))
 
 
-async def measure(options: Namespace, folder: Path) -> Report:
+async def measure(options: Namespace) -> Report:
     """Return one row."""
-    folder.mkdir(parents=True, exist_ok=True)
-    swarm = Swarm(folder)
+    swarm = Swarm()
     try:
         await swarm.grow(options.nodes)
         row = await swarm.replace_nodes(options.minutes * 60)
@@ -91,19 +90,18 @@ class Peer:
 class Swarm:
     """In-process nodes, each with its own p2pd, that renew and look up records."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder, self._random = folder, Random(0)
+    def __init__(self) -> None:
+        self._random = Random(0)
         self._peers: list[Peer] = []
         self._stored: dict[str, tuple[str, float]] = {}  # peer id → DHT key and expiry of its last record
-        self._started, self._measuring = 0, False
+        self._measuring = False
         self._lookups_s: list[float] = []
         self._missed = self._lost = 0
 
     async def join(self) -> Peer:
         """Start a node, and connect it to another one."""
-        self._started += 1
         clock = DhtClock()
-        key = self._folder / f"{self._started}.key"
+        key = Identity.generate().dht_key()
         node = await HivemindNode.start(
             key, 0, ("127.0.0.1", 0), lambda signed, expires_s: dht_key(signed, expires_s, clock.now()), clock
         )

@@ -93,7 +93,7 @@ class Cost:
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--codec", action="append", help=f"only this one; repeatable (default: {', '.join(CODECS)})")
+    parser.add_argument("--codec", action="append", help=f"only this codec; repeatable (default: {', '.join(CODECS)})")
     parser.add_argument("--quick", action="store_true", help=f"{QUICK_MODEL} instead of {MODEL}, fewer repetitions")
     run_benchmark(parser, measure)
 

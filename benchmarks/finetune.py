@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Is fine-tuning together better than alone, and as good as on one machine with all the data?
+"""Compare fine-tuning in a swarm with a single peer, and with one machine that has all the data.
 
 README.md in this folder explains the table.
 """
@@ -52,9 +52,9 @@ def main() -> None:
     parser.add_argument("train", type=Path, help="GSM8K's train.jsonl, optionally gzipped")
     parser.add_argument("test", type=Path, help="GSM8K's test.jsonl, optionally gzipped")
     parser.add_argument("--peers", type=int, default=2, help="size of the swarm (default: %(default)s)")
-    parser.add_argument("--rounds", type=int, default=5, help="per peer (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=8, help="per peer (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=4, help="per round (default: %(default)s)")
-    parser.add_argument("--answers", type=int, default=32, help="test answers to score (default: %(default)s)")
+    parser.add_argument("--answers", type=int, default=100, help="test answers to score (default: %(default)s)")
     run_benchmark(parser, measure)
 
 
@@ -75,7 +75,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     for arm, (files, rounds) in arms.items():
         if not (result := folder / f"{arm}.json").exists():
             log(arm)
-            row = train(make_run(files[0], rounds, options.steps), files, folder / arm) if files else {}
+            row = train(make_run(files, rounds, options.steps), files, folder / arm) if files else {}
             loss = answer_loss(test, folder / arm / "adapter" if files else None)
             result.write_text(json.dumps({"arm": arm, "loss": loss, **row}))
         rows.append(json.loads(result.read_text()))
@@ -95,10 +95,10 @@ def write_chats(path: Path, chats: list[Chat]) -> Path:
     return path
 
 
-def make_run(corpus: Path, rounds: int, steps: int) -> Manifest:
+def make_run(files: list[Path], rounds: int, steps: int) -> Manifest:
     """Return the default LoRA run with a batch that suits a CPU, and a length that does not depend on its speed."""
-    run = Manifest.from_weights(BASE, rank=RANK)
-    data = replace(run.data, corpus=(str(corpus),), batch=1, sequence_length=LENGTH)
+    run = replace(Manifest.from_weights(BASE, rank=RANK), peers=len(files))
+    data = replace(run.data, corpus=(str(files[0]),), batch=1, sequence_length=LENGTH)
     schedule = replace(run.schedule.stretched(rounds / run.rounds), warmup_rounds=MAX_WARMUP_SHARE * rounds)
     run = replace(run, data=data, schedule=schedule, epochs=None, rounds=rounds, inner_steps=steps, round_seconds=None)
     return pin_corpus(run).sign(Identity(bytes(32)))
@@ -107,11 +107,12 @@ def make_run(corpus: Path, rounds: int, steps: int) -> Manifest:
 def train(run: Manifest, files: list[Path], folder: Path) -> dict[str, Any]:
     """Run one daemon per file, export the first one's adapter, and return the highest costs of any."""
     shutil.rmtree(folder, ignore_errors=True)
-    peaks = [0]
+    peaks, homes = [0], [0]
 
     def has_ended() -> bool:
         for peer in swarm.peers:
-            with suppress(psutil.Error, OSError, IndexError):  # it has exited
+            with suppress(psutil.Error, OSError, IndexError):  # it has exited, or deleted a file
+                homes.append(sum(each.lstat().st_size for each in peer.home.path.rglob("*")))
                 daemon = psutil.Process(peer.child.process.pid)
                 texts = [Path(f"/proc/{each.pid}/status").read_text() for each in (daemon, *daemon.children(True))]
                 peaks.append(sum(1024 * int(text.partition("VmHWM:")[2].split()[0]) for text in texts))
@@ -125,12 +126,12 @@ def train(run: Manifest, files: list[Path], folder: Path) -> dict[str, Any]:
             swarm.start_peer(host, [*command, "--data", str(file), "--init", str(hub.local_folder(BASE))])
         swarm.wait(has_ended, TIMEOUT_S)
     peers = swarm.peers
-    write_model(checkpoint_weights(peers[0].home, run), run, folder / "adapter", None)
+    write_model(checkpoint_weights(peers[0].home, run), run, folder / "adapter")
     return {
         "tokens": sum(each["tokens"] for peer in peers for each in peer.events_of("round")),
         "sent_mb": max(sum(each["bytes_sent"] for each in peer.events_of("exchange")) for peer in peers) / 1e6,
         "memory_gb": max(peaks) / 1e9,
-        "home_mb": max(sum(each.lstat().st_size for each in peer.home.path.rglob("*")) for peer in peers) / 1e6,
+        "home_mb": max(homes) / 1e6,
     }
 
 

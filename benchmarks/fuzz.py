@@ -45,7 +45,7 @@ COLUMNS = {
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--inputs", type=int, default=100_000, help="for all parsers together (default: %(default)s)")
+    parser.add_argument("--inputs", type=int, default=100_000, help="total number of inputs (default: %(default)s)")
     parser.add_argument("--only", choices=[each.name for each in PARSERS], help="test one parser")
     parser.add_argument("--seed", type=int, default=0, help="(default: %(default)s)")
     run_benchmark(parser, measure)

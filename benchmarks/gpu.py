@@ -37,7 +37,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks.harness import Report, log, run_benchmark, run_in_process
-from benchmarks.step import plain_step
+from benchmarks.step import plain_step, trace_pass
 from peer.core.compression import (
     ModelDelta,
     TensorDelta,
@@ -58,7 +58,7 @@ from peer.lm.export import checkpoint_weights, load_model, write_model
 from peer.lm.gradient_accumulation import GradientAccumulator
 from peer.lm.manifest import Manifest
 from peer.lm.models.causal_lm import build_model, trained_parameters
-from peer.lm.placement import PartwiseOptimizer, trace_pass
+from peer.lm.placement import PartwiseOptimizer
 from peer.monitoring.events import TaskInfo
 from peer.optim.adamw import adamw
 from peer.optim.outer import initial_momentum, outer_step
@@ -195,7 +195,7 @@ def check_life(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
     if device.type != "cpu":
         run = replace(Manifest.preset(NANO), rounds=run.rounds, inner_steps=run.inner_steps, exchange=run.exchange)
     home = asyncio.run(live(MemorySwarm(folder, run), settings))
-    write_model(checkpoint_weights(home, run), run, folder / "exported", None)
+    write_model(checkpoint_weights(home, run), run, folder / "exported")
     model, tokenizer = load_model(folder / "exported").model, run.load_tokenizer()
     text = heldout_text(run, tokenizer, None, home.cache)
     there, here = (

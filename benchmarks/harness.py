@@ -101,7 +101,7 @@ class Report:
 
 def run_benchmark(parser: ArgumentParser, measure: Callable[[Namespace, Path], Report]) -> None:
     """Parse the command line, measure in a folder for logs and homes, print the report, and exit."""
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the logs and homes of all processes there")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="folder in which to keep logs and homes")
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -261,8 +261,6 @@ class EmulatedSwarm:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for peer in self.peers:
-            peer.tail.close()
         self.network.close()
 
     def start_bootstrap(self, command: Sequence[str] | None = None) -> subprocess.Popen[bytes]:

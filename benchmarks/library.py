@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""How do `peer.Optimizer` and `hivemind.Optimizer` compare on the same model and training loop?
+"""Compare `peer.Optimizer` with `hivemind.Optimizer` on the same model and training loop.
 
 Each method is run with every setting below, on an unlimited and on a slow emulated network, until the first peer
 reaches the target loss. Computation is padded to a fixed time per step, as if each peer had its own GPU, so that the

@@ -20,9 +20,9 @@ import torch
 from benchmarks.harness import Report, log, run_benchmark
 from peer.core.state import shapes_of
 from peer.lm.lora import LoraConfig
-from peer.lm.manifest import LORA_LENGTH, LORA_LR, Manifest
+from peer.lm.manifest import LORA_LENGTH, Manifest
 from peer.lm.models.causal_lm import build_on_meta, trained_parameters
-from peer.lm.placement import SPARE_BYTES, fit_state, pass_bytes, state_sizes
+from peer.lm.placement import SPARE_BYTES, choose_placement, pass_bytes, state_sizes
 from peer.optim import INNER_OPTIMIZERS
 from peer.optim.inner import InnerConfig
 
@@ -69,8 +69,8 @@ def measure_lora(lora: LoraConfig) -> Report:
     parts = {"base model": 2 * sum(each.numel() for each in model.parameters())}
     shapes = shapes_of(trained_parameters(lora.inject(model)))
     parts["adapters"] = 4 * sum(map(prod, shapes.values()))
-    parts["optimizers"] = sum(sum(each.values()) for each in state_sizes(InnerConfig(lr=LORA_LR), shapes).values())
-    parts["activations and gradients"] = pass_bytes(LLAMA_3B, 1, LORA_LENGTH, torch.bfloat16, lora)
+    parts["optimizers"] = sum(sum(each.values()) for each in state_sizes(InnerConfig(lr=1e-3), shapes).values())
+    parts["activations and gradients"] = pass_bytes(LLAMA_3B, shapes, LORA_LENGTH, torch.bfloat16, checkpointing=True)
     parts["driver, desktop and workspace"] = TAKEN_BYTES + SPARE_BYTES
     rows = [{"part": part, "gb": each / 1e9} for part, each in (parts | {"total": sum(parts.values())}).items()]
     return Report(f"Llama 3.2 3B with LoRA of rank {lora.rank}", {"part": ("part", ""), "GB": ("gb", ".1f")}, rows)
@@ -82,7 +82,7 @@ def rows_of(model: str) -> list[dict[str, Any]]:
     run = Manifest.preset(model)
     shapes = shapes_of(trained_parameters(build_on_meta(run.config)))
     count = sum(map(prod, shapes.values()))
-    needed_bytes = SPARE_BYTES + pass_bytes(run.config, 1, run.data.sequence_length, torch.bfloat16)
+    needed_bytes = SPARE_BYTES + pass_bytes(run.config, shapes, run.data.sequence_length, torch.bfloat16, False)
     rows = []
     for optimizer in INNER_OPTIMIZERS:
         inner = replace(run.inner, optimizer=optimizer)
@@ -90,7 +90,7 @@ def rows_of(model: str) -> list[dict[str, Any]]:
         state_bytes = sum(sum(each.values()) for each in sizes.values())
         row = {"model": model, "inner": optimizer, "bytes_per_parameter": 8 + state_bytes / count}
         for card in CARDS:
-            found = fit_state(inner, shapes, needed_bytes, card * 2**30 - TAKEN_BYTES - 4 * count, HOST_BYTES)
+            found = choose_placement(sizes, needed_bytes, card * 2**30 - TAKEN_BYTES - 4 * count, HOST_BYTES)
             moved_bytes = sum(sizes[part][name] for part, names in found.moved.items() for name in names)
             row[f"moved_gb_{card}"] = None if found.missing_bytes else moved_bytes / 1e9
         rows.append(row)

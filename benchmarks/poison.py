@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""How much do honest peers lose when a quarter of the swarm attacks the model?
+"""Measure the loss of honest peers when a quarter of the swarm attacks the model.
 
-In the simulator, which runs the daemon's own exchange and clipping, or with real daemons. The exit status is 1 where an
-attack raises the honest peers' held-out loss by more than 2 %. README.md in this folder explains the table.
+Runs in the simulator, which shares the daemon's exchange and clipping code, or with real daemons. Exits with 1 if an
+attack raises the honest peers' validation loss by more than 2 %. README.md in this folder explains the table.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ NONE, CAPPED = "none", "inflated weight, max_speed"
 
 SETTINGS = toml.merge(
     toml.parse(toml.read(ROOT / "benchmarks" / "speedup.toml"))["common"],
-    {"round_seconds": 8, "data": {"corpus": "moby-dick"}, "exchange": {"per_round": 4}},
+    {"round_seconds": 8, "data": {"corpus": "moby-dick"}, "inner": {"lr": 0.015}, "exchange": {"per_round": 4}},
 )
 
 COLUMNS = {
@@ -69,11 +69,11 @@ def main() -> None:
     """Parse, measure, print."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     names = [*(SIMULATED_ATTACKS | DAEMON_ATTACKS), *FALSE_CLAIMS]
-    parser.add_argument("--attack", action="append", choices=names, help="only this one; repeatable")
+    parser.add_argument("--attack", action="append", choices=names, help="run only this attack; repeatable")
     parser.add_argument("--rounds", type=int, default=24, help="(default: %(default)s)")
     parser.add_argument("--seed", type=int, default=0, help="(default: %(default)s)")
-    parser.add_argument("--daemons", action="store_true", help="real ones instead of the simulator; minutes an attack")
-    parser.add_argument("--unprotected", action="store_true", help="simulate peers that clip and refuse no delta")
+    parser.add_argument("--daemons", action="store_true", help="use real daemons; takes minutes per attack")
+    parser.add_argument("--unprotected", action="store_true", help="disable clipping and the loss guard")
     run_benchmark(parser, measure)
 
 
@@ -95,7 +95,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         rows[-1]["mean_change"] = mean / rows[0]["mean"] - 1
         rows[-1]["highest_change"] = highest / rows[0]["highest"] - 1
     failures = [f"{row['attack']}: {row['mean_change']:+.1%}" for row in rows if not row["mean_change"] <= MAX_INCREASE]
-    title = f"Held-out loss of {HONEST} honest peers beside {DISHONEST} dishonest ones, {options.rounds} rounds"
+    title = f"Validation loss of {HONEST} honest peers with {DISHONEST} dishonest ones, {options.rounds} rounds"
     return Report(title, COLUMNS, rows, failures=failures)
 
 
@@ -103,7 +103,7 @@ def measure(options: Namespace, folder: Path) -> Report:
 
 
 def simulate(attack: str, rounds: int, seed: int) -> list[float]:
-    """Return the held-out losses of the honest peers."""
+    """Return the validation losses of the honest peers."""
     torch.set_num_threads(1)
     dishonest = 0 if attack == NONE else DISHONEST
     settings = SETTINGS | {"rounds": rounds, "peers": HONEST + dishonest, "schedule": {"warmup_rounds": rounds / 10}}
@@ -138,6 +138,7 @@ def claim_falsely(replica: Replica, inflation: int, trains: bool) -> None:
 
 FALSE_CLAIMS = {
     "inflated weight": (1000, True),
+    "9 × weight": (9, True),  # just below the ratio from which claims are checked
     CAPPED: (1000, True),
     "free rider": (1, False),
     "inflated free rider": (1000, False),
@@ -150,7 +151,7 @@ def disable_protection() -> None:
 
 
 def send_own_weights(change: Callable[[Tensor], Tensor]) -> Attack:
-    """Return an attack that sends its own weights, changed."""
+    """Return an attack that sends a transformation of its own weights."""
     return lambda states, me, _: {name: change(x.detach()) for name, x in states[me].weights.items()}
 
 
@@ -161,7 +162,7 @@ def honest_difference(states: Sequence[State], partner: int) -> Tensors:
 
 
 def send_difference(states: Sequence[State], partner: int, difference: Tensors) -> Tensors:
-    """Return the state that is apart from the partner's by this difference."""
+    """Return the partner's weights plus a difference."""
     return {name: x.detach() + difference[name] for name, x in states[partner].weights.items()}
 
 
@@ -172,7 +173,7 @@ def flip_difference(states: Sequence[State], me: int, partner: int) -> Tensors:
 
 
 def replay_difference() -> Attack:
-    """Return an attack that sends each partner its honest difference of the fourth round for ever."""
+    """Return an attack that replays an honest difference from the fourth round."""
     recorded: dict[int, Tensors] = {}
 
     def attack(states: Sequence[State], me: int, partner: int) -> Tensors:
@@ -185,7 +186,7 @@ def replay_difference() -> Attack:
 
 
 def send_first_weights() -> Attack:
-    """Return an attack that sends the run's first weights as if they were of the current round."""
+    """Return an attack that sends the initial weights in every round."""
     first: Tensors = {}
 
     def attack(states: Sequence[State], me: int, partner: int) -> Tensors:
@@ -211,6 +212,7 @@ SIMULATED_ATTACKS: dict[str, Callable[[], Attack]] = {
     "sign-flipped model": lambda: send_own_weights(torch.neg),
     "random model": lambda: send_own_weights(lambda x: torch.randn_like(x) * x.norm() / x.numel() ** 0.5),
     "first weights": send_first_weights,
+    "ignores deltas": lambda: send_own_weights(lambda x: x),
     "sign-flipped difference": lambda: flip_difference,
     "replayed difference": replay_difference,
     "colluding": lambda: collude,
@@ -221,7 +223,7 @@ SIMULATED_ATTACKS: dict[str, Callable[[], Attack]] = {
 
 
 def train_daemons(attack: str, rounds: int, seed: int, folder: Path) -> list[float]:
-    """Do the same with daemons; the honest ones are those of `peer swarm`."""
+    """Return the validation losses of honest daemons, which are started as by `peer swarm`."""
     log(attack)
     run = local_swarm.swarm_manifest("gpt-nano", HONEST + DISHONEST, rounds, seed=seed)
     bootstrap_log = folder / "swarm" / "bootstrap" / "log.txt"

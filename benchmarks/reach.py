@@ -74,8 +74,8 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--swarm", action="store_true", help=f"{PEERS} daemons, without and with routers")
-    parser.add_argument("--rounds", type=int, default=ROUNDS, help="of the swarm (default: %(default)s)")
-    parser.add_argument("--mb", type=int, default=100, help="to send on each connection (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="swarm rounds (default: %(default)s)")
+    parser.add_argument("--mb", type=int, default=100, help="MB to send per connection (default: %(default)s)")
     run_benchmark(parser, measure)
 
 

@@ -75,7 +75,6 @@ COLUMNS = {
     "mixing": ("mixing", ".3f"),
     "dispersion": ("dispersion", ".2f"),
     "size error": ("size_error", ".1%"),
-    "stated": ("stated_error", ".1%"),
     "known after s": ("known_after_s", ".0f"),
     "forgotten after s": ("forgotten_after_s", ".0f"),
 }
@@ -86,7 +85,7 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("sizes", nargs="*", type=int, metavar="PEERS", help="sizes of swarms [100 1000 10000]")
     parser.add_argument("--seed", type=int, default=0, help="[%(default)s]")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the bytes by the size of the swarm")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="plot traffic against swarm size")
     run_benchmark(parser, measure)
 
 
@@ -188,7 +187,7 @@ class Peer:
     place: int
     speed: float
     joined_s: float
-    sample: PeerSample[Member]
+    sample: PeerSample
     swarm: SwarmSize = field(default_factory=SwarmSize)
     scores: PeerScores = field(default_factory=PeerScores)
     active: int = 0
@@ -361,7 +360,6 @@ class Swarm:
             "mixing": self._shrunk / self._shrunk_ideal,
             "dispersion": float(np.var(settled) / np.mean(settled)),
             "size_error": math.sqrt(sum(error**2 for error in sizes) / len(sizes)),
-            "stated_error": median(peer.swarm.error for peer in self._peers.values()),
             "known_after_s": median(self._known_after.values()) if self._known_after else None,
             "forgotten_after_s": max(self._forgotten_after, default=None),
         }

@@ -50,8 +50,8 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--mbit", type=float, action="append", help=f"only this rate; repeatable ({RATES_MBIT})")
-    parser.add_argument("--rounds", type=int, help=f"measured after the first one (default: {ROUNDS})")
-    parser.add_argument("--round-seconds", type=float, help=f"inner steps of each round (default: {ROUND_S:g})")
+    parser.add_argument("--rounds", type=int, help=f"rounds after the warm-up (default: {ROUNDS})")
+    parser.add_argument("--round-seconds", type=float, help=f"training time per round (default: {ROUND_S:g})")
     parser.add_argument("--quick", action="store_true", help="20 Mbit/s, two rounds of 10 s; about two minutes")
     run_benchmark(parser, measure)
 

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import sys
 import time
+import weakref
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,14 +22,16 @@ import torch
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.nn import functional
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
 from benchmarks.harness import Report, alternate, log, ratio_with_spread, run_benchmark
 from peer.daemon.config import Config
 from peer.daemon.setup import set_up_training
 from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
-from peer.lm.models.causal_lm import config_settings
-from peer.lm.placement import PeakMemory, pass_bytes
+from peer.lm.models.causal_lm import build_on_meta, config_settings
+from peer.lm.models.loss import NextTokenLoss, fuse_rms_norms
 from peer.monitoring.events import TaskInfo
 from peer.storage.home import Home
 from tests.support.local_training import LocalPeer
@@ -103,11 +107,56 @@ def plain_step(run: Manifest, backend: Backend, micro_batch: int) -> Callable[[]
     return step
 
 
+class PeakMemory(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Records the peak memory of the tensors allocated inside a `with` block in `peak_bytes`."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.peak_bytes: int = 0
+        self._bytes: int = 0
+        self._storages: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run an operation and track the memory of its outputs."""
+        inputs = {each.untyped_storage() for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)}
+        result = func(*args, **(kwargs or {}))
+        for tensor in tree_leaves(result):
+            if not isinstance(tensor, Tensor):
+                continue
+            storage = tensor.untyped_storage()
+            if storage not in inputs and storage not in self._storages:
+                self._storages.add(storage)
+                self._bytes += storage.nbytes()
+                weakref.finalize(storage, self._free, storage.nbytes())
+        self.peak_bytes = max(self.peak_bytes, self._bytes)
+        return result
+
+    def _free(self, size_bytes: int) -> None:
+        self._bytes -= size_bytes
+
+
+def trace_pass(config: dict[str, Any], sequences: int, length: int, dtype: torch.dtype, observer: Any) -> None:
+    """Run a forward and backward pass on fake tensors inside the `observer` context."""
+    model = build_on_meta(config)
+    with FakeTensorMode():
+        fakes = {
+            id(each): torch.empty(each.shape, dtype=each.dtype, requires_grad=each.requires_grad)
+            for each in (*model.parameters(), *model.buffers())
+        }
+        model = deepcopy(model, fakes)
+        fuse_rms_norms(model)
+        tokens = torch.zeros(sequences, length, dtype=torch.int64)
+        with observer:
+            with torch.autocast("cpu", dtype, enabled=dtype is not torch.float32):
+                loss = NextTokenLoss(model)(tokens, tokens)
+            loss.backward()
+
+
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--model", default="gpt-10m", help="preset that is timed (default: %(default)s)")
-    parser.add_argument("--pairs", type=int, default=5, help="steps of each (default: %(default)s)")
+    parser.add_argument("--pairs", type=int, default=5, help="steps per variant (default: %(default)s)")
     run_benchmark(parser, measure)
 
 
@@ -157,8 +206,8 @@ def trace_passes(run: Manifest) -> dict[str, Any]:
             with torch.autocast("cpu", torch.bfloat16):
                 loss = model(windows)
             loss.backward()
-    peak_bytes = pass_bytes(run.config, batch, length, torch.bfloat16)
-    return {"method": "traced, bf16", "plain_gb": memory.peak_bytes / 1e9, "gb": peak_bytes / 1e9}
+    trace_pass(run.config, batch, length, torch.bfloat16, ours := PeakMemory())
+    return {"method": "traced, bf16", "plain_gb": memory.peak_bytes / 1e9, "gb": ours.peak_bytes / 1e9}
 
 
 if __name__ == "__main__":

@@ -91,7 +91,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=30.0, help="duration of each run (default: %(default)g)")
     parser.add_argument("--every", type=float, default=15.0, help="seconds between faults (default: %(default)g)")
     parser.add_argument("--seed", type=int, default=0, help="seed of the faults (default: %(default)s)")
-    parser.add_argument("--no-calm", action="store_true", help="leave out the run without faults")
+    parser.add_argument("--no-calm", action="store_true", help="skip the run without faults")
     run_benchmark(parser, measure)
 
 

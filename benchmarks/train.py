@@ -80,7 +80,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--model", action="append", choices=tuple(STEPS), help="only this preset; repeatable")
-    parser.add_argument("--pairs", type=int, default=PAIRS, help=f"runs of each (default: {PAIRS})")
+    parser.add_argument("--pairs", type=int, default=PAIRS, help=f"runs per variant (default: {PAIRS})")
     parser.add_argument("--page", action="store_true", help="measure the dashboard's overhead instead")
     parser.add_argument("--quick", action="store_true", help="one pair of a few steps of gpt-nano, only to try it out")
     run_benchmark(parser, measure)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Do slow daemons help a fast one?
+"""Measure whether slow daemons speed up a fast one.
 
 Trains the model of speedup.toml with real `peer join` processes: one alone, then with partners at 1/8 of its speed.
 Steps are paced by sleeping, so that the peers' speeds do not depend on the cores that they share.

@@ -59,7 +59,7 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--model", default="gpt-125m", help="a preset (default: gpt-125m)")
     parser.add_argument("--mbit", type=float, action="append", help=f"only this rate; repeatable {RATES_MBIT}")
-    parser.add_argument("--rounds", type=int, default=1, help="measured after the first one (default: 1)")
+    parser.add_argument("--rounds", type=int, default=1, help="rounds after the warm-up (default: 1)")
     parser.add_argument("--round-seconds", type=float, default=120.0, help="duration of a round (default: 120)")
     run_benchmark(parser, measure)
 

@@ -15,41 +15,20 @@ from peer.net.addresses import is_loopback, parse_multiaddr
 from peer.storage.home import HOME, Home
 from peer.system.signals import run_until_signal
 
-from .help import Command, address_options, bootstrap_option, examples, option
+from .help import ADDRESSES, Command, examples, option, settings
 
 BOOTSTRAP_HOME = HOME / "bootstrap"
 BOOTSTRAP_PORT = 7700
 
 
-@click.command(
-    name="bootstrap",
-    cls=Command,
-    short_help="Run a node for peer discovery.",
-    epilog=examples(
-        "peer bootstrap",
-        "peer bootstrap --announce peer.example.org:7700",
-        "peer bootstrap --bootstrap /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW...",
-    ),
-)
-@option(
-    "--port",
-    type=int,
-    metavar="N",
-    help=f"TCP port for other peers; 0 selects a free one.  [default: {BOOTSTRAP_PORT}]",
-)
-@address_options
-@bootstrap_option
-@option(
-    "--home",
-    metavar="FOLDER",
-    help="Data directory with the node's key. The node writes its address to the file 'address' there.  "
-    f"[default: {BOOTSTRAP_HOME}]",
-)
+@click.command(name="bootstrap", cls=Command, epilog=examples("peer bootstrap --announce peer.example.org:7700"))
+@settings(*ADDRESSES)
+@option("--home", metavar="FOLDER", help=f"Data directory with the node's key.  [default: {BOOTSTRAP_HOME}]")
 def command(**flags: Any) -> None:
     """Run a node for peer discovery and relaying until Ctrl-C. It does not train.
 
-    It needs no GPU and little memory, but other peers must be able to connect to it. It prints the command with which
-    they join. One node serves any number of runs.
+    It needs no GPU and little memory, but other peers must be able to connect to it. It prints the join command for
+    peers, and writes its address to HOME/address. The default port is 7700. One node serves any number of runs.
     """
     config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT})
     with suppress(KeyboardInterrupt):
@@ -85,5 +64,5 @@ def _describe_node(best: str, others: list[str], isolated: bool) -> str:
     if _is_loopback(best):
         lines += ["These addresses are local to this machine; set a public one with --announce HOST."]
     if isolated:
-        lines += ["No other bootstrap answers; this node keeps trying."]
+        lines += ["No other bootstrap node is reachable; retrying."]
     return "\n".join(lines)

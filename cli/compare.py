@@ -1,4 +1,4 @@
-"""peer simulate compare: a grid of simulations, one table."""
+"""peer simulate compare: run a grid of simulations and compare the results."""
 
 from __future__ import annotations
 
@@ -9,16 +9,14 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-from peer.errors import ConfigError
-
 from .help import Command, examples, option
 from .main import INTERRUPTED
 
 FORMAT = """\b
 The file:
-  seeds = [0, 1, 2]              # each run is simulated with every one; default: [0]; a run may have its own
-  reference = "DiLoCo"           # compare with this run; default: the first; a run may name another for itself
-  [common]                       # for every run, unless it says otherwise
+  seeds = [0, 1, 2]              # one simulation per run and seed; default: [0]; a run can override it
+  reference = "DiLoCo"           # compare with this run; default: the first; a run can override it
+  [common]                       # defaults for every run
   model = "gpt-nano"             # or run = "manifest.toml"; also tokenizer
   peers = 8                      # also rounds, inner_steps, evaluations, graph, links, churn, non_iid
   config = { n_layer = 3 }       # overrides of the model's configuration
@@ -30,7 +28,7 @@ The file:
   label = "peerloom"
   vary = { "exchange.codec" = ["rank4-int4", "none"] }    # a run for each combination
 
-Relative paths start from the folder of the file.
+Relative paths are resolved from the file's folder.
 
 """
 
@@ -55,8 +53,13 @@ LINES = 10
     type=click.Path(path_type=Path),
     help="Folder for the results.  [default: compare-FILE]",
 )
-@option("--data", metavar="PATH", help="Corpus instead of the one under [common].")
-@option("--jobs", type=int, metavar="N", help="Parallel simulations, each on one core.  [default: number of cores]")
+@option("--data", metavar="PATH", help="Override the corpus under [common].")
+@option(
+    "--jobs",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Parallel simulations, each on one core.  [default: number of cores]",
+)
 @option("--only", multiple=True, metavar="LABEL", help="Simulate only this run; repeatable.")
 @option("--seed", "seeds", type=int, multiple=True, metavar="S", help="Simulate only with this seed; repeatable.")
 @option("--device", default="auto", metavar="NAME", help="auto, cpu, cuda, cuda:1 or mps.")
@@ -84,15 +87,13 @@ def command(
 
     grid = Grid.load(file, data)
     chosen = {(each.label, each.run.seed) for each in grid.chosen(only, seeds)}
-    if jobs is not None and jobs < 1:
-        raise ConfigError(f"jobs is {jobs}; give 1 or more")
     runner.check_grid(grid)
     folder, where = Path(f"compare-{file.stem}") if out is None else out, choose_device(device)
     every = runner.plan(grid.experiments, folder, where)
     pending = [
         job for job in every if (job.experiment.label, job.experiment.run.seed) in chosen and job.result() is None
     ]
-    click.echo(f"{len(pending)} of {len(chosen)} simulations to do; results go to '{folder}'", err=True)
+    click.echo(f"{len(pending)} of {len(chosen)} simulations pending; saving to '{folder}'", err=True)
     failures, interrupted = list[str](), False
     try:
         with Bar(Console(stderr=True), len(pending)) as bar:

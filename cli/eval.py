@@ -1,4 +1,4 @@
-"""peer eval: evaluate a model on held-out text."""
+"""peer eval: evaluate a model on validation data."""
 
 from __future__ import annotations
 
@@ -24,24 +24,19 @@ from .help import Command, checkpoint_option, examples, option
 @click.command(
     name="eval",
     cls=Command,
-    short_help="Evaluate a model on held-out text.",
+    short_help="Evaluate a model on validation data.",
     epilog=examples("peer eval", "peer eval our-model --json", "peer eval hf:openai-community/gpt2 --data ~/test.txt"),
 )
 @click.argument("model", type=click.Path(path_type=Path), required=False)
 @option("--home", type=click.Path(path_type=Path), metavar="FOLDER", help=f"Home of the peer.  [default: {HOME}]")
 @checkpoint_option
-@option(
-    "--data",
-    metavar="SOURCE",
-    help="Evaluate on this text instead; a source, as in `peer join --data`.",
-)
+@option("--data", metavar="SOURCE", help="Evaluate on this source instead; see `peer join --data`.")
 @option(
     "--tokens",
     type=click.IntRange(1),
     default=EVALUATED_TOKENS,
     metavar="N",
-    help="Number of tokens to evaluate: in windows spread evenly over a plain text, or the first ones of other data.  "
-    f"[default: {EVALUATED_TOKENS:,}]",
+    help=f"Maximum number of tokens to evaluate.  [default: {EVALUATED_TOKENS:,}]",
 )
 @option("--device", default="auto", metavar="NAME", help="auto, cpu, cuda, cuda:1 or mps.  [default: auto]")
 @option("--json", "as_json", is_flag=True, help="Print one JSON object.")
@@ -62,16 +57,13 @@ def command(
     --home to select a peer that has these files.
     """
     if model and home and not any(expand_user(model).glob("*config.json")) and not hub.is_on_hub(model):
-        raise click.UsageError("Give either MODEL or --home, unless MODEL is an exported model.")
+        raise click.UsageError("Specify either MODEL or --home, unless MODEL is an exported model.")
     model = model or home
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
-    Config.of({"device": device})  # raises for a name that cannot be one
+    Config.of({"device": device})  # validates the name
     from peer.daemon.run_data import with_validation_data
     from peer.lm.device import choose_device
-    from peer.lm.evaluation import (
-        evaluate,
-        heldout_text,
-    )  # deferred: importing torch is slow
+    from peer.lm.evaluation import evaluate, heldout_text  # deferred: importing torch is slow
     from peer.lm.export import load_model
 
     where = choose_device(device)

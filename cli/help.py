@@ -21,8 +21,8 @@ WIDTH = 100
 class Option(click.Option):
     """An option. In --help, `group` is the heading of this option and of those that follow it."""
 
-    def __init__(self, *args: Any, group: str | None = None, **settings: Any) -> None:
-        super().__init__(*args, **settings)
+    def __init__(self, *args: Any, group: str | None = None, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.group = group
 
     def process_value(self, ctx: click.Context, value: Any) -> Any:
@@ -35,12 +35,8 @@ class Option(click.Option):
 class Command(click.Command):
     """A command whose --help lists the options by group, in the order of their declaration."""
 
-    def __init__(self, *args: Any, **settings: Any) -> None:
-        settings["context_settings"] = {"max_content_width": WIDTH} | settings.get("context_settings", {})
-        super().__init__(*args, **settings)
-
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the groups, then the options without one, such as --help."""
+        """Write each group of options under its heading."""
         groups: dict[str, list[tuple[str, str]]] = {}
         heading = "Options"
         for parameter in self.get_params(ctx):
@@ -48,11 +44,9 @@ class Command(click.Command):
             if record is not None:
                 heading = getattr(parameter, "group", "Options") or heading
                 groups.setdefault(heading, []).append(record)
-        rest = groups.pop("Options", [])
-        for heading, records in [*groups.items(), ("Options", rest)]:
-            if records:
-                with formatter.section(heading):
-                    formatter.write_dl(records)
+        for heading, records in groups.items():
+            with formatter.section(heading):
+                formatter.write_dl(records)
 
 
 def refuse_empty(name: str, values: Sequence[object]) -> None:
@@ -61,9 +55,78 @@ def refuse_empty(name: str, values: Sequence[object]) -> None:
         raise ConfigError(f"{name} is empty; check for an unset shell variable")
 
 
-def option(*names: str, **settings: Any) -> Callable[[F], F]:
+def option(*names: str, **kwargs: Any) -> Callable[[F], F]:
     """Declare an option like click.option, with group=HEADING for its heading in --help."""
-    return click.option(*names, cls=Option, **settings)
+    return click.option(*names, cls=Option, **kwargs)
+
+
+SETTINGS = {
+    "Run": {
+        "--run FILE": "Manifest of the run (TOML).",
+        "--init FOLDER": "Initial weights: a folder written by transformers, or hf:OWNER/NAME on the Hugging Face Hub.",
+        "--lora RANK": "Freeze the model of --init, and train LoRA adapters of this rank, such as 16.",
+        f"--inner {'|'.join(INNER_OPTIMIZERS)}": "Inner optimizer of all peers.  [default: the run's]",
+        "--data SOURCE[@WEIGHT]": "A file, folder or glob of text, JSON, CSV, Parquet or tokens, or "
+        "hf:OWNER/NAME[:SUBSET]; may be repeated. For an existing run: your copy of its corpus, or your own data.",
+        "--tokens COUNT": "Length of a new run in tokens, such as 5B.  [default: the preset's, at most 4 epochs]",
+        "--epochs N": "Length of a new run in passes over the corpus, by all peers combined.",
+        "--duration TIME": "Length of a new run in time, such as 30min, 8h or 2d. The first limit reached ends it.",
+        "--peers N": "Start training once N peers have joined. With --data, a new run is N times as long.",
+        "--checkpoint NAME": "Checkpoint to load: latest, best, replaced, a round or a folder.  [default: latest]",
+        "--serve": "Keep serving the model to other peers after the run ends.",
+    },
+    "Network": {
+        "--bootstrap MULTIADDR": "Address of a node of the swarm; may be repeated.",
+        "--port N": "TCP port for other peers; forward it on your router if you can. 0 selects a free port.",
+        "--listen IP": "Local address to listen on.  [default: all]",
+        "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected.",
+        "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",
+        "--relay/--no-relay": "Relay for peers behind NAT, with at most a quarter of the upload limit.  [default: on]",
+        "--lan/--no-lan": "Discover peers on the local network (mDNS).  [default: on]",
+        "--guard": "Revert any delta that raises the validation loss by over 5%.  [default: test only suspicious ones]",
+    },
+    "Limits": {
+        "--max-upload RATE": "Upload limit in bit/s, such as 20Mbit or 800kbit.  [default: none]",
+        "--max-download RATE": "Download limit in bit/s.  [default: none]",
+        "--share FRACTION": "Fraction of the measured bandwidth that exchanges may use, 0.01 to 1.  [default: 0.5]",
+        "--max-disk SIZE": "Disk budget for checkpoints. The latest, the best and the last replaced one are always "
+        "kept.  [default: two full checkpoints and ten copies of the weights; 10GB for gpt-125m]",
+        "--quota SIZE": "Monthly traffic limit, such as 200GB; the peer pauses when it is reached.  [default: none]",
+        "--hours FROM-TO[,...]": "Train only during these hours (local time), such as 22:00-07:00.  [default: always]",
+        "--rounds N": "Leave after N rounds, without changing the length of the run.",
+    },
+    "This machine": {
+        "--device NAME[,...]": "cpu, cuda, cuda:1 or mps; several devices share each batch.  [default: auto]",
+        "--dtype auto|bf16|fp16|fp32": "Compute precision; trained weights are always fp32.  [default: auto]",
+        "--compile/--no-compile": "Use torch.compile, which adds a minute at startup.  [default: on NVIDIA GPUs]",
+        "--home FOLDER": f"Data directory of the peer, with its key, checkpoints and log.  [default: {HOME}]",
+    },
+    "Monitoring": {
+        "--web": "Serve the dashboard while training, as `peer web` does.",
+        "--metrics [HOST:]PORT": "Serve Prometheus metrics at http://HOST:PORT/metrics.  [default host: 127.0.0.1]",
+        "--log tensorboard|wandb[:PROJECT]": "Log metrics to HOME/tensorboard or to Weights & Biases; may be repeated.",
+        "--json": "Print events as JSON Lines.",
+    },
+}
+"""Heading → usage → help text of the options that set a field of `Config`, which converts and validates them."""
+
+REPEATABLE = ("--data", "--bootstrap", "--log")
+ADDRESSES = ("bootstrap", "port", "listen", "announce", "port_mapping")
+
+
+def settings(*names: str) -> Callable[[F], F]:
+    """Declare the options for these fields of `Config`. Without names, declare all of them under their headings."""
+
+    def declare(command: F) -> F:
+        for heading, options in reversed(SETTINGS.items()):
+            for usage, text in reversed(options.items()):
+                flag, _, metavar = usage.partition(" ")
+                kind = {"metavar": metavar, "multiple": flag in REPEATABLE} if metavar else {"is_flag": True}
+                if not names or flag.partition("/")[0].removeprefix("--").replace("-", "_") in names:
+                    command = option(flag, group=None if names else heading, default=None, help=text, **kind)(command)
+        return command
+
+    return declare
 
 
 def model_option(default: str, group: str | None = None) -> Callable[[F], F]:
@@ -72,71 +135,22 @@ def model_option(default: str, group: str | None = None) -> Callable[[F], F]:
     return option("--model", group=group, metavar="NAME|FILE", help=f"{text}  [default: {default}]")
 
 
-def length_options(command: F) -> F:
-    """Declare the options that set the length of a new run."""
-    default = "[default: the preset's, at most 4 epochs]"
-    tokens, epochs, duration = (
-        option(name, metavar=metavar, help=f"Length of a new run in {text}")
-        for name, metavar, text in (
-            ("--tokens", "COUNT", f"tokens of all peers together, such as 300M or 5B.  {default}"),
-            ("--epochs", "N", "passes of all peers together over the corpus."),
-            ("--duration", "TIME", "training time, such as 30min, 8h or 2d. Of two limits, the earlier one ends it."),
-        )
-    )
-    return tokens(epochs(duration(command)))
-
-
-def address_options(command: F) -> F:
-    """Declare the options that determine how other peers connect."""
-    listen = option("--listen", metavar="IP", help="Local address to listen on.  [default: all]")
-    announce = option(
-        "--announce",
-        metavar="HOST[:PORT]",
-        help="Address for other peers, if this machine cannot detect it: the router's public address, or a name.",
-    )
-    mapping = option(
-        "--port-mapping/--no-port-mapping",
-        default=None,
-        help="Ask the router to forward a port (UPnP) if other peers cannot connect.  [default: on]",
-    )
-    return listen(announce(mapping(command)))
-
-
 def examples(*lines: str) -> str:
     """Return an epilog with command lines, which click does not rewrap."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
 
 
 def _join_link_parts(context: click.Context, parameter: click.Parameter, parts: tuple[str, ...]) -> str | None:
-    """Return the link as one text; pasted with line breaks, it arrives as several arguments."""
+    """Reassemble a join link that line breaks have split into several arguments."""
     refuse_empty("the link", parts)
-    if files := [part for part in parts if os.path.isfile(part)]:
-        raise click.UsageError(
-            f"'{files[0]}' is a file, not a join link; to train on several, put a pattern in quotes: --data '*.txt'",
-            context,
-        )
+    if file := next(filter(os.path.isfile, parts), None):
+        raise click.UsageError(f"'{file}' is a file, not a join link; put a pattern in quotes: --data '*.txt'", context)
     return "".join(parts) or None
 
 
 link_argument = click.argument("link", nargs=-1, metavar="[LINK]", callback=_join_link_parts)
-home_option = option("--home", metavar="FOLDER", help=f"Data directory of the peer.  [default: {HOME}]")
-
-
-bootstrap_option = option(
-    "--bootstrap",
-    multiple=True,
-    metavar="MULTIADDR",
-    help="Address of a node of the swarm; may be repeated.  [default: those that the home knows]",
-)
-checkpoint_option = option(
-    "--checkpoint",
-    metavar="NAME",
-    help="latest, best, replaced, a round, or a checkpoint's folder; see `peer checkpoints`.  [default: latest]",
-)
-inner_option = option(
-    "--inner",
-    metavar="|".join(INNER_OPTIMIZERS),
-    help="Inner optimizer of all peers. For the layers, lordo keeps at most an eighth of AdamW's state, muon a half.  "
-    "[default: the run's]",
-)
+home_option = settings("home")
+bootstrap_option = settings("bootstrap")
+checkpoint_option = settings("checkpoint")
+inner_option = settings("inner")
 codec_option = option("--codec", metavar="CODEC", help="Compression: none, int4, rank4-int4, ...  [default: the run's]")

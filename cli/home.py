@@ -17,7 +17,7 @@ from peer.storage.home import HOME, Home
 from peer.units import counted, duration, size
 from peer.web.dashboard import headline, lines
 
-from .help import Command, examples, home_option, link_argument, option
+from .help import Command, home_option, link_argument, option
 
 if TYPE_CHECKING:
     from peer.storage.checkpoint import CheckpointEntry
@@ -25,16 +25,11 @@ if TYPE_CHECKING:
 COLUMNS = ("round", "age", "validation loss", "kept as", "size", "folder")
 
 
-@click.command(
-    name="status",
-    cls=Command,
-    short_help="Show what this machine's peer is doing.",
-    epilog=examples("peer status", "peer status --json", "peer status --home ~/second-peer"),
-)
+@click.command(name="status", cls=Command)
 @home_option
 @option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def status_command(home: str | None, as_json: bool) -> None:
-    """Show what this machine's peer is doing: round, loss, exchanges, traffic, and why its last exchange failed.
+    """Show what this machine's peer is doing: round, loss, exchanges and traffic.
 
     It reads the peer's event log, so it also works for a peer that has stopped, and shows the reason.
     """
@@ -42,28 +37,28 @@ def status_command(home: str | None, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(asdict(found)))
         return
-    addresses = [("address", address) for address in found.addresses]
-    addresses += [("bootstrap", address) for address in found.bootstraps]
-    if found.link:
-        addresses.append(("join with", found.invitation))
+    rows = list(lines(found))
+    if found.running:
+        rows += [("bootstrap", address) for address in found.bootstraps]
+        rows += [("join with", found.invitation)] if found.link else []
     click.echo(headline(found))
-    for label, text in [*lines(found), *(addresses if found.running else [])]:
+    for label, text in rows:
         click.echo(f"  {label:<13} {text}")
 
 
-@click.command(name="pause", cls=Command, short_help="Pause this machine's peer.")
+@click.command(name="pause", cls=Command)
 @home_option
 def pause_command(home: str | None) -> None:
-    """Make this machine's peer save a checkpoint, leave the swarm and wait until `peer resume`.
+    """Pause this machine's peer until `peer resume`.
 
-    The process keeps running, but stops computing within seconds. The pause persists across restarts.
+    It saves a checkpoint and leaves the swarm, but keeps running. The pause persists across restarts.
     """
     owner = _used_home(home)
     owner.pause()
     click.echo(f"Paused. To continue training, run: peer resume{owner.option}")
 
 
-@click.command(name="resume", cls=Command, short_help="Resume a paused peer.")
+@click.command(name="resume", cls=Command)
 @home_option
 def resume_command(home: str | None) -> None:
     """Undo `peer pause`: the peer catches up with the swarm and continues training.
@@ -73,14 +68,15 @@ def resume_command(home: str | None) -> None:
     owner = _used_home(home)
     click.echo("Resumed." if owner.resume() else "The peer was not paused.")
     if not owner.is_running:
-        click.echo(f"It is not running; {owner.start_advice}")
+        click.echo(f"The peer is not running; {owner.start_advice}")
 
 
-@click.command(name="id", cls=Command, short_help="Print this machine's peer id.")
+@click.command(name="id", cls=Command)
 @home_option
 def id_command(home: str | None) -> None:
-    """Print this machine's peer id, which the organizer of a closed run needs to invite you.
+    """Print this machine's peer id.
 
+    The organizer of a closed run needs it to invite you.
     The id is derived from the key in the home, which is created if necessary.
     """
     from peer.identity import Identity
@@ -90,12 +86,12 @@ def id_command(home: str | None) -> None:
     click.echo(Identity.load(owner.path).peer_id)
 
 
-@click.command(name="checkpoints", cls=Command, short_help="List the checkpoints that are kept.")
+@click.command(name="checkpoints", cls=Command)
 @home_option
 def checkpoints_command(home: str | None) -> None:
     """List the checkpoints of this machine's peer, most recently written first.
 
-    The option --checkpoint of other commands takes latest, best, replaced, or a round or folder from this list.
+    The --checkpoint option of other commands accepts latest, best, replaced, or a round or folder from this list.
     """
     owner = _used_home(home)
     from peer.storage import checkpoint  # deferred: importing torch is slow
@@ -119,30 +115,19 @@ def checkpoints_command(home: str | None) -> None:
         click.echo(f"Export the best with: peer export best-model --checkpoint best{owner.option}")
 
 
-@click.command(
-    name="web",
-    cls=Command,
-    short_help="Watch a peer, or a whole run, in the browser.",
-    epilog=examples("peer web", "peer web --host 0.0.0.0", "peer web peerloom:3vQB7B6MrGQZaxCuFg4oh..."),
-)
+@click.command(name="web", cls=Command)
 @link_argument
 @home_option
-@option(
-    "--host",
-    default="127.0.0.1",
-    metavar="HOST",
-    help="Address of this machine to listen on. With 0.0.0.0, other machines can open the secret URL that "
-    "is printed.  [default: 127.0.0.1]",
-)
+@option("--host", default="127.0.0.1", show_default=True, metavar="HOST", help="Local address to listen on.")
 @option("--port", type=click.IntRange(0, 65535), metavar="N", help="TCP port.  [default: 7780, or any free one]")
 def web_command(link: str | None, home: str | None, host: str, port: int | None) -> None:
-    """Serve a live dashboard of this machine's peer, with text generation and a pause button.
+    """Serve a live dashboard of this machine's peer, or of a whole run.
 
     With a join link, show that run as its peers report it; this needs no home. Ctrl-C stops the dashboard, not the
-    peer.
+    peer. With --host 0.0.0.0, other machines can open the secret URL that is printed.
     """
     if link and home:
-        raise click.UsageError("Give either LINK or --home.")
+        raise click.UsageError("Specify either LINK or --home.")
     from peer.web.server import serve_home, serve_run
 
     if link:
@@ -163,7 +148,7 @@ def _format_loss(entry: CheckpointEntry, best: CheckpointEntry | None) -> str:
 
 
 def _used_home(path: str | None) -> Home:
-    """Return a home; raises `ConfigError` if no peer was ever started there."""
+    """Open a home; raises `ConfigError` if no peer was ever started there."""
     home = Home(path or HOME).or_demo()
     home.check_trained()
     return home

@@ -19,14 +19,21 @@ from peer.system.progress import activity, heartbeat
 from peer.system.signals import exit_process
 from peer.units import counted, describe_epoch, size
 
-from .help import Command, address_options, examples, inner_option, length_options, link_argument, model_option, option
+from .help import (
+    Command,
+    examples,
+    link_argument,
+    model_option,
+    option,
+    settings,
+)
 from .main import print_messages
 
 logger = logging.getLogger("peer")
 
 
 def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
-    """Apply --forget; return the settings, and a message that lists the remembered ones, empty without any."""
+    """Apply --forget, and return the settings with a message that lists any remembered options."""
     flags, home = dict(flags), Home(flags["home"] or HOME)
     if names := [name.replace("-", "_") for name in flags.pop("forget")]:
         forget_options(home, REMEMBERED if "all" in names else names, flags["data"])
@@ -42,165 +49,25 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
 @click.command(
     name="join",
     cls=Command,
-    short_help="Join a swarm and train with it.",
     epilog=examples(
         "peer join peerloom:3vQB7B6MrGQZaxCuFg4oh...",
         "peer join --model gpt-125m",
         "peer join --model gpt-125m --bootstrap /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW...",
-        "peer join --model gpt-125m --inner lordo",
-        "peer join --init hf:HuggingFaceTB/SmolLM2-135M --data ~/texts --epochs 2",
-        "peer join --init hf:HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --lora 16",
+        "peer join --init hf:HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --lora 16 --peers 3",
         "peer join --run our-run.toml --data ~/texts --device cuda:1",
     ),
 )
 @link_argument
 @model_option(MODEL, group="Run")
-@option("--run", metavar="FILE", help="Manifest of the run (TOML), from its organizer.")
-@option(
-    "--init",
-    metavar="FOLDER",
-    help="Start from the weights in this folder, written by transformers (model.safetensors, config.json, "
-    "tokenizer.json), or from hf:OWNER/NAME on the Hugging Face hub, instead of random ones; this makes another run. "
-    "With --run: the initial weights of that run, which otherwise come from another peer.",
-)
-@option(
-    "--lora",
-    metavar="RANK",
-    help="Freeze the model of --init, and train LoRA adapters of this rank, such as 16, for 3 epochs by default.",
-)
-@inner_option
-@option(
-    "--data",
-    multiple=True,
-    metavar="SOURCE[@WEIGHT]",
-    help="A file, folder or glob of text, JSON, CSV, Parquet or tokens, or hf:OWNER/NAME[:SUBSET] on the "
-    "Hugging Face hub; may be repeated, with weights. Starts a run of your own on this data. With a join link, a "
-    "signed manifest or a home that has a run: your copy of that run's corpus, or other data to train on.",
-)
-@length_options
-@option(
-    "--rounds",
-    type=int,
-    metavar="N",
-    help="Leave after N rounds; the length of the run stays the same.  [default: at the end of the run]",
-)
-@option(
-    "--checkpoint",
-    metavar="NAME",
-    help="Continue from this checkpoint: best, replaced, a round or a folder; see `peer checkpoints`. Other peers "
-    "follow if its validation loss is lower than theirs.  [default: latest]",
-)
-@option(
-    "--serve",
-    is_flag=True,
-    default=None,
-    help="Keep serving the model to other peers after the run ends.",
-)
-@option(
-    "--bootstrap",
-    group="Network",
-    multiple=True,
-    metavar="MULTIADDR",
-    help="Address of a node of the swarm; may be repeated. If none answers, this peer starts a new swarm and prints "
-    "the command with which others join.",
-)
-@option(
-    "--port",
-    type=int,
-    metavar="N",
-    help="TCP port for other peers; forward it on your router if you can.  [default: any free one]",
-)
-@address_options
-@option(
-    "--relay/--no-relay",
-    default=None,
-    help="Relay traffic between peers behind NAT, if this one can be dialled; at most a quarter of the upload "
-    "limit.  [default: --relay]",
-)
-@option(
-    "--lan/--no-lan",
-    default=None,
-    help="Discover peers on the local network automatically (mDNS).  [default: on]",
-)
-@option(
-    "--max-upload",
-    group="Limits",
-    metavar="RATE",
-    help="Upload limit in bit/s, such as 20Mbit or 800kbit.  [default: none]",
-)
-@option("--max-download", metavar="RATE", help="Download limit.  [default: none]")
-@option(
-    "--share",
-    type=float,
-    metavar="PART",
-    help=f"Share of the measured bandwidth that exchanges may use, 0.01 to 1.  [default: {Config.share}]",
-)
-@option(
-    "--max-disk",
-    metavar="SIZE",
-    help="Disk budget of the checkpoints, such as 20GB. The latest, the best and the last replaced one are always "
-    "kept.  [default: two full checkpoints and ten copies of the weights; 10GB for gpt-125m]",
-)
-@option(
-    "--quota",
-    metavar="SIZE",
-    help="Monthly traffic limit, such as 200GB; the peer pauses when it is reached.  [default: unlimited]",
-)
-@option(
-    "--hours",
-    metavar="FROM-TO[,...]",
-    help="Train only during these hours (local time), such as 22:00-07:00.  [default: always]",
-)
-@option(
-    "--guard",
-    is_flag=True,
-    default=None,
-    group="Network",
-    help="Test every delta on the validation set, and revert it if the loss rises by over 5 %; this costs two forward "
-    "passes over 8 sequences per exchange.  [default: only unusually large deltas, and all after a jump of the loss]",
-)
-@option(
-    "--device",
-    group="This machine",
-    metavar="NAME[,...]",
-    help="auto, cpu, cuda, cuda:1 or mps; several, such as cuda:0,cuda:1, share each batch.  [default: auto]",
-)
-@option(
-    "--dtype",
-    metavar="auto|bf16|fp16|fp32",
-    help="Precision of the computation; weights are always fp32.  [default: auto, the fastest on this device]",
-)
-@option(
-    "--compile/--no-compile",
-    default=None,
-    help="Use torch.compile, which takes a minute at the start.  [default: on NVIDIA GPUs]",
-)
-@option(
-    "--home",
-    metavar="FOLDER",
-    help="Data directory with this peer's key, checkpoints and log; each daemon needs its own. The file config.toml in "
-    f"it can set options, such as: port = 7700  [default: {HOME}]",
-)
+@settings()
 @option(
     "--forget",
+    group="Options",
     multiple=True,
     type=click.Choice([*(name.replace("_", "-") for name in REMEMBERED), "all"]),
     metavar="NAME|all",
     help="Unset an option that the home remembers from earlier starts, such as hours or data; may be repeated.",
 )
-@option("--web", is_flag=True, default=None, help="Show the peer in the browser, as `peer web` does, while it runs.")
-@option(
-    "--metrics",
-    metavar="[HOST:]PORT",
-    help="Serve Prometheus metrics at http://127.0.0.1:PORT/metrics, or at another address of this machine.",
-)
-@option(
-    "--log",
-    multiple=True,
-    metavar="tensorboard|wandb[:PROJECT]",
-    help="Log loss, speed and more to tensorboard/ in the home, or to Weights & Biases; may be repeated.",
-)
-@option("--json", is_flag=True, default=None, help="Print events as JSON Lines.")
 @activity("connecting to the swarm")
 def command(**flags: Any) -> None:
     """Join a swarm and train a model with it, until the run ends or Ctrl-C.
@@ -210,7 +77,8 @@ def command(**flags: Any) -> None:
 
     A new peer first downloads the current state from another one. Training continues when no other peer can be reached.
     Ctrl-C saves a checkpoint and leaves; the same command resumes from there. The home remembers the run, the data,
-    the limits, and the network and device options, so `peer join` alone resumes, too.
+    the limits, and the network and device options, so `peer join` alone resumes, too. Options can also be set in
+    HOME/config.toml. Each daemon needs its own home.
     """
     config, reused = load_config(flags)
     printer = Printer(sys.stdout)

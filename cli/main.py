@@ -18,21 +18,19 @@ from peer import __version__
 from peer.errors import PeerError, Unreachable
 from peer.system.progress import heartbeat
 from peer.system.signals import Interrupts, exit_process, has_worker_threads, interrupt_main_thread
-from peer.system.toml import nearest
 
 from .help import WIDTH
 
 HOME_COMMANDS = ("status", "web", "pause", "resume", "checkpoints", "id")
 """Defined as `NAME_command` in the module `home`. Every other command is `command` in the module of its name."""
+MODEL_COMMANDS = ("export", "eval", "generate")
 COMMANDS = (
     "join",
     "top",
     *HOME_COMMANDS,
     "doctor",
     "service",
-    "export",
-    "eval",
-    "generate",
+    *MODEL_COMMANDS,
     "bootstrap",
     "run",
     "swarm",
@@ -55,21 +53,12 @@ class Commands(click.Group):
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import one subcommand; None if there is none of that name."""
+        """Import a subcommand, or return None if the name is unknown."""
         if cmd_name not in COMMANDS:
             return None
         module, name = ("home", f"{cmd_name}_command") if cmd_name in HOME_COMMANDS else (cmd_name, "command")
         command: click.Command = getattr(import_module(f".{module}", __package__), name)
         return command
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Resolve a subcommand, suggesting the closest match for an unknown name."""
-        word = args[0]
-        if word not in COMMANDS and not word.startswith("-"):
-            raise click.UsageError(f"There is no command '{word}'; did you mean '{nearest(word, COMMANDS)}'?", ctx)
-        return super().resolve_command(ctx, args)
 
 
 @click.group(name="peer", cls=Commands, context_settings={"max_content_width": WIDTH})
@@ -79,7 +68,7 @@ def group() -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run `peer` and exit: 0, 2 for a wrong command line, or one of the statuses above."""
+    """Run `peer`. The exit status is 0, 2 for a usage error, or one of the constants above."""
     limit_openmp_spinning(os.environ)
     print_messages(_print_message)
     if isinstance(sys.stdout, io.TextIOWrapper):  # unencodable characters must not stop training

@@ -1,4 +1,4 @@
-"""peer run: create a run, and steer it with amendments."""
+"""peer run: create a run and manage it with amendments."""
 
 from __future__ import annotations
 
@@ -26,17 +26,7 @@ from peer.storage.home import Home
 from peer.system.progress import activity
 from peer.units import counted
 
-from .help import (
-    WIDTH,
-    Command,
-    bootstrap_option,
-    examples,
-    home_option,
-    inner_option,
-    length_options,
-    model_option,
-    option,
-)
+from .help import Command, examples, model_option, option, settings
 
 logger = logging.getLogger("peer")
 
@@ -45,48 +35,23 @@ if TYPE_CHECKING:
     from peer.run import Run
 
 
-def _options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Declare the options that name a run and its bootstrap nodes."""
-    run_option = option("--run", metavar="FILE", help="Manifest of the run.  [default: the home's]")
-    return home_option(run_option(bootstrap_option(command)))
+_options = settings("run", "bootstrap", "home")
 
 
-@click.group(
-    name="run",
-    short_help="Create and manage a run as its organizer.",
-    context_settings={"max_content_width": WIDTH},
-    epilog=examples(
-        "peer run new our-run.toml --model gpt-125m",
-        "peer run new our-run.toml --closed",
-        "peer run invite hh7sxabtq3kzn5c2vw4yjd6m7pe3rua2",
-        "peer run amend --finish-in 100",
-        "peer run rollback best --lr 3e-4",
-    ),
-)
+@click.group(name="run")
 def command() -> None:
-    """Create a run, change its schedule, roll it back, and decide which peers may take part."""
+    """Create and manage a run as its organizer.
+
+    Without --run, the commands apply to the run of the home.
+    """
 
 
-@command.command(
-    name="new",
-    cls=Command,
-    short_help="Write the manifest of a new run.",
-    epilog=examples(
-        "peer run new our-run.toml --model gpt-125m --data hf:allenai/c4:en", "peer run new b.toml --run a.toml"
-    ),
-)
+@command.command(name="new", cls=Command, epilog=examples("peer run new our-run.toml --data hf:allenai/c4:en"))
 @click.argument("file", type=click.Path(path_type=Path))
 @model_option(MODEL)
-@inner_option
-@option("--init", metavar="FOLDER", help="Initial weights, as for peer join.")
-@option("--lora", metavar="RANK", help="Train LoRA adapters of this rank, as for peer join.")
-@option("--run", metavar="FILE", help="Manifest to start from, instead of a preset.")
-@option("--data", multiple=True, metavar="SOURCE[@WEIGHT]", help="Corpus of all peers, as for peer join.")
-@length_options
+@settings("run", "init", "lora", "inner", "data", "tokens", "epochs", "duration", "peers", "bootstrap", "home")
 @option("--name", metavar="NAME", help="Name of the run.  [default: the model's]")
 @option("--closed", is_flag=True, help="Admit only peers that you invite.")
-@option("--bootstrap", multiple=True, metavar="MULTIADDR", help="Address of a node of the swarm, for the join link.")
-@home_option
 @activity("creating the run")
 def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **flags: Any) -> None:
     """Write the manifest of a new run to FILE, signed with your organizer key.
@@ -117,7 +82,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     access = "only for peers that you invite" if run.closed else "open to all peers but those you block"
     click.echo(f"Wrote '{file}': run {run.run_id} ({run.name}), {access}.")
     click.echo(f"It {Amendment().describe_end(run.rounds, run.tokens)}.")
-    click.echo(f"Your organizer's key is '{home.organizer_key}'; keep a copy, and keep it secret.")
+    click.echo(f"Your organizer key is '{home.organizer_key}'; keep a copy, and keep it secret.")
     where = "".join(f" --bootstrap {address}" for address in config.bootstrap)
     where += f" --init {shlex.quote((run.lora and run.lora.base) or str(config.init))}" if config.init else ""
     click.echo(f"Start it:   peer join --run {shlex.quote(str(file))}{where}{home.option}")
@@ -129,7 +94,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
 
 @contextmanager
 def _new_file(path: Path) -> Iterator[TextIO]:
-    """Create a file, which must not exist; it is removed again if the body fails."""
+    """Create a new file, and remove it if the block raises an exception."""
     try:
         with path.open("x", encoding="utf-8") as file, ExitStack() as undo:
             undo.callback(path.unlink)
@@ -139,17 +104,13 @@ def _new_file(path: Path) -> Iterator[TextIO]:
     except FileExistsError as error:
         raise ConfigError(f"'{path}' already exists; choose a new file name") from error
     except OSError as error:
-        raise ConfigError(f"cannot write '{path}': {error.strerror}; give the name of another file") from error
+        raise ConfigError(f"cannot write '{path}': {error.strerror}; choose another file name") from error
 
 
-_start_over = option(
-    "--start-over",
-    is_flag=True,
-    help="Discard earlier amendments, if neither the home nor a peer has them.",
-)
+_start_over = option("--start-over", is_flag=True, help="Discard earlier amendments if they cannot be found.")
 
 
-@command.command(name="invite", cls=Command, short_help="Admit peers.")
+@command.command(name="invite", cls=Command)
 @click.argument("peers", nargs=-1, required=True, metavar="PEER-ID...")
 @_start_over
 @_options
@@ -161,12 +122,12 @@ def invite(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
     _change_access(flags, peers, True, start_over)
 
 
-@command.command(name="block", cls=Command, short_help="Exclude peers.")
+@command.command(name="block", cls=Command)
 @click.argument("peers", nargs=-1, required=True, metavar="PEER-ID...")
 @_start_over
 @_options
 def block(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
-    """Exclude peers: within a minute the others refuse them, and they stop training.
+    """Block peers. Within a minute, they are excluded and stop training.
 
     For a connected peer the first 8 characters of its id are enough.
     """
@@ -174,17 +135,10 @@ def block(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
 
 
 _lr = option("--lr", type=float, metavar="RATE", help="New peak learning rate; the schedule scales it as before.")
-_finish_in = option(
-    "--finish-in", type=int, metavar="ROUNDS", help="Decay the learning rate over this many rounds, then end the run."
-)
+_finish_in = option("--finish-in", type=int, metavar="ROUNDS", help="Decay the learning rate, then end the run.")
 
 
-@command.command(
-    name="amend",
-    cls=Command,
-    short_help="Change the length or the learning rate.",
-    epilog=examples("peer run amend --rounds 8000", "peer run amend --lr 3e-4", "peer run amend --finish-in 100"),
-)
+@command.command(name="amend", cls=Command, epilog=examples("peer run amend --finish-in 100"))
 @option("--rounds", type=int, metavar="TOTAL", help="New length in rounds; replaces all other limits.")
 @option("--tokens", metavar="TOTAL", help="New length in tokens, such as 10B; replaces all other limits.")
 @_lr
@@ -200,7 +154,7 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
     tokens = Config.of({"tokens": flags.pop("tokens")}).tokens
     lengths = sum(map(bool, (rounds, tokens, finish_in)))
     if lengths > 1 or not (lengths or lr):
-        raise ConfigError("give --lr, or one of --rounds, --tokens and --finish-in")
+        raise ConfigError("specify --lr, or one of --rounds, --tokens and --finish-in")
     from peer.membership import organizer
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
@@ -220,20 +174,16 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
     _publish(flags, revise, start_over)
 
 
-@command.command(
-    name="rollback",
-    cls=Command,
-    short_help="Return all peers to a checkpoint.",
-    epilog=examples("peer run rollback best --lr 3e-4", "peer run rollback 1200 --finish-in 100"),
-)
+@command.command(name="rollback", cls=Command, epilog=examples("peer run rollback best --lr 3e-4"))
 @click.argument("name", metavar="CHECKPOINT")
 @_lr
 @_finish_in
 @_start_over
 @_options
 def rollback(name: str, lr: float | None, finish_in: int | None, start_over: bool, **flags: Any) -> None:
-    """Make all peers continue from a checkpoint of this home: best, latest, a round, or a checkpoint's folder.
+    """Roll all peers back to a checkpoint of this home.
 
+    CHECKPOINT is best, latest, a round or a folder.
     This home's peer must be running, because the other peers download the weights from it.
     """
     _check_ranges(None, lr, finish_in)
@@ -251,10 +201,10 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
     _publish(flags, revise, start_over, needs_own_peer=True)
 
 
-@command.command(name="show", cls=Command, short_help="Show the amendment in force, and list the peers.")
+@command.command(name="show", cls=Command)
 @_options
 def show(**flags: Any) -> None:
-    """Show the run's length, learning rate and latest rollback, and the connected, invited and blocked peers."""
+    """Show the current amendment, and the connected, invited and blocked peers."""
     run, home, bootstraps = _resolve_run(flags)
     from peer.net.network import ClientOptions, client_session
 
@@ -268,7 +218,7 @@ def show(**flags: Any) -> None:
         found = client_session(ClientOptions(bootstraps), work)
     else:
         found = []
-        logger.info("no node of the swarm is known yet, so this is the amendment in this home")
+        logger.info("no node of the swarm is known yet; showing the local amendment")
     kind = "closed" if run.closed else "open"
     click.echo(f"run {run.run_id} ({run.name}), {kind}; {counted(len(found), 'peer')} connected")
     click.echo(store.current.describe(run.rounds, run.tokens))
@@ -282,30 +232,24 @@ def show(**flags: Any) -> None:
 
 
 def _check_ranges(rounds: int | None, lr: float | None, finish_in: int | None) -> None:
-
     for flag, value, low, high in (
         ("--rounds", rounds, 1, MAX_ROUNDS),
         ("--lr", lr, MIN_LR, MAX_LR),
         ("--finish-in", finish_in, 1, MAX_ROUNDS),
     ):
         if value is not None and not low <= value <= high:
-            raise ConfigError(f"{flag} is {value}; give a number from {low} to {high}")
+            raise ConfigError(f"{flag} is {value}; expected a number from {low} to {high}")
 
 
 def _change_access(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, start_over: bool) -> None:
     """Invite or block peers."""
-    from peer.membership.organizer import SHORT_ID, own_peer_id, resolve_peer_id, with_access
+    from peer.membership.organizer import own_peer_id, resolve_peer_id, with_access
 
     def revise(run: Run, home: Home, old: Amendment, members: Sequence[Member]) -> Amendment:
         connected = {member.peer_id for member in members}
         ids = {resolve_peer_id(peer, connected | old.access.peers) for peer in peers}
         if not invite and own_peer_id(home) in ids:
             raise ConfigError(f"that is this home's own peer; stop it instead, or run: peer pause{home.option}")
-        for peer in sorted(ids):
-            if (old.access.check(peer, run.closed) is None) == invite:
-                logger.info(f"peer {peer[:SHORT_ID]} {'may' if invite else 'may not'} take part already")
-            elif connected and not invite and peer not in connected:
-                logger.info(f"peer {peer[:SHORT_ID]} is not connected; see: peer run show{home.option}")
         return with_access(old, run, ids, invite)
 
     _publish(flags, revise, start_over, f"{counted(len(set(peers)), 'peer')} {'invited' if invite else 'blocked'}")
@@ -337,8 +281,8 @@ def _publish(
             click.echo(f"The early finish at round {old.decay.end} is cancelled.")
         if not confirmed:
             click.echo(
-                "No other peer was reached, so this builds on the amendment in this home. If the run was amended "
-                "from another home since, only one of the two will hold; check again when peers are online."
+                "No other peer was reached, so this change extends the local amendment. If the run was amended "
+                "from another home since, only one change will apply; check again when peers are online."
             )
 
     async def work(network: Network) -> bool:
@@ -367,7 +311,7 @@ def _resolve_run(flags: dict[str, Any]) -> tuple[Run, Home, list[str]]:
     config = Config.load(flags)
     if config.run is None:
         raise ConfigError(
-            f"no run is in home '{config.home}'; name its manifest with --run, or another folder with --home"
+            f"home '{config.home}' has no run; specify a manifest with --run, or another folder with --home"
         )
     from peer.lm.manifest import load_run
 

@@ -20,7 +20,7 @@ from .help import Command, codec_option, examples, inner_option, model_option, o
 from .main import INTERRUPTED
 
 ALGORITHMS = {
-    "peerloom": "The daemon's: pairwise gossip averaging concurrently with training, Nesterov momentum.",
+    "peerloom": "Asynchronous pairwise gossip averaging with Nesterov momentum, as in `peer join`.",
     "gasloc": "As published: averages results with one or two partners after each round, η 0.8, γ 0.7.",
     "diloco": "All-reduce of local updates after each round, Nesterov momentum, η 0.7, γ 0.9.",
     "dadam": "Decentralized Adam: averages the weights from before the round, without momentum.",
@@ -75,7 +75,7 @@ class Simulate(Command, click.Group):
     help=f"Topology of gasloc and dadam: {', '.join(GRAPHS)}.  [default: one-peer]",
 )
 @model_option("gpt-nano", group="What is trained")
-@option("--run", metavar="FILE", help="A run's manifest (TOML) in place of a preset.")
+@option("--run", metavar="FILE", help="Run manifest (TOML) to use instead of a preset.")
 @option(
     "--data",
     metavar="PATH",
@@ -160,7 +160,7 @@ def _simulate(device: str, out: Path | None, json: bool, **flags: Any) -> None:
     runner.check(experiment)
     corpus = load_corpus(experiment)
     simulation, rounds = Simulation(experiment, corpus, choose_device(device)), experiment.run.rounds
-    click.echo(f"{experiment.peers} peers, {experiment.algorithm}, {rounds} rounds; results go to '{out}'", err=True)
+    click.echo(f"{experiment.peers} peers, {experiment.algorithm}, {rounds} rounds; saving to '{out}'", err=True)
     with Interrupts(_interrupted) as interrupts, Bar(Console(stderr=True), rounds) as bar:
         result = simulation.run(
             save=lambda result: results.write(out / results.FILE, result),
@@ -197,12 +197,12 @@ def _folder(out: Path | None, name: str) -> Path:
             number += 1
         return Path(name if number == 1 else f"{name}-{number}")
     if out.is_dir() and any(out.iterdir()):
-        raise ConfigError(f"folder '{out}' is not empty; pass --out a new folder")
+        raise ConfigError(f"folder '{out}' is not empty; specify a new folder with --out")
     return out
 
 
 def _interrupted(count: int) -> None:
     if count > 1:
         raise KeyboardInterrupt
-    # Not through Python's standard error, which may be in the middle of a write.
+    # Bypass sys.stderr, which may be in the middle of a write.
     os.write(2, b"ending after this round; once more to end at once\n")

@@ -1,4 +1,4 @@
-# A swarm on this machine: a bootstrap node, peers, one with a slow uplink. docs/compose.md says how to use it.
+# A swarm on this machine: a bootstrap node, peers, one with a slow uplink. See docs/compose.md.
 #
 #   docker compose up --build --scale peer=4
 #   docker compose --profile watch up --build        with Prometheus and Grafana, http://localhost:3000

@@ -1,4 +1,4 @@
-# The peers on NVIDIA GPUs, over compose.yaml; the host needs NVIDIA's driver and container toolkit.
+# Overrides compose.yaml to use NVIDIA GPUs; the host needs NVIDIA's driver and container toolkit.
 #
 #   docker compose -f compose.yaml -f cuda.yaml up --build
 

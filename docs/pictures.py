@@ -1,6 +1,6 @@
-"""Take the pictures of docs/pictures/ of a swarm on this machine: `python docs/pictures.py`, in some minutes.
+"""Regenerate the screenshots in docs/pictures/: `python docs/pictures.py`. This takes a few minutes.
 
-Three peers train a small model on Moby Dick. One of them is photographed in the browser, and in `peer top`.
+Three peers train a small model on Moby Dick. The screenshots show the dashboard and `peer top` of one of them.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ def main() -> None:
         swarm.join("ben")
         swarm.join("cleo")
         home = Home(swarm.folder / "anna")
-        with closing(HomeReader(home)) as reader:
-            swarm.until(lambda: "the page is at" in swarm.log("anna"), 3600)
-            swarm.until(lambda: reader.read().round >= TAKEN_AT, 3600)
-            photograph_page(re.findall(r"the page is at (\S+)", swarm.log("anna"))[0])
-            photograph_top(home, reader)
+        reader = HomeReader(home)
+        swarm.until(lambda: "the page is at" in swarm.log("anna"), 3600)
+        swarm.until(lambda: reader.read().round >= TAKEN_AT, 3600)
+        photograph_page(re.findall(r"the page is at (\S+)", swarm.log("anna"))[0])
+        photograph_top(home, reader)
 
 
 def photograph_page(address: str) -> None:
@@ -57,7 +57,7 @@ def photograph_page(address: str) -> None:
         for name, dark in (("page", False), ("page-dark", True)):
             set_screen(browser, SCREEN, dark, scale=1.5)
             browser.get(address)
-            time.sleep(3)  # until the figures have come
+            time.sleep(3)  # wait for the page to load its data
             browser.save_screenshot(str(OUT / f"{name}.png"))
 
 
@@ -65,7 +65,7 @@ def photograph_top(home: Home, reader: HomeReader) -> None:
     """Write what `peer top` shows as SVG, without the font that it would load from elsewhere."""
     with open(os.devnull, "w") as nowhere:
         console = Console(record=True, width=110, file=nowhere, force_terminal=True, highlight=False)
-        console.print(screen(reader.read(), member_list.read(home.swarm), time.time(), 40, reader.loss.points))
+        console.print(screen(reader.read(), member_list.read(home.swarm), time.time(), reader.loss.points))
     picture = console.export_svg(title="peer top")
     (OUT / "top.svg").write_text(re.sub(r"@font-face \{.*?\}\s*", "", picture, flags=re.DOTALL))
 

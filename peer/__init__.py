@@ -16,7 +16,7 @@ The public names are imported on first use, so ``import peer`` loads neither tor
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 _MODULES = {
     "Run": "peer.run",

@@ -1,8 +1,8 @@
 """Exception hierarchy, and `Refusal` for expected rejections.
 
     PeerError
-    ├── ConfigError     something you can fix; the message says how
-    ├── ProtocolError   the partner broke the rules of the wire contract
+    ├── ConfigError     invalid input; the message suggests a fix
+    ├── ProtocolError   the partner violated the wire protocol
     └── Unreachable     a lost connection, or a peer that is silent or dead
 
 Checks return a `Refusal` instead of raising. A declined or failed exchange is logged as a `peer.monitoring.events.Skip`
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 _REASONS = """
     address alone backoff banned blocked budget busy checksum codec collision diverged finished gpu harmful hours
-    identity in-doubt init-hash lag late lost malformed non-finite out-of-order oversized paused proportion protocol
+    identity in-doubt init-hash lag late lost malformed no-gain non-finite oversized paused proportion protocol
     quality quota replayed rollback run self shapes silent starting state-sync stopping too-many truncated uninvited
     unreachable
 """

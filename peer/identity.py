@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import os
 import secrets
 import warnings
 from contextlib import suppress
@@ -36,7 +35,6 @@ from peer.errors import ConfigError, ProtocolError
 from peer.system import files
 
 FILE_NAME = "identity.key"
-PUBLIC_KEY_BYTES = 32
 SIGNATURE_BYTES = 64
 
 
@@ -70,7 +68,12 @@ class Identity:
     @classmethod
     def _create(cls, path: Path) -> Identity:
         identity = cls.generate()
-        write_secret(path, identity._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        pem = identity._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            files.write_atomically(path, pem, private=True)
+        except OSError as error:
+            raise ConfigError(f"cannot write {path}: {error.strerror}; choose another folder with --home") from error
         return identity
 
     @classmethod
@@ -82,6 +85,11 @@ class Identity:
         """Return the 64-byte signature of the payload."""
         return self._key.sign(payload)
 
+    def dht_key(self) -> bytes:
+        """Derive the key of this peer's DHT node, as libp2p's PrivateKey message."""
+        seed = hashlib.sha256(b"peerloom dht key\0" + self._key.private_bytes_raw()).digest()
+        return b"\x08\x01\x12\x40" + seed + Identity(seed).public_key  # type Ed25519, 64 bytes
+
     def certify(self, builder: x509.CertificateBuilder) -> x509.Certificate:
         """Return a certificate, signed with this key."""
         return builder.sign(self._key, None)
@@ -89,11 +97,9 @@ class Identity:
 
 def verify(public_key: bytes, payload: bytes, signature: bytes) -> bool:
     """Return whether a signature is valid; invalid keys and lengths give False, not an error."""
-    if len(public_key) != PUBLIC_KEY_BYTES or len(signature) != SIGNATURE_BYTES:
-        return False
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, payload)
-    except InvalidSignature:
+    except (InvalidSignature, ValueError):
         return False
     return True
 
@@ -101,15 +107,6 @@ def verify(public_key: bytes, payload: bytes, signature: bytes) -> bool:
 def peer_id_of(public_key: bytes) -> str:
     """Return the first 20 bytes of the key's SHA-256 in lower-case base32, 32 characters."""
     return base64.b32encode(hashlib.sha256(public_key).digest()[:20]).decode().lower()
-
-
-def write_secret(path: Path, data: bytes) -> None:
-    """Write a file that only its owner can read, and its folder if there is none; raises `ConfigError`."""
-    try:
-        os.makedirs(path.parent, exist_ok=True)
-        files.write_atomically(path, data, private=True)
-    except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror}; choose another folder with --home") from error
 
 
 # ---------------------------------------------------------------- TLS certificates

@@ -1,4 +1,4 @@
-"""The wrapper that makes a torch optimizer take part in a swarm."""
+"""A torch optimizer wrapper for training in a swarm."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ class Progress:
     """A snapshot of a peer's progress. Work is counted in `Run.unit`.
 
     Attributes:
-        round: Outer steps done.
+        round: Completed outer steps.
         rounds: The round at which the run ends at the latest.
         fraction: Completed part of the current round, from 0 to 1.
         steps: Inner steps of the current round.
         round_s: Duration of a round in seconds.
         step_s: Typical duration of an inner step in seconds; 0 before the first.
-        work: Estimated work of all peers together since the run began.
+        work: Estimated work of all peers combined since the run began.
         budget: The work after which the run ends, if it has such a limit.
         work_per_s: This peer's speed.
         others_per_s: Combined speed of the other peers.
@@ -79,7 +79,7 @@ class Optimizer(torch.optim.Optimizer):
         eval_fn: Returns the model's validation loss, or yields one loss per batch. It runs in eval mode without
             gradients. With it, a trained model is only replaced by one that is measured to be no worse, the best
             checkpoint is kept, and suspicious deltas are checked. Without it, claims of progress are trusted. If all
-            peers use the same data, name it by an attribute ``eval_fn.dataset``, so that they compare their losses.
+            peers use the same data, identify it by setting ``eval_fn.dataset``, so that they compare their losses.
         offload: Keep the outer optimizer's two copies of the parameters on the CPU.
         share_frozen: Include frozen parameters in checkpoints and downloads. Turn it off if every peer loads the same
             ones itself, such as the base model of a LoRA adapter. They are not verified then.
@@ -129,7 +129,7 @@ class Optimizer(torch.optim.Optimizer):
         Args:
             closure: Passed to the wrapped optimizer.
             loss: The batch's training loss, for `peer status` and for detecting divergence.
-            work: Size of the batch in `Run.unit`. Give it if peers use different batch sizes.
+            work: Size of the batch in `Run.unit`. Required if peers use different batch sizes.
 
         Returns:
             The result of the wrapped optimizer's step.
@@ -253,7 +253,7 @@ class Optimizer(torch.optim.Optimizer):
         return not vars(self).get("found_inf")
 
     def _capture_state(self) -> State:
-        """Return everything that a checkpoint holds, without copying tensors."""
+        """Return the complete checkpoint state, without copying tensors."""
         state = self._replica.state
         for other in self._registered.values():
             if isinstance(other, torch.optim.Optimizer):  # or it would spoil the weights again after a recovery

@@ -36,7 +36,7 @@ SIGNED_PREFIX = b"peerloom run v1\0"
 """Precedes the run in the signed bytes, so that a signature over anything else is never valid for a run."""
 
 OMITTED: dict[str, Any] = {"init_hash": "", "organizer": "", "signature": "", "closed": False, "task": {}}
-"""Keys that a file omits if they have these values."""
+"""Default values that are omitted when writing a file."""
 
 RESTRICTED = "restricted/"
 """Attachments whose names start with this are served only to peers that the access list admits."""
@@ -52,13 +52,15 @@ class ExchangeConfig:
     """Settings of pairwise averaging; section [exchange] of a manifest.
 
     Attributes:
-        per_round: Target number of exchanges per peer and round. A slow connection affords fewer.
-        codec: Compression of the deltas; "auto" picks the most accurate one that the connection affords.
+        per_round: Target number of exchanges per peer and round. Reduced on slow connections.
+        codec: Compression of the deltas; "auto" picks the most accurate one that the bandwidth allows.
         max_lag: Largest difference between the rounds of two partners.
         equal_weights: Count all peers equally in averages, instead of by their work. Use it if slow peers hold data
             that fast ones lack.
         max_speed: Work per second above which a claim adds no weight. In an open run, set it to the speed of the
-            fastest expected device, so that a liar counts as one of those.
+            fastest expected device, which limits the effect of false claims.
+        non_iid: Peers train and validate on different data, so honest deltas may raise a peer's own loss. Deltas are
+            then still clipped, but only tested on the validation set by peers that set ``guard``.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 8
@@ -66,6 +68,7 @@ class ExchangeConfig:
     max_lag: Annotated[int, Field(ge=0, le=10**6)] = 5
     equal_weights: bool = False
     max_speed: Annotated[float, Field(ge=1e-6, le=1e15)] | None = None
+    non_iid: bool = False
 
     def work_weight(self, work_per_s: float) -> float:
         """Return the weight in averages of a peer that claims this speed."""
@@ -82,7 +85,8 @@ class Run:
         round_seconds: Duration of a round. Each peer takes as many inner steps as it can in this time.
         inner_steps: Inner steps per round, instead of `round_seconds`. Only suitable for peers of equal speed.
         unit: What the ``work`` argument of `Optimizer.step` counts, such as "images". Used for display.
-        tokens: Ends the run early once all peers together have done this much work.
+        tokens: Ends the run early once all peers combined have done this much work.
+        peers: Training starts once this many peers have joined, and continues if some leave.
         shards: `Optimizer.shard` is below this number.
         task: Any JSON values that peers must agree on, such as hyperparameters. Joiners receive them with the run.
         schedule: Scales the optimizer's learning rates by the progress of the run. Constant by default.
@@ -108,6 +112,7 @@ class Run:
     inner_steps: Annotated[int, Field(ge=1, le=10**6)] | None = None
     unit: Annotated[str, AfterValidator(_NAME)] = "steps"
     tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS), BeforeValidator(toml.from_text(parse_count))] | None = None
+    peers: Annotated[int, Field(ge=1, le=1000)] | None = None
     shards: Annotated[int, Field(ge=1, le=2**20)] = 1024
     task: dict[str, Any] = field(default_factory=dict)
     schedule: ScheduleConfig = field(default_factory=ScheduleConfig)
@@ -165,6 +170,9 @@ class Run:
 
     def _min_warmup_tokens(self, budget: int) -> float:
         return 1.0
+
+    def disk_budget(self, weights_bytes: int) -> int | None:
+        """Return the default of ``max_disk`` for trained weights of this size; None selects the standard budget."""
 
     # ------------------------------------------------------------------ identity
 
@@ -228,7 +236,7 @@ class Run:
 
     @classmethod
     def load(cls, path: Path, base: Path | None = None) -> Self:
-        """Read a run from a TOML file. Relative paths start from `base`, by default from the file's folder.
+        """Read a run from a TOML file. Relative paths are resolved from `base` (default: the file's folder).
 
         Raises:
             ConfigError: If the file is invalid, or does not match its organizer's signature.
@@ -238,8 +246,8 @@ class Run:
             run = cls.of(toml.parse(text), base or path.parent)
             if not run.signature_valid:
                 raise ConfigError(
-                    "the signature of its organizer is not valid, so it was changed; get the original file, or remove "
-                    "the lines organizer, signature and closed to make it a run of your own"
+                    "the signature of its organizer is not valid, so the file was modified; restore the original, or "
+                    "remove the keys organizer, signature and closed to start a separate run"
                 )
             return run
         except ConfigError as error:
@@ -269,25 +277,23 @@ class Run:
             raise ConfigError(f"home '{home.path}' holds another kind of run ({error}); use another home") from error
         if owner.run_id != self.run_id:
             raise ConfigError(
-                f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), this is run {self.run_id} "
+                f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), not to run {self.run_id} "
                 f"({self.name}); changing any setting makes a new run, which needs its own home"
             )
 
     def store(self, home: Home) -> None:
-        """Write the run to a home that has none, so that resuming needs no other file; raises `ConfigError`."""
+        """Save the run in a new home, so that it can be resumed without other files; raises `ConfigError`."""
         self.check_home(home)
-        try:
+        with home.checked_access():
             if not home.manifest.exists():
                 self._write_files(home)
-        except OSError as error:
-            raise home.unusable(error) from error
 
     def _write_files(self, home: Home) -> None:
         files.write_atomically(home.manifest, self.to_toml().encode())
 
 
 def _missing(values: Mapping[str, Any], table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return the values that a table does not have, by dotted key."""
+    """Return the values that are missing from a table, by dotted key."""
     found = {prefix + key: value for key, value in values.items() if key not in table}
     for key in values.keys() & table.keys():
         if isinstance(table[key], dict):

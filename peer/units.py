@@ -27,7 +27,7 @@ def parse_rate(text: str) -> float:
         raise ConfigError(f"'{text}' is not a rate; write bit/s with a unit, such as 20Mbit or 800kbit")
     rate = float(match["number"]) * _POWERS[match["prefix"].lower()]
     if rate < LOWEST_RATE:
-        raise ConfigError(f"'{text}' is too low; give 32kbit or more, or omit it for no limit")
+        raise ConfigError(f"'{text}' is too low; use 32kbit or more, or omit it for no limit")
     return rate
 
 
@@ -41,7 +41,7 @@ def parse_size(text: str) -> int:
         raise ConfigError(f"'{text}' is not a size; write bytes with their unit, such as 200GB, 500MB or 1.5TB")
     size_bytes = round(float(match["number"]) * _POWERS[match["prefix"].lower()])
     if size_bytes < 1:
-        raise ConfigError(f"'{text}' is zero; give a size above 0, or omit it for no limit")
+        raise ConfigError(f"'{text}' is zero; use a size above 0, or omit it for no limit")
     return size_bytes
 
 

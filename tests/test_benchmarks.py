@@ -97,7 +97,8 @@ def test_every_benchmark_has_help_and_a_section_in_the_readme(name: str) -> None
     assert f"\n## {name}.py\n" in (ROOT / "benchmarks" / "README.md").read_text()
 
 
-def test_what_a_gpu_has_to_pass_runs_on_a_cpu_with_small_models(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_the_gpu_checks_run_on_a_cpu_with_small_models(tmp_path: Path) -> None:
     ended = run("gpu", "--device", "cpu", "--out", str(tmp_path / "gpu.json"))
     assert ended.returncode == 0, ended.stderr
     table = json.loads((tmp_path / "gpu.json").read_text())["rows"]

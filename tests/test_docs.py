@@ -120,11 +120,11 @@ def test_the_documented_outer_constants_are_those_of_the_code() -> None:
 def test_the_links_and_the_grid_that_are_shown_can_be_read(tmp_path: Path) -> None:
     (tmp_path / "links.toml").write_text(example("lab.md", "Time", "[[peers]]"))
     assert [link.up_mbit for link in Links.load(tmp_path / "links.toml", 9).peers] == [20.0] * 7 + [1.0, 20.0]
-    (tmp_path / "grid.toml").write_text(example("lab.md", "Many at once", "[[run]]"))
+    (tmp_path / "grid.toml").write_text(example("lab.md", "Grids", "[[run]]"))
     grid = Grid.load(tmp_path / "grid.toml")
     assert (grid.seeds, len(grid.experiments)) == ((0, 1, 2), 3 * (1 + 4))
 
 
 def test_the_documented_results_are_those_of_the_simulator() -> None:
-    keys = {name for row in rows("lab.md", "What comes out") for name in names(row[0])}
+    keys = {name for row in rows("lab.md", "Output") for name in names(row[0])}
     assert keys == {field.name for field in fields(Outcome)}

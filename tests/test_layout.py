@@ -246,7 +246,7 @@ def test_no_stray_words() -> None:
     found = [
         f"{path.relative_to(ROOT)}:{number}: {line.strip()}"
         for path in texts()
-        if path != Path(__file__) and path.name != "LICENSE"
+        if path != Path(__file__) and path.name not in ("LICENSE", ".git")
         for number, line in enumerate(path.read_text().splitlines(), 1)
         if STRAY.search(line)
     ]

@@ -55,10 +55,10 @@ def test_an_ambiguous_unit_is_refused_with_the_right_form(
 
 def test_near_zero_rate_or_size_is_refused() -> None:
     for text in ("0Mbit", "31999 bit/s"):
-        with pytest.raises(ConfigError, match=f"^'{text}' is too low; give 32kbit or more, or omit"):
+        with pytest.raises(ConfigError, match=f"^'{text}' is too low; use 32kbit or more, or omit"):
             parse_rate(text)
     for text in ("0GB", "0.0001kB"):
-        with pytest.raises(ConfigError, match=f"^'{text}' is zero; give a size above 0"):
+        with pytest.raises(ConfigError, match=f"^'{text}' is zero; use a size above 0"):
             parse_size(text)
 
 

@@ -153,7 +153,7 @@ class Averager(BaseAverager):
             await stream.send(Message(answer=answer), ANSWER_S)
             layout = await stream.receive(ANSWER_S + 2 * offer.compute_ms / 1000)
             if layout is None:
-                raise Unreachable("the initiator ended the stream after it was accepted")
+                raise Unreachable("the initiator closed the stream of an accepted offer")
             exchange.protocol.receive(layout)
             await self._run_protocol(exchange, stream)
         except Unreachable as error:
@@ -225,7 +225,7 @@ class Averager(BaseAverager):
 async def _receive_answer(stream: Stream) -> Answer:
     message = await stream.receive(ANSWER_S)
     if message is None:
-        raise Unreachable("the partner ended the stream before it answered")
+        raise Unreachable("the partner closed the stream without responding")
     if message.HasField("abort"):
         return Answer(reason=message.abort.reason, detail=message.abort.detail)
     if not message.HasField("answer"):

@@ -42,19 +42,19 @@ from peer.units import rate, size
 from peer.wire.peer_pb2 import Answer, Offer
 
 MAX_ACTIVE = 3
-"""Exchanges at once, so that a slow partner does not keep this peer from averaging with others."""
+"""Maximum number of concurrent exchanges. Concurrency keeps a slow partner from blocking the others."""
 
 MAX_OPEN = 2 * MAX_ACTIVE
-"""The same with exchanges whose outcome is still being queried, and whose delta is kept until it is known."""
+"""Maximum number of open exchanges, including those whose outcome is still being queried."""
 
 MAX_PENDING_FACTOR = 0.85
-"""No exchange begins while pending deltas add up to more than this part of the way, since it would overshoot."""
+"""No exchange starts while the factors of pending deltas sum to more than this, to prevent overshooting."""
 
 ADVISED_UPLOAD_MODELS = 0.25
-"""Part of the model that a peer should be able to upload per round. With less, its work weight is reduced."""
+"""Fraction of the model that a peer should be able to upload per round. With less, its work weight is reduced."""
 
 MIN_RELATIVE_SPEED = MIN_UPLOAD_MODELS = 0.01
-"""A peer hardly helps below this part of the others' median speed, or if it uploads less of the model per round."""
+"""Alarm thresholds for the speed relative to the median, and for the upload per round relative to the model size."""
 
 
 class Members(Protocol):
@@ -73,11 +73,11 @@ class Members(Protocol):
         """Maximum age of their records."""
 
     def now(self) -> float:
-        """Return the time by which records expire."""
+        """Return the current time on the clock used for record expiry."""
 
 
 class BaseAverager(ABC):
-    """All exchanges of one peer: those it offers, spread over the round, and those that others offer."""
+    """Manages the incoming and outgoing exchanges of one peer."""
 
     def __init__(
         self, budget: BandwidthBudget, members: Members, replica: Replica, stats: ExchangeStats, link: LinkEstimates
@@ -102,14 +102,14 @@ class BaseAverager(ABC):
 
     @property
     def partners(self) -> tuple[str, ...]:
-        """The peers with which an exchange is going on."""
+        """The partners of the active exchanges."""
         return tuple(exchange.partner for exchange in self._active if exchange.terms is not None)[:MAX_ACTIVE]
 
     def _adapt(self) -> None:
         """Update the replica's settings and the alarms after a round."""
         plan, enough = self._planner.plan, min(MIN_EXCHANGES, self._run.exchange.per_round)
         by_bytes = plan.round_bytes / 2 / self._model_bytes / ADVISED_UPLOAD_MODELS
-        mixing = min(1.0, by_bytes, plan.exchanges / enough) if enough else 1.0
+        mixing = min(1.0, by_bytes**2, plan.exchanges / enough) if enough else 1.0
         if not self._replica.clock.run_is_over:  # the final averaging and exports use the weights of training
             self._replica.adapt_settings(self._sent_bytes / self._model_bytes, mixing)
         self._sent_bytes = 0
@@ -122,7 +122,7 @@ class BaseAverager(ABC):
         if speeds and clock.work_per_s and not self._run.exchange.equal_weights:
             own, typical = clock.work_per_s, median_low(speeds)
             detail = (
-                f"this peer is too slow to help: {own:.3g} {unit}/s, where a typical peer does {typical:.3g}. "
+                f"this peer is too slow to help: {own:.3g} {unit}/s, while a typical peer reaches {typical:.3g}. "
                 "Use a GPU, or join a run with a smaller model"
             )
             self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
@@ -137,17 +137,17 @@ class BaseAverager(ABC):
 
     @property
     def _active(self) -> list[Exchange]:
-        """The exchanges that are going on, without those whose outcome is being queried."""
+        """The exchanges in progress, excluding those whose outcome is being queried."""
         return [exchange for exchange in self._open if exchange.active]
 
     @property
     def _pending(self) -> list[Exchange]:
-        """The exchanges whose delta is not in the weights yet."""
+        """The exchanges whose delta has not been applied yet."""
         return self._active + self._deltas.pending
 
     @property
     def _load(self) -> float:
-        """The number of pending exchanges; those with lighter partners count less."""
+        """The number of pending exchanges, discounted for partners with a lower work weight."""
         return sum(min(1.0, each.pull) for each in self._pending)
 
     @property
@@ -157,10 +157,15 @@ class BaseAverager(ABC):
     def _pull(self, own: float, claimed: float) -> float:
         return partner_pull(own, self._run.exchange.work_weight(claimed))
 
+    def _weigh(self, exchange: Exchange, own: float, claimed: float) -> None:
+        """Split an exchange by work weights. An exceptional claim counts only if its delta improves the model."""
+        exchange.pull = self._pull(own, claimed)
+        exchange.must_improve = self._run.exchange.work_weight(claimed) > self._replica.max_plausible_weight
+
     # ------------------------------------------------------------------ as initiator
 
     def _next_partner(self) -> Member | Refusal | None:
-        """Return the peer to offer an exchange now, or why there is none; None if no exchange is due."""
+        """Return the next partner, a refusal if none is available, or None if no exchange is due."""
         plan = self._planner.plan
         self._stats.planned(plan, self.link, self._replica.clock.round)
         if self._leaving or self._suspended or self._replica.is_final or self._replica.clock.is_stalled:
@@ -215,12 +220,13 @@ class BaseAverager(ABC):
         if isinstance(terms, Refusal):
             exchange.declined = terms
         else:
-            exchange.terms, exchange.pull = terms, self._pull(offer.summary.work_weight, answer.work_weight)
+            exchange.terms = terms
+            self._weigh(exchange, offer.summary.work_weight, answer.work_weight)
             self._schedule.begin(terms)
         return exchange.terms
 
     def _initiator(self, exchange: Exchange, terms: Terms) -> Initiator:
-        """Choose which directions of which tensors the exchange is about."""
+        """Allocate ranks to tensors, and choose their initial bases."""
         allocation, began_s = self._planner.allocations[terms.codec], time.thread_time()
         warm_starts = self._planner.warm_starts
         ranks = allocation.ranks(warm_starts, self._replica.sensitivity, terms.budget_bytes)
@@ -234,7 +240,7 @@ class BaseAverager(ABC):
     # ------------------------------------------------------------------ as responder
 
     def _answer(self, offer: Offer) -> tuple[Answer, Exchange | None]:
-        """Return the answer to an offer, and the opened exchange unless it is declined."""
+        """Return the answer to an offer and, if it is accepted, the new exchange."""
         terms = self._decide(offer)
         answer = self._negotiator.answer(terms)
         if isinstance(terms, Refusal):
@@ -245,7 +251,7 @@ class BaseAverager(ABC):
         summary = StateSummary.from_wire(offer.summary)
         exchange.has_other_data = validate_on_different_data(self._replica.summary, summary)
         answer.work_weight = self._replica.work_weight
-        exchange.pull = self._pull(answer.work_weight, summary.work_weight)
+        self._weigh(exchange, answer.work_weight, summary.work_weight)
         if exchange.pull < LIGHT_PULL:
             self._light_s = self._stats.now()
         exchange.partner_round, exchange.partner_compute_ms = offer.round, offer.compute_ms
@@ -261,15 +267,15 @@ class BaseAverager(ABC):
         return answer, exchange
 
     def _decide(self, offer: Offer) -> Terms | Refusal:
-        """Return the terms of an offered exchange, or why it is declined."""
+        """Return the terms of an offered exchange, or a refusal."""
         if self._leaving:
-            return Refusal("stopping", "this peer is leaving the swarm; ask another peer")
+            return Refusal("stopping", "this peer is leaving the swarm; try another peer")
         if self._replica.is_final:
             return Refusal("finished", "the run is over, and its final model is no longer averaged")
         if self._stats.scores.is_banned(offer.peer_id, self._stats.now()):
-            return Refusal("banned", "this peer was sent too much that it had to refuse; ask others")
+            return Refusal("banned", "temporarily banned after too many refused deltas; try another peer")
         if offer.exchange_id in self._outcomes:
-            return Refusal("replayed", "an exchange of this id took place before; draw a new one")
+            return Refusal("replayed", "this exchange id has already been used; generate a new one")
         try:
             if (refusal := check_partner(self._replica.summary, StateSummary.from_wire(offer.summary))) is not None:
                 return refusal
@@ -295,7 +301,7 @@ class BaseAverager(ABC):
     # ------------------------------------------------------------------ both
 
     def _conclude(self, exchange: Exchange) -> None:
-        """Queue the agreed delta, or count why there is none."""
+        """Queue the agreed delta, or record why the exchange failed."""
         self._open.remove(exchange)
         if exchange.role == "responder":
             self._outcomes.add(exchange.exchange_id, exchange.applied)
@@ -308,7 +314,7 @@ class BaseAverager(ABC):
             self._stats.done(exchange.event(self._replica.clock.round))
             self._on_queued(exchange, adding)
         elif refusal is None:
-            detail = "this peer had left when it learned that the partner has applied the delta"
+            detail = "this peer left before the partner confirmed that it applied the delta"
             self._stats.failed(exchange, Refusal("in-doubt", detail))
         elif exchange.declined is not None or refusal.reason in PASSING:
             self._stats.declined(exchange.partner, refusal, *exchange.bytes, exchange.retry_after_s)

@@ -65,7 +65,9 @@ class DeltaQueue:
             if replica.is_final:  # the final model has been saved, and must stay the one that is served
                 return Refusal("finished", "the run ended before the delta could be applied")
             began_s, guard = time.perf_counter(), replica.guard if check else LossGuard()
-            refusal = guard.apply(lambda times: replica.add_delta(delta, times * weight), exchange.suspicious)
+            refusal = guard.apply(
+                lambda times: replica.add_delta(delta, times * weight), exchange.suspicious, exchange.must_improve
+            )
             self._stall_s += time.perf_counter() - began_s
             return refusal
 
@@ -80,7 +82,7 @@ class DeltaQueue:
     def record_result(
         self, adding: Future[Refusal | None] | asyncio.Future[Refusal | None], exchange: Exchange
     ) -> None:
-        """Record whether a queued delta stayed in the weights."""
+        """Record whether a queued delta was kept or reverted."""
         self.pending.remove(exchange)
         if adding.cancelled():
             return

@@ -32,6 +32,7 @@ class Exchange:
         record_expires_s: Expiry of the record by which the partner was dialled; 0 for the responder.
         has_other_data: Whether the partner validates on other data, so that its model may be arbitrarily worse.
         suspicious: Whether the delta has to be checked on the validation set.
+        must_improve: Whether the delta is kept only if it lowers the validation loss.
         pull: See `peer.core.token_count.partner_pull`; 1 until the partner has stated its work weight.
         bytes: Bytes sent and received; set when the exchange ends.
     """
@@ -55,6 +56,7 @@ class Exchange:
     record_expires_s: float = 0.0
     has_other_data: bool = False
     suspicious: bool = False
+    must_improve: bool = False
     pull: float = 1.0
     bytes: tuple[int, int] = (0, 0)
 
@@ -65,7 +67,7 @@ class Exchange:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether it is unknown if the partner applied the delta."""
+        """Whether the outcome on the partner's side is unknown."""
         return self.protocol is not None and self.protocol.phase is Phase.IN_DOUBT
 
     @property
@@ -75,7 +77,7 @@ class Exchange:
 
     @property
     def factor(self) -> float:
-        """The part of the delta by which this side moves toward its partner; 0 until the terms are agreed."""
+        """The fraction of the delta by which this side moves toward its partner; 0 until the terms are agreed."""
         return self.terms.weight * self.pull if self.terms else 0.0
 
     @property
@@ -94,7 +96,7 @@ class Exchange:
         return self.driver.throughput if self.driver else ThroughputEstimator()
 
     def check_norm(self, norm: float) -> Refusal | None:
-        """Return why a delta of this norm may not be applied; None if it may."""
+        """Return a refusal if a delta of this norm is unacceptable, otherwise None."""
         return check_norm(norm, self.model_norm)
 
     def mark_lost(self, reason: str, detail: str) -> None:
@@ -112,7 +114,7 @@ class Exchange:
             self.protocol.connection_lost(why.reason, why.detail)
 
     def refusal(self) -> Refusal:
-        """Return why no delta was applied."""
+        """Return the reason for the exchange's failure."""
         if self.protocol is None:
             return self.declined or self.failed or Refusal("lost", "this peer cancelled the exchange")
         if not math.isfinite(self.model_norm) and not self.in_doubt:

@@ -25,7 +25,7 @@ MAX_MESSAGE_S = 3600.0
 
 MAX_EXCHANGE_S = 1200.0
 MIN_BITS_PER_S = 250e3
-"""An exchange may take this long, or its transfer time at this rate if that is longer."""
+"""Exchange timeout: the larger of this duration and the transfer time at this rate."""
 
 ACK_S = 0.05
 """Interval of acknowledgements."""
@@ -124,7 +124,7 @@ class ExchangeDriver:
 
     @property
     def transfer_s(self) -> float:
-        """Seconds between the first frame and the last, of either side."""
+        """Seconds between the first and the last frame in either direction."""
         return 0.0 if self._transfer is None else self._transfer[1] - self._transfer[0]
 
     def abandon(self, why: Refusal) -> None:
@@ -189,7 +189,7 @@ class ExchangeDriver:
                         await self._wake.wait()
 
     def _next(self) -> Message | None:
-        """Return the next message: the last one, an acknowledgement, or one of the protocol."""
+        """Return the next closing message, acknowledgement or protocol message."""
         if self._last_message is not None:
             last, self._last_message = self._last_message, None
             return last

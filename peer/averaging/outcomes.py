@@ -101,7 +101,7 @@ class ExchangeStats:
         self._fail(exchange, refusal, *exchange.bytes)
 
     def no_partner(self, refusal: Refusal) -> None:
-        """Report why there is no partner, once for each reason."""
+        """Log that no partner is available, once per reason."""
         if refusal.reason not in (self._no_partner, "backoff"):
             self._log(Skip(None, "declined", refusal.reason, refusal.detail))
             self._no_partner = refusal.reason
@@ -154,7 +154,7 @@ def _differs(new: ExchangePlan, old: ExchangePlan) -> bool:
 
 
 class OutcomeCache:
-    """Whether the deltas of the last exchanges were applied, by exchange id; kept by the responder."""
+    """The responder's cache of recent exchange outcomes, keyed by exchange id."""
 
     def __init__(self) -> None:
         self._applied: OrderedDict[bytes, bool] = OrderedDict()

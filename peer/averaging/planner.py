@@ -48,7 +48,7 @@ NEWEST_WEIGHT = 0.25
 
 
 class ExchangeSchedule:
-    """Spreads the exchanges of a round over its duration, and keeps to the round's byte budget."""
+    """Spreads the exchanges of a round over its duration, and enforces the round's byte budget."""
 
     def __init__(self, clock: RoundClock) -> None:
         self._clock = clock
@@ -163,7 +163,7 @@ class Planner:
         return plan_exchanges(limits, self._exchange.codec, self._costs)
 
     def codec_and_budget(self, partner: str, is_relayed: bool = False, used: Sequence[str] = ()) -> tuple[str, int]:
-        """Return codec and byte budget for an exchange with a partner; a relayed one is as small as on a slow link.
+        """Return the codec and byte budget for a partner. A relayed connection is treated as slow.
 
         ``used`` is `ExchangeSchedule.codecs`.
         """
@@ -207,7 +207,7 @@ class Planner:
         }
 
     def _cpu_of(self, codec: str) -> float:
-        """Return CPU seconds per byte; for a codec that was not used yet, scaled from the last one that was."""
+        """Return CPU seconds per byte. For an unused codec, extrapolate from the most recently used one."""
         known = self._cpu_s_per_byte
         if codec in known or not known:
             return known.get(codec, 0.0)
@@ -276,7 +276,7 @@ class Negotiator:
         return self._agree(preferred, Terms(answer.codec, answer.budget_bytes, answer.weight))
 
     def decide(self, offer: Offer, busy: bool, offering: bool, active: float) -> Terms | Refusal:
-        """Return the terms for an offered exchange, or why it is declined.
+        """Return the terms for an offered exchange, or a refusal.
 
         Args:
             offer: The initiator's offer.
@@ -296,7 +296,7 @@ class Negotiator:
         if refusal is not None:
             return refusal
         if self._schedule.spent(self._planner.plan.round_bytes):
-            detail = "this peer has used up its bandwidth for this round; ask another peer, or again in the next"
+            detail = "this peer has used up its bandwidth for this round; try another peer or retry later"
             return Refusal("budget", detail)
         theirs = Terms(offer.codec, offer.budget_bytes, offer.weight)
         return self._agree(self.preferred_terms(offer.peer_id, active), theirs)

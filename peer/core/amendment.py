@@ -3,18 +3,15 @@
 An amendment is cumulative, so only the newest version matters. It is not part of the run id, so the join link stays
 valid.
 
-It includes the access list, which determines the peers that are admitted. The list is split into 128 parts by the
-prefix of the peer ids. Peers compare the hashes of the parts and send only those that differ. No history is kept, and a
-peer can catch up from any version or from none.
+It includes the access list, which determines the peers that are admitted.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Iterable, Sequence
+import re
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from typing import Annotated
 
 from pydantic import Field, TypeAdapter
@@ -22,11 +19,8 @@ from pydantic import Field, TypeAdapter
 from peer.core.token_count import MAX_TOKENS
 from peer.errors import Refusal
 from peer.units import quantity
+from peer.wire.peer_pb2 import AmendmentUpdate
 
-PARTS = 128
-"""With 10,000 peers the hashes take 1 kB and a part 1.6 kB, which roughly minimizes their sum."""
-
-HASH_BYTES = 8
 PEER_ID_BYTES = 20
 
 MAX_LISTED_PEERS = 50_000
@@ -40,41 +34,16 @@ class AccessRules:
     peers: frozenset[str] = frozenset()
 
     def check(self, peer_id: str, closed: bool) -> Refusal | None:
-        """Return why a peer may not take part in the run; None if it may."""
+        """Return a refusal if the peer is excluded from the run, otherwise None."""
         if not closed and peer_id in self.peers:
             detail = f"the run's organizer has blocked peer {peer_id}, and can undo it: peer run invite {peer_id}"
             return Refusal("blocked", detail)
         if closed and peer_id not in self.peers:
             detail = (
-                f"the run is closed, and peer {peer_id} is not invited; its organizer can: peer run invite {peer_id}"
+                f"the run is closed and peer {peer_id} is not invited; its organizer can run: peer run invite {peer_id}"
             )
             return Refusal("uninvited", detail)
         return None
-
-    @cached_property
-    def parts(self) -> tuple[bytes, ...]:
-        """The ids in each part, in order, 20 bytes each."""
-        parts: list[list[bytes]] = [[] for _ in range(PARTS)]
-        for peer_id in sorted(base64.b32decode(peer.upper()) for peer in self.peers):
-            parts[peer_id[0] * PARTS >> 8].append(peer_id)
-        return tuple(map(b"".join, parts))
-
-    @cached_property
-    def hashes(self) -> bytes:
-        """The first 8 bytes of the hash of each part."""
-        return b"".join(hashlib.sha256(part).digest()[:HASH_BYTES] for part in self.parts)
-
-    def differences(self, hashes: bytes) -> dict[int, bytes]:
-        """Return the parts, by number, that another list with these hashes lacks; all of them without hashes."""
-        cuts = [slice(at, at + HASH_BYTES) for at in range(0, len(self.hashes), HASH_BYTES)]
-        return {part: self.parts[part] for part, cut in enumerate(cuts) if hashes[cut] != self.hashes[cut]}
-
-
-def join_parts(parts: Iterable[bytes]) -> frozenset[str]:
-    """Return the peer ids in the parts of a list."""
-    ids = b"".join(parts)
-    cuts = range(0, len(ids), PEER_ID_BYTES)
-    return frozenset(base64.b32encode(ids[at : at + PEER_ID_BYTES]).decode().lower() for at in cuts)
 
 
 MAX_ROUNDS = 10**9
@@ -88,10 +57,10 @@ _Round = Annotated[int, Field(ge=0, le=MAX_ROUNDS)]
 
 @dataclass(frozen=True)
 class Rollback:
-    """An order to continue from a checkpoint of the organizer.
+    """An instruction to resume from one of the organizer's checkpoints.
 
     Attributes:
-        generation: Version of the amendment that introduced the order; increases with each rollback. Needs 64 bits.
+        generation: Version of the amendment that introduced the rollback; always increases. Needs 64 bits.
         round: Round of the checkpoint.
         sha256: Hash of the checkpoint's weights.
     """
@@ -146,26 +115,25 @@ class Amendment:
         """Return the round at which the run ends, unless its token budget is spent earlier."""
         return self.decay.end if self.decay else self.rounds or manifest_rounds
 
-    def encode_terms(self) -> bytes:
-        """Return all fields except the version and the access list as JSON."""
-        return _JSON.dump_json(self, exclude={"version", "access"}, exclude_none=True)
+    def to_wire(self) -> AmendmentUpdate:
+        """Return the unsigned protobuf message."""
+        peers = b"".join(sorted(base64.b32decode(peer.upper()) for peer in self.access.peers))
+        terms = _JSON.dump_json(self, exclude={"version", "access"}, exclude_none=True)
+        return AmendmentUpdate(version=self.version, peers=peers, terms=terms)
 
     @staticmethod
-    def decode(version: int, parts: Sequence[bytes], terms: bytes) -> Amendment:
-        """Assemble an amendment from the parts of its access list and the result of `encode_terms`.
-
-        Raises:
-            ValueError: If the terms are malformed or out of bounds.
-        """
-        return replace(_JSON.validate_json(terms), version=version, access=AccessRules(join_parts(parts)))
+    def from_wire(update: AmendmentUpdate) -> Amendment:
+        """Parse a protobuf message; raises ValueError if its terms are malformed or out of bounds."""
+        peers = frozenset(re.findall(".{32}", base64.b32encode(update.peers).decode().lower()))
+        return replace(_JSON.validate_json(update.terms), version=update.version, access=AccessRules(peers))
 
     def describe_end(self, manifest_rounds: int, manifest_tokens: int | None) -> str:
-        """Return when the run ends, as a clause."""
+        """Describe the end of the run, for use in a message."""
         last, budget = self.last_round(manifest_rounds), self.budget(manifest_tokens)
         if not budget:
             return f"ends at round {last}"
         limit = "" if last == UNLIMITED_ROUNDS else f", or at round {last} if that comes first"
-        return f"ends after {quantity(budget)} tokens of all peers together{limit}"
+        return f"ends after {quantity(budget)} tokens across all peers{limit}"
 
     def describe(self, manifest_rounds: int, manifest_tokens: int | None = None) -> str:
         """Return a one-line summary of the amendment."""
@@ -184,10 +152,10 @@ class Amendment:
 _JSON = TypeAdapter(Amendment)
 
 
-def signed_content(run_id: str, version: int, parts: Sequence[bytes], terms: bytes) -> bytes:
+def signed_content(run_id: str, update: AmendmentUpdate) -> bytes:
     """Return the signed payload: the run id, the version, the hash of the access list, and the terms."""
-    ids = hashlib.sha256(b"".join(parts)).digest()
-    return b"peerloom amendment v1\0" + run_id.encode() + version.to_bytes(8, "big") + ids + terms
+    ids = hashlib.sha256(update.peers).digest()
+    return b"peerloom amendment v1\0" + run_id.encode() + update.version.to_bytes(8, "big") + ids + update.terms
 
 
 def next_version(known: int, now_s: float, confirmed: bool) -> int:

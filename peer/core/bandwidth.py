@@ -1,7 +1,7 @@
-"""Estimates of upload bandwidth, from when the bytes of exchanges are sent and acknowledged.
+"""Estimates upload bandwidth from the send and acknowledgement times of exchanges.
 
-No probe traffic is sent. Over a period in which the path was saturated, acknowledged bytes over time are its rate (a
-measurement). Over a short period, or one in which the path may have waited for this peer to compute, they are a lower
+No probe traffic is sent. While the path is saturated, the rate of acknowledged bytes equals its bandwidth (a
+measurement). Over a short period, or one in which the path may have waited for this peer to compute, it is a lower
 bound. The path is saturated while more bytes are in flight than it carries in a few round trips, which indicates a
 queue. A period begins when its first byte is sent. Acknowledgements may be late, as they wait behind the partner's own
 frames, but never early. Rates are therefore underestimated, by one round trip at most, and never overestimated.
@@ -22,7 +22,7 @@ QUEUED_ROUND_TRIPS = 2.0
 """A path is saturated while more bytes are in flight than it carries in this many round trips."""
 
 OPTIMISM = 2.0
-"""A path that was never saturated is assumed to carry this many times its highest rate."""
+"""Assumed ratio of bandwidth to the highest observed rate, for a path that was never saturated."""
 
 START_BITS_PER_S = 10e6
 """Assumed rate of a path before any measurement."""
@@ -54,7 +54,7 @@ class ThroughputEstimator:
 
     @property
     def bits_per_s(self) -> float | None:
-        """The highest rate so far, None before any."""
+        """The highest observed rate, or None if there is no observation yet."""
         known = [rate for rate in (self.measure, self.bound) if rate is not None]
         return max(known, default=None)
 
@@ -88,7 +88,7 @@ class ThroughputEstimator:
 
 
 def _higher_rate(known: float | None, since: tuple[float, int], now_s: float, acked_bytes: int) -> float | None:
-    """Return the rate of a period (start, acknowledged bytes at its start), or the known one if that is higher."""
+    """Return the maximum of the known rate and that of a period, given as (start, bytes acknowledged then)."""
     rate = 8 * (acked_bytes - since[1]) / (now_s - since[0])
     return known if rate <= 0 else max(known or 0.0, rate)
 
@@ -126,12 +126,12 @@ class LinkEstimates:
 
     @property
     def rtt_s(self) -> float:
-        """Median round trip time of the known partners, 0 without any."""
+        """Median round-trip time of the known partners, or 0 if there are none."""
         found = sorted(link.rtt_s for link in self._partners.values() if link.rtt_s is not None)
         return found[len(found) // 2] if found else 0.0
 
     def bits_per_s_to(self, partner: str) -> float:
-        """Return the rate to a partner; this peer's upload rate before the first exchange with it."""
+        """Return the measured rate to a partner, falling back to this peer's upload rate."""
         return self._partners[partner].bits_per_s if partner in self._partners else self._bits_per_s
 
     def add(self, partner: str, throughput: ThroughputEstimator, rtt_s: float | None) -> None:
@@ -163,5 +163,5 @@ class BandwidthBudget:
 
     @property
     def max_rate(self) -> float | None:
-        """The lower limit of upload and download, in bit/s; None without one."""
+        """The smaller of the upload and download limits in bit/s, or None if unlimited."""
         return min((limit for limit in (self.max_upload, self.max_download) if limit is not None), default=None)

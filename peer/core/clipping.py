@@ -57,7 +57,7 @@ class DeltaNorms:
         return math.hypot(*self.norms.values())
 
     def scale_to(self, other: DeltaNorms) -> float:
-        """Return the factor, at least 1, by which this delta could be larger with the bytes of another exchange."""
+        """Return the factor (at least 1) that scales this delta's norm to another exchange's byte budget."""
         return math.sqrt(max(1.0, other.bytes / max(1, self.bytes)))
 
 
@@ -91,9 +91,7 @@ class DeltaClipper:
         if len(self._last) > MAX_PARTNERS:
             self._last.popitem(last=False)
         if may_refuse and enough and excess > REFUSAL_RATIO:
-            detail = (
-                f"the delta is {excess:.0f} times as large as the deltas of other partners allow; none of it is applied"
-            )
+            detail = f"the delta is {excess:.0f} times the limit derived from other partners' deltas; it was discarded"
             return Refusal("proportion", detail)
         return 1 / max(1.0, excess)
 

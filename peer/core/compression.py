@@ -86,7 +86,7 @@ _ROUNDINGS = {
 
 
 def parse_codec(spec: str) -> Codec:
-    """Return the codec that a spec names; raises `ConfigError` with the valid forms."""
+    """Parse a codec name; raises `ConfigError` if it is invalid."""
     match = _SPEC.fullmatch(spec)
     if not match:
         raise ConfigError(f"unknown codec {spec!r}: use {SPECS}")
@@ -102,7 +102,7 @@ SLICE = 2**18
 """Maximum elements of a dense slice, unless one row is longer. They fit into the CPU cache and into a frame."""
 
 _FEW_COLUMNS = 3
-"""Up to this many columns, a product is computed transposed, which is twice as fast."""
+"""Maximum number of columns for which the transposed product is used, which is twice as fast."""
 
 
 @dataclass(frozen=True)
@@ -395,8 +395,9 @@ class ModelDelta:
 
 WRAP_RATIO = 0.85
 WRAP_FACTOR = 4.0
-"""A measured difference above WRAP_RATIO times that of random remainders has probably wrapped around: it is taken to be
-WRAP_FACTOR times as large as these."""
+"""A measured difference above WRAP_RATIO times that of random remainders has probably wrapped around: it is assumed to
+be WRAP_FACTOR times as large as these.
+"""
 
 MIN_STEP = 2.0**-21
 """Smallest step of a grid relative to the largest value: float32 has two more bits than that."""
@@ -442,7 +443,7 @@ def measured_std(difference: Tensor, reference: memoryview, rounding: Rounding |
 
 
 def row_std(rows: Tensor, size: int) -> Tensor:
-    """Return the standard deviation of `size` numbers whose sum of squares is that of a row (rows,).
+    """Convert each row's sum of squares to the standard deviation of `size` values; the result has shape (rows,).
 
     With D Q = P̂ R, row j of R is at most as long as column j of Dᵀ P̂.
     """
@@ -451,7 +452,7 @@ def row_std(rows: Tensor, size: int) -> Tensor:
 
 
 def with_floor(std: Tensor) -> Tensor:
-    """Return the std of some directions, each at least `MIN_STD` times the largest.
+    """Clamp standard deviations to at least `MIN_STD` times their maximum.
 
     On a grid that is too narrow, a strong direction looks like a weak one, and would never be found again.
     """
@@ -480,5 +481,5 @@ def _steps(own: Tensor, std: Tensor | None, rounding: Rounding, max_ratio: float
 def _decode_steps(payload: Buffer, groups: int) -> Tensor:
     steps = decode(payload, Format.BF16, (groups,))
     if not bool((steps > 0).all()):
-        raise ProtocolError("malformed", "the partner sent a grid step that is not above zero")
+        raise ProtocolError("malformed", "the partner sent a non-positive grid step")
     return steps

@@ -1,6 +1,6 @@
 """Divergence: how far apart two models are, estimated from a random sample of their weights.
 
-Both peers of an exchange derive the same positions from its id, and send each other the weights that they have there.
+Both peers of an exchange derive the same positions from its id, and send each other the weights at these positions.
 Of the N_t weights of a tensor t, n_t are in the sample:
 
     ‖w_a − w_b‖²  ≈  Σ_t (N_t / n_t) Σ_i (a_i − b_i)²            i: positions in tensor t
@@ -34,7 +34,7 @@ MIN_SAMPLES, MAX_SAMPLES = 128, 1024
 """Bounds of the sample size: 0.5 to 4 kB in each direction."""
 
 SPARSITY = 1000
-"""Weights per sampled weight in a small model, which keeps the sample cheap relative to the exchange."""
+"""Subsampling factor for small models, which keeps the sample cheap relative to the exchange."""
 
 Floats = NDArray[np.float32]
 
@@ -67,7 +67,7 @@ class WeightSample:
         if len(values) != len(self._represented):
             raise ProtocolError("malformed", f"received {len(values)} sample values, expected {len(self._represented)}")
         if not np.isfinite(values).all():
-            raise ProtocolError("non-finite", "a sample of the weights holds NaN or infinity")
+            raise ProtocolError("non-finite", "a sample of the weights contains NaN or infinity")
         return np.asarray(values, np.float32)
 
     def divergence(self, ours: Floats, theirs: Floats) -> float:
@@ -111,7 +111,7 @@ class DivergenceMonitor:
 
     @property
     def median(self) -> float | None:
-        """The median of the last exchanges; None before the first."""
+        """The median over recent exchanges, or None if there are none."""
         return median(self._latest) if self._latest else None
 
     def add(self, divergence: float | None) -> bool:

@@ -1,4 +1,4 @@
-"""The protocol of one exchange, without I/O: messages in, messages and one delta out.
+"""The protocol of one exchange, as a state machine without I/O.
 
 Two peers learn how their models differ (`peer.core.compression`), and both apply the same delta with opposite signs, or
 neither does. The initiator has offered the exchange, and the responder has accepted it:
@@ -9,7 +9,7 @@ neither does. The initiator has offered the exchange, and the responder has acce
     Commit                      ──────►                 the initiator has all it needs to apply the delta
                                 ◄────── Done            the responder applies it, and so does the initiator on Done
 
-`TABLE` has the events that are allowed in each phase. Any other event is a `ProtocolError`, and nothing is applied.
+`TABLE` lists the events that are allowed in each phase. Any other event is a `ProtocolError`, and nothing is applied.
 
 The caller performs all I/O: it passes each received message to `receive`, sends what `next_message` and `next_ack`
 return, and calls `compute` in a worker thread while `has_work` is true. Tensors pass through the three legs
@@ -87,10 +87,10 @@ BATCH = 2**22
 """Approximate number of weights processed per call of `compute`, a few milliseconds of work."""
 
 BACKLOG_BYTES = 4 * 2**20
-"""Limit of encoded bytes that wait to be sent, and of received bytes that are acknowledged before they are decoded."""
+"""Limit on encoded bytes that wait to be sent, and on received bytes that are acknowledged before they are decoded."""
 
 MAX_OVERSTATEMENT = 10.0
-"""Limit of the difference that a responder reports, relative to the largest delta that may be applied.
+"""Limit on the difference that a responder reports, relative to the largest delta that may be applied.
 
 Honest reports can exceed the true difference if the grid was too narrow. A grossly inflated report would corrupt the
 warm start of later exchanges.
@@ -208,7 +208,7 @@ class ExchangeProtocol:
     # ------------------------------------------------------------------ sending
 
     def next_message(self, max_bytes: int) -> Message | None:
-        """Return the next message, a frame's payload having at most `max_bytes`; None if there is none yet.
+        """Return the next message, or None if none is ready. Frame payloads are limited to `max_bytes`.
 
         Raises `ProtocolError` when the complete delta may not be applied.
         """
@@ -270,14 +270,14 @@ class ExchangeProtocol:
 
     def _process_frame(self, frame: Frame) -> None:
         if frame.leg not in self._readers:
-            raise ProtocolError("malformed", f"a frame of leg {frame.leg}, which is not the partner's")
+            raise ProtocolError("malformed", f"received an unexpected frame of leg {frame.leg}")
         payload = frame.payload  # a copy each time
         self._readers[frame.leg].add(payload)
         self.received_bytes += len(payload)
 
     def _process_ack(self, received_bytes: int) -> None:
         if not self.acked_bytes <= received_bytes <= self.sent_bytes:
-            raise ProtocolError("malformed", f"{received_bytes} bytes are acknowledged of {self.sent_bytes}")
+            raise ProtocolError("malformed", f"{received_bytes} bytes acknowledged, {self.sent_bytes} sent")
         self.acked_bytes = received_bytes
 
     def _process_layout(self, layout: Layout) -> None:
@@ -324,7 +324,7 @@ class ExchangeProtocol:
         if refusal is not None:
             raise ProtocolError(refusal.reason, refusal.detail)
         if self._check_norm(self._reported_norm / MAX_OVERSTATEMENT) is not None:
-            raise ProtocolError("proportion", "the partner reports a larger difference than two models can have")
+            raise ProtocolError("proportion", "the partner reported an implausibly large difference")
 
     def _set_parts(self, parts: Sequence[TensorSlice]) -> None:
         self._parts, self.size_bytes = parts, sum(sum(part.leg_bytes) for part in parts)
@@ -458,6 +458,6 @@ class Responder(ExchangeProtocol):
 
     def _process_commit(self, commit: Commit) -> None:
         if not (self._leg1.complete and self._leg3.complete):
-            raise ProtocolError("truncated", "the initiator commits before all of its legs have arrived")
+            raise ProtocolError("truncated", "the initiator committed before all of its legs arrived")
         self._partner_sample = self._sample.checked(commit.sample)
         self._commit_received = True

@@ -1,6 +1,6 @@
 """Legs and frames: the byte streams of an exchange, split for the wire and reassembled.
 
-An exchange has three legs (`peer.core.compression`). Each is the encoded parts of all tensors, one after another, and
+An exchange has three legs (`peer.core.compression`). Each is the encoded parts of all tensors, in sequence, and
 both peers know all sizes before the first byte arrives. Frame boundaries are arbitrary. gRPC keeps their order, and TLS
 detects corruption, so a frame contains only its leg's number and bytes.
 """
@@ -54,7 +54,7 @@ class FrameReader:
     def add(self, payload: bytes) -> None:
         """Add the next frame's payload; raises `ProtocolError` if it is empty or exceeds the remaining size."""
         if not 0 < len(payload) <= min(FRAME_BYTES, self._missing_bytes):
-            raise ProtocolError("oversized", f"a frame of {len(payload)} bytes, {self._missing_bytes} were missing")
+            raise ProtocolError("oversized", f"a frame of {len(payload)} bytes, but {self._missing_bytes} remain")
         self._missing_bytes -= len(payload)
         view = memoryview(payload)
         while view:
@@ -70,7 +70,7 @@ class FrameReader:
 
 
 class FrameWriter:
-    """One outgoing leg: parts in, payloads of frames out. One thread may call `put` while another one calls `take`."""
+    """Splits the parts of an outgoing leg into frames. One thread may call `put` while another one calls `take`."""
 
     def __init__(self) -> None:
         self._put_bytes, self._taken_bytes = 0, 0  # each is written by one thread only

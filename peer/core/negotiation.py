@@ -88,7 +88,7 @@ class LocalState:
 
 
 def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Refusal | None:
-    """Return why an offer is declined; None if it is accepted.
+    """Validate an offer, and return a refusal or None.
 
     Reasons, in order of precedence: "protocol", "malformed", "self", "run", "init-hash", "codec", "lag", "busy",
     "collision". When two offers cross, the one from the smaller peer id wins.
@@ -105,7 +105,7 @@ def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Re
 
 
 def _check_format(offer: Offer) -> Refusal | None:
-    """Refuse values that no honest peer sends."""
+    """Reject out-of-range values."""
     faults = [
         f"{field} has {len(text)} characters, 1 to {MAX_TEXT_LENGTH} printable ones are allowed"
         for field in ("run_id", "init_hash", "peer_id", "codec")
@@ -120,11 +120,11 @@ def _check_format(offer: Offer) -> Refusal | None:
 
 
 def _check_match(offer: Offer, own: LocalState) -> Refusal | None:
-    """Refuse an offer of another run or model, or one that is too many rounds away."""
+    """Reject an offer for a different run or model, or one that exceeds `max_lag`."""
     if offer.peer_id == own.peer_id:
         return Refusal("self", "the offer has this peer's own id; give each daemon its own home folder")
     if offer.run_id != own.run_id:
-        detail = f"the offer is for run {offer.run_id:.12}, this is run {own.run_id:.12}; join with the same manifest"
+        detail = f"the offer is for run {offer.run_id:.12}, not run {own.run_id:.12}; join with the same manifest"
         return Refusal("run", detail)
     if offer.init_hash != own.init_hash:
         detail = (
@@ -144,7 +144,7 @@ def _check_match(offer: Offer, own: LocalState) -> Refusal | None:
 
 
 def _check_availability(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Refusal | None:
-    """Refuse an offer because of other exchanges."""
+    """Reject an offer that conflicts with active exchanges."""
     if busy:
         return Refusal("busy", "this peer is busy with other exchanges; try another peer or retry later")
     if offering and offer.peer_id > own.peer_id:
@@ -158,7 +158,7 @@ def check_answer(answer: Answer, codecs: Sequence[str]) -> Refusal | None:
         return refusal_from_peer(answer.reason, answer.detail)
     faults = _invalid_terms(answer)
     if answer.codec not in codecs:
-        faults.append(f"codec {answer.codec[:32]!a} is not the run's")
+        faults.append(f"codec {answer.codec[:32]!a} is not allowed")
     return Refusal("malformed", f"the answer is malformed: {faults[0]}") if faults else None
 
 
@@ -400,7 +400,7 @@ def _max_exchange_bytes(bits_per_s: float, round_s: float) -> int:
 
 
 def _richest(costs: Mapping[str, CodecCost], each_bytes: Mapping[str, float]) -> str:
-    """Return the first codec whose smallest exchange fits into its bytes, else the last one."""
+    """Return the first codec whose smallest exchange fits its budget, falling back to the last codec."""
     *richer, poorest = each_bytes
     return next((spec for spec in richer if costs[spec].min_bytes <= each_bytes[spec]), poorest)
 

@@ -8,13 +8,13 @@ A peer knows a random sample of the live peers. Their signed records reach it in
     exchanges  The responder of an exchange sends the initiator a few random records that it knows. That costs no
                search, and no load for the nodes that store a key (the pull variant of Jelasity et al. 2007).
 
-Every record has its peer's estimate of the swarm's size, and K follows from that number. A peer takes the median of the
+Each record holds its peer's estimate of the swarm's size, which determines K. A peer takes the median of the
 estimates that it reads, and corrects it by the records that it counts, so all peers converge on the same K without a
 leader. They find each other even before that, because K is a power of two, so the keys of a small K are also keys of a
 larger one. Partitions of a swarm also merge there. A joining peer begins with K = 64, and divides it until it finds
 records, which spreads joining peers over many keys.
 
-Records are opaque except for the fields of `Record`. Their signatures must have been checked.
+The caller verifies the signatures of records.
 """
 
 from __future__ import annotations
@@ -23,13 +23,15 @@ import hashlib
 import math
 from collections.abc import Iterable, Sequence
 from statistics import median
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
+
+from peer.core.peer_selection import Member
 
 LIFE_S = 60.0
-"""Lifetime of a record, and so the time after which a dead peer is forgotten."""
+"""Lifetime of a record, after which a dead peer is dropped."""
 
 CLOCK_SLACK_S = 15.0
-"""Records that expire later than `LIFE_S` and this from now are ignored; they would crowd out honest ones."""
+"""Tolerance on `LIFE_S`. Records that expire even later are ignored, since they would crowd out honest ones."""
 
 SHORTEST_INTERVAL_S, LONGEST_INTERVAL_S, SMALL_SWARM = 5.0, 25.0, 25
 """Bounds of the refresh interval. DHT lookups are cheap in a small swarm, which therefore refreshes more often."""
@@ -56,30 +58,10 @@ T = TypeVar("T")
 
 
 class Random(Protocol):
-    """A source of randomness; `random.Random` is one."""
+    """A source of randomness, such as `random.Random`."""
 
     def sample(self, population: Sequence[T], k: int) -> list[T]:
-        """Return k different elements."""
-
-
-class Record(Protocol):
-    """The signed record that a peer publishes."""
-
-    @property
-    def peer_id(self) -> str:
-        """Id of the peer that has signed the record."""
-
-    @property
-    def addresses(self) -> Sequence[str]:
-        """The peer's addresses; empty once it has left."""
-
-    @property
-    def expires_s(self) -> float:
-        """Expiration time, on the same clock as the ``now_s`` arguments."""
-
-    @property
-    def swarm_size(self) -> float:
-        """The peer's estimate of the number of live peers; at least 1."""
+        """Return k distinct elements."""
 
 
 def number_of_keys(swarm_size: float) -> int:
@@ -102,7 +84,7 @@ def greatest_age_s(size: float) -> float:
     return max(3 * SHORTEST_INTERVAL_S, 1.2 * refresh_interval_s(size))
 
 
-def is_fresh(record: Record, now_s: float) -> bool:
+def is_fresh(record: Member, now_s: float) -> bool:
     """Return whether a record was renewed on time. A dead peer's record remains until it expires."""
     return record.expires_s > now_s + LIFE_S - greatest_age_s(record.swarm_size)
 
@@ -118,7 +100,7 @@ class SwarmSize:
         keys = number_of_keys(self.size)
         return random.sample(range(keys), min(KEYS_PER_READ, keys))
 
-    def record_read(self, records: Iterable[Record], keys_read: int, now_s: float) -> None:
+    def record_read(self, records: Iterable[Member], keys_read: int, now_s: float) -> None:
         """Update the estimate from the records at the keys that were read, including this peer's.
 
         With m of K keys read, each record represents K / m peers, using its author's K if that is larger. Empty keys
@@ -139,17 +121,8 @@ class SwarmSize:
         """Whether the size is an exact count, because every refresh reads all records."""
         return number_of_keys(self.size) <= KEYS_PER_READ
 
-    @property
-    def error(self) -> float:
-        """Relative standard error of `size`; 0 if all records were read."""
-        keys = number_of_keys(self.size)
-        return 0.0 if self.is_counted else CORRECTION * math.sqrt(keys / KEYS_PER_READ / self.size)
 
-
-R = TypeVar("R", bound=Record)
-
-
-class PeerSample(Generic[R]):
+class PeerSample:
     """The latest known record of each sampled peer.
 
     A record belongs to the partner that sent it first, if it was not read in the DHT. Each partner has a
@@ -158,9 +131,9 @@ class PeerSample(Generic[R]):
 
     def __init__(self, own_id: str, random: Random) -> None:
         self._own_id, self._random = own_id, random
-        self._known: dict[str, tuple[R, str]] = {}
+        self._known: dict[str, tuple[Member, str]] = {}
 
-    def add(self, records: Iterable[R], now_s: float, partner: str = "") -> None:
+    def add(self, records: Iterable[Member], now_s: float, partner: str = "") -> None:
         """Add the records that are new and have not expired, from a partner or, by default, from the DHT."""
         for record in records:
             known = self._known.get(record.peer_id)
@@ -173,11 +146,11 @@ class PeerSample(Generic[R]):
             self._drop_some([peer for peer, (_, sender) in self._known.items() if sender == partner], MAX_PER_PARTNER)
         self._drop_some(list(self._known), CAPACITY)
 
-    def live(self, now_s: float) -> list[R]:
+    def live(self, now_s: float) -> list[Member]:
         """Return the records of live peers, sorted by peer id."""
         return [known for _, (known, _) in sorted(self._known.items()) if known.addresses and known.expires_s > now_s]
 
-    def select(self, now_s: float) -> list[R]:
+    def select(self, now_s: float) -> list[Member]:
         """Return random records for a partner, including tombstones."""
         known = [record for record, _ in self._known.values() if record.expires_s > now_s]
         return self._random.sample(known, min(MAX_PER_PARTNER, len(known)))

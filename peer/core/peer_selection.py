@@ -108,7 +108,7 @@ def median_round(members: Sequence[Member], round: int) -> int:
 
 
 def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> list[tuple[Member, Refusal | None]]:
-    """Return the reachable peers, most advanced first, each with the reason why its weights don't belong in an average.
+    """Return the reachable peers, most advanced first, each with any reason to exclude it from an average.
 
     The reference is the most advanced peer that is at most max_lag rounds ahead of the median, so that a dishonest
     minority cannot set it; the others may be up to max_lag rounds behind that peer. Ties are in an order that depends
@@ -154,7 +154,7 @@ def _most_advanced_first(members: Iterable[Member], own_id: str) -> list[Member]
 
 
 class Random(Protocol):
-    """A source of randomness; `random.Random` is one."""
+    """A source of randomness, such as `random.Random`."""
 
     def random(self) -> float:
         """Return a number in [0, 1)."""
@@ -211,7 +211,7 @@ class PeerScores:
         return peer_id in self._relayed
 
     def last_exchange(self, peer_id: str) -> int:
-        """Return the number of the last exchange with a peer, from 1; 0 if there was none."""
+        """Return the 1-based index of the last exchange with a peer, or 0 if there was none."""
         return self._last_exchanges.get(peer_id, 0)
 
     def exchanges_since(self, peer_id: str) -> int:
@@ -219,11 +219,11 @@ class PeerScores:
         return self._exchanges - self.last_exchange(peer_id)
 
     def reset_failures(self, peer_id: str) -> None:
-        """Clear failures and offences, after a delta that stayed in the weights."""
+        """Clear failures and offences, after a delta was kept."""
         self._backoffs.pop(peer_id, None)
 
     def record_busy(self, peer_id: str, now_s: float, rest_s: float = 0.0) -> None:
-        """Back off from a peer that declined for now, by 0.5 s or the time that it asked for; not a failure."""
+        """Back off from a busy peer for 0.5 s or the requested time, without counting a failure."""
         known, rest_s = self.backoff(peer_id), min(max(rest_s, BUSY_REST_S), LONGEST_REST_S)
         until_s = max(known.until_s, now_s + rest_s)
         self._set(peer_id, Backoff(known.failures, until_s, offences=known.offences))
@@ -292,9 +292,7 @@ def choose_partner(
         return Refusal("alone", "no other live peer of this run is known; others join with --bootstrap")
     reachable = [member for member in others if member.addresses]
     if not reachable:
-        detail = (
-            f"none of {len(others)} live peers gives an address; they have to connect to this one: keep its port open"
-        )
+        detail = f"none of {len(others)} live peers has an address; keep this peer's port open so that they can connect"
         return Refusal("address", detail)
     near = [member for member in reachable if abs(member.round - round) <= max_lag]
     if not near:
@@ -328,6 +326,6 @@ def _too_far(members: Sequence[Member], round: int, max_lag: int) -> Refusal:
 
 
 def choose_shard(peer_id: str, shards: int, taken: Collection[int]) -> int:
-    """Return the first free shard from a position that the peer id determines; that position if all are taken."""
+    """Return the first free shard, starting at one derived from the peer id, which is also the fallback."""
     first = zlib.crc32(peer_id.encode())
     return next((at % shards for at in range(first, first + shards) if at % shards not in taken), first % shards)

@@ -19,10 +19,10 @@ sent:
 A difference below s (L/2 − 1) has an error below s, and none on average over where x lies between two grid points. A
 larger one wraps around: then d is unrelated to it, but at most s L/2.
 
-On a grid that is far wider than the difference, c is mostly rounding noise. The shrinkage factor β of the best linear
-estimate (Wiener's) takes that out. With q the mean of c², normally distributed differences of standard deviation τ s
+On a grid that is far wider than the difference, c is mostly rounding noise. The shrinkage factor β of the optimal
+linear (Wiener) estimate removes it. With q the mean of c², normally distributed differences of standard deviation τ s
 have q ≈ τ² + 1/6 for large τ, and q ≈ √(2/π) τ for small ones. So τ² = π q² / 2 below q = 1/π, its tangent q − 1/2π
-above, and β = τ² / q. Numbers come in groups, each with its own step.
+above, and β = τ² / q. Each group of values has its own step size.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def decode(payload: Buffer, format: Format, shape: tuple[int, ...]) -> Tensor:
     """
     count = prod(shape)
     if len(payload) != encoded_bytes(format, count):
-        raise ProtocolError("malformed", f"{len(payload)} bytes where {encoded_bytes(format, count)} encode {shape}")
+        raise ProtocolError("malformed", f"{len(payload)} bytes, expected {encoded_bytes(format, count)} for {shape}")
     if not count:
         return torch.zeros(shape)
     if format not in _LEVELS:
@@ -170,7 +170,7 @@ _REMAINDER_DTYPE = {4: torch.int8, 8: torch.int8, 16: torch.int16}
 """Conversion to these types and subtraction in them wrap around, which takes the remainder at no cost."""
 
 _MAX_STEPS = 2.0**22
-"""Largest |k|: up to there float32 still has half steps, and valid steps are never smaller."""
+"""Largest |k| for which float32 still resolves half steps. Valid step sizes never exceed this range."""
 
 
 def packed_bytes(bits: int, count: int) -> int:
@@ -197,7 +197,7 @@ def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor
     """
     if len(packed) != packed_bytes(bits, own.numel()):
         shape = tuple(own.shape)
-        raise ProtocolError("malformed", f"{len(packed)} bytes where {packed_bytes(bits, own.numel())} encode {shape}")
+        raise ProtocolError("malformed", f"{len(packed)} bytes, expected {packed_bytes(bits, own.numel())} for {shape}")
     out = torch.empty(own.shape)
     if not own.numel():
         return out
@@ -218,7 +218,7 @@ def shrinkage_factor(c: Tensor) -> Tensor:
 
 
 def _spans(x: Tensor) -> Iterator[tuple[int, int]]:
-    """Yield (begin, end) of consecutive groups that together stay in a cache."""
+    """Yield (begin, end) of consecutive groups that fit into the CPU cache."""
     groups, size = x.shape
     height = max(1, CHUNK // max(1, size))
     return ((first, min(first + height, groups)) for first in range(0, groups, height))

@@ -50,7 +50,7 @@ class StateSummary:
     """The summary of its training state that a peer publishes.
 
     Attributes:
-        round: Outer steps done.
+        round: Completed outer steps.
         generation: See `peer.core.state.State`.
         age_s: Seconds since the training of this model began, including pauses.
         validation: The latest measurement, if any.
@@ -81,7 +81,7 @@ class StateSummary:
 
     @classmethod
     def from_wire(cls, message: Summary) -> StateSummary:
-        """Parse another peer's message; raises `ProtocolError` for values that no honest peer sends."""
+        """Parse another peer's message; raises `ProtocolError` for out-of-range values."""
         in_range = all(0 <= value < 1e30 for value in (message.age_s, abs(message.loss)))  # False for NaN
         if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
             raise ProtocolError("malformed", "the state summary has values out of range")
@@ -126,7 +126,7 @@ class SwarmView:
     Attributes:
         own: This peer's state.
         others: Peer id → summary, of the other live peers.
-        generation: Generation of the organizer's latest rollback; 0 without one.
+        generation: Generation of the organizer's latest rollback; 0 if there is none.
         limits: Bounds on the rounds of the run.
         best: This peer's lowest validation loss so far. A slightly better model from an earlier round has to beat it,
             since the loss rises for a while whenever the learning rate does.
@@ -156,7 +156,7 @@ class SwarmView:
 
     @property
     def needs_state(self) -> bool:
-        """Whether this peer has no weights worth keeping."""
+        """Whether this peer has no usable trained weights."""
         return self.own.weights != "trained" or self.own.generation < self.generation
 
 
@@ -181,11 +181,11 @@ class Decision:
 
 
 def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
-    """Return why two peers must not average their weights, which would spoil the better model; None if they may."""
+    """Return a refusal if averaging two peers' weights would degrade the better model, otherwise None."""
     if one.generation != other.generation:
         return Refusal("rollback", "only one of the two peers has followed the organizer's rollback so far")
     if have_different_inits(one, other):
-        return Refusal("init-hash", "the models began from different weights; one replaces the other instead")
+        return Refusal("init-hash", "the models started from different weights; one replaces the other instead")
     if _outclasses(one.validation, other.validation) or _outclasses(other.validation, one.validation):
         detail = "the validation losses are too far apart to average; the worse model is replaced instead"
         return Refusal("quality", detail)
@@ -193,7 +193,7 @@ def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
 
 
 def have_different_inits(one: StateSummary, other: StateSummary) -> bool:
-    """Return whether two models began from different weights, so that one has to replace the other."""
+    """Return whether two models started from different weights, so that one has to replace the other."""
     return bool(one.init_hash and other.init_hash) and one.init_hash != other.init_hash
 
 
@@ -223,12 +223,14 @@ def find_donors(view: SwarmView) -> list[str]:
             return not _is_better(own.validation, other.validation, NOISE_MARGIN)
         if limits.are_near(own.round, other.round):
             return _outclasses(other.validation, own.validation)
-        if _is_better(own.validation, other.validation, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
+        if _is_better(own.validation, _best_case(other, limits), CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
             return False
         leads_back = limits.are_near(other.round, round) and not limits.are_near(own.round, round)
         is_unknown = other.validation is not None and not _are_comparable(own.validation, other.validation)
-        if leads_back or is_unknown or _is_better(other.validation, own.validation, CLEAR_MARGIN):
+        if leads_back or is_unknown or _is_better(other.validation, _best_case(own, limits), CLEAR_MARGIN):
             return True
+        if _is_behind(other, own, limits):
+            return False
         reference = view.best if other.round < own.round and view.best else own.validation
         return _is_better(other.validation, reference, NOISE_MARGIN)
 
@@ -264,11 +266,13 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
         if _is_ahead(claimed, own, limits):
             # The model never becomes newer, or false claims could exempt it from measurement forever.
             round, age_s = max(claimed.round, min(own.round, NEW_ROUNDS)), max(claimed.age_s, own.age_s)
-            return Decision("replace", "ahead", "it reports at least as much training", round, age_s)
-        return keep("unmeasured", "it no longer reports more training than this peer")
+            return Decision("replace", "ahead", "the donor reports at least as much training", round, age_s)
+        return keep("unmeasured", "the donor no longer reports more training than this peer")
     if measured is None or own.validation is None:
         return keep("unmeasured", "there is no data to compare the two models on yet")
     losses = f"its validation loss is {measured.loss:.3f}, this peer's {own.validation.loss:.3f}"
+    if _is_behind(claimed, own, limits) and donor not in find_donors(view):
+        return keep("behind", f"the donor has less training and is not clearly better: {losses}")
     if measured.loss <= own.validation.loss:
         return Decision("replace", "no-worse", losses, round, age_s)
     if _is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
@@ -298,7 +302,7 @@ def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[in
 
     def is_voter(other: StateSummary) -> bool:
         if _are_comparable(kept, other.validation):
-            return not _is_better(kept, other.validation, CLEAR_MARGIN)
+            return not _is_better(kept, _best_case(other, limits), CLEAR_MARGIN)
         if limits.are_near(own.round, other.round):  # it averages with this peer, so it has the same model
             return has_vote
         return other.round > 0
@@ -337,6 +341,22 @@ def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bo
     if max(one.tokens, other.tokens) > 2 * min(one.tokens, other.tokens):
         return one.tokens > other.tokens
     return one.init_hash < other.init_hash if is_near else one.round > other.round
+
+
+def _is_behind(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
+    """Return whether one model has had less training.
+
+    Such a model must be clearly better to win. A peer that loses its swarm lowers its learning rate, which lowers its
+    loss by a few percent at once, although the swarm will end with the better model.
+    """
+    return one.round < other.round - limits.max_lag and one.tokens < other.tokens
+
+
+def _best_case(summary: StateSummary, limits: RoundLimits) -> Validation | None:
+    """Return a peer's validation as if the loss had fallen as 1 / round since the measurement became stale."""
+    if (found := summary.validation) is None:
+        return None
+    return replace(found, loss=found.loss * min(1.0, (found.round + limits.max_lag + 1) / (summary.round + 1)))
 
 
 def _are_comparable(one: Validation | None, other: Validation | None) -> bool:
@@ -381,7 +401,9 @@ class ReplacementPolicy:
     def decide(self, view: SwarmView, donor: str, measured: Validation | None, now_s: float) -> Decision:
         """Return the result of `decide_replacement`, and remember a rejection."""
         decision = decide_replacement(self._at(view, now_s), donor, measured)
-        if decision.action != "keep":
+        # A donor that stays at another round would look promising again, and reset this peer over and over.
+        stays_apart = decision.reason == "no-worse" and decision.round != view.others[donor].round
+        if decision.action != "keep" and not stays_apart:
             self._rejected.pop(donor, None)
         elif decision.reason != "unmeasured":
             self.reject(donor, now_s)
@@ -399,7 +421,7 @@ class ReplacementPolicy:
 
 
 class RecoveryPolicy:
-    """Chooses the states from which a peer with non-finite weights continues; each failure reaches further back."""
+    """Selects recovery states for a peer with non-finite weights, trying older ones after repeated failures."""
 
     SOURCES = ("anchor", "latest", "best", "donor")
     HEALTHY_ROUNDS = 10

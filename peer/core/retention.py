@@ -10,7 +10,7 @@ from typing import Literal, TypeVar
 from peer.core.validation import Validation
 
 Kind = Literal["regular", "best", "replaced"]
-"""Why a checkpoint was written: to resume from, as a copy of the best weights, or before weights were given up."""
+"""Why a checkpoint was written: to resume from, as a copy of the best weights, or before weights were replaced."""
 
 Reason = Literal["latest", "previous", "best", "replaced", "history"]
 
@@ -35,7 +35,7 @@ class CheckpointInfo:
         optimizer_bytes: Size of anchor and optimizer state; 0 for a weights-only checkpoint.
         kind: Why it was written.
         validation: The last measurement before it was captured.
-        measured: Whether `validation` is of exactly these weights. Only then can it be the best.
+        measured: Whether `validation` was measured on these weights. Only then can it be the best.
         generation: See `peer.core.state.State`.
     """
 
@@ -62,10 +62,10 @@ def default_budget(weights_bytes: int, optimizer_bytes: int) -> int:
 
 
 def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> list[list[Reason]]:
-    """Decide which checkpoints to keep. Rounds play no part, since they can decrease.
+    """Decide which checkpoints to keep. Rounds are ignored, since they can decrease.
 
     The latest, the best of each series and the last replaced one are kept even if they exceed the budget. The
-    rest of it goes to the predecessor of the latest, then to further replaced ones, then to the history.
+    remainder goes to the predecessor of the latest, then to further replaced ones, then to the history.
 
     Args:
         checkpoints: The most recently written one first.

@@ -31,11 +31,11 @@ class State:
     Anchor and optimizer state may be offloaded to the CPU; compute with them inside `on_device`.
 
     Attributes:
-        weights: What peers average: trainable parameters and running statistics. The model's own float32 tensors.
+        weights: Averaged tensors: trainable parameters and running statistics. The model's own float32 tensors.
         anchor: The weights at the start of the round, plus every delta since.
         outer: State of the outer optimizer, as slot → tensors shaped like the weights.
         inner: State of the inner optimizer, as slot → parameter name → value. Only in checkpoints and downloads.
-        round: Outer steps done.
+        round: Completed outer steps.
         step: Inner steps that this peer has taken.
         work: The work in these steps, in `Run.unit`.
         shard: The part of the data that this peer reads.
@@ -44,9 +44,9 @@ class State:
         buffers: The model's other persistent buffers. They are saved and downloaded, but not averaged.
         extra: State of the objects that the training loop has registered. It is saved, but never sent.
         validation: The latest measurement; the weights may have been trained further since.
-        generation: Identifies the organizer's latest rollback that this state descends from; 0 without one.
+        generation: Identifies the organizer's latest rollback that this state descends from; 0 if there is none.
         started_s: Unix time, by this machine's clock, at which the training of this model began.
-        tokens: Estimate of the work that all peers together have done on this model.
+        tokens: Estimate of the work that all peers combined have done on this model.
     """
 
     weights: Tensors
@@ -75,11 +75,6 @@ class State:
     def is_finite(self) -> bool:
         """Whether the weights are finite, and no buffer holds NaN. Buffers may be masks with infinities."""
         return all_finite(self.weights) and not any(each.isnan().any() for each in self.buffers.values())
-
-    @property
-    def shared_weights(self) -> Tensors:
-        """The weights that a donor serves: the anchor, except in the first round, when that is still untrained."""
-        return self.anchor if self.round else self.weights
 
 
 class _LiveBuffers(Mapping[str, Tensor]):
@@ -160,7 +155,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def offloaded_copy(tensor: Tensor) -> Tensor:
-    """Return a copy on the CPU; in pinned memory if there is a GPU, which then transfers it several times as fast."""
+    """Return a CPU copy, in pinned memory for faster transfers if a GPU is available."""
     return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=torch.cuda.is_available()).copy_(tensor)
 
 
@@ -176,7 +171,7 @@ def on_device(tensor: Tensor, device: torch.device) -> Iterator[Tensor]:
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return a tensor on a device; the CPU does not wait for a GPU to copy it."""
+    """Move a tensor to a device with a non-blocking copy."""
     if device.type == "cuda" and tensor.device.type == "cpu":
         # torch keeps the pinned memory until the copy is done, even if the tensor is freed first
         return tensor.pin_memory().to(device, non_blocking=True)

@@ -5,12 +5,14 @@ A peer counts its own tokens exactly. Other peers' counts are unverified, so the
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from statistics import fmean, median_low
 
 MAX_TOKENS = 10**18
+MIN_CLAIMS = 3
 LIGHT_PULL = 0.5
-"""A partner with less pull, which means under a third of this peer's work weight, is light."""
+"""Pull below which a partner is considered light; it corresponds to a third of this peer's work weight."""
 
 MIN_WORK_WEIGHT, MAX_WORK_WEIGHT = 1e-12, 1e15
 MAX_SPEED_RATIO = 10.0
@@ -19,7 +21,7 @@ differ by up to this factor, and peers agree on the learning rate only while non
 
 
 def combined_speed(own: float, claims: Sequence[float | None], peers: int) -> float:
-    """Return the tokens per second of all other peers together.
+    """Return the combined throughput of all other peers in tokens per second.
 
     Args:
         own: This peer's speed.
@@ -31,8 +33,13 @@ def combined_speed(own: float, claims: Sequence[float | None], peers: int) -> fl
     return peers * fmean(typical if claim is None else min(claim, cap) for claim in claims) if claims else 0.0
 
 
+def max_plausible_weight(own: float, claims: Sequence[float]) -> float:
+    """Return the work weight above which a claim is exceptional; infinite if too few peers are known."""
+    return MAX_SPEED_RATIO * max(own, median_low([own, *claims])) if len(claims) >= MIN_CLAIMS else math.inf
+
+
 def bound_weight(claimed: float) -> float:
-    """Return a work weight that is positive and finite, whatever was claimed."""
+    """Clamp a claimed work weight to a positive, finite value."""
     return min(claimed, MAX_WORK_WEIGHT) if claimed > MIN_WORK_WEIGHT else MIN_WORK_WEIGHT
 
 
@@ -46,6 +53,6 @@ def partner_pull(own: float, partner: float) -> float:
 
 
 def tokens_at_round(round: int, claims: Iterable[tuple[int, int]]) -> int:
-    """Return the median of several (round, tokens) claims, each scaled to the given round; 0 without any."""
+    """Return the median of several (round, tokens) claims, each scaled to the given round, or 0 if empty."""
     scaled = [tokens * max(1, round) // max(1, at) for at, tokens in claims]
     return min(MAX_TOKENS, median_low(scaled or [0]))

@@ -1,4 +1,4 @@
-"""Validation loss: one measurement, and the alarms that follow from a series of them."""
+"""Validation loss measurements and the alarms derived from them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Validation:
 
     Attributes:
         loss: Mean loss; for language models, cross-entropy in nats per token.
-        round: Outer steps done when it was measured.
+        round: Round of the measurement.
         dataset: Hash of the validation set. Losses are comparable only if their datasets are equal.
     """
 
@@ -41,7 +41,7 @@ class ValidationMonitor:
 
     Attributes:
         best: The lowest loss so far on the current validation set.
-        alarms: Those that are on: "loss-spike" and "overfitting". Both end within `TOLERANCE` of the best loss.
+        alarms: The active alarms: "loss-spike" and "overfitting". Both end within `TOLERANCE` of the best loss.
     """
 
     def __init__(self, best: Validation | None = None, latest: Validation | None = None) -> None:

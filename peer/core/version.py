@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from peer import __version__
 from peer.errors import Refusal
 
-PROTOCOL = 11
+PROTOCOL = 12
 """Version of the wire contract. Peers train together if and only if it is equal, whatever their package versions."""
 
 UPGRADE = "in the peerloom clone, run: git pull && make install"
@@ -51,7 +51,7 @@ def describe_unknown_format(what: str) -> str:
 
 
 def check_protocol(protocol: int) -> Refusal | None:
-    """Return why a request with this protocol version is refused, in words that hold on both sides; else None."""
+    """Return a refusal for an incompatible protocol version, otherwise None. Both sides display its text."""
     if protocol == PROTOCOL:
         return None
     side = "called" if protocol > PROTOCOL else "calling"

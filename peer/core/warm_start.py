@@ -9,8 +9,8 @@ is zero are still found.
 **Choice of ranks.** An exchange with a low-rank codec has a budget in bytes. The initiator spends it greedily, one
 direction after another, by expected gain per byte. Averaging a direction in which two peers differ by an energy of σ²
 (a squared singular value of the difference) lowers the loss by about h σ², where h is how sensitive the loss is to the
-tensor (`Replica.sensitivity`). σ² comes from the warm start. New directions count like the weakest known one, so each
-tensor gets a few more directions than before for as long as they are worth it. Energy estimates grow while they are not
+tensor (`Replica.sensitivity`). σ² comes from the warm start. New directions are scored like the weakest known one, so
+a tensor's rank grows gradually while the gain justifies the cost. Energy estimates grow while they are not
 measured.
 """
 
@@ -48,10 +48,10 @@ NARROWING = 4.0
 """Factor by which the range of the grid shrinks with every exchange that measured no difference."""
 
 MIN_RANGE = 1e-3
-"""Range below which a difference that is not measured is taken to be zero."""
+"""Range below which a difference that is not measured is assumed to be zero."""
 
 FADING = 0.5
-"""Share of an expected size that remains when an exchange found less: the next partner may be further away."""
+"""Decay factor of an expected difference after a smaller measurement; the next partner may be further away."""
 
 MIN_SIZE = 0.1
 """Smallest expected difference in any direction relative to the largest one: small ones may grow."""
@@ -85,7 +85,7 @@ class WarmStart:
     idle: int = 0
 
     def expected_energy(self, rank: int) -> float:
-        """Return the energy in direction number `rank`, from 1; unknown ones count like the last known one."""
+        """Return the energy of direction `rank` (1-based), falling back to that of the last known direction."""
         if self.energy is None:
             return math.inf
         return float(self.energy[min(rank, len(self.energy)) - 1]) * GROWTH**self.idle
@@ -216,13 +216,13 @@ VECTOR_SHARE = 1 / 4
 """Share of the vectors' bytes that counts in the budget of a codec with a fixed rank: vectors are always sent whole."""
 
 MAX_GROWTH = 4
-"""A tensor gets at most a quarter more directions than are known, and at least one more."""
+"""Limit on rank growth per exchange: 25% of the known directions, but at least one."""
 
 MAX_QR_WORK = 2**32
 """Largest rows × rank² of a slice, about a second of CPU time. Nothing is sent while a slice is computed."""
 
 MAX_IDLE = 16
-"""After this many exchanges without a tensor, one direction of it is exchanged, whatever its expected energy."""
+"""A tensor that was omitted from this many exchanges gets one direction, regardless of its expected energy."""
 
 
 @dataclass(frozen=True, order=True)
@@ -248,7 +248,7 @@ class Allocation:
         self.min_bytes = rank_one_bytes if codec.low_rank else self.whole_bytes
 
     def bytes_for_rank(self, rank: int) -> int:
-        """Return the budget that a fixed rank of every matrix corresponds to."""
+        """Return the byte budget equivalent to a fixed rank for all matrices."""
         total = sum(_bytes(self._slice(name, rank)) * _share(shape) for name, shape in self._shapes.items())
         return max(int(total), self.min_bytes)
 

@@ -126,7 +126,7 @@ class SavedSettings:
 
     Attributes:
         options: Command line options, with absolute paths.
-        fingerprints: Last known fingerprint of each local source that the user has named, by absolute path.
+        fingerprints: Last known fingerprint of each local source that the user has specified, by absolute path.
         request: Hash of the options that named the home's run.
     """
 
@@ -146,11 +146,9 @@ class SavedSettings:
 
     def save(self, home: Home) -> None:
         """Write the settings atomically, if they have changed; raises `ConfigError`."""
-        try:
+        with home.checked_access():
             if self != self.load(home):
                 files.write_atomically(home.settings, json.dumps(asdict(self), indent=2).encode())
-        except OSError as error:
-            raise home.unusable(error) from error
 
 
 def reused_options(home: Home, flags: Mapping[str, Any]) -> dict[str, Any]:
@@ -161,7 +159,7 @@ def reused_options(home: Home, flags: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def options_to_remember(config: Config, flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that a home remembers after a start with these flags; none that config.toml sets."""
+    """Return the options to save after a start with these flags, excluding those set in config.toml."""
     home = Home(config.home)
     lists = {"data": tuple(map(source.absolute, config.data)), "bootstrap": config.bootstrap}
     values, names = reused_options(home, flags) | _given({**flags, **lists}), {*REMEMBERED} - {*_read(home.config)}
@@ -182,7 +180,7 @@ def _given(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """Return the values of a config.toml, none without the file; relative paths start from its folder."""
+    """Return the values of a config.toml, if it exists. Relative paths are resolved against its folder."""
     if not os.path.exists(path):  # unlike Path.exists, it does not raise for a folder without permission
         return {}
     try:

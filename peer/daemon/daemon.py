@@ -1,4 +1,4 @@
-"""The process of `peer join`: it trains a language model through the public API of the library."""
+"""The `peer join` daemon, which trains a language model through the library's public API."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from peer.system.signals import on_shutdown_signal
 from peer.system.subprocesses import running_peer
 
 STEP_GRACE_S = 1.0
-"""Time for the training thread to end. The peer then saves and leaves without it, since a step may take minutes."""
+"""Timeout for the training thread. The peer then saves and leaves without it, since a step may take minutes."""
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class Daemon:
         self._abandon_step()
 
     async def run(self) -> Stop:
-        """Take part until the run is over or `stop` is called; raises `PeerError`."""
+        """Participate until the run ends or `stop` is called; raises `PeerError`."""
         async with self.swarm as swarm:
             if not (swarm.is_run_over or self._is_stopping):
                 swarm.register_pause_hook(self._abandon_step)
@@ -123,7 +123,8 @@ class Daemon:
             logger.info(
                 f"this run is over. Save its model with: peer export FOLDER{home}\n"
                 f"Serve it to other peers with: peer join --serve{home}\n"
-                "For another run, give a new folder with --home."
+                "If the run was extended, retry once the organizer's peer is online.\n"
+                "For another run, specify a new folder with --home."
             )
 
 

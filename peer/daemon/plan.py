@@ -44,13 +44,17 @@ class PlanReporter:
         trained = sum(each.numel() for group in self._optimizer.param_groups for each in group["params"])
         adapters = f" ({quantity(trained)} in LoRA adapters of rank {run.lora.rank})" if run.lora else ""
         weights_bytes, corpus = 4 * trained, self._info.dataset_size
-        disk_bytes = config.max_disk or default_budget(weights_bytes, 4 * weights_bytes)
+        disk_bytes = (
+            config.max_disk or run.disk_budget(weights_bytes) or default_budget(weights_bytes, 4 * weights_bytes)
+        )
         hourly = size((config.max_upload or config.share * EXAMPLE_BITS_PER_S) * 3600 / 8)
         link = "(--max-upload)" if config.max_upload else f"for every {rate(EXAMPLE_BITS_PER_S)} of upload bandwidth"
         is_streamed = any(each.dataset for each in source.parse(config.data or run.data.corpus))
+        own = f"; this peer reads {', '.join(config.data)}" if config.data else ""
         rows = {
             "model": f"{run.model}, {quantity(self._parameters)} parameters{adapters}, {run.inner.optimizer}",
-            "data": run.data.description + (f", about {quantity(corpus)} tokens" if corpus else ""),
+            "data": run.data.description
+            + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
             "length": Amendment().describe_end(progress.rounds, progress.budget),
             "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
             "traffic": f"exchanges use up to {hourly} per hour each way {link}"
@@ -68,7 +72,7 @@ class PlanReporter:
         own, others = progress.work_per_s, progress.others_per_s
         if not self._reported_time:
             self._reported_time = True
-            swarm = f"; with the present swarm {self._describe_forecast(own + others)}" if others else ""
+            swarm = f"; with the current swarm {self._describe_forecast(own + others)}" if others else ""
             logger.info(f"expected on this machine alone ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
             if not self._run.is_pretrained:  # no preset could replace it
                 self._warn_if_slow()
@@ -119,5 +123,5 @@ class PlanReporter:
             command = shlex.join(["peer", "join", "--model", preset, *options, "--home", f"{self._config.home}-small"])
             logger.warning(
                 f"this machine is too slow for {run.model}: {counted(max(1, int(run.round_seconds / step_s)), 'step')} "
-                f"per round, where a GPU takes hundreds. A model that suits it: {command}"
+                f"per round, where a GPU takes hundreds. Try a smaller model: {command}"
             )

@@ -1,7 +1,7 @@
 """Maps between a run's corpus and the files of this machine.
 
 A manifest identifies local files by name, size and fingerprint (a *pinned* source), never by path. A peer looks for
-them only among the paths that its user has named.
+them only among the paths that its user has specified.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class MissingData(ConfigError):
 
 @dataclass(frozen=True)
 class DataSources:
-    """The sources that a peer reads, as `SourceLoader.open` takes them.
+    """A peer's data sources, in the format of `SourceLoader.open`.
 
     Attributes:
         train: Sources to train on.
@@ -71,7 +71,7 @@ def pin_files(where: str) -> Pin:
 
 
 def pin_paths(sources: Sequence[str]) -> dict[str, Pin]:
-    """Return the pins of the local ones among the sources, by absolute path; raises `ConfigError`."""
+    """Return the pins of the local sources, by absolute path; raises `ConfigError`."""
     local = [each for each in source.parse(sources) if each.local]
     return {each.location: pin_files(each.location) for each in local}
 
@@ -91,7 +91,7 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
     Without any stated length, a run on other data than the preset's makes at most `DEFAULT_EPOCHS` passes.
 
     Args:
-        config: The options that named the run.
+        config: The options that define the run.
         run: The run.
         sources: Its corpus at this machine's paths.
         cache: Folder for tokenized text.
@@ -101,14 +101,15 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
     """
     if config.lora and not (config.data or config.run):
         raise ConfigError("--lora needs data to fine-tune on; add --data FILE")
+    run = replace(run, peers=config.peers) if config.peers and config.data else run
     is_pinned = any(each.pin for each in source.parse(sources))
 
     @activity("measuring the corpus")
     def tokens_in(epochs: float) -> int:
         if is_pinned:
-            raise ConfigError(f"counting epochs needs a copy of {run.data.description}; give its path with --data")
+            raise ConfigError(f"counting epochs needs a copy of {run.data.description}; pass its path with --data")
         per_epoch = estimate_tokens(sources, run.load_tokenizer(), cache, run.data.sequence_length)
-        return max(run.tokens_per_step, round(epochs * per_epoch))
+        return max(run.tokens_per_step, round(epochs * per_epoch * (run.peers or 1)))
 
     table = toml.parse(toml.read(config.run)) if config.run else {}
     if any(config.length):
@@ -161,7 +162,7 @@ def select_data(config: Config, run: Manifest) -> DataSources:
 
 
 def _supplies(given: Sequence[Source], corpus: Sequence[Source]) -> bool:
-    """Return whether sources name all files of a corpus, and no other source, weight or column."""
+    """Return whether sources list exactly the files of a corpus, without overriding weights or columns."""
     files = {each.location for each in corpus if each.local}
     forms = {source.absolute(form) for each in corpus for form in (each.where, each.name, each.written)}
     has_files = bool(files) and files <= {each.location for each in given}
@@ -180,5 +181,5 @@ def with_validation_data(run: Manifest, home: Path) -> Manifest:
         return run.with_corpus(select_data(config, run).validation)
     except MissingData as error:
         raise MissingData(
-            f"{error}; name the home of a peer that has it with --home, or use other text: peer eval --data FILE"
+            f"{error}; select a home that has the data with --home, or use other text: peer eval --data FILE"
         ) from error

@@ -66,7 +66,8 @@ def set_up_training(
 
     def measure_corpus() -> None:
         with suppress(PeerError):  # the size is only displayed
-            info.dataset_size = estimate_tokens(data.corpus, tokenizer, home.cache, length) if data.corpus else None
+            tokens = estimate_tokens(data.corpus, tokenizer, home.cache, length) if data.corpus else None
+            info.dataset_size = tokens and tokens * (run.peers or 1)
 
     measuring = Thread(target=measure_corpus, name="corpus-size", daemon=True)
     measuring.start()
@@ -77,18 +78,18 @@ def set_up_training(
     )
     wait_s = GUARD_WAIT_S if config.guard else RESUMED_WAIT_S if checkpoint.newest(home.path) else NEW_WAIT_S
     if validation_set.windows(wait_s) is None and config.guard:
-        raise validation_set.error or ConfigError("--guard needs a validation set; give more data, or omit it")
+        raise validation_set.error or ConfigError("--guard needs a validation set; add more data, or omit --guard")
     return trainer, validation_set
 
 
 def _validation_windows(reader: Mixture, length: int) -> Ints:
-    """Return (sequences, length + 1) held-out token ids; raises `ConfigError` if there is not one sequence."""
+    """Return (sequences, length + 1) held-out token ids; raises `ConfigError` if there is too little data."""
     count = min(MAX_SEQUENCES, max(MIN_SEQUENCES, VALIDATION_TOKENS // length))
     return next(heldout_batches(reader.heldout(count * length + 1, length + 1), length, count, count))
 
 
 def _initial_model(config: Config, run: Manifest, home: Home) -> nn.Module:
-    """Return the model, with the run's initial weights if they are here; raises `ConfigError` if --init has others."""
+    """Return the model, with the run's initial weights if available; raises `ConfigError` on a hash mismatch."""
     if not run.init_hash or config.init is None or checkpoint.newest(home.path) is not None:
         return causal_lm.initial_weights(run.config, run.seed)
     model = causal_lm.read_weights(config.init, run.config)

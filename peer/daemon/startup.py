@@ -72,15 +72,15 @@ def open_run(
 
 
 def requested_run(config: Config) -> Manifest:
-    """Return the run that --run, --model, --init and --inner name; raises `ConfigError`.
+    """Return the run that --run, --model, --init and --inner specify; raises `ConfigError`.
 
-    The options that a home was started with always name that home's run, even if a preset has changed since.
+    The options that a home was started with always select that home's run, even if a preset has changed since.
     """
     home = Home(config.home)
     if os.path.exists(home.manifest) and SavedSettings.load(home).request == _hash_request(config):
         return _stored_run(home)
     if config.run == home.manifest and config.init is not None and not _stored_run(home).is_pretrained:
-        raise ConfigError(f"--init starts a new run, but home '{home.path}' has one; give a new folder with --home")
+        raise ConfigError(f"--init starts a new run, but home '{home.path}' has one; specify a new folder with --home")
     return Manifest.choose(config.run, config.model, config.inner, config.init, config.lora)
 
 
@@ -101,7 +101,7 @@ def _hash_request(config: Config) -> str:
 
 
 def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tuple[str, ...]]:
-    """Return the run and the sources that the user named for it. A downloaded tokenizer is written to the folder."""
+    """Return the run and its user-specified sources. A downloaded tokenizer is written to the folder."""
     if config.link is not None and config.run is None and not config.model:
         run = download_run(config.link, config, folder, home)
     else:
@@ -119,7 +119,7 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
         _check_link(config.link, run, home)
     if not is_new and (owner := _stored_run(home)).run_id != run.run_id:
         raise ConfigError(
-            f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), this is run {run.run_id} ({run.name}); "
+            f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), not to run {run.run_id} ({run.name}); "
             f"select a separate folder with --home, or resume the other: peer join{home.option}"
         )
     return run, paths
@@ -133,11 +133,10 @@ def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
         return pin_corpus(run)
     run = create_run(pin_corpus(run.with_corpus(data.train)), home.path)
     logger.info("--data starts a new run that this home organizes; others join with its join link, not this command")
-    if run.lora and run.epochs and run.tokens:
-        amend = f"peer run amend --tokens {2 * run.tokens}{home.option}"
-        logger.info("the run's length counts only this data; if others bring more, extend it, for example: %s", amend)
+    if run.lora and not run.peers:
+        logger.warning("this run may end before others join; to wait for two more, add --peers 3 and use a new --home")
     if config.bootstrap:
-        logger.info("to bring this data to an existing run instead, give that run's join link, --data and a new --home")
+        logger.info("to bring this data to an existing run instead, pass that run's join link, --data and a new --home")
     return run
 
 
@@ -180,7 +179,7 @@ def _report_data(config: Config, run: Manifest, home: Home) -> None:
         missing = " ".join(f"--data {shlex.quote(pin.name)}" for pin in run.data.pins)
         advice = f"add {missing}" if config.init else f"peer join {missing}{home.option}"
         raise MissingData(
-            f"{error}; get it from whoever started the run and give its path, or that of your own data: {advice}"
+            f"{error}; get the data from the run's creator and pass its path, or that of your own data: {advice}"
         ) from error
     if data.train == data.corpus:
         logger.info("data: the run's corpus, %s", run.data.description)
@@ -194,10 +193,10 @@ def _report_data(config: Config, run: Manifest, home: Home) -> None:
 
 
 def _check_link(link: JoinLink, run: Manifest, home: Home) -> None:
-    """Raise `ConfigError` if a link names another run, or another organizer than the run does."""
+    """Raise `ConfigError` if a join link does not match the run's id or organizer."""
     if run.run_id != link.run_id:
         raise ConfigError(
-            f"the link leads to run {link.run_id}, but home '{home.path}' or the other options are for run "
+            f"the link refers to run {link.run_id}, but home '{home.path}' or the other options are for run "
             f"{run.run_id} ({run.name}); use a new --home, and omit --run and --model"
         )
     if run.organizer != link.organizer:

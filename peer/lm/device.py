@@ -68,7 +68,7 @@ def unused_gpu_warning(name: str, device: torch.device, gpus: Sequence[str]) -> 
     """Return a warning if the name "auto" resolved to the CPU although the NVIDIA driver lists ``gpus``."""
     if name != "auto" or device.type != "cpu" or not gpus or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return None
-    return f"this torch cannot use the {gpus[0]}, only the CPU; {_installation_advice(torch.device('cuda'))}"
+    return f"PyTorch cannot use the {gpus[0]}, only the CPU; {_installation_advice(torch.device('cuda'))}"
 
 
 def _installation_advice(gpu: torch.device) -> str:
@@ -82,7 +82,7 @@ def _installation_advice(gpu: torch.device) -> str:
 
 
 def memory_error(device: torch.device, purpose: str) -> ConfigError:
-    """Return the error for a lack of memory that cannot be worked around."""
+    """Return the exception for an unrecoverable out-of-memory error."""
     return ConfigError(
         f"{device} has too little memory for {purpose}; close other programs that use it, or choose another --device "
         "or a smaller model"
@@ -106,7 +106,7 @@ def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None)
 
 
 def default_dtype(capability: tuple[int, int] | None) -> torch.dtype:
-    """Return the fastest safe dtype for a CUDA compute capability; None: not a CUDA device.
+    """Return the fastest safe dtype for a CUDA compute capability, which is None for other devices.
 
     torch emulates bfloat16 on GPUs without it, which is slow; those with tensor cores use float16 instead.
     """

@@ -7,10 +7,7 @@ the labeled tokens are scored.
 
 from __future__ import annotations
 
-import logging
 import math
-import tempfile
-import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,10 +29,6 @@ from peer.lm.models.tokenizer import Tokenizer
 
 COMPARED_TOKENS, MIN_WINDOWS = 16384, 8
 """Number of tokens on which peers are compared, and the minimum number of windows."""
-
-PROGRESS_S = 3.0
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -73,16 +66,11 @@ def heldout_text(
     Streamed sources are truncated to ``max_tokens``. Raises `ConfigError`, or `Unreachable` for a remote source.
     """
     length = run.data.sequence_length
-    with tempfile.TemporaryDirectory() as temporary:
-        loader = SourceLoader(tokenizer, length, run.shards, run.seed, cache or Path(temporary))
-        max_tokens = max(max_tokens, length) + 1
-        if data is not None:
-            return loader.read(data, max_tokens)
-        heldout = loader.open(run.data.corpus).heldout(max_tokens, length + 1)
-        return np.array(heldout)  # a copy, as the file that it is mapped from may be deleted
+    loader = SourceLoader(tokenizer, length, run.shards, run.seed, cache)
+    count = max(max_tokens, length) + 1
+    return loader.open(run.data.corpus).heldout(count, length + 1) if data is None else loader.read(data, count)
 
 
-@torch.no_grad()
 def evaluate(
     model: nn.Module,
     tokens: Tokens,
@@ -95,24 +83,15 @@ def evaluate(
 
     Raises `ConfigError` if there is no complete window.
     """
-    model.to(device).eval()
     batch_size = max(1, MICRO_TOKENS.get(device.type, MICRO_TOKENS["cpu"]) // length)
     windows = max(1, max_tokens // length)
     batches = list(heldout_batches(tokens, length, batch_size, windows))
-    expected = sum(map(count_labels, batches))
-    total, count, size_bytes, reported_s = 0.0, 0, 0, time.monotonic()
-    for batch in batches:
-        targets = batch[:, 1:][batch[:, 1:] < UNLABELED]
-        total += batch_loss(model, batch, Backend(device), len(batch)) * targets.size
-        count += targets.size
-        size_bytes += int(tokenizer.sizes[targets].sum())
-        if time.monotonic() - reported_s > PROGRESS_S:
-            reported_s = time.monotonic()
-            logger.info("evaluating: %s of %s tokens, loss %.3f so far", f"{count:,}", f"{expected:,}", total / count)
-    return Evaluation(total / count, count, int(np.count_nonzero(tokens < np.uint32(UNLABELED))), size_bytes)
+    targets = np.concatenate(batches)[:, 1:]
+    targets = targets[targets < UNLABELED]
+    loss, labeled = mean_loss(model.to(device), batches, device), np.count_nonzero(tokens < np.uint32(UNLABELED))
+    return Evaluation(loss, targets.size, int(labeled), int(tokenizer.sizes[targets].sum()))
 
 
-@torch.no_grad()
 def mean_loss(model: nn.Module, batches: Sequence[Ints], device: torch.device) -> float:
     """Return the mean loss in nats per token over batches of windows, each (sequences, length + 1) token ids."""
     model.eval()
@@ -174,7 +153,7 @@ class WeightSpread:
     def divergence(self) -> float | None:
         """Root mean square distance from the mean, sqrt(mean_i ‖w_i − w̄‖²) / ‖w̄‖; None without a model.
 
-        0 if all models are equal. 0.01: peers are typically 1 % of the weights' norm away from the mean.
+        0 if all models are equal. At 0.01, the typical distance is 1% of the weights' norm.
         """
         if not self.mean:
             return None

@@ -2,35 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
+from statistics import median_high
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from peer import __version__
-from peer.core import retention
-from peer.core.state import Tensors
-from peer.core.validation import Validation
-from peer.errors import ConfigError, PeerError
+from peer.core.peer_sampling import is_fresh
+from peer.core.peer_selection import Member, peers_near_median
+from peer.core.state import State, Tensors, state_of
+from peer.core.token_count import MAX_SPEED_RATIO
+from peer.errors import ConfigError, PeerError, ProtocolError, Unreachable
 from peer.identity import Identity
 from peer.lm import lora
 from peer.lm.data import source
-from peer.lm.evaluation import Evaluation
+from peer.lm.evaluation import WeightSpread
 from peer.lm.manifest import Manifest
-from peer.lm.models import causal_lm, configs, hub, tokenizer
+from peer.lm.models import causal_lm, configs, hub
 from peer.lm.models.causal_lm import quiet_transformers
 from peer.lm.models.tokenizer import Tokenizer
-from peer.lm.weights_average import PeerWeights, download_weights
-from peer.membership.amendment_store import AmendmentStore
+from peer.membership.member_list import MemberList
 from peer.monitoring.status import known_bootstraps
 from peer.net.addresses import JoinLink
 from peer.net.base import Network
@@ -39,6 +41,7 @@ from peer.net.limits import RateLimits
 from peer.net.network import ClientOptions, client_session
 from peer.run import RESTRICTED
 from peer.statesync.run_config import download_attachment, fetch_run_config
+from peer.statesync.transfer import Download, weights_layout
 from peer.storage import checkpoint
 from peer.storage.home import RUN_FILE, Home
 from peer.swarm.config import SwarmConfig
@@ -51,26 +54,53 @@ logger = logging.getLogger(__name__)
 
 CARD_FILE = "README.md"
 CONFIG_FILE = "config.json"
-CLEAR_LOSS_GAP = 0.05
-"""Difference in validation loss, in nats per token, above which export mentions a better checkpoint."""
+
+POLL_S = 1.0
+SEARCH_S = 20.0
+"""Timeout of the DHT search, after which the peers found so far are used."""
+
+MAX_DOWNLOADS = 64
+DOWNLOAD_S = 150.0
+SLOWEST_BITS_PER_S = 1e6
+"""Minimum download rate. The timeout is `DOWNLOAD_S` plus the transfer time at this rate."""
+
+MAX_DISTANCE = 0.5
+"""Maximum relative distance from the mean; outliers are excluded. Honest peers are within a few percent."""
+
+OTHER_MODEL = "its model differs from that of the other peers"
+
+
+@dataclass(frozen=True)
+class PeerWeights:
+    """A contributor to the average, with its self-reported token count."""
+
+    peer_id: str
+    round: int
+    tokens: int
 
 
 @dataclass(frozen=True)
 class ModelSource:
-    """The weights of a run, and the peers that contributed them.
+    """The tensors of a model, and the peers that contributed them.
 
     Attributes:
-        rounds: Length of the run as amended.
-        averaged: Whether the weights were downloaded. Otherwise `age_s` and `validation` describe their checkpoint.
+        divergence: See `peer.lm.evaluation.WeightSpread`; None for a local checkpoint.
     """
 
     weights: Tensors
     peers: tuple[PeerWeights, ...]
-    rounds: int
-    averaged: bool
-    divergence: float = 0.0
-    age_s: float = 0.0
-    validation: Validation | None = None
+    divergence: float | None = None
+
+    @property
+    def round(self) -> int:
+        """The highest round of the peers."""
+        return max(peer.round for peer in self.peers)
+
+    def __str__(self) -> str:
+        if self.divergence is None:
+            return f"round {self.round}, a checkpoint of one peer"
+        peers = counted(len(self.peers), "peer")
+        return f"round {self.round}, the average of {peers} with a divergence of {self.divergence:.2%}"
 
 
 def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> ModelSource:
@@ -86,28 +116,111 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
         found = checkpoint.load(home.path, run.run_id, parts)
     else:
         path = checkpoint.select(home.path, name).path
-        try:
-            found = checkpoint.read(path, run.run_id, parts)
-        except checkpoint.DamagedCheckpoint as damage:
-            raise ConfigError(f"checkpoint '{path}' cannot be read ({damage}); choose another one") from damage
+        found = checkpoint.read(path, run.run_id, parts)
     if found is None:
         raise ConfigError(f"there is no checkpoint in home '{home.path}' yet; wait until the peer has saved one")
     for warning in found.warnings:
         logger.info(warning)
-    holder, state = home.holder(), found.state
-    peer = PeerWeights(holder.peer_id if holder else "", state.round, state.work)
-    rounds = run.expected_rounds(AmendmentStore(run, home.amendment(run.run_id)).current, state.round, state.tokens)
-    return ModelSource(
-        state.model_tensors, (peer,), rounds, averaged=False, age_s=found.age_s, validation=state.validation
-    )
+    return ModelSource(found.state.model_tensors, (PeerWeights("local", found.state.round, found.state.work),))
 
 
-def find_better_checkpoint(home: Home, run: Manifest, exported: Validation) -> Validation | None:
-    """Return the measurement of the home's best checkpoint if it is clearly better than the exported one's."""
-    entry = retention.current_best(checkpoint.entries(home.path))
-    if entry is None or entry.run_id != run.run_id or (best := entry.validation) is None:
-        return None
-    return best if best.dataset == exported.dataset and best.loss < exported.loss - CLEAR_LOSS_GAP else None
+class WeightsAverager:
+    """Downloads weights and averages them by work weight; keeps only the average in memory.
+
+    If peers serve different models, the majority wins. `expected` holds the names and shapes of the weights; see
+    `peer.statesync.transfer.state_layout`.
+    """
+
+    def __init__(
+        self, run: Manifest, members: MemberList, expected: dict[str, tuple[int, ...]], search_s: float = SEARCH_S
+    ) -> None:
+        self._run, self._members, self._expected, self._search_s = run, members, expected, search_s
+        self._tried: set[str] = set()
+        self._refused: dict[str, str] = {}
+
+    async def average(self, count: int) -> ModelSource:
+        """Average the weights of up to `count` peers; raises `Unreachable` if none serves them."""
+        mean, peers, others, first = WeightSpread(), list[PeerWeights](), list[str](), None
+        deadline = time.monotonic() + self._search_s
+        while len(peers) < count and len(self._tried) < MAX_DOWNLOADS:
+            member = await self._next_peer(count - len(peers), deadline)
+            if member is None:
+                break
+            self._tried.add(member.peer_id)
+            try:
+                state, tokens = await self._download(member)
+            except (ProtocolError, Unreachable) as error:
+                self._refuse(member.peer_id, str(error))
+                continue
+            far = first is not None and await asyncio.to_thread(mean.distance, state.weights) > MAX_DISTANCE
+            if first is not None and (far or state.init_hash != first.init_hash):
+                self._refuse(member.peer_id, OTHER_MODEL)
+                others.append(member.peer_id)
+                if len(others) > len(peers):  # outvoted: start again with these
+                    self._refused |= {peer.peer_id: OTHER_MODEL for peer in peers}
+                    self._tried -= set(others)
+                    mean, peers, others, first = WeightSpread(), [], [], None
+                continue
+            await asyncio.to_thread(mean.add, state.weights, self._work_weight(member))
+            peers.append(PeerWeights(member.peer_id, state.round, tokens))
+            logger.info(f"peer {member.peer_id[:8]} sent its weights of round {state.round} ({len(peers)} of {count})")
+            first = first or state
+        if first is None:
+            why = "; ".join(f"{peer_id[:8]}: {detail}" for peer_id, detail in self._refused.items())
+            raise Unreachable(
+                f"no peer of run {self._run.run_id} sent its weights ({why or 'none was found'}); check the join link "
+                "or --bootstrap. If the run is over, ask a participant to serve its model with: peer join --serve"
+            )
+        if len(others) == len(peers):
+            logger.warning("an equal number of peers sent a different model; average more peers to break the tie")
+        return ModelSource(first.model_tensors | mean.mean, tuple(peers), mean.divergence)
+
+    def _work_weight(self, member: Member) -> float:
+        """Return a peer's weight in the average, capped since it is only a claim."""
+        weigh = self._run.exchange.work_weight
+        typical = median_high(weigh(each.summary.work_weight) for each in self._members.live or [member])
+        return min(weigh(member.summary.work_weight), MAX_SPEED_RATIO * typical)
+
+    def _refuse(self, peer_id: str, why: str) -> None:
+        self._refused[peer_id] = why
+        logger.info(f"peer {peer_id[:8]} is skipped: {why}")
+
+    async def _next_peer(self, wanted: int, deadline: float) -> Member | None:
+        """Return the untried peer with the highest work weight, once enough are known or the deadline passes."""
+        while True:
+            members, now_s = await self._members.refresh(), self._members.now()
+            order, found = self._members.amendment.rollback, []
+            members = [each for each in members if each.summary.generation == (order.generation if order else 0)]
+            if not members and not self._tried:
+                await self._members.check_versions()
+            for member, refusal in peers_near_median(members, self._members.peer_id, self._run.exchange.max_lag):
+                if member.peer_id in self._tried:
+                    continue
+                if refusal is None:
+                    found.append(member)
+                    self._refused.pop(member.peer_id, None)
+                else:
+                    self._refused[member.peer_id] = refusal.detail
+            if len(found) >= wanted or time.monotonic() >= deadline:
+                found.sort(key=lambda member: (not is_fresh(member, now_s), -self._work_weight(member)))
+                return found[0] if found else None
+            await asyncio.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
+
+    async def _download(self, member: Member) -> tuple[State, int]:
+        """Return a peer's weights and its self-reported token count."""
+        download = Download(self._run, self._expected)
+        timeout_s = DOWNLOAD_S + 8 * download.size_bytes / SLOWEST_BITS_PER_S
+        try:
+            async with asyncio.timeout(timeout_s):
+                with activity(f"downloading {size(download.size_bytes)} from peer {member.peer_id[:8]}"):
+                    state = await download.run(self._members, member, lambda *progress: None)
+        except TimeoutError:
+            raise Unreachable(f"the peer sent no weights within {timeout_s:.0f} s") from None
+        first = max(0, member.round - self._run.exchange.max_lag)
+        last = max(self._run.rounds, self._members.amendment.rounds or 0)
+        if not first <= state.round <= last:
+            raise ProtocolError("malformed", f"the donor sent round {state.round}; expected {first} to {last}")
+        return state, download.tokens
 
 
 def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home | None = None) -> Manifest:
@@ -131,11 +244,16 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
 
 
 def swarm_weights(run: Manifest, count: int, config: SwarmConfig, home: Home | None) -> ModelSource:
-    """Download and average the weights of up to `count` peers; raises as `download_weights`."""
-    found = download_weights(run, count, _client_options(run, config, home))
-    if len(found.peers) < count:
-        logger.info(f"only {counted(len(found.peers), 'peer')} of {count} sent weights; using their average")
-    return ModelSource(found.weights, found.peers, found.rounds, averaged=True, divergence=found.divergence)
+    """Download and average the weights of up to `count` peers without joining the run; raises `PeerError`."""
+    expected = weights_layout(state_of(run.build_on_meta(), with_frozen=not run.lora))
+    logger.info(f"looking for peers of run {run.run_id} ({run.name})")
+
+    async def average(network: Network) -> ModelSource:
+        members = MemberList(network, run, is_client=True)
+        await members.refresh_amendment()
+        return await WeightsAverager(run, members, expected).average(count)
+
+    return client_session(_client_options(run, config, home), average)
 
 
 def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None:
@@ -152,12 +270,12 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
             await download_attachment(network, run, RESTRICTED + name, size_bytes, sha256)
 
     try:
-        with activity(f"getting the base model ({total})"):
+        with activity(f"getting the base model ({total}; --hours and --quota do not apply)"):
             settings.find_base(folder)
         return
     except PeerError as error:
         reason = error if settings.base else "no local copy was given with --init"
-        logger.info("downloading the base model (%s) from peers to '%s': %s", total, folder, reason)
+        logger.info("downloading the base model (%s) from peers to '%s', outside any quota: %s", total, folder, reason)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(folder).free < settings.size_bytes - stored_bytes():
@@ -173,20 +291,16 @@ def _client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> Cl
     if home is None and run.closed:
         raise ConfigError(
             f"run {run.run_id} ({run.name}) is closed, so only invited peers can download it; select an invited "
-            "peer's home with --home (instead of --run or --model)"
+            "peer's home with --home"
         )
     identity = None if home is None or not run.closed else Identity.load(home.path)
     return ClientOptions(bootstraps, RateLimits(config.max_upload, config.max_download, relay=False), identity)
 
 
-def write_model(
-    found: ModelSource, run: Manifest, out: Path, evaluation: Evaluation | None, merge: bool = False
-) -> None:
+def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = False) -> None:
     """Write the model, or only its LoRA adapter unless `merge` is set; raises as `write_hf_folder`."""
-    texts, words = (
-        {CARD_FILE: _model_card(found, run, evaluation), RUN_FILE: run.to_portable_toml()},
-        run.load_tokenizer(),
-    )
+    texts = {CARD_FILE: _model_card(found, run), RUN_FILE: run.to_portable_toml()}
+    words = run.load_tokenizer()
     if run.lora is None:
         write_hf_folder(found.weights, run.config, words, out, texts)
     elif merge:
@@ -203,7 +317,7 @@ class LoadedModel:
 
     Attributes:
         run: For a model that peerloom has not trained, its default run; `run_id` is then None.
-        round: Highest round of the contributing peers; None for a folder.
+        round: Round of the checkpoint; None for a model folder.
         cache: Folder for tokenized text.
     """
 
@@ -232,40 +346,15 @@ def load_model(path: Path, checkpoint_name: str | None = None) -> LoadedModel:
         return LoadedModel(causal_lm.read_weights(path, run.config), run, run.load_tokenizer())
     run = Manifest.load(path / RUN_FILE)
     if is_adapter:
-        return LoadedModel(
-            load_weights(run.initial_model(), lora.read_adapter(path)), run, run.load_tokenizer(), run.run_id
-        )
-    if has_config:  # an exported one
-        words = tokenizer.load_tokenizer(str(path), run.config.get("vocab_size"))
-        words.chat = run.chat
-        return LoadedModel(_exported_model(path, run), run, words, run.run_id)
-    home = Home(path)
-    return _loaded(checkpoint_weights(home, run, checkpoint_name), run, home)
-
-
-def load_average(home: Home, count: int, config: SwarmConfig) -> LoadedModel:
-    """Download the average of `count` peers of a home's run; raises `ConfigError`, and as `swarm_weights`."""
-    home.check_trained()
-    run = Manifest.load(home.manifest)
-    return _loaded(swarm_weights(run, count, config, home), run, home)
-
-
-def _loaded(found: ModelSource, run: Manifest, home: Home) -> LoadedModel:
-    model, last = load_weights(run.initial_model(), found.weights), max(peer.round for peer in found.peers)
-    return LoadedModel(model, run, run.load_tokenizer(), run.run_id, last, home.cache)
-
-
-def _exported_model(path: Path, run: Manifest) -> nn.Module:
-    """Load an exported model; raises `ConfigError` if its config.json contradicts the run's manifest."""
-    config = configs.resolve_config(str(path / CONFIG_FILE))
-    ours, theirs = (causal_lm.config_settings(each).to_dict() for each in (run.config, config))
-    for key in sorted(run.config.keys() & config.keys() - _TEXT_ENDS):
-        if ours.get(key) != theirs.get(key):
-            raise ConfigError(
-                f"'{path / CONFIG_FILE}' has {key} {theirs.get(key)!r}, but the run's manifest has {ours.get(key)!r}; "
-                "export the model again"
-            )
-    return causal_lm.read_weights(path, config, run.lora.inference_dtype if run.lora else torch.float32)
+        model = load_weights(run.initial_model(), lora.read_adapter(path))
+    elif has_config:
+        dtype = run.lora.inference_dtype if run.lora else torch.float32
+        model = causal_lm.read_weights(path, configs.resolve_config(str(path / CONFIG_FILE)), dtype)
+    else:
+        found = checkpoint_weights(Home(path), run, checkpoint_name)
+        model = load_weights(run.initial_model(), found.weights)
+        return LoadedModel(model, run, run.load_tokenizer(), run.run_id, found.round, Home(path).cache)
+    return LoadedModel(model, run, run.load_tokenizer(), run.run_id)
 
 
 # ---------------------------------------------------------------- the folder
@@ -284,11 +373,12 @@ def write_hf_folder(
 
 def _save_model(model: Any, config: dict[str, Any], tokenizer: Tokenizer, out: Path, texts: Mapping[str, str]) -> None:
     for key, value in config.items():
-        if "drop" in key:  # off only while peers train
+        if "drop" in key:  # dropout is disabled only for training
             setattr(model.config, key, value)
-    if tokenizer.is_shipped:  # another one came with a model, whose settings fit it
-        _set_end_of_text(model, tokenizer.end_of_text)
-    if padding := causal_lm.padding_ids(model, tokenizer.vocabulary_size):
+    if tokenizer.is_shipped:  # a model with its own tokenizer already has the right ids
+        for settings in (model.config, model.generation_config):
+            settings.bos_token_id = settings.eos_token_id = tokenizer.end_of_text
+    if padding := list(range(tokenizer.vocabulary_size, getattr(model.config.get_text_config(), "vocab_size", 0))):
         model.generation_config.suppress_tokens = padding
     with _new_folder(out, tokenizer, texts) as folder:
         model.save_pretrained(folder)
@@ -321,25 +411,12 @@ def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> It
         raise ConfigError(f"cannot write '{out}': {files.disk_error_advice(error, out.parent)}") from error
 
 
-_TEXT_ENDS = {"bos_token_id", "eos_token_id"}
-"""Model settings that depend on the tokenizer."""
-
-
-def _set_end_of_text(model: Any, token: int) -> None:
-    """Set a model's end-of-text token, unless it is already set."""
-    ends = model.config.eos_token_id
-    if token not in (ends if isinstance(ends, list) else [ends]):
-        for settings in filter(None, (model.config, model.generation_config)):
-            for key in _TEXT_ENDS:
-                setattr(settings, key, token)
-
-
 def check_free(out: Path) -> None:
-    """Raise `ConfigError` unless the path is free for a new folder."""
+    """Raise `ConfigError` if the output path is already in use."""
     try:
         taken = out.exists() and not (out.is_dir() and not any(out.iterdir()))
     except OSError as error:
-        raise ConfigError(f"cannot write '{out}': {error.strerror}; give the name of another folder") from error
+        raise ConfigError(f"cannot write '{out}': {error.strerror}; choose another folder") from error
     if taken:
         raise ConfigError(f"'{out}' already exists; choose a new or empty folder")
 
@@ -350,97 +427,38 @@ def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
     Raises `ConfigError` if names or shapes do not fit the config, or a parameter is not finite.
     """
     parameters, tensors = causal_lm.trained_parameters(model), model.state_dict()
-    wrong = sorted((parameters.keys() - weights.keys()) | (weights.keys() - tensors.keys()))
-    if wrong:
-        problem = "missing" if wrong[0] in parameters else "unknown"
-        raise ConfigError(f"these are not the model's weights: '{wrong[0]}' is {problem}; use the run's own model")
+    wrong = {name for name, weight in weights.items() if name not in tensors or tensors[name].shape != weight.shape}
+    if wrong := wrong | (parameters.keys() - weights.keys()):
+        raise ConfigError(f"'{min(wrong)}' is missing, unexpected or of the wrong shape; use the run's own model")
     for name, weight in weights.items():
-        if tensors[name].shape != weight.shape:
-            raise ConfigError(
-                f"these are not the model's weights: '{name}' is {tuple(weight.shape)} and should be "
-                f"{tuple(tensors[name].shape)}; use the run's own model"
-            )
         if name in parameters and not bool(torch.isfinite(weight).all()):
             raise ConfigError(f"'{name}' is not finite: training has diverged, and these weights cannot be used")
         tensors[name].copy_(weight.detach())
     return model
 
 
-# ---------------------------------------------------------------- the model card
-
-
-def _model_card(found: ModelSource, run: Manifest, evaluation: Evaluation | None) -> str:
+def _model_card(found: ModelSource, run: Manifest) -> str:
     """Return the model card in Markdown."""
-    model_type, peers = str(run.config["model_type"]), found.peers
-    model = _code(run.model) if run.model in configs.preset_names() else model_type
-    kind = f"LoRA of rank {run.lora.rank} on {run.lora.base or 'a local model'}" if run.lora else "float32"
-    sources = ", ".join(_code(each.label) for each in source.parse(run.data.corpus))
-    low, high = min(peer.round for peer in peers), max(peer.round for peer in peers)
-    weights = "of one peer, from its checkpoint"
-    trained_by = "this peer alone; its weights also contain what its partners have learned"
-    if found.averaged:
-        average = f"average of {len(peers)} peers, with a divergence of {found.divergence:.2%}"
-        weights = average if peers[1:] else "of one peer, at the start of its round, with the deltas applied since"
-        trained_by = f"{'these peers' if peers[1:] else 'this peer'} alone, self-reported"
-    facts = {
-        "run": f"{_code(run.name)}, id `{run.run_id}`; its manifest is `run.toml`",
-        "model": f"{model}, {causal_lm.parameter_count(causal_lm.build_on_meta(run.config)):,} parameters, {kind}",
-        "weights": weights,
-        "rounds": f"{low if low == high else f'{low} to {high}'} of {found.rounds}",
-        "tokens trained on": f"{sum(peer.tokens for peer in peers):,} by {trained_by}",
-        "data": f"{sources}, in sequences of {run.data.sequence_length} tokens; peers may use other data instead",
-    }
-    if evaluation:
-        facts["held-out loss"] = (
-            f"{evaluation.loss:.4f} nats per token, perplexity {evaluation.perplexity:.2f}, "
-            f"{evaluation.bits_per_byte:.4f} bits per byte, over {evaluation.tokens:,} tokens"
-        )
-    facts["written"] = f"{datetime.now(UTC).date().isoformat()} by peerloom {__version__}"
-    rows = [(f"`{peer.peer_id}`", f"{peer.round}", f"{peer.tokens:,}") for peer in peers]
-    section = f"\n## Peers\n\n{_AVERAGED}\n\n{_table(('peer', 'round', 'tokens trained on'), rows)}\n"
-    table = _table(("", ""), [(f"**{label}**", text) for label, text in facts.items()])
-    return _CARD.format(model_type=model_type, name=run.name, facts=table, peers=section if found.averaged else "")
-
-
-_AVERAGED = (
-    "Each peer gave its weights at the start of its round, with the deltas applied since. Divergence is the root mean "
-    "square distance of their weights from the average, over the average's norm."
-)
-
-_CARD = """---
+    method = f"LoRA of rank {run.lora.rank} on {run.lora.base or 'a local model'}" if run.lora else "all weights"
+    sources = (Path(each.label).name if each.local else each.label for each in source.parse(run.data.corpus))
+    data = " ".join(", ".join(sources).replace("`", "'").split())  # must stay inside of its code span
+    peers = "\n".join(f"| `{peer.peer_id}` | {peer.round} | {peer.tokens:,} |" for peer in found.peers)
+    return f"""---
 library_name: transformers
 pipeline_tag: text-generation
-tags:
-- peerloom
-- {model_type}
+tags: [peerloom, {run.config["model_type"]}]
 ---
 
-# {name}
+# {run.name}
 
-A causal language model, trained with peerloom: volunteers' machines train on data of their own, and average their
-weights pairwise over ordinary internet links.
+A causal language model, trained collaboratively with peerloom {__version__}.
 
-{facts}
+- **Run:** `{run.run_id}`, defined in `{RUN_FILE}`
+- **Trained parameters:** {method}
+- **Data:** `{data}`; peers may have used their own data instead
+- **Weights:** {found}
+
+| Peer | Round | Tokens (self-reported) |
+|---|---:|---:|
 {peers}
-## How to load it
-
-```python
-from transformers import AutoModelForCausalLM, AutoTokenizer
-
-model = AutoModelForCausalLM.from_pretrained("path/of/this/folder")
-tokenizer = AutoTokenizer.from_pretrained("path/of/this/folder")
-```
-
-`peer eval path/of/this/folder` evaluates it on the run's held-out text, `lm_eval --model hf --model_args
-pretrained=path/of/this/folder` on other tasks.
 """
-
-
-def _table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
-    return "\n".join(f"| {' | '.join(row)} |" for row in (head, tuple("---" for _ in head), *rows))
-
-
-def _code(text: str) -> str:
-    """Format text as inline code for a table, reducing an absolute path to its name."""
-    plain = " ".join(text.split()).replace("`", "'").replace("|", "¦")
-    return f"`{Path(plain).name if Path(plain).is_absolute() else plain}`"

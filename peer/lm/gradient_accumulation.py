@@ -103,7 +103,7 @@ class GradientAccumulator:
         self.model.zero_grad(set_to_none=True)
 
     def _accumulate(self, windows: NDArray[np.int64], share: float, scale: float) -> Tensor | None:
-        """Return the loss; None if abandoned."""
+        """Return the loss, or None if the step was abandoned."""
         total, count = torch.zeros((), device=self.backend.device), count_labels(windows)
         for first in range(0, len(windows), self.micro_batch):
             if self._abandoned:
@@ -141,7 +141,12 @@ class GradientAccumulator:
 
     def _set_checkpointing(self, enabled: bool) -> None:
         self._checkpointing = enabled
-        set_checkpointing(self.model, enabled)
+        # Older versions of transformers only have the second name.
+        prefix = "activation" if hasattr(self.model, "activation_checkpointing_enable") else "gradient"
+        if enabled:
+            getattr(self.model, f"{prefix}_checkpointing_enable")({"use_reentrant": False})
+        else:
+            getattr(self.model, f"{prefix}_checkpointing_disable")()
 
     def _shrink(self, length: int) -> None:
         """Halve the micro-batch, or turn on gradient checkpointing; the batch stays the same."""
@@ -154,16 +159,6 @@ class GradientAccumulator:
             logger.info("low on memory: using gradient checkpointing for now, which is slower")
         else:
             raise memory_error(self.backend.device, f"a single sequence of {length} tokens")
-
-
-def set_checkpointing(model: nn.Module, enabled: bool) -> None:
-    """Enable or disable gradient checkpointing in a transformers model."""
-    # Older versions of transformers only have the second name.
-    prefix = "activation" if hasattr(model, "activation_checkpointing_enable") else "gradient"
-    if enabled:
-        getattr(model, f"{prefix}_checkpointing_enable")({"use_reentrant": False})
-    else:
-        getattr(model, f"{prefix}_checkpointing_disable")()
 
 
 @torch.no_grad()

@@ -78,7 +78,7 @@ class LoraConfig:
             raise ConfigError("the base model is missing or has changed; repeat peer join, with --init if you have it")
         folder = hub.local_folder(init or Path(self.base))
         if _hash_files(folder) != self.files:
-            raise ConfigError(f"checksum mismatch: '{folder}' is not the run's base model; give another --init or none")
+            raise ConfigError(f"checksum mismatch: '{folder}' is not the run's base model; change or omit --init")
         if init is None:
             return folder
         try:

@@ -29,6 +29,7 @@ from peer.lm.models import causal_lm, configs, hub, tokenizer
 from peer.lm.models.chat import ChatFormat, extract_format
 from peer.lm.models.tokenizer import Tokenizer
 from peer.optim.inner import InnerConfig, ScheduleConfig
+from peer.optim.outer import OuterConfig
 from peer.run import MIN_ROUNDS, OMITTED, RESTRICTED, FetchFile, Run
 from peer.storage.home import RUN_FILE, Home
 from peer.system import files, toml
@@ -46,7 +47,7 @@ NOT_A_LANGUAGE_MODEL = "this run belongs to a program that uses peer.Swarm; trai
 FINE_TUNING_LR = 0.1
 """Share of the preset's learning rate for a run that starts from trained weights, which the full rate would destroy."""
 
-LORA_LR, LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3e-4, 3.0, 4, 1024, 60.0
+LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3.0, 4, 1024, 60.0
 """Defaults of a LoRA run."""
 
 
@@ -156,7 +157,7 @@ class Manifest(Run):
                 if content := await fetch(name, max_bytes):
                     await asyncio.to_thread((folder / name).write_bytes, content)
             if task["tokenizer"] not in _fingerprints(folder):
-                raise ProtocolError("checksum", "the tokenizer that it sent is not that of the run")
+                raise ProtocolError("checksum", "the received tokenizer does not match the run")
             task["tokenizer"] = str(folder / tokenizer.FILE)
         model = configs.preset_text(task.pop("config"))
         return cls.of(values | task | {"complete": True, "model": model})
@@ -175,12 +176,8 @@ class Manifest(Run):
         run = cls.preset(model or str(folder))
         if (folder / tokenizer.FILE).is_file():
             return replace(run, tokenizer=str(folder / tokenizer.FILE))._with_chat_format()
-        if old := [name for name in tokenizer.OLD_FILES if (folder / name).is_file()]:
-            raise ConfigError(
-                f"the tokenizer in '{folder}' is in an older form ({old[0]}); write {tokenizer.FILE} there with "
-                "transformers: AutoTokenizer.from_pretrained(FOLDER).save_pretrained(FOLDER)"
-            )
-        if run.load_tokenizer().vocabulary_size != run.config.get("vocab_size"):
+        is_legacy = any((folder / name).is_file() for name in tokenizer.OLD_FILES)
+        if is_legacy or run.load_tokenizer().vocabulary_size != run.config.get("vocab_size"):
             raise ConfigError(
                 f"there is no {tokenizer.FILE} in '{folder}', which the model requires; write it there with "
                 "transformers: AutoTokenizer.from_pretrained(ORIGIN).save_pretrained(FOLDER)"
@@ -198,14 +195,14 @@ class Manifest(Run):
         """
         folder = hub.local_folder(init)
         if os.path.exists(folder / WEIGHTS_FILE):
-            raise ConfigError(f"'{init}' is an adapter; give a complete model, such as one from peer export --merge")
+            raise ConfigError(f"'{init}' is an adapter; use a complete model, such as one from peer export --merge")
         if os.path.exists(folder / RUN_FILE) and os.path.exists(folder / "config.json"):
-            run = replace(cls.load(folder / RUN_FILE), organizer="", signature="", closed=False)
+            run = replace(cls.load(folder / RUN_FILE), organizer="", signature="", closed=False, peers=None)
             run = replace(run, config=configs.resolve_config(model)) if model else run
             if run.data.paths:
                 raise ConfigError(
                     f"'{folder / RUN_FILE}' asks to read {run.data.paths[0]!r} on this machine; move that manifest "
-                    "away, and name the data with --data"
+                    "away, and specify the data with --data"
                 )
         else:
             run = cls.from_folder(folder, model)
@@ -225,7 +222,7 @@ class Manifest(Run):
     def choose(
         cls, run: Path | None, model: str, inner: str | None = None, init: Path | None = None, rank: int | None = None
     ) -> Manifest:
-        """Return the run that --run, --model, --inner, --init and --lora name.
+        """Return the run that --run, --model, --inner, --init and --lora specify.
 
         Raises:
             ConfigError: If the manifest file contradicts another option.
@@ -239,18 +236,13 @@ class Manifest(Run):
         if init is not None and not (run.parent / tokenizer.FILE).exists():  # use the tokenizer of the weights
             base = hub.local_folder(init) if toml.parse(toml.read(run)).get("tokenizer") == tokenizer.FILE else None
         manifest = cls.load(run, base)
-        if model and configs.resolve_config(model) != manifest.config:
-            raise ConfigError(f"run manifest '{run}' is for model '{manifest.model}', not '{model}'; omit --model")
-        if inner not in (None, manifest.inner.optimizer):
-            raise ConfigError(
-                f"run manifest '{run}' trains with {manifest.inner.optimizer}, not {inner}; leave --inner out to join "
-                f'that run, or write optimizer = "{inner}" under [inner] in a copy of it, which is another run'
-            )
-        if init is not None and not manifest.is_pretrained:
-            raise ConfigError(
-                f"run manifest '{run}' draws its initial weights from its seed; omit --init to join that run, or omit "
-                "--run to start a new one from the folder"
-            )
+        conflicts = {
+            "--model": model and configs.resolve_config(model) != manifest.config,
+            "--inner": inner not in (None, manifest.inner.optimizer),
+            "--init": init is not None and not manifest.is_pretrained,
+        }
+        if option := next(filter(conflicts.get, conflicts), None):
+            raise ConfigError(f"{option} contradicts run manifest '{run}'; omit {option}, or omit --run for a new run")
         manifest.check_rank(rank)
         return manifest
 
@@ -272,26 +264,32 @@ class Manifest(Run):
         return run
 
     def with_optimizer(self, name: str) -> Manifest:
-        """Return this run with another inner optimizer; raises `ConfigError` for an unknown one."""
+        """Return a copy with a different inner optimizer; raises `ConfigError` for an unknown one."""
         return replace(self, inner=replace(self.inner, optimizer=name)).check()
 
     def _with_chat_format(self) -> Manifest:
-        """Run the tokenizer's chat template, if it has one. Only for a new run from files that the user has named."""
-        if self.tokenizer in tokenizer.SHIPPED or not (loaded := self.load_tokenizer()).has_chat_template:
+        """Run the tokenizer's chat template, if it has one. Only for a new run from user-specified files."""
+        if self.tokenizer in tokenizer.SHIPPED or not self.load_tokenizer().has_chat_template:
             return self.check()
-        return replace(self, chat=extract_format(Path(self.tokenizer).parent, loaded.encode)).check()
+        found = extract_format(Path(self.tokenizer), lambda chat: replace(self, chat=chat).load_tokenizer().encode)
+        return replace(self, chat=found).check()
 
     def _with_lora(self, lora: LoraConfig) -> Manifest:
         data = replace(self.data, batch=LORA_BATCH, sequence_length=int(min(LORA_LENGTH, _positions(self.config))))
-        run = replace(self, lora=lora, init_hash="", data=data, inner=InnerConfig(lr=LORA_LR, weight_decay=0.0))
+        width = self.config.get("n_embd") or self.config.get("hidden_size") or 4096
+        inner = InnerConfig(lr=round(1 / max(512, width), 5), beta1=0.5, weight_decay=0.0)  # see docs/fine-tuning.md
+        run = replace(
+            self, lora=lora, init_hash="", data=data, inner=inner, outer=OuterConfig(momentum=0.0, max_lr_scale=1.5)
+        )
+        run = replace(run, exchange=replace(run.exchange, non_iid=True))
         return replace(run, round_seconds=LORA_ROUND_S, inner_steps=None).with_length(None, LORA_EPOCHS, None)
 
     def with_corpus(self, corpus: Sequence[str]) -> Manifest:
-        """Return this run with another corpus; raises `ConfigError` for an invalid one."""
+        """Return a copy with a different corpus; raises `ConfigError` for an invalid one."""
         return replace(self, data=replace(self.data, corpus=tuple(corpus))).check()
 
     def with_length(self, tokens: int | None, epochs: float | None, duration_s: float | None) -> Self:
-        """Return this run with other limits in place of all present ones; the schedule is stretched to fit."""
+        """Return a copy with new length limits, and rescale the schedule accordingly."""
         if tokens and epochs:
             raise ConfigError("specify either tokens or epochs")
         run = replace(self, rounds=UNLIMITED_ROUNDS, tokens=tokens, epochs=epochs)
@@ -305,16 +303,18 @@ class Manifest(Run):
     def _min_warmup_tokens(self, budget: int) -> float:
         return min(MIN_WARMUP_STEPS * self.tokens_per_step, MAX_WARMUP_SHARE * budget)
 
+    def disk_budget(self, weights_bytes: int) -> int | None:
+        """Limit a LoRA run to one full checkpoint (five times the adapters), three more adapters, and file headers."""
+        return 8 * weights_bytes + 2**20 if self.lora else None
+
     def with_bundled_text(self) -> Manifest:
-        """Return this run on the text that comes with the package, which needs no network."""
+        """Return a copy of this run that trains on the bundled text, for offline use."""
         return replace(self, shards=min(self.shards, 256), data=replace(self.data, corpus=(source.BUILT_IN,)))
 
     def load_tokenizer(self) -> Tokenizer:
         """Return the run's tokenizer, without the special tokens for which its model has no embeddings."""
         words = self.config.get("vocab_size")
-        loaded = tokenizer.load_tokenizer(self.tokenizer, words if isinstance(words, int) else None)
-        loaded.chat = self.chat
-        return loaded
+        return tokenizer.load_tokenizer(self.tokenizer, words if isinstance(words, int) else None, self.chat)
 
     @property
     def tokens_per_step(self) -> int:
@@ -392,7 +392,7 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
     if model is None and "unit" in table:
         raise ConfigError(NOT_A_LANGUAGE_MODEL)
     if not isinstance(model, str):
-        raise ConfigError('no model is named; add a line such as: model = "gpt-125m"')
+        raise ConfigError('no model is specified; add a line such as: model = "gpt-125m"')
     model = configs.preset_of_text(model) or model
     config = configs.resolve_config(model, base) | dict(changes)
     defaults: dict[str, Any] = dict(OMITTED) if table.get("complete") else _preset(model, config, base)
@@ -430,7 +430,7 @@ def _read_preset(name: str) -> dict[str, Any]:
 
 
 def _estimate_parameters(config: dict[str, Any]) -> float:
-    """Estimate the size of a transformer, well enough to tell presets apart."""
+    """Estimate the size of a transformer, in order to select the closest preset."""
     width = config.get("n_embd", config.get("hidden_size"))
     layers = config.get("n_layer", config.get("num_hidden_layers"))
     vocabulary = config.get("vocab_size")
@@ -440,7 +440,7 @@ def _estimate_parameters(config: dict[str, Any]) -> float:
 
 
 def _positions(config: dict[str, Any]) -> float:
-    """Return the longest sequence that a model takes; infinite if its configuration has no limit."""
+    """Return a model's maximum sequence length; infinite if its configuration has no limit."""
     positions = config.get("n_positions", config.get("max_position_embeddings"))
     return positions if isinstance(positions, int) else math.inf
 

@@ -1,16 +1,17 @@
 """Data parallelism within one peer: a process per GPU, of which rank 0 is the daemon and the others are its workers.
 
-Only the leader has state, data and network. For each batch it broadcasts the weights and the batch, every process
+Only the leader holds state and does I/O. For each batch it broadcasts the weights and the batch, every process
 computes the gradients of its share, and their sum is reduced to the leader. That takes as many bytes as an all-reduce
 and needs the optimizer's state only once, and a delta or an outer step needs no extra message. Frozen parameters
 and buffers are sent again only when training restarts.
 
-The processes are started by torchrun, or by the leader. Workers end when the leader ends, for whatever reason. Tested
+The processes are started by torchrun, or by the leader. Workers always exit when the leader does. Tested
 with gloo on CPUs, not yet with nccl.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import logging
 import os
@@ -42,9 +43,6 @@ from peer.system.subprocesses import ChildProcess, ChildProcesses, core_count
 
 LEADER = 0
 LOOPBACK = "127.0.0.1"
-
-BUCKET = 2**23
-"""Bucket size of collective operations, in elements. Larger tensors are not split."""
 
 START_TIMEOUT = timedelta(minutes=30)
 """Timeout of the initial rendezvous."""
@@ -124,36 +122,25 @@ class WorkerGroup:
             dist.broadcast(content, LEADER, self._messages)
             return content.numpy().tobytes()
 
-    def broadcast(self, tensors: Sequence[Tensor]) -> None:
-        """Copy the leader's values into the tensors of all processes; all tensors have the same dtype."""
-        for bucket in _buckets(tensors):
-            with torch.no_grad(), _unreachable_if_lost():
-                flat = torch.cat([tensor.detach().reshape(-1) for tensor in bucket])
-                dist.broadcast(flat, LEADER, self._tensors)
-                if self.rank != LEADER:
-                    for tensor, part in zip(bucket, _split(flat, bucket), strict=True):
-                        tensor.copy_(part.view_as(tensor))
+    def broadcast_model(self, model: nn.Module, with_fixed: bool) -> None:
+        """Copy the leader's trainable parameters, and optionally all other tensors, to the workers."""
+        tensors = causal_lm.trained_parameters(model) | (causal_lm.fixed_tensors(model) if with_fixed else {})
+        with _unreachable_if_lost():
+            for tensor in tensors.values():  # a worker builds its own tensors, so they are already contiguous
+                dist.broadcast(tensor.data.contiguous(), LEADER, self._tensors)
 
     def reduce_gradients(self, parameters: Sequence[Tensor], loss: Tensor) -> Tensor:
-        """Sum the gradients of all processes in the leader's parameters; there, return the sum of all losses.
+        """Sum the gradients of all processes in the leader's parameters, and return the sum of the losses.
 
-        A parameter that has a gradient in no process has none afterwards.
+        A parameter's gradient remains None if it is None in every process.
         """
         has_grad = [float(parameter.grad is not None) for parameter in parameters]
         sums = torch.cat([loss.reshape(1).float(), torch.tensor(has_grad, device=loss.device)])
         with _unreachable_if_lost():
-            dist.reduce(sums, LEADER, group=self._tensors)
-            for bucket in _buckets(parameters):
-                grads = [torch.zeros_like(each) if each.grad is None else each.grad for each in bucket]
-                flat = torch.cat([grad.reshape(-1) for grad in grads])
-                dist.reduce(flat, LEADER, group=self._tensors)
-                if self.rank == LEADER:
-                    for each, part in zip(bucket, _split(flat, bucket), strict=True):
-                        each.grad = part.view_as(each)
-        if self.rank == LEADER:
-            for each, count in zip(parameters, sums[1:].tolist(), strict=True):
-                if not count:
-                    each.grad = None
+            dist.all_reduce(sums, group=self._tensors)
+            for each in itertools.compress(parameters, sums[1:].tolist()):
+                each.grad = (torch.zeros_like(each) if each.grad is None else each.grad).contiguous()
+                dist.reduce(each.grad, LEADER, group=self._tensors)
         return sums[0]
 
     def end_workers(self, status: int = 0) -> None:
@@ -197,11 +184,8 @@ class DataParallelGradients(GradientAccumulator):
         header = {"count": len(windows), "share": share, "scale": scale, "fixed": not self._fixed_sent}
         self._workers.broadcast_bytes(json.dumps(header).encode())
         self._workers.broadcast_bytes(windows.tobytes())
-        if not self._fixed_sent:
-            _broadcast_each(self._workers, causal_lm.fixed_tensors(self.model))
-            self._fixed_sent = True
-        self._workers.broadcast(self._parameters)
-        self._unreduced = True
+        self._workers.broadcast_model(self.model, not self._fixed_sent)
+        self._fixed_sent = self._unreduced = True
         loss = super().accumulate(*_own_share(windows, share, self._workers), scale)
         return None if loss is None else self._reduce(loss)
 
@@ -214,7 +198,7 @@ class DataParallelGradients(GradientAccumulator):
 def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
     """Compute this process's share of each batch until the leader ends it.
 
-    `device` is the value of --device. Raises `ConfigError` if it does not exist or has too little memory.
+    `device` is the value of --device. Raises `ConfigError` if the device does not exist or has too little memory.
     """
     for number in SHUTDOWN_SIGNALS:
         signal.signal(number, signal.SIG_IGN)  # the leader gets it too, and ends the workers
@@ -234,44 +218,17 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
     while True:
         header = json.loads(workers.broadcast_bytes())
         windows = np.frombuffer(workers.broadcast_bytes(), np.int64).reshape(header["count"], -1)
-        if header["fixed"]:
-            _broadcast_each(workers, causal_lm.fixed_tensors(model))
-        workers.broadcast(parameters)
-        own, share = _own_share(windows, header["share"], workers)
-        loss = torch.zeros((), device=backend.device)
-        if len(own):
-            found = gradients.accumulate(own.copy(), share, header["scale"])
-            assert found is not None  # only the leader abandons batches
-            loss = found
+        workers.broadcast_model(model, header["fixed"])
+        loss = gradients.accumulate(*_own_share(windows, header["share"], workers), header["scale"])
+        assert loss is not None  # only the leader abandons batches
         workers.reduce_gradients(parameters, loss)
         gradients.zero_grad()
-
-
-def _broadcast_each(workers: WorkerGroup, tensors: Mapping[str, Tensor]) -> None:
-    for tensor in tensors.values():  # one by one, as dtypes differ
-        workers.broadcast([tensor])
 
 
 def _own_share(windows: NDArray[np.int64], share: float, workers: WorkerGroup) -> tuple[NDArray[np.int64], float]:
     """Return this process's sequences of a batch, and their share of the gradient."""
     own = np.array_split(windows, workers.size)[workers.rank]
     return own, share * count_labels(own) / count_labels(windows)
-
-
-def _buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
-    bucket, size = list[Tensor](), 0
-    for tensor in tensors:
-        if bucket and size + tensor.numel() > BUCKET:
-            yield bucket
-            bucket, size = [], 0
-        bucket.append(tensor)
-        size += tensor.numel()
-    if bucket:
-        yield bucket
-
-
-def _split(flat: Tensor, like: Sequence[Tensor]) -> Sequence[Tensor]:
-    return torch.split(flat, [each.numel() for each in like])
 
 
 @contextmanager
@@ -299,61 +256,37 @@ def launch_workers(device: str, home: Path) -> Iterator[WorkerGroup | None]:
     One process is started per comma-separated `device`, unless torchrun has started them. Raises `Unreachable` on exit
     if a worker ended early.
     """
-    devices = device.split(",")
-    with ExitStack() as stack:
-        watch = None
-        if not has_several_processes(os.environ):
-            if len(devices) == 1:
-                yield None
-                return
-            children = stack.enter_context(ChildProcesses(home, max(1, core_count() // len(devices))))
-            watch = _WorkerWatch(_start_workers(children, devices, home))
-        workers = WorkerGroup(os.environ)
-        try:
-            yield workers
-        finally:
-            if watch is not None:
-                watch.leaving = True
-            workers.end_workers()
-    if watch is not None and watch.fault:
-        raise Unreachable(watch.fault)
+    count = len(device.split(","))
+    if count == 1 and not has_several_processes(os.environ):
+        yield None
+        return
+    leaving, faults = threading.Event(), list[str]()
 
-
-def _start_workers(children: ChildProcesses, devices: list[str], home: Path) -> list[ChildProcess]:
-    common = {"MASTER_ADDR": LOOPBACK, "MASTER_PORT": str(_free_port()), "WORLD_SIZE": str(len(devices))}
-    environments = [common | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(len(devices))]
-    os.environ.update(environments[LEADER])  # read by torch.distributed
-    arguments = ("join", "--home", str(home), "--device", ",".join(devices))
-    return [
-        children.launch(home / f"process-{rank}.log", *arguments, environment=environments[rank])
-        for rank in range(1, len(devices))
-    ]
-
-
-class _WorkerWatch:
-    """Stops the peer if a worker exits unexpectedly.
-
-    Attributes:
-        leaving: Whether workers are expected to exit.
-        fault: Description of the failure; empty if there is none.
-    """
-
-    def __init__(self, workers: list[ChildProcess]) -> None:
-        self.leaving = False
-        self.fault = ""
-        for worker in workers:
-            threading.Thread(target=self._wait, args=(worker,), name="process-watch", daemon=True).start()
-
-    def _wait(self, worker: ChildProcess) -> None:
+    def watch(worker: ChildProcess) -> None:
         status = worker.process.wait()
-        if not self.leaving and not self.fault:
-            self.fault = f"a process of this peer ended with status {status}{worker.log_tail()}"
-            logger.error(self.fault)
+        if not leaving.is_set() and not faults:
+            faults.append(f"a process of this peer ended with status {status}{worker.log_tail()}")
+            logger.error(faults[0])
             os.kill(os.getpid(), signal.SIGTERM)
 
+    with ExitStack() as stack:
+        if not has_several_processes(os.environ):
+            children = stack.enter_context(ChildProcesses(home, max(1, core_count() // count)))
+            for worker in _start_workers(children, device, count, home):
+                threading.Thread(target=watch, args=(worker,), name="process-watch", daemon=True).start()
+        workers = WorkerGroup(os.environ)
+        stack.callback(workers.end_workers)
+        stack.callback(leaving.set)  # runs first
+        yield workers
+    if faults:
+        raise Unreachable(faults[0])
 
-def _free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind((LOOPBACK, 0))
-        port: int = listener.getsockname()[1]
-    return port
+
+def _start_workers(children: ChildProcesses, device: str, count: int, home: Path) -> Iterator[ChildProcess]:
+    with socket.create_server((LOOPBACK, 0)) as probe:
+        common = {"MASTER_ADDR": LOOPBACK, "MASTER_PORT": str(probe.getsockname()[1]), "WORLD_SIZE": str(count)}
+    environments = [common | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(count)]
+    os.environ.update(environments[LEADER])  # read by torch.distributed
+    arguments = ("join", "--home", str(home), "--device", device)
+    for rank in range(1, count):
+        yield children.launch(home / f"process-{rank}.log", *arguments, environment=environments[rank])

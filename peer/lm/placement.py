@@ -10,25 +10,19 @@ torchao's CPUOffloadOptimizer is not used: it keeps a second copy of the weights
 from __future__ import annotations
 
 import os
-import weakref
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import AbstractContextManager
-from copy import deepcopy
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from math import prod
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 from peer.core.state import offloaded_copy
+from peer.lm.data.sampler import batches_by_size
 from peer.lm.device import Backend
-from peer.lm.gradient_accumulation import set_checkpointing
-from peer.lm.lora import LoraConfig
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.lm.models.loss import NextTokenLoss, fuse_rms_norms
 from peer.optim.inner import InnerConfig
 from peer.units import size
 
@@ -41,9 +35,12 @@ SPARE_BYTES = 2**29
 HOST_SHARE = 0.5
 """Maximum fraction of CPU memory used for offloaded state."""
 
+LAYER_ACTIVATIONS = 24
+"""Values that a layer saves per token and hidden unit: 17 in GPT-2 (arXiv:2205.05198), more with SwiGLU and QK norm."""
+
 Shapes = Mapping[str, tuple[int, ...]]
 Sizes = dict[str, dict[str, int]]
-"""Part of the state ("momentum", "anchor" or "inner") → parameter name → bytes, in offloading order."""
+"""Part of the state ("momentum", "anchor", "inner" or "resident") → parameter name → bytes."""
 
 
 @dataclass(frozen=True)
@@ -66,9 +63,9 @@ def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes
     total = needed_bytes + sum(sum(each.values()) for each in sizes.values())
     missing, moved = total - gpu_bytes, dict[str, list[str]]()
     reason = f"training takes {size(total)}, and the GPU has {size(gpu_bytes)} free"
-    for part, each in sizes.items():
+    for part in ("momentum", "anchor", "inner"):
         before = missing
-        for name, size_bytes in each.items():
+        for name, size_bytes in sizes.get(part, {}).items():
             pinned_bytes = 1 << (size_bytes - 1).bit_length()  # torch rounds pinned memory up to a power of two
             if missing > 0 and pinned_bytes <= host_bytes:
                 moved.setdefault(part, []).append(name)
@@ -89,15 +86,27 @@ def place_state(run: Manifest, backend: Backend, shapes: Shapes) -> Placement:
         return Placement()
     free_bytes, _ = torch.cuda.mem_get_info(backend.device)
     host_bytes = int(HOST_SHARE * os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
-    needed_bytes = SPARE_BYTES + pass_bytes(run.config, 1, run.data.sequence_length, backend.dtype, run.lora)
-    return fit_state(run.inner, shapes, needed_bytes, free_bytes, host_bytes)
+    needed_bytes = SPARE_BYTES + pass_bytes(run.config, shapes, run.data.sequence_length, backend.dtype, bool(run.lora))
+    return choose_placement(state_sizes(run.inner, shapes), needed_bytes, free_bytes, host_bytes)
 
 
-def fit_state(inner: InnerConfig, shapes: Shapes, needed_bytes: int, gpu_bytes: int, host_bytes: int) -> Placement:
-    """Place the state, given `gpu_bytes` free after the weights and `needed_bytes` reserved for other uses."""
-    sizes = state_sizes(inner, shapes)
-    needed_bytes += sum(sizes.pop("resident").values())
-    return choose_placement(sizes, needed_bytes, gpu_bytes, host_bytes)
+def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch.dtype, checkpointing: bool) -> int:
+    """Estimate the peak memory of a micro-batch, including the gradients accumulated before it.
+
+    Args:
+        config: The model's configuration.
+        shapes: Shapes of the trainable parameters.
+        tokens: Size of the micro-batch.
+        dtype: The autocast type, in which a copy of the trainable parameters is kept.
+        checkpointing: Whether layers save only their float32 input. The layer that is recomputed counts twice.
+    """
+    model = causal_lm.config_settings(config).get_text_config()
+    layers, width, vocabulary = (getattr(model, key, 0) for key in ("num_hidden_layers", "hidden_size", "vocab_size"))
+    layer_bytes = LAYER_ACTIVATIONS * dtype.itemsize * width
+    activation_bytes = 4 * width * layers + 2 * layer_bytes if checkpointing else layers * layer_bytes
+    logit_bytes = 3 * 4 * vocabulary  # logits, log-probabilities and their gradients
+    parameter_bytes = 4 if dtype is torch.float32 else 4 + dtype.itemsize
+    return parameter_bytes * sum(map(prod, shapes.values())) + tokens * (activation_bytes + logit_bytes)
 
 
 def state_sizes(inner: InnerConfig, shapes: Shapes) -> Sizes:
@@ -150,7 +159,7 @@ class PartwiseOptimizer(torch.optim.Optimizer):
         for weight in gradients:
             weight.grad = None
         try:
-            for part in _in_parts(list(gradients)):
+            for part in batches_by_size(list(gradients), Tensor.numel, PART):
                 for weight in part:
                     weight.grad = gradients.pop(weight)
                 self._step_part(part)
@@ -186,88 +195,3 @@ class PartwiseOptimizer(torch.optim.Optimizer):
 def _copied(tensor: Tensor, weight: Tensor) -> Tensor:
     # As in torch's optimizers, the count of steps (a scalar) stays on the CPU.
     return tensor.to(weight.device if tensor.ndim else tensor.device, non_blocking=True, copy=True)
-
-
-def _in_parts(weights: list[Tensor]) -> Iterator[list[Tensor]]:
-    part = list[Tensor]()
-    for weight in weights:
-        if part and sum(each.numel() for each in part) + weight.numel() > PART:
-            yield part
-            part = []
-        part.append(weight)
-    if part:
-        yield part
-
-
-# ---------------------------------------------------------------- memory of forward and backward passes
-
-
-def pass_bytes(
-    config: dict[str, Any], sequences: int, length: int, dtype: torch.dtype, lora: LoraConfig | None = None
-) -> int:
-    """Return the peak memory of activations and gradients; for LoRA, with gradient checkpointing.
-
-    Architectures that torch cannot trace, such as some mixtures of experts, are taken to need three times the weights.
-    """
-    memory = PeakMemory()
-    try:
-        trace_pass(config, sequences, length, dtype, memory, lora)
-    except (RuntimeError, ValueError):
-        return 3 * 4 * causal_lm.parameter_count(causal_lm.build_on_meta(config))
-    return memory.peak_bytes
-
-
-def trace_pass(
-    config: dict[str, Any],
-    sequences: int,
-    length: int,
-    dtype: torch.dtype,
-    observer: AbstractContextManager[Any],
-    lora: LoraConfig | None = None,
-) -> None:
-    """Run a forward and backward pass on fake tensors inside the `observer` context."""
-    from torch._subclasses.fake_tensor import FakeTensorMode  # slow to import
-
-    model = causal_lm.build_on_meta(config)
-    if lora:
-        set_checkpointing(lora.inject(model.to(dtype)), True)  # peft cannot inject into fake tensors
-    with FakeTensorMode():
-        fakes = {
-            id(each): torch.empty(each.shape, dtype=each.dtype, requires_grad=each.requires_grad)
-            for each in (*model.parameters(), *model.buffers())
-        }
-        model = deepcopy(model, fakes)
-        fuse_rms_norms(model)
-        tokens = torch.zeros(sequences, length, dtype=torch.int64)
-        with observer:
-            with torch.autocast("cpu", dtype, enabled=dtype is not torch.float32):
-                loss = NextTokenLoss(model)(tokens, tokens)
-            loss.backward()
-
-
-class PeakMemory(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Records the peak memory of the tensors allocated inside a `with` block in `peak_bytes`."""
-
-    def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self.peak_bytes: int = 0
-        self._bytes: int = 0
-        self._storages: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        """Run an operation and track the memory of its outputs."""
-        inputs = {each.untyped_storage() for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)}
-        result = func(*args, **(kwargs or {}))
-        for tensor in tree_leaves(result):
-            if not isinstance(tensor, Tensor):
-                continue
-            storage = tensor.untyped_storage()
-            if storage not in inputs and storage not in self._storages:
-                self._storages.add(storage)
-                self._bytes += storage.nbytes()
-                weakref.finalize(storage, self._free, storage.nbytes())
-        self.peak_bytes = max(self.peak_bytes, self._bytes)
-        return result
-
-    def _free(self, size_bytes: int) -> None:
-        self._bytes -= size_bytes

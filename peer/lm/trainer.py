@@ -15,7 +15,8 @@ from torch import Tensor, nn
 
 from peer.core.state import is_out_of_memory
 from peer.errors import Cancelled, ConfigError, PeerError
-from peer.lm.data.sampler import Cursor, DataCursor, Ints, Reader
+from peer.lm.data.loader import Mixture
+from peer.lm.data.sampler import Cursor, DataCursor, Ints
 from peer.lm.device import memory_error
 from peer.lm.gradient_accumulation import GradientAccumulator
 from peer.lm.manifest import Manifest
@@ -45,8 +46,8 @@ class Trainer:
         run: The run.
         gradients: Holds the model.
         reader: The training data.
-        placement: What to keep on the CPU.
-        info: Receives figures for the event log.
+        placement: The state to offload to the CPU.
+        info: Receives statistics for the event log.
 
     Attributes:
         inner: The run's inner optimizer, to be wrapped in a `peer.Optimizer` together with `model` and `offload`.
@@ -57,7 +58,7 @@ class Trainer:
         self,
         run: Manifest,
         gradients: GradientAccumulator,
-        reader: Reader,
+        reader: Mixture,
         placement: Placement | None = None,
         info: TaskInfo | None = None,
     ) -> None:
@@ -104,11 +105,11 @@ class Trainer:
         return asdict(self.cursor)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a position in the data."""
+        """Restore the position in the data."""
         self.cursor = Cursor(**state | {"places": {name: DataCursor(**each) for name, each in state["places"].items()}})
 
     def close(self) -> None:
-        """Close the data; no step can be taken afterwards."""
+        """Close the data reader; no step can be taken afterwards."""
         self._reader.close()
 
     def _reset_scaler(self) -> None:
@@ -117,7 +118,7 @@ class Trainer:
         self._scaler.scale(torch.zeros((), device=self.device))
 
     def _try_update(self, optimizer: Optimizer, loss: Tensor) -> None:
-        """Update the weights. Out of memory, drop the rest of the update: repeating it would apply a part twice."""
+        """Update the weights. On an OOM error, skip the rest of the update, since a retry would repeat a part."""
         try:
             self._update(optimizer, loss)
             self._failed_updates = 0
@@ -142,7 +143,7 @@ class Trainer:
 def clip_gradients(weights: list[Tensor], max_norm: float) -> None:
     """Clip the norm of the gradients, and zero them if it is not finite."""
     norm = nn.utils.clip_grad_norm_(weights, max_norm)
-    # One bad batch must not spoil the weights. Branching on a GPU's value would wait for its backward pass.
+    # One bad batch must not corrupt the weights. Branching on a GPU's value would wait for its backward pass.
     if norm.device.type != "cpu" or not norm.isfinite():
         is_bad = ~norm.isfinite()
         for weight in weights:

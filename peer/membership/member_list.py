@@ -6,32 +6,31 @@ HOME/swarm.json holds the member list for `peer top` and other local processes.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import random
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median_low
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
+
+from pydantic import TypeAdapter
 
 from peer.core.amendment import Amendment
 from peer.core.peer_sampling import LIFE_S, MAX_PER_PARTNER, PeerSample, SwarmSize, greatest_age_s, refresh_interval_s
 from peer.core.replacement import StateSummary
-from peer.core.validation import Validation
 from peer.core.version import PROTOCOL, Version, describe_skew
 from peer.errors import ConfigError, Refusal
 from peer.membership.amendment_store import AmendmentStore
-from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any
+from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
 from peer.system import files
 from peer.wire.peer_pb2 import Message
 
 if TYPE_CHECKING:  # it loads torch, which `peer top` does not need
     from peer.run import Run
 
-MAX_BYTES = 4 << 20
 
 logger = logging.getLogger(__name__)
 
@@ -51,32 +50,20 @@ class PeerList:
     peers: tuple[Member, ...]
 
 
+_JSON = TypeAdapter(PeerList)
+
+
 def write(path: Path, known: PeerList) -> None:
     """Replace the file atomically; raises OSError."""
-    omitted = ("signed", "version")
-    peers = [{name: value for name, value in asdict(member).items() if name not in omitted} for member in known.peers]
-    text = json.dumps({"time_s": known.time_s, "count": known.count, "peers": peers}, allow_nan=False)
-    files.write_atomically(path, text.encode(), lasting=False)  # rewritten every few seconds
+    text = _JSON.dump_json(known, exclude={"peers": {"__all__": {"signed"}}})
+    files.write_atomically(path, text, lasting=False)  # rewritten every few seconds
 
 
 def read(path: Path) -> PeerList | None:
     """Read the list; return None if the file is missing or invalid."""
-    try:
-        with path.open("rb") as file:
-            found = json.loads(file.read(MAX_BYTES))
-        return PeerList(float(found["time_s"]), int(found["count"]), tuple(map(_member, found["peers"])))
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return None
-
-
-def _member(found: dict[str, Any]) -> Member:
-    claims = found["claims"]
-    claims = Claims(**{**claims, "partners": tuple(claims["partners"]), "state": _summary(claims["state"])})
-    return Member(**{**found, "addresses": tuple(found["addresses"]), "claims": claims})
-
-
-def _summary(found: dict[str, Any]) -> StateSummary:
-    return StateSummary(**{**found, "validation": found["validation"] and Validation(**found["validation"])})
+    with suppress(OSError, ValueError):
+        return _JSON.validate_json(path.read_bytes())
+    return None
 
 
 def require_compatible(members: Sequence[Member]) -> None:
@@ -114,15 +101,11 @@ class MemberList:
         is_client: bool = False,
     ) -> None:
         self.amendments = amendments or AmendmentStore(run)
-        self._network, self._run, self._file = network, run, file
+        self.network, self._run, self._file = network, run, file
+        self.run_id, self.peer_id = run.run_id, network.peer_id
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0)
-        self._sample = PeerSample[Member]("" if is_client else network.peer_id, random.Random())
+        self._sample = PeerSample("" if is_client else network.peer_id, random.Random())
         self._warned_of_newer = set[bool]()
-
-    @property
-    def peer_id(self) -> str:
-        """Peer id of this peer."""
-        return self._own.peer_id
 
     @property
     def amendment(self) -> Amendment:
@@ -157,8 +140,8 @@ class MemberList:
 
     @property
     def is_isolated(self) -> bool:
-        """Whether bootstraps were given, and no other node can be reached."""
-        return self._network.is_isolated
+        """Whether bootstrap nodes are configured but no node is reachable."""
+        return self.network.is_isolated
 
     @property
     def expected_rounds(self) -> int:
@@ -168,24 +151,20 @@ class MemberList:
 
     def now(self) -> float:
         """Return the DHT's time (Unix time), which determines when records expire."""
-        return self._network.now()
+        return self.network.now()
 
     async def dial(self, member: Member) -> Stream:
-        """Open a stream to a member, at the first of its addresses that answers; raises `Unreachable`."""
-        return await dial_any(self._network, member.addresses)
+        """Open a stream to a member, using its first reachable address; raises `Unreachable`."""
+        return await dial_any(self.network, member.addresses)
 
     async def request(self, member: Member, message: Message, timeout_s: float) -> Message | None:
         """Send one message on a new stream and return the answer, if any; raises `Unreachable`."""
-        stream = await self.dial(member)
-        try:
-            await stream.send(message, timeout_s)
+        async with open_request(self.network, member, message, timeout_s) as stream:
             return await stream.receive(timeout_s)
-        finally:
-            await stream.close()
 
     async def refresh(self) -> list[Member]:
         """Read some records from the DHT, and return the live members."""
-        self._sample.add(await self._network.members(self._own.run_id), self.now())
+        self._sample.add(await self.network.members(self.run_id), self.now())
         return self.live
 
     async def check_versions(self, has_checkpoint: bool = False) -> None:
@@ -198,13 +177,13 @@ class MemberList:
             ConfigError: If only incompatible members are found, unless they are older and there is a checkpoint.
         """
         if not await self.refresh() and self._admitted and not self.knows_all:  # a sample may miss compatible ones
-            self._sample.add(await self._network.members(self._own.run_id, everyone=True), self.now())
+            self._sample.add(await self.network.members(self.run_id, everyone=True), self.now())
         version = _foreign_version(self._admitted)
         if version is not None and (version.protocol > PROTOCOL or not has_checkpoint):
             raise ConfigError(describe_skew(version))
 
     def _warn_of_other_versions(self) -> None:
-        """Warn once of older peers and once of newer ones, however many versions their records claim."""
+        """Log at most one warning about older peers and one about newer peers."""
         for member in self._admitted:
             is_newer = member.version.protocol > PROTOCOL
             if not member.version.is_compatible and is_newer not in self._warned_of_newer:
@@ -217,28 +196,28 @@ class MemberList:
         return [] if self.knows_all else [record.signed for record in self._sample.select(self.now())]
 
     def add_records(self, signed: Sequence[bytes], partner: str) -> None:
-        """Add the valid ones among the records that a partner has sent."""
-        records = [self._network.open_record(each) for each in signed[:MAX_PER_PARTNER]]
-        ours = [record for record in records if record is not None and record.run_id == self._own.run_id]
+        """Validate and add the records received from a partner."""
+        records = [self.network.open_record(each) for each in signed[:MAX_PER_PARTNER]]
+        ours = [record for record in records if record is not None and record.run_id == self.run_id]
         self._sample.add(ours, self.now(), partner)
 
     async def publish(self, round: int, shard: int, claims: Claims | None = None) -> bool:
         """Store this peer's record; False if the DHT rejected it."""
         self._own = replace(
             self._own,
-            addresses=self._network.addresses,
+            addresses=self.network.addresses,
             round=round,
             shard=shard,
             expires_s=self._next_expiry(),
             claims=claims or Claims(),
-            node=next(iter(self._network.bootstraps), ""),
+            node=next(iter(self.network.bootstraps), ""),
             swarm_size=self._size.size,
         )
-        return await self._network.publish(self._own)
+        return await self.network.publish(self._own)
 
     async def withdraw(self) -> None:
         """Replace this peer's record with a tombstone."""
-        await self._network.withdraw(self._own)
+        await self.network.withdraw(self._own)
 
     async def run(self, progress: Callable[[], tuple[int, int]], claims: Callable[[], Claims] = Claims) -> None:
         """Publish and refresh forever, and publish immediately when progress (round, shard) has changed."""
@@ -259,22 +238,18 @@ class MemberList:
     # ------------------------------------------------------------------ access
 
     def check_access(self, peer_id: str) -> Refusal | None:
-        """Return why the known access list excludes a peer; None if it is admitted."""
+        """Return a refusal if the access list excludes the peer, otherwise None."""
         return self.amendments.check(peer_id)
 
-    async def check_caller(self, peer_id: str) -> Refusal | None:
-        """Check the access of a calling peer, refreshing the amendment before refusing it."""
-        return await self.amendments.check_caller(peer_id, self._network)
-
     async def refresh_amendment(self) -> bool:
-        """Ask other peers for the amendment; True if it has changed."""
-        return await self.amendments.refresh(self._network)
+        """Fetch the amendment from other peers, and return whether it changed."""
+        return await self.amendments.refresh(self.network)
 
     # ------------------------------------------------------------------
 
     @property
     def _size(self) -> SwarmSize:
-        return self._network.swarm_size(self._own.run_id)
+        return self.network.swarm_size(self.run_id)
 
     def _next_expiry(self) -> float:
         """Return the expiry of a new record. It must exceed the previous one for the DHT to accept it."""

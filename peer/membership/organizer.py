@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
-import logging
 import os
 import re
 import shutil
@@ -39,7 +37,6 @@ from peer.system import files
 from peer.units import quantity
 
 RunT = TypeVar("RunT", bound=Run)
-logger = logging.getLogger(__name__)
 
 SHORT_ID = 8
 """Length of abbreviated peer ids in logs."""
@@ -58,7 +55,7 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
         closed: Admit only invited peers, instead of all but the blocked ones.
 
     Returns:
-        The signed run, which has another id.
+        The signed run, which has a new id.
 
     Raises:
         PeerError: If the run is invalid, or the home belongs to another one.
@@ -83,12 +80,8 @@ def first_amendment(home: Home, run: Run) -> Amendment:
 @contextmanager
 def amendment_lock(home: Home) -> Iterator[None]:
     """Serialize the commands that amend a run from this home, so that each builds on the previous one."""
-    with home.organizer_key.open("rb") as key:  # the kernel lets go of the lock when the process ends
-        try:
-            fcntl.flock(key, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            logger.info("another command is amending the run; this one waits for it")
-            files.lock_file(key)
+    with home.organizer_key.open("rb") as key:
+        files.lock_file(key)
         yield
 
 
@@ -101,8 +94,8 @@ def organizer_key(home: Home, run: Run) -> Identity:
         if key.public_key.hex() == run.organizer:
             return key
     raise ConfigError(
-        f"the key of run {run.run_id} ({run.name}) is not in home '{home.path}'; only its organizer can do this: name "
-        "the folder that has organizer.key with --home"
+        f"the key of run {run.run_id} ({run.name}) is not in home '{home.path}'; only its organizer can do this: set "
+        "--home to the folder that contains organizer.key"
     )
 
 
@@ -139,7 +132,7 @@ def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, sta
     """
     if not known.version and not start_over:
         raise ConfigError(
-            f"the amendment of run {run.run_id} is not in this home, and no peer sent it, so nothing is changed; name "
+            f"the amendment of run {run.run_id} is not in this home, and no peer sent it, so nothing was changed; pass "
             "a node of the swarm with --bootstrap. Only if no peer has it any more, add --start-over, which discards "
             "the access list and all other earlier changes"
         )
@@ -159,21 +152,21 @@ def with_rounds(draft: Amendment, run: Run, present: int, rounds: int) -> Amendm
     """Set the length of a run that is at round `present`, and cancel a token budget and an early finish.
 
     Raises:
-        ConfigError: If these rounds are done already, or are too few for the schedule.
+        ConfigError: If the run has already reached this length, or it is too short for the schedule.
     """
     if rounds <= present:
         raise ConfigError(
-            f"the run is at round {present} already; give --rounds a larger total, or end the run with --finish-in"
+            f"the run is at round {present} already; set --rounds to a larger total, or end the run with --finish-in"
         )
     if not run.tokens and check_schedule(run.schedule, rounds) is not None:
-        raise ConfigError(f"{rounds} rounds are too few for the run's warm-up and decay; give more, or use --finish-in")
+        raise ConfigError(f"{rounds} rounds are too few for the run's warm-up and decay; add more, or use --finish-in")
     return replace(draft, rounds=rounds, tokens=None, decay=None)
 
 
 def with_tokens(draft: Amendment, spent: int, tokens: int) -> Amendment:
     """Make a token budget the only limit of a run; raises `ConfigError` if it is already exhausted."""
     if tokens <= spent:
-        raise ConfigError(f"the run is at {quantity(spent)} tokens; give --tokens a larger total, or use --finish-in")
+        raise ConfigError(f"the run is at {quantity(spent)} tokens; increase --tokens, or use --finish-in")
     return replace(draft, rounds=UNLIMITED_ROUNDS, tokens=tokens, decay=None)
 
 
@@ -185,7 +178,7 @@ def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: i
     """
     last, end = draft.last_round(run.rounds), present + rounds
     if not present:
-        raise ConfigError("no finished round is known; name a node of the swarm with --bootstrap, or use --rounds")
+        raise ConfigError("no finished round is known; pass a node's address with --bootstrap, or use --rounds")
     if present >= last or end > (draft.rounds or run.rounds):
         raise ConfigError(f"the run is at round {present} and ends at round {last}; extend it with --rounds {end}")
     if run.is_over(draft, present, tokens):
@@ -194,19 +187,19 @@ def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: i
 
 
 def with_rollback(draft: Amendment, run: Run, round: int, sha256: str) -> Amendment:
-    """Order a rollback to a checkpoint, and cancel an early finish that began after it.
+    """Request a rollback to a checkpoint, and cancel an early finish that began after it.
 
     Raises:
         ConfigError: If the checkpoint is beyond the end of the run.
     """
     if round > (last := draft.last_round(run.rounds)):
-        raise ConfigError(f"the checkpoint is of round {round}, but the run ends at {last}; extend the run first")
+        raise ConfigError(f"the checkpoint is from round {round}, but the run ends at {last}; extend the run first")
     decay = draft.decay if draft.decay and draft.decay.start <= round else None
     return replace(draft, rollback=Rollback(draft.version, round, sha256), decay=decay)
 
 
 def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
-    """Return the round that the swarm is at.
+    """Return the swarm's current round.
 
     Other peers' rounds are claims, so they count only if this home's peer is not training, and only if a majority
     agrees within `max_lag`. The home's latest checkpoint has one vote, and decides if there is no majority.
@@ -226,7 +219,7 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
         return median
     if strict and votes:
         raise ConfigError(
-            f"the present round is unclear: this home and the peers report {min(votes)} to {max(votes)}; try again "
+            f"the current round is unclear: this home and the peers report {min(votes)} to {max(votes)}; try again "
             f"while this home's peer trains; {home.start_advice}"
         )
     return saved.round if saved else 0
@@ -245,7 +238,7 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
     """Verify a checkpoint and link or copy it to `Home.rollback`, where retention does not remove it.
 
     Raises:
-        ConfigError: If it is damaged, not finite or of another run, or cannot be written. The earlier one then stays.
+        ConfigError: If it is damaged, not finite or of another run, or cannot be written. The previous one is kept.
     """
     new, old = home.rollback.with_suffix(".new"), home.rollback.with_suffix(".old")
     try:
@@ -263,8 +256,6 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
             home.rollback.rename(old)
         new.rename(home.rollback)
         shutil.rmtree(old, ignore_errors=True)
-    except checkpoint.DamagedCheckpoint as damage:
-        raise ConfigError(f"checkpoint '{path}' cannot be read ({damage}); choose another one") from damage
     except OSError as error:
         raise ConfigError(f"cannot keep checkpoint '{path}': {files.disk_error_advice(error, home.path)}") from error
     finally:
@@ -274,11 +265,11 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
 def sign_and_save(store: AmendmentStore, amendment: Amendment, key: Identity) -> None:
     """Sign an amendment and save it in the home, before any peer sees it; raises `ConfigError`."""
     if not store.sign(amendment, key):
-        raise ConfigError("a value is out of range, so nothing is changed; see --help")
+        raise ConfigError("a value is out of range, so nothing was changed; see --help")
     try:
         store.save()
     except OSError as error:
         raise ConfigError(
-            f"the amendment cannot be kept in this home ({error.strerror}), so nothing is changed; free some space "
+            f"the amendment cannot be saved in this home ({error.strerror}), so nothing was changed; free some space "
             "there, or make it writable"
         ) from error

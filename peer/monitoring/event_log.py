@@ -1,4 +1,4 @@
-"""The event log, a file of JSON lines: append with rotation, and read it whole or as it grows."""
+"""The event log, a file of JSON lines: writing with rotation, reading and tailing."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -29,9 +30,6 @@ class EventLog:
         limit_bytes: Size at which the file is rotated to PATH.1. The new file begins with a copy of the last `start`
             event, marked "copy": true, so that it is self-contained.
         now: Returns Unix time.
-
-    Attributes:
-        lost: Number of events that could not be written.
     """
 
     def __init__(
@@ -41,7 +39,6 @@ class EventLog:
         limit_bytes: int = LIMIT_BYTES,
         now: Callable[[], float] = time.time,
     ) -> None:
-        self.lost = 0
         self._path = path
         self._on_record = on_record
         self._limit_bytes = limit_bytes
@@ -59,14 +56,12 @@ class EventLog:
                 self._start = entry
             elif isinstance(event, Amended) and self._start is not None:
                 self._start = {**self._start, "rounds": event.rounds}
-            if self.lost:
-                entry = {**entry, "lost": self.lost}
             try:
                 self._append(entry)
-                self.lost = 0
                 self._pending_alarms.clear()
             except OSError:
-                self._count_lost(event, entry)
+                if isinstance(event, Alarm):
+                    self._pending_alarms[event.what] = entry
                 self._close_file()
             if self._on_record is not None:
                 self._on_record(entry)
@@ -91,13 +86,6 @@ class EventLog:
             os.ftruncate(file, size_bytes)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def _count_lost(self, event: Event, entry: Record) -> None:
-        if not isinstance(event, Alarm):
-            self.lost += 1
-            return
-        self.lost += event.what in self._pending_alarms
-        self._pending_alarms[event.what] = {name: value for name, value in entry.items() if name != "lost"}
-
     def _open(self) -> int:
         if self._file is None:
             self._file = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -117,73 +105,45 @@ class EventLog:
 
 
 class Tail:
-    """Read a log as it grows, through rotations, each event once."""
+    """Reads a log as it grows, across rotations."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._file: BinaryIO | None = None
-        self._next: list[BinaryIO] = []
-        self._begun = False
+        self._inode, self._offset, self._line = -1, 0, b""
+        self._has_read = False
 
     def new(self) -> Iterator[Record]:
-        """Yield the events written since the last call; at first the whole log."""
-        # The list of files is read before the end of the current one: a rotated file does not grow any more.
-        if not self._next:
-            self._next = self._newer_files()
-        yield from self._rest()
-        while self._next:
-            if self._file is not None:
-                self._file.close()
-            self._file = self._next.pop(0)
-            yield from self._rest()
-
-    def close(self) -> None:
-        """Close the files; idempotent."""
-        for file in [self._file, *self._next]:
-            if file is not None:
-                file.close()
-        self._file, self._next = None, []
-
-    def _newer_files(self) -> list[BinaryIO]:
-        """Open the files that are newer than the current one, oldest first."""
-        found: dict[int, BinaryIO] = {}
-        current = None if self._file is None else os.fstat(self._file.fileno()).st_ino
-        # Newest first: a rotation meanwhile shows a file twice, but hides none.
-        for path in log_files(self._path):
-            try:
-                file = path.open("rb")
-            except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
-                continue
-            inode = os.fstat(file.fileno()).st_ino
-            if inode in found or inode == current:
-                file.close()
-            else:
-                found[inode] = file
-            if inode == current:
-                break
-        return list(reversed(found.values()))
-
-    def _rest(self) -> Iterator[Record]:
-        if self._file is None:
-            return
-        for line in self._file:
-            if not line.endswith(b"\n"):  # incomplete: read it again next time
-                self._file.seek(-len(line), os.SEEK_CUR)
-                return
+        """Yield the events written since the last call; the first call yields the whole log."""
+        for line in self._new_lines():
             entry = _parse(line)
-            if entry is None or (entry.pop("copy", False) and self._begun):
-                continue
-            self._begun = True
-            yield entry
+            if entry is not None and not (entry.pop("copy", False) and self._has_read):
+                self._has_read = True
+                yield entry
+
+    def _new_lines(self) -> Iterator[bytes]:
+        with ExitStack() as stack:
+            unread: dict[int, BinaryIO] = {}
+            for path in log_files(self._path):  # newest first, so that a concurrent rotation cannot hide a file
+                with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
+                    file: BinaryIO = stack.enter_context(path.open("rb"))
+                    unread[os.fstat(file.fileno()).st_ino] = file
+                    if self._is_current(file):
+                        file.seek(self._offset)
+                        break
+            for inode, file in reversed(unread.items()):
+                while (line := file.readline()).endswith(b"\n"):  # an incomplete line is read again next time
+                    self._inode, self._offset, self._line = inode, file.tell(), line
+                    yield line
+
+    def _is_current(self, file: BinaryIO) -> bool:
+        """Return whether the last line was read from this file. Its inode alone may have been reused."""
+        line = os.pread(file.fileno(), len(self._line), self._offset - len(self._line))
+        return (os.fstat(file.fileno()).st_ino, line) == (self._inode, self._line)
 
 
 def read(path: Path) -> Iterator[Record]:
     """Yield all events of a log, oldest first, with those of rotated files; damaged lines are skipped."""
-    tail = Tail(path)
-    try:
-        yield from tail.new()
-    finally:
-        tail.close()
+    return Tail(path).new()
 
 
 def log_files(path: Path) -> list[Path]:

@@ -36,7 +36,7 @@ class TaskInfo:
     join_command: str = "{}"
 
     def epoch(self, work: int) -> float | None:
-        """Return the passes over the data that this much work amounts to; None if its size is unknown."""
+        """Convert an amount of work to epochs; return None if the dataset's size is unknown."""
         return round(work / self.dataset_size, 3) if self.dataset_size else None
 
 
@@ -58,20 +58,20 @@ class Start(Event):
     parameters: number of the model's parameters
     device: torch device
     dtype: torch dtype of the forward and backward pass
-    round: outer steps done
-    rounds: outer steps of the whole run; with a token budget an estimate, 0 if there is none yet
+    round: completed outer steps
+    rounds: total number of outer steps; estimated if there is a token budget, and 0 if unknown
     how: source of the initial state: "fresh" (the run's initial weights), "resumed" (a checkpoint), "caught-up"
         (another peer), "fresh-alone" (initial weights, because no other peer was found)
     addresses: "host:port" at which other peers reach this one, best first
-    bootstraps: multiaddrs of this peer's DHT node, as --bootstrap takes them
+    bootstraps: multiaddrs of this peer's DHT node, in the format of --bootstrap
     pid: process id
     version: version of peerloom
     processes: number of this peer's processes, one for each GPU
-    link: join link of the run, as `peer join` takes it
-    max_upload: upload limit in bits per second, null without one
-    max_download: download limit in bits per second, null without one
-    quota: limit of bytes sent and received in a calendar month, null without one
-    unit: what the fields `tokens` and `swarm_tokens` of later events count, such as "tokens" or "images"
+    link: join link of the run, for `peer join`
+    max_upload: upload limit in bits per second, null if unlimited
+    max_download: download limit in bits per second, null if unlimited
+    quota: limit of bytes sent and received in a calendar month, null if unlimited
+    unit: unit of the `tokens` and `swarm_tokens` fields of later events, such as "tokens" or "images"
     """
 
     kind = "start"
@@ -101,7 +101,7 @@ class Start(Event):
 class Round(Event):
     """An outer step has completed. Counts of exchanges and their bytes are cumulative.
 
-    round: outer steps done
+    round: completed outer steps
     steps: inner steps of this round
     loss: mean training loss of the round, nats per token
     lr: inner learning rate at the end of the round
@@ -116,16 +116,16 @@ class Round(Event):
     bytes_received: bytes received in exchanges
     partner: peer id of the last partner, null before the first exchange
     stall_s: seconds that training waited for exchanges in this round
-    micro_batch: sequences per forward pass; smaller than the batch when memory is short
+    micro_batch: sequences per forward pass; smaller than the batch when memory is low
     optimizer_bytes: memory of the inner optimizer's state
     data_wait_s: seconds that training waited for data in this round
     bad_rows: unusable rows of the data that were skipped since the start
     relayed_bytes: bytes that this peer has relayed for others since the start
     others_loss: median loss reported by the other live peers, null if there is none
-    epoch: passes of all peers together over the run's corpus (an estimate), null if its size is unknown
-    swarm_tokens: estimate of the tokens that all peers together have trained on
-    rounds: as in the event `start`
-    work_share: this peer's part of the swarm's work per second, from 0 to 1
+    epoch: estimated passes over the run's corpus by all peers combined, null if its size is unknown
+    swarm_tokens: estimated total of training tokens across all peers
+    rounds: as in the `start` event
+    work_share: this peer's share of the swarm's work per second, from 0 to 1
     """
 
     kind = "round"
@@ -160,11 +160,11 @@ class Round(Event):
 class Evaluation(Event):
     """The loss on the validation set was measured.
 
-    round: outer steps done
-    epoch: as in the event `round`
+    round: completed outer steps
+    epoch: as in the `round` event
     loss: validation loss, nats per token
     best_loss: lowest validation loss so far
-    best_round: round at which that was measured
+    best_round: round in which that loss was measured
     seconds: wall time of the measurement
     """
 
@@ -183,8 +183,8 @@ class ExchangeDone(Event):
 
     partner: peer id of the partner
     role: this peer's role, "initiator" or "responder"
-    round: outer steps done by this peer
-    partner_round: outer steps done by the partner
+    round: outer steps completed by this peer
+    partner_round: outer steps completed by the partner
     codec: compression of the delta that both sides agreed on, such as "rank-int4"
     budget_bytes: byte budget that both sides agreed on, sent and received together
     weight: factor by which this peer applies the delta; reduced when the delta is unusually large
@@ -221,10 +221,10 @@ class ExchangeDone(Event):
 class Skip(Event):
     """An exchange or a download of state was declined or failed; this peer's weights did not change.
 
-    partner: peer id, null if there was no partner to ask
+    partner: peer id, null if no partner was available
     outcome: "declined" or "failed"
     reason: one word, listed in docs/protocol.md
-    detail: explanation, and what to do about it
+    detail: explanation and suggested action
     bytes_sent: bytes sent before it ended
     bytes_received: bytes received before it ended
     exchange_id: id of an exchange that failed after it had begun, else null
@@ -244,8 +244,8 @@ class Skip(Event):
 class Plan(Event):
     """The planned number or size of exchanges has changed.
 
-    round: outer steps done
-    exchanges: exchanges per round; below 1 for one in several rounds
+    round: completed outer steps
+    exchanges: exchanges per round; may be less than 1
     codec: codec to offer; `detail` names any more accurate one
     budget_bytes: byte budget to offer for an exchange, sent and received together
     up_bits_per_s: estimated upload rate in bits per second
@@ -267,10 +267,10 @@ class Plan(Event):
 class ReachabilityChange(Event):
     """The route by which other peers connect to this one was determined or has changed.
 
-    route: "direct" (they dial it), "mapped" (they dial a port that the router forwards on request), "relayed" (relays
-        help them), "unknown" (no other peer could be asked yet) or "none"
-    detail: explanation, and what to do about it
-    addresses: "host:port" at which other peers reach this one, best first; "/" and the relay's key after a relay's
+    route: "direct" (they dial it), "mapped" (they dial a port that the router forwards on request), "relayed" (they
+        connect through a relay), "unknown" (no other peer could be asked yet) or "none"
+    detail: explanation and suggested action
+    addresses: "host:port" at which other peers reach this one, best first; relayed addresses end in "/RELAY-KEY"
     """
 
     kind = "reachability"
@@ -284,11 +284,11 @@ class Alarm(Event):
     """A persistent problem has begun or ended.
 
     what: "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
-        "slow-device" and "slow-upload" (this peer hardly helps the swarm),
+        "slow-device" and "slow-upload" (this peer contributes little), "waiting" (too few peers to start),
         "overfitting" (validation loss rises while training loss falls) or "loss-spike" (validation loss has jumped)
     on: true when the problem begins, false when it ends
-    detail: explanation, and what to do about it
-    value: of "divergence" the median over the last 8 exchanges, else null
+    detail: explanation and suggested action
+    value: median of the last 8 exchanges for "divergence", otherwise null
     threshold: value at which the alarm begins; it ends below 0.8 times that
     """
 
@@ -304,10 +304,10 @@ class Alarm(Event):
 class Checkpoint(Event):
     """The training state was written to disk.
 
-    round: outer steps done
+    round: completed outer steps
     path: folder of the checkpoint
     size_bytes: size of its tensors
-    seconds: wall time of writing it
+    seconds: wall time of the write
     """
 
     kind = "checkpoint"
@@ -322,10 +322,9 @@ class StateDownload(Event):
     """The training state was downloaded from another peer.
 
     donor: peer id of the donor
-    round: outer steps done by the donor
+    round: outer steps completed by the donor
     size_bytes: bytes downloaded
     seconds: wall time of the download
-    kept_bytes: bytes reused from an earlier partial download
     """
 
     kind = "state-sync"
@@ -333,14 +332,13 @@ class StateDownload(Event):
     round: int
     size_bytes: int
     seconds: float
-    kept_bytes: int = 0
 
 
 @dataclass(frozen=True)
 class StateDecision(Event):
     """The peer decided whether to replace its training state.
 
-    round: outer steps done, after the decision
+    round: completed outer steps, after the decision
     source: origin of the other state: a donor's peer id, "anchor" or "checkpoint"
     replaced: whether the peer continues from the other state's weights
     reason: one word, listed in docs/protocol.md
@@ -360,7 +358,7 @@ class Amended(Event):
     """The peer follows a new amendment by the run's organizer. Also logged before `start` in an amended run.
 
     version: version of the amendment
-    rounds: outer steps of the whole run from now on
+    rounds: new total number of outer steps
     detail: summary of the amendment
     """
 
@@ -372,9 +370,9 @@ class Amended(Event):
 
 @dataclass(frozen=True)
 class Pause(Event):
-    """The peer saved its state and left the swarm for a while.
+    """The peer saved its state and left the swarm temporarily.
 
-    round: outer steps done
+    round: completed outer steps
     reason: "paused" (peer pause), "hours", "quota", "gpu" (another program uses the GPU), "blocked" or "uninvited"
         (not admitted by the run's organizer)
     detail: explanation, and when or how it resumes
@@ -388,9 +386,9 @@ class Pause(Event):
 
 @dataclass(frozen=True)
 class Resume(Event):
-    """The peer is back in the swarm after a pause.
+    """The peer rejoined the swarm after a pause.
 
-    round: outer steps done
+    round: completed outer steps
     seconds: wall time of the pause
     """
 
@@ -403,7 +401,7 @@ class Resume(Event):
 class Stop(Event):
     """The daemon is exiting. A killed daemon logs no such event.
 
-    round: outer steps done
+    round: completed outer steps
     reason: "finished" (all rounds done), "signal" (asked to stop) or "error"
     detail: explanation
     """

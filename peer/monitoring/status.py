@@ -1,4 +1,4 @@
-"""Status of a daemon, folded from its event log; `peer status`, `peer top`, `peer swarm` and the metrics show it."""
+"""Status of a daemon, derived from its event log; `peer status`, `peer top`, `peer swarm` and the metrics show it."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import date, datetime
+from functools import reduce
 from statistics import median
 
-from peer.errors import ConfigError
+from peer.errors import REASONS, ConfigError
 from peer.monitoring import event_log
-from peer.monitoring.events import Evaluation, Record, Start
-from peer.storage.home import Holder, Home, read_used_bytes
+from peer.monitoring.events import Evaluation, Record
+from peer.storage.home import Holder, Home, MonthlyTraffic
 from peer.system import files
 
 RECENT_EXCHANGES = 8
@@ -35,7 +36,7 @@ class Status:
     running, pid, uptime_s: from the home's lock; pid and uptime_s are None unless the daemon runs
     is_library: whether it is a user's own program, to which `peer join` and `peer export` do not apply
     is_bootstrap: whether it is a bootstrap node, which trains nothing; `bootstraps` then has its address
-    stall_s, data_wait_s, round_s, tokens_per_s: of the last round; None before the first one
+    stall_s, data_wait_s, round_s, tokens_per_s: measured in the last round
     total_tokens: tokens trained on
     loss: None before the first round, and when it was not finite
     validation: the latest `validation` event; None before the first one, and after going back to an earlier round
@@ -73,7 +74,6 @@ class Status:
     dtype: str = ""
     how: str = ""
     version: str = ""
-    processes: int = 1
     reachability: str = ""
     addresses: list[str] = field(default_factory=list)
     bootstraps: list[str] = field(default_factory=list)
@@ -89,22 +89,19 @@ class Status:
     epoch: float | None = None
     swarm_tokens: int = 0
     validation: Evaluation | None = None
-    lr: float | None = None
     local_update_norm: float | None = None
     round_s: float | None = None
     tokens_per_s: float | None = None
     work_share: float = 1.0
     total_tokens: int = 0
-    stall_s: float | None = None
-    data_wait_s: float | None = None
+    stall_s: float = 0.0
+    data_wait_s: float = 0.0
     bad_rows: int = 0
-    optimizer_bytes: int | None = None
     checkpoint_round: int | None = None
     checkpoint_time: str | None = None
     state_syncs: int = 0
 
     peers: int = 0
-    partner: str | None = None
     exchanges: int = 0
     declined: int = 0
     failed: int = 0
@@ -128,30 +125,15 @@ class Status:
         return self.link if self.is_library else f"peer join {self.link}"
 
 
-_COPIED = {
-    "start": tuple(each.name for each in fields(Start)),
-    "round": (
-        *("round", "epoch", "swarm_tokens", "loss", "lr", "local_update_norm", "peers", "partner", "work_share"),
-        *("optimizer_bytes", "stall_s", "data_wait_s", "bad_rows", "relayed_bytes"),
-    ),
-    "exchange": ("partner", "delta_norm"),
-    "amendment": ("rounds",),
-    "plan": ("codec", "budget_bytes"),
-    "validation": ("epoch",),
-    "state-decision": ("round",),
-    "resume": ("round",),
-}
-"""Event → the fields that are copied into `Status`."""
+_COPIED_EVENTS = ("start", "round", "state-decision", "resume")
+"""Events whose fields are copied to the `Status` fields of the same name, except for `_COUNTS`."""
 
 _COUNTS = ("exchanges", "declined", "failed", "bytes_sent", "bytes_received")
 
 
 def fold(records: Iterable[Record]) -> Status:
     """Return the status after these events, oldest first."""
-    status = Status()
-    for record in records:
-        status = update(status, record)
-    return status
+    return reduce(update, records, Status())
 
 
 def update(status: Status, record: Record) -> Status:
@@ -164,22 +146,26 @@ def update(status: Status, record: Record) -> Status:
             validation=status.validation,
             started=record["time"],
         )
-    for name in _COPIED.get(kind, ()):
-        if name in record:  # absent in logs of older versions
-            setattr(status, name, record[name])
+    if kind in _COPIED_EVENTS:
+        for name in (record.keys() & vars(status).keys()) - set(_COUNTS):
+            if name != "rounds" or record[name]:  # 0 stands for an unknown length
+                setattr(status, name, record[name])
     match kind:
         case "round":
             _add_round(status, record)
         case "validation" if None not in (record["loss"], record["best_loss"]):
             status.validation = Evaluation(**{each.name: record[each.name] for each in fields(Evaluation)})
+            status.epoch = record["epoch"]
         case "start" | "state-decision" if status.validation and status.validation.round > status.round:
             status.validation = None
+        case "amendment":
+            status.rounds = record["rounds"]
         case "exchange":
             _add_exchange(status, record)
         case "skip":
             _add_skip(status, record)
         case "plan":
-            status.plan = record["detail"]
+            status.plan, status.codec, status.budget_bytes = record["detail"], record["codec"], record["budget_bytes"]
         case "reachability":
             status.reachability, status.addresses = record["detail"], record["addresses"]
             status.alarms.pop("reachability", None)
@@ -206,7 +192,6 @@ def update(status: Status, record: Record) -> Status:
 def _add_round(status: Status, record: Record) -> None:
     seconds = status.round_s = record["seconds"]
     status.tokens_per_s = record["tokens"] / seconds if seconds else None
-    status.rounds = record.get("rounds") or status.rounds
     status.total_tokens += record["tokens"]
     for name in _COUNTS:  # the round's counts include exchanges whose events are no longer in the log
         setattr(status, name, max(getattr(status, name), record[name]))
@@ -216,7 +201,7 @@ def _add_exchange(status: Status, record: Record) -> None:
     status.exchanges += 1
     status.peers = max(status.peers, 1)  # counted at the end of each round
     _add_bytes(status, record)
-    for name in ("up_bits_per_s", "rtt_s"):
+    for name in ("up_bits_per_s", "rtt_s", "delta_norm"):
         if record[name] is not None:
             setattr(status, name, record[name])
     if record["divergence"] is not None:
@@ -225,7 +210,7 @@ def _add_exchange(status: Status, record: Record) -> None:
 
 
 def _add_skip(status: Status, record: Record) -> None:
-    reason = record["reason"]
+    reason = record["reason"] if record["reason"] in REASONS else "other"  # a partner may send arbitrary reasons
     status.skipped[reason] = status.skipped.get(reason, 0) + 1
     _add_bytes(status, record)
     if record["outcome"] == "failed":
@@ -250,44 +235,36 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     Args:
         home: The home.
         now_s: Unix time; defaults to the current time.
-        logged: Status folded from the event log, if the caller has it already.
+        logged: Status derived from the event log, if the caller has it already.
 
     Raises:
         ConfigError: If no peer ever ran there.
     """
     holder = home.holder()
-    logged = replace(fold(event_log.read(home.events)) if logged is None else logged, home=str(home.path))
-    logged = replace(logged, is_library=home.is_library, month_bytes=read_used_bytes(home.traffic, date.today()))
-    if not logged.last_event and (address := home.read_address()):
-        logged = replace(logged, is_bootstrap=True, bootstraps=[address])
-    elif holder is None and not logged.last_event:
+    status = fold(event_log.read(home.events)) if logged is None else replace(logged)
+    address = "" if status.last_event else home.read_address()
+    if not (holder or status.last_event or address):
         raise ConfigError(
-            f"no daemon has run in home '{home.path}' yet; start one with: peer join, or name its folder with --home"
+            f"no daemon has run in home '{home.path}' yet; start one with: peer join, or use another --home"
         )
-    if holder is None or not holder.live:
-        return replace(logged, pid=None)
-    found = logged
-    # The lock's start time distinguishes daemons in containers, where each one has the same process id.
-    if found.pid != holder.pid or _is_before(found.started, holder):
-        found = Status(
-            home=found.home,
-            is_library=found.is_library,
-            is_bootstrap=found.is_bootstrap,
-            bootstraps=found.bootstraps if found.is_bootstrap else [],
-            checkpoint_round=found.checkpoint_round,
-            checkpoint_time=found.checkpoint_time,
-            month_bytes=found.month_bytes,
-        )
-        if logged.paused is not None and not _is_before(logged.paused.time, holder):
-            found.paused = logged.paused
-    if found.paused is None and (asked_s := home.paused_s) is not None:
-        asked = datetime.fromtimestamp(asked_s).astimezone().isoformat(timespec="seconds")
-        found = replace(found, paused=Incident("paused", "peer pause was called; the peer is about to leave", asked))
-    error = files.disk_error(home.path)
-    if error and "saving" not in found.alarms:  # then the alarm could not be logged either
-        found = replace(found, alarms={**found.alarms, "saving": f"nothing can be saved: {error}"})
-    uptime_s = max(0.0, (time.time() if now_s is None else now_s) - holder.started)
-    return replace(found, running=True, pid=holder.pid, uptime_s=uptime_s, run_id=holder.run_id, peer_id=holder.peer_id)
+    if holder is not None and holder.live:
+        # The lock's start time distinguishes daemons in containers, where each one has the same process id.
+        if status.pid != holder.pid or _is_before(status.started, holder):
+            is_paused = status.paused and not _is_before(status.paused.time, holder)
+            status = Status(paused=status.paused if is_paused else None)
+        status = replace(status, running=True, pid=holder.pid, run_id=holder.run_id, peer_id=holder.peer_id)
+        status.uptime_s = max(0.0, (time.time() if now_s is None else now_s) - holder.started)
+        if status.paused is None and (asked_s := home.paused_s) is not None:
+            asked = datetime.fromtimestamp(asked_s).astimezone().isoformat(timespec="seconds")
+            status.paused = Incident("paused", "peer pause was called; the peer is about to leave", asked)
+        if error := files.disk_error(home.path):  # the daemon may be unable to log this alarm
+            status.alarms = {"saving": f"nothing can be saved: {error}", **status.alarms}
+    else:
+        status.pid = None
+    if address:
+        status.is_bootstrap, status.bootstraps = True, [address]
+    month_bytes = MonthlyTraffic(home.traffic).used_bytes(date.today())
+    return replace(status, home=str(home.path), is_library=home.is_library, month_bytes=month_bytes)
 
 
 def _is_before(time: str, holder: Holder) -> bool:
@@ -296,7 +273,7 @@ def _is_before(time: str, holder: Holder) -> bool:
 
 
 def known_bootstraps(home: Home, given: Sequence[str]) -> list[str]:
-    """Return multiaddrs that lead to the swarm: those given, the running daemon's, and those the home remembers."""
+    """Return bootstrap multiaddrs from the arguments, the running daemon and the home's saved nodes."""
     from peer.net.dht import KNOWN_FILE, read_known  # only here: `peer status` needs no network
 
     running = read_status(home).bootstraps if home.is_running else []

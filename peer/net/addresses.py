@@ -20,12 +20,12 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from ipaddress import IPv6Address, ip_address, ip_network
+from ipaddress import ip_address, ip_network
 
 import base58
 
 from peer.core.version import describe_unknown_format
-from peer.errors import ConfigError
+from peer.errors import ConfigError, Unreachable
 
 EXAMPLE_BOOTSTRAP = "/ip4/203.0.113.5/tcp/7700/p2p/12D3KooW…"
 EXAMPLE_ANNOUNCE = "203.0.113.5, peer.example.org:7700 or [2001:db8::5]:7700"
@@ -44,6 +44,10 @@ _NAME = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
 _BASE58 = "[1-9A-HJ-NP-Za-km-z]"
 _PUBLIC_KEY = re.compile("[0-9a-f]{64}")
 _KEY = re.compile(rf"12D3KooW{_BASE58}{{44}}|Qm{_BASE58}{{44}}")
+
+
+class InvalidAddress(Unreachable, ValueError):
+    """A peer's address is malformed, so the peer cannot be reached there."""
 
 
 @dataclass(frozen=True)
@@ -104,16 +108,16 @@ def parse_listen(text: str) -> tuple[str, int]:
     host, port = (LOOPBACK, text.strip()) if text.strip().isdigit() else _split(text.strip())
     if host is None or port is None or not (port == "0" or _port(port)):
         raise ConfigError(
-            f"{text!r} is not a listening address; give a port such as 9464, or HOST:PORT such as 0.0.0.0:9464"
+            f"{text!r} is not a listening address; use a port such as 9464, or HOST:PORT such as 0.0.0.0:9464"
         )
     return host, int(port)
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """Parse "host:port" of a record; raises ValueError. Returns the host without brackets."""
+    """Parse "host:port" of a record; raises `InvalidAddress`. Returns the host without brackets."""
     host, port = _split(text)
     if host is None or port is None or not _port(port):
-        raise ValueError(f"{text[:80]!r} is not host:port")
+        raise InvalidAddress(f"{text[:80]!r} is not host:port")
     return host, int(port)
 
 
@@ -128,10 +132,10 @@ def location_of(address: str) -> str:
 
 
 def parse_peer(address: str) -> tuple[bytes, str, int]:
-    """Parse "KEY@host:port"; raises ValueError. Returns public key, host without brackets, and port."""
+    """Parse "KEY@host:port"; raises `InvalidAddress`. Returns public key, host without brackets, and port."""
     key, _, location = address.partition("@")
     if not _PUBLIC_KEY.fullmatch(key):
-        raise ValueError(f"{address[:80]!r} is not KEY@host:port")
+        raise InvalidAddress(f"{address[:80]!r} is not KEY@host:port")
     return bytes.fromhex(key), *parse_address(location)
 
 
@@ -157,12 +161,9 @@ def ip_version(host: str) -> int | None:
     """Return 4 or 6 for an IP address, None for a name."""
     # A zone ("%eth0") means nothing on another machine, so such an address is neither.
     try:
-        address = ip_address(host)
+        return None if "%" in host else ip_address(host).version
     except ValueError:
         return None
-    if isinstance(address, IPv6Address) and address.scope_id is not None:
-        return None
-    return address.version
 
 
 def is_loopback(host: str) -> bool:
@@ -171,15 +172,13 @@ def is_loopback(host: str) -> bool:
 
 
 def is_own_machine(host: str) -> bool:
-    """Return whether a connection to a host can only end on this machine."""
+    """Return whether a host always refers to the local machine."""
     return is_loopback(host) or (ip_version(host) is not None and ip_address(host).is_unspecified)
 
 
 def is_routable(host: str) -> bool:
     """Return whether a host is publicly routable; host names are assumed to be."""
-    return ip_version(host) is None or not any(
-        ip_address(host) in network for network in _LOCAL_NETWORKS if network.version == ip_version(host)
-    )
+    return ip_version(host) is None or not any(ip_address(host) in network for network in _LOCAL_NETWORKS)
 
 
 def _split(text: str) -> tuple[str | None, str | None]:
@@ -218,9 +217,7 @@ MAX_BOOTSTRAPS = 3
 MAX_CHARACTERS = 2000
 """Enough for three bootstrap addresses with host names of maximum length."""
 
-_VERSION = 1
-_RUN_ID_BYTES, _KEY_BYTES = 16, 32
-_ADDRESS_KINDS = ("ip4", "ip6", "dns", "dns4", "dns6")
+_VERSION = 2
 
 
 @dataclass(frozen=True)
@@ -247,7 +244,7 @@ class JoinLink:
         """Decode a pasted link; raises `ConfigError`."""
         _, prefix, rest = text.partition(PREFIX)
         if not prefix:
-            raise ConfigError(f"{text[:40]!r} is not a join link; one begins with {PREFIX}, as any peer prints it")
+            raise ConfigError(f"{text[:40]!r} is not a join link; join links begin with {PREFIX}")
         try:
             data = base58.b58decode_check(re.sub("[^0-9A-Za-z]+", "", rest[: 2 * MAX_CHARACTERS])[:MAX_CHARACTERS])
         except ValueError:
@@ -256,41 +253,12 @@ class JoinLink:
             ) from None
         if data[:1] != bytes([_VERSION]):
             raise ConfigError(describe_unknown_format("the join link"))
-        try:
-            return cls._decode(data[1:])
-        except (ValueError, IndexError, ConfigError) as error:
-            raise ConfigError("the join link has invalid content; ask for another one") from error
-
-    @classmethod
-    def _decode(cls, data: bytes) -> JoinLink:
-        run_id, key = data[:_RUN_ID_BYTES], b""
-        at = _RUN_ID_BYTES + 1
-        if data[at - 1]:
-            key, at = data[at : at + _KEY_BYTES], at + _KEY_BYTES
-        bootstraps = []
-        while at < len(data):
-            begin, at = at + 2, at + 2 + int.from_bytes(data[at : at + 2])
-            bootstraps.append(str(_decode_address(data[begin:at])))
-        return cls(run_id.hex(), key.hex(), tuple(bootstraps))
+        if not (match := re.fullmatch(rb".(.{16})(?:\x00|\x01(.{32}))([ -~]*)", data, re.DOTALL)):
+            raise ConfigError("the join link has invalid content; ask for another one")
+        run_id, key, addresses = match.groups(b"")
+        return cls(run_id.hex(), key.hex(), tuple(map(parse_bootstrap, addresses.decode().split())))
 
     def __str__(self) -> str:
         key = bytes.fromhex(self.organizer)
         data = bytes([_VERSION]) + bytes.fromhex(self.run_id) + bytes([bool(key)]) + key
-        for text in self.bootstraps:
-            address = _encode_address(parse_multiaddr(text))
-            data += len(address).to_bytes(2) + address
-        return PREFIX + base58.b58encode_check(data).decode()
-
-
-def _encode_address(address: Multiaddr) -> bytes:
-    """Return kind (1 byte), port (2), length of the peer id (1), peer id, host."""
-    key = base58.b58decode(address.key)
-    host = ip_address(address.host).packed if address.kind.startswith("ip") else address.host.encode("ascii")
-    return bytes([_ADDRESS_KINDS.index(address.kind)]) + address.port.to_bytes(2) + bytes([len(key)]) + key + host
-
-
-def _decode_address(data: bytes) -> Multiaddr:
-    kind, port, end = _ADDRESS_KINDS[data[0]], int.from_bytes(data[1:3]), 4 + data[3]
-    key, host = base58.b58encode(data[4:end]).decode(), data[end:]
-    name = str(ip_address(host)) if kind.startswith("ip") else host.decode("ascii")
-    return parse_multiaddr(f"/{kind}/{name}/tcp/{port}/p2p/{key}")
+        return PREFIX + base58.b58encode_check(data + " ".join(self.bootstraps).encode()).decode()

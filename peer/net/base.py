@@ -7,20 +7,21 @@ The daemon is given a `Network`. `peer.net.network` implements it with hivemind'
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
 from peer.core.peer_sampling import SwarmSize
 from peer.core.peer_selection import Claims as Claims
 from peer.core.peer_selection import Member as Member
-from peer.errors import Unreachable
-from peer.wire.peer_pb2 import Message
+from peer.errors import Refusal, Unreachable
+from peer.wire.peer_pb2 import Abort, Message
 
 LONGEST_LIFE_S = 300.0
 """Values that expire further in the future are ignored."""
 
+REFUSAL_TIMEOUT_S = 15.0
 DIAL_S = 10.0
 """Timeout for connecting to a peer. On a saturated uplink the first packets are lost and retransmitted after 3 s."""
 
@@ -40,12 +41,36 @@ class Reachability:
 
 
 async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
-    """Open a stream to a peer, at the first of its addresses that answers; raises `Unreachable`."""
+    """Open a stream to a peer, using its first reachable address; raises `Unreachable`."""
     *others, last = addresses
     for address in others:
         with suppress(Unreachable):
             return await network.dial(address, DIAL_S)
     return await network.dial(last, DIAL_S)
+
+
+@asynccontextmanager
+async def open_request(network: Network, member: Member, request: Message, timeout_s: float) -> AsyncIterator[Stream]:
+    """Send a request on a new stream, which is closed after the block; raises `Unreachable`."""
+    stream = await dial_any(network, member.addresses)
+    try:
+        await stream.send(request, timeout_s)
+        yield stream
+    finally:
+        await stream.close()
+
+
+async def refuse(stream: Stream, refusal: Refusal) -> None:
+    """Send a refusal to the caller; raises `Unreachable`."""
+    await stream.send(Message(abort=Abort(reason=refusal.reason, detail=refusal.detail)), REFUSAL_TIMEOUT_S)
+
+
+async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
+    """Wait for an event for at most `timeout_s`; return whether it is set."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()
 
 
 async def cancel_tasks(tasks: Iterable[asyncio.Future[Any]], timeout_s: float | None = None) -> None:
@@ -117,7 +142,7 @@ class Network(Protocol):
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Addresses of this peer as in its record, the best one first."""
+        """The published addresses of this peer, in order of preference."""
 
     @property
     def bootstraps(self) -> tuple[str, ...]:
@@ -125,24 +150,21 @@ class Network(Protocol):
 
     @property
     def is_isolated(self) -> bool:
-        """Whether bootstraps were given, and no other node can be reached. Connecting is retried."""
+        """Whether bootstrap nodes are configured but no node is reachable. Connecting is retried."""
 
     @property
     def reachability(self) -> Reachability:
-        """How other peers connect to this one, as measured last."""
+        """The result of the latest reachability check."""
 
     @property
     def relayed_bytes(self) -> int:
         """Bytes that this peer has relayed for others."""
 
     def now(self) -> float:
-        """Return the DHT's time (Unix time), by which records expire, independent of this machine's clock."""
+        """Return the DHT's Unix time, which is used for record expiry, independent of this machine's clock."""
 
     async def publish(self, member: Member) -> bool:
-        """Store this peer's record until member.expires_s; False if the DHT rejected it.
-
-        Raises `ConfigError` if another process publishes with this peer's key.
-        """
+        """Store this peer's record until member.expires_s; False if the DHT rejected it."""
 
     async def withdraw(self, member: Member) -> None:
         """Replace this peer's record with a tombstone, if the DHT is reachable. Never raises."""
@@ -159,7 +181,7 @@ class Network(Protocol):
         """
 
     def open_record(self, signed: bytes) -> Member | None:
-        """Return the content of a record that another peer has passed on; None if it is invalid."""
+        """Return the content of a record that another peer has forwarded; None if it is invalid."""
 
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of live peers of a run, as estimated by `members`."""

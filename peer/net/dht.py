@@ -24,14 +24,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from google.protobuf.message import DecodeError
 
 from peer.core.peer_sampling import LIFE_S, MAX_PER_KEY, SwarmSize, key_of, number_of_keys
 from peer.core.replacement import StateSummary
 from peer.core.version import PROTOCOL, Version
 from peer.errors import ConfigError, ProtocolError, Unreachable
-from peer.identity import PUBLIC_KEY_BYTES, SIGNATURE_BYTES, Identity, peer_id_of, verify, write_secret
+from peer.identity import Identity, peer_id_of, verify
 from peer.net.addresses import Multiaddr, location_of, parse_address, parse_multiaddr, with_key
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, cancel_tasks
 from peer.net.dht_time import DhtClock
@@ -92,18 +91,16 @@ def open_record(data: bytes, envelope_only: bool = False) -> Member:
     version, all fields outside the envelope are ignored.
     """
     if len(data) > MAX_RECORD_BYTES:
-        raise ProtocolError("bad-record", f"it has {len(data)} bytes, more than {MAX_RECORD_BYTES}")
+        raise ProtocolError("bad-record", f"size {len(data)} exceeds {MAX_RECORD_BYTES}")
     try:
         signed = SignedRecord.FromString(data)
         record = Record.FromString(signed.record)
     except DecodeError as error:
-        raise ProtocolError("bad-record", "it cannot be decoded") from error
-    if len(signed.public_key) != PUBLIC_KEY_BYTES or len(signed.signature) != SIGNATURE_BYTES:
-        raise ProtocolError("bad-record", "its key or signature has the wrong length")
+        raise ProtocolError("bad-record", "decoding failed") from error
     if record.peer_id != peer_id_of(signed.public_key):
         raise ProtocolError("bad-record", "its peer id does not match its key")
     if not verify(signed.public_key, RECORD_DOMAIN + signed.record, signed.signature):
-        raise ProtocolError("bad-record", "its signature is wrong")
+        raise ProtocolError("bad-record", "its signature is invalid")
     if envelope_only or record.protocol != PROTOCOL:
         record = Record(**{name: getattr(record, name) for name in _ENVELOPE_FIELDS})
     _check(record)
@@ -130,24 +127,18 @@ def _is_plausible(name: str, value: float | None) -> bool:
 
 
 def _check(record: Record) -> None:
-    if record.envelope != ENVELOPE:
-        raise ProtocolError("bad-record", f"its envelope has format {record.envelope}, not {ENVELOPE}")
-    if not _RECORD_RUN_ID.fullmatch(record.run_id):
-        raise ProtocolError("bad-record", "its run id is invalid")
-    if not (math.isfinite(record.expires_s) and record.expires_s > 0):
-        raise ProtocolError("bad-record", "its expiry is invalid")
-    if len(record.addresses) > MAX_ADDRESSES:
-        raise ProtocolError("bad-record", f"it has {len(record.addresses)} addresses, more than {MAX_ADDRESSES}")
-    if record.round > MAX_ROUND:
-        raise ProtocolError("bad-record", f"its round is {record.round}")
-    if not 1 <= record.swarm_size <= MAX_SWARM_SIZE:  # also refuses NaN
-        raise ProtocolError("bad-record", f"its swarm size is {record.swarm_size}")
-    for name in _MEASURES:
-        value = getattr(record, name)
-        if not _is_plausible(name, value):
-            raise ProtocolError("bad-record", f"its {name} is {value}")
-    if len(record.partners) > MAX_PARTNERS or not all(_PEER_ID.fullmatch(partner) for partner in record.partners):
-        raise ProtocolError("bad-record", f"its partner list is invalid or longer than {MAX_PARTNERS}")
+    checks = {  # the comparisons also refuse NaN
+        "envelope": record.envelope == ENVELOPE,
+        "run_id": _RECORD_RUN_ID.fullmatch(record.run_id),
+        "expires_s": 0 < record.expires_s < math.inf,
+        "addresses": len(record.addresses) <= MAX_ADDRESSES,
+        "round": record.round <= MAX_ROUND,
+        "swarm_size": 1 <= record.swarm_size <= MAX_SWARM_SIZE,
+        "partners": len(record.partners) <= MAX_PARTNERS and all(map(_PEER_ID.fullmatch, record.partners)),
+        **{name: _is_plausible(name, getattr(record, name)) for name in _MEASURES},
+    }
+    if invalid := [name for name, is_valid in checks.items() if not is_valid]:
+        raise ProtocolError("bad-record", f"invalid {', '.join(invalid)}")
     try:
         for address in record.addresses:
             location, _, relay_key = address.partition("/")
@@ -162,7 +153,6 @@ def _check(record: Record) -> None:
 
 CLOCK_SLACK_S = 60.0
 
-KEY_FILE = "dht.key"
 KNOWN_FILE = "known-peers.txt"
 KEYS_AT_ONCE = 64
 """Number of concurrent key lookups when reading all records."""
@@ -173,13 +163,10 @@ MERGE_PEERS = 2
 
 JOIN_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 15.0
-PUBLISH_TIMEOUT_S = 20.0
 READ_TIMEOUT_S = 8.0
-ATTEMPTS = 3
 TICK_S = 1.0
 RETRY_S = 5.0
 MAX_RETRY_S = 60.0
-_KEY_HEADER = b"\x08\x01\x12\x40"  # libp2p's PrivateKey message: type Ed25519, 64 bytes of seed and public key
 
 _open_record = functools.lru_cache(maxsize=4096)(open_record)  # several nodes return the same record
 
@@ -217,12 +204,12 @@ def verified_record(signed: object, envelope_only: bool = False) -> Member | Non
 
 
 class Dht:
-    """DHT node that publishes at most one record and reads those of other peers.
+    """DHT node that publishes a peer's records, which the caller renews periodically, and reads those of others.
 
     Args:
-        home: Folder of the node's key and its list of known nodes.
+        home: Folder with the list of known nodes, and the identity from which the node's key is derived.
         bootstraps: Multiaddrs of other nodes.
-        announce: Host and port (None: the node's own) to advertise instead of this machine's addresses.
+        announce: Host and port (0: the node's own) to advertise instead of this machine's addresses.
         retry_s: Initial delay between reconnection attempts.
         clock: Source of DHT time.
     """
@@ -231,63 +218,45 @@ class Dht:
         self,
         home: Path,
         bootstraps: Sequence[str] = (),
-        announce: tuple[str, int | None] | None = None,
+        announce: tuple[str, int] | None = None,
         retry_s: float = RETRY_S,
         clock: DhtClock | None = None,
     ) -> None:
         self._home = home
         self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
-        self._port = 0
+        self.port = 0
         self._listen: str | None = None
         self._random = random.Random()
-        self._announce = (announce[0], announce[1] or 0) if announce else None
+        self._announce = announce
         self._retry_s = retry_s
         self._clock = clock or DhtClock()
         self._node: HivemindNode | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self._record: bytes | None = None
         self._own_id = ""
         self._sizes: defaultdict[str, SwarmSize] = defaultdict(SwarmSize)
-        self._closed = False
         self._known: list[str] = []
         self._record_nodes: list[str] = []
         self.multiaddrs: tuple[str, ...] = ()
 
     async def start(self, port: int = 0, listen: str | None = None) -> None:
-        """Listen on a TCP port (0: any free one), and try to connect to the bootstraps for some seconds.
+        """Listen on a TCP port (0: any free one), and try to connect to the bootstraps for a few seconds.
 
         Raises `ConfigError` when the port is taken or the key is damaged, `Unreachable` when p2pd does not start.
         """
-        self._port, self._listen = port, listen
-        key = self._home / KEY_FILE
-        _ensure_key(key)
+        self.port, self._listen = port, listen
+        self._key = Identity.load(self._home).dht_key()
         self._known = read_known(self._home / KNOWN_FILE)
         await self._start_node()
         self._tasks = [asyncio.create_task(self._watch()), asyncio.create_task(self._sync_clock_forever())]
 
     def now(self) -> float:
-        """Return the DHT's time (Unix time), by which records expire."""
+        """Return the DHT's Unix time, which is used for record expiry."""
         return self._clock.now()
 
     @property
-    def port(self) -> int:
-        """TCP port on which the node listens, once it has started."""
-        return self._port
-
-    @property
     def is_isolated(self) -> bool:
-        """Whether bootstraps were given, and no other node can be reached."""
+        """Whether bootstrap nodes are configured but no node is reachable."""
         return bool(self._bootstraps) and (self._node is None or not self._node.neighbours)
-
-    async def publish(self, signed: bytes) -> bool:
-        """Store a signed record, and again after each restart of the node; False on failure. Never raises."""
-        self._record, self._own_id = signed, open_record(signed).peer_id
-        return await self.store(signed)
-
-    async def withdraw(self, signed: bytes) -> None:
-        """Store a record without addresses, which must expire after all earlier ones. Never raises."""
-        self._record = None
-        await self.store(signed)
 
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of live peers of a run, as estimated by `members`."""
@@ -319,12 +288,6 @@ class Dht:
         self._record_nodes = list(dict.fromkeys([*nodes, *self._record_nodes]))[: MAX_KNOWN // 2]
         return found
 
-    async def own_record(self, signed: bytes) -> Member | None:
-        """Return the record currently stored under this record's key, if any. Never raises."""
-        own = open_record(signed)
-        found = await self._read(own.run_id, [key_of(own.peer_id, own.swarm_size)])
-        return next((record for records in found for record in records if record.peer_id == own.peer_id), None)
-
     async def _read(self, run_id: str, keys: Sequence[int], thorough: bool = False) -> list[list[Member]]:
         """Return the valid records at each key that was read in time; `thorough` merges those of all replicas."""
         if self._node is None:
@@ -345,7 +308,6 @@ class Dht:
 
     async def close(self) -> None:
         """Stop the node and its child process; idempotent. Takes at most a few seconds, never raises."""
-        self._closed = True
         tasks, self._tasks = self._tasks, []
         await cancel_tasks(tasks)
         node, self._node = self._node, None
@@ -354,33 +316,27 @@ class Dht:
             await node.stop()
 
     async def _start_node(self) -> None:
-        starting = HivemindNode.start(
-            self._home / KEY_FILE,
-            self._port,
-            self._announce,
-            lambda signed, expires_s: dht_key(signed, expires_s, self.now()),
-            self._clock,
-            self._listen,
-        )
+        def value_key(signed: bytes, expires_s: float) -> tuple[str, str] | None:
+            return dht_key(signed, expires_s, self.now())
+
         try:
             async with asyncio.timeout(STARTUP_TIMEOUT_S):  # hivemind's own timeout covers only part of the start
-                node = await starting
+                node = await HivemindNode.start(
+                    self._key, self.port, self._announce, value_key, self._clock, self._listen
+                )
         except TimeoutError:
             raise Unreachable(f"p2pd did not start on this machine in {STARTUP_TIMEOUT_S:g} s; try again") from None
-        self._port, self.multiaddrs = node.port, node.multiaddrs
+        self.port, self.multiaddrs = node.port, node.multiaddrs
         self._bootstraps = [address for address in self._bootstraps if address.key != node.key]
         self._node = node
         await self._join(node, self._bootstraps)
 
     async def _join(self, node: HivemindNode, addresses: Sequence[Multiaddr]) -> None:
         """Connect to the given nodes, and fall back to known nodes if the routing table stays empty."""
-        alone = not node.neighbours
         missing = [address for address in addresses if address.key not in node.neighbours]
         if not await _connect(node, missing) and not node.neighbours:
             await _connect(node, self._unconnected(node))
         await node.sync_clock()
-        if alone and self._record is not None:  # the new neighbours do not have it yet
-            await self.store(self._record)
 
     def _unconnected(self, node: HivemindNode) -> list[Multiaddr]:
         """Return the known nodes that are missing from the routing table."""
@@ -392,7 +348,11 @@ class Dht:
         pause_s, tries = self._retry_s, 0
         while True:
             node = self._node
-            if node is None or await node.wait_for_exit(pause_s) or not await node.is_responsive(ANSWER_TIMEOUT_S):
+            if (
+                node is None
+                or await node.wait_for_exit(pause_s)
+                or await node.neighbour_addresses(ANSWER_TIMEOUT_S) is None
+            ):
                 self._node = None
                 if node is not None:
                     await node.stop()
@@ -426,31 +386,16 @@ class Dht:
                 await self._save_known(node)  # the node that introduced them may disappear at once
             seen = node.neighbours
 
-    async def store(self, signed: bytes) -> bool:
-        """Store a signed record; False on failure. Never raises."""
-        try:
-            member = open_record(signed)
-            if member.expires_s <= self.now():
-                return False
-            key = _record_key(member)
-            async with asyncio.timeout(PUBLISH_TIMEOUT_S):
-                for attempt in range(ATTEMPTS):
-                    await asyncio.sleep(attempt)
-                    if self._closed:
-                        return False
-                    if self._node is None:
-                        continue  # it is being restarted
-                    if await self._node.store(key, member.peer_id, signed, member.expires_s):
-                        return True
-                    # False can also mean that nodes have it already
-                    if (await self._node.get([key], READ_TIMEOUT_S)).get(key, {}).get(member.peer_id) == signed:
-                        return True
-        except (TimeoutError, Unreachable, ProtocolError):
-            pass
-        return False
+    async def publish(self, signed: bytes) -> bool:
+        """Store a signed record; False if no node accepts it as new. Never raises."""
+        member = open_record(signed)
+        self._own_id = member.peer_id
+        if self._node is None or member.expires_s <= self.now():
+            return False
+        return await self._node.store(_record_key(member), member.peer_id, signed, member.expires_s)
 
     async def _save_known(self, node: HivemindNode) -> None:
-        fresh = [str(address) for address in await node.neighbour_addresses(1.0)]
+        fresh = [str(address) for address in await node.neighbour_addresses(1.0) or ()]
         known = list(dict.fromkeys([*fresh, *self._record_nodes, *self._known]))[:MAX_KNOWN]
         if known != self._known:
             self._known = known
@@ -459,37 +404,11 @@ class Dht:
 
 
 async def _connect(node: HivemindNode, addresses: Iterable[Multiaddr]) -> bool:
-    async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(node.connect(address, JOIN_TIMEOUT_S)) for address in addresses]
-    return any(task.result() for task in tasks)
-
-
-def _ensure_key(path: Path) -> None:
-    try:
-        data = path.read_bytes()
-    except FileNotFoundError:
-        key = Ed25519PrivateKey.generate()
-        write_secret(path, _KEY_HEADER + key.private_bytes_raw() + key.public_key().public_bytes_raw())
-        return
-    except OSError as error:
-        raise ConfigError(f"Cannot read {path}: {error.strerror}.") from error
-    seed, public = data[4:36], data[36:]
-    if len(data) != 68 or data[:4] != _KEY_HEADER or _public(seed) != public:
-        raise ConfigError(f"{path} is damaged: move it away, and this node gets a new key and a new multiaddr.")
-
-
-def _public(seed: bytes) -> bytes:
-    return Ed25519PrivateKey.from_private_bytes(seed).public_key().public_bytes_raw()
+    return any(await asyncio.gather(*(node.connect(address, JOIN_TIMEOUT_S) for address in addresses)))
 
 
 def read_known(path: Path) -> list[str]:
-    """Return the multiaddrs in a file of known nodes, the latest ones first; empty if there is no file."""
-    try:
-        lines = path.read_bytes()[:16384].decode("ascii", errors="ignore").split("\n")
-    except OSError:
-        return []
-    known = []
-    for line in lines:
-        with contextlib.suppress(ConfigError):
-            known.append(str(parse_multiaddr(line)))
-    return known[:MAX_KNOWN]
+    """Return the multiaddrs in a file of known nodes, the latest ones first; empty if it is missing or damaged."""
+    with contextlib.suppress(OSError, ValueError, ConfigError):
+        return [str(parse_multiaddr(line)) for line in path.read_text("ascii").split()[:MAX_KNOWN]]
+    return []

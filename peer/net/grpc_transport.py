@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import resource
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable
 from typing import Any
 
 import grpc
@@ -43,7 +43,7 @@ SERVICE: str = DESCRIPTOR.services_by_name["Peer"].full_name
 METHOD = "Talk"
 
 MAX_STREAMS = 1024
-"""Limit of the server. Streams are admitted once the peer is known (`peer.net.limits`)."""
+"""Server-wide limit. Streams are admitted once the peer is known (`peer.net.limits`)."""
 
 MAX_MESSAGE_BYTES = 4 << 20
 
@@ -158,12 +158,10 @@ class _GrpcStream:
             raise Unreachable(f"the other side {verb} nothing for {timeout_s:g} s")
         try:
             return task.result()
+        except grpc.aio.AioRpcError as error:
+            raise Unreachable(f"the connection was lost ({printable(error.details() or '')})") from error
         except _FAILURES as error:
-            raise Unreachable(await self._failure()) from error
-
-    async def _failure(self) -> str:
-        """Return why the call failed, as a clause."""
-        return "the other side disconnected"
+            raise Unreachable("the other side has ended the stream") from error
 
     def fail(self, reason: str) -> None:
         """Make all pending and later calls raise `Unreachable` with this reason."""
@@ -184,12 +182,6 @@ class OutboundStream(_GrpcStream):
         self._siblings = siblings
         self._closing: asyncio.Task[None] | None = None
         siblings.add(self)
-
-    async def _failure(self) -> str:
-        call = self._call
-        if not call.done():
-            return "the other side has ended the stream"
-        return _reason(await call.code(), printable(await call.details() or ""))
 
     async def close(self) -> None:
         """Close the stream; wait at most `LINGER_S` for sent messages to arrive."""
@@ -260,22 +252,6 @@ class InboundStream(_GrpcStream):
             self._reading = None
 
 
-def _reason(code: grpc.StatusCode, details: str) -> str:
-    match code:
-        case grpc.StatusCode.OK:
-            return "the other side has ended the stream"
-        case grpc.StatusCode.UNAVAILABLE:
-            return f"the connection was lost ({details})"
-        case grpc.StatusCode.RESOURCE_EXHAUSTED:
-            return f"the other side is overloaded ({details})"
-        case grpc.StatusCode.UNIMPLEMENTED:
-            return "the remote service is not a peer"
-        case grpc.StatusCode.ABORTED | grpc.StatusCode.CANCELLED | grpc.StatusCode.INTERNAL:
-            return "the other side ended the stream early"
-        case _:
-            return f"the stream broke ({code.name.lower()}: {details})"
-
-
 def _max_connections() -> int:
     """Return half of the open file limit, leaving the rest for files and outbound connections."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
@@ -285,13 +261,12 @@ def _max_connections() -> int:
 class GrpcTransport:
     """A gRPC server for incoming streams, and a client for outbound ones, with common rate limits."""
 
-    def __init__(self, identity: Identity, max_streams: int = MAX_STREAMS, limits: RateLimits | None = None) -> None:
+    def __init__(self, identity: Identity, limits: RateLimits | None = None) -> None:
         self.host, self.port = LOOPBACK, 0
         self._public_key = identity.public_key
         self._certificate = issue_certificate(identity)
         self._limits = limits or RateLimits()
         self._options = _SMALL_WINDOW if self._limits.limits_download else []
-        self._max_streams = max_streams
         self._server: grpc.aio.Server | None = None
         self._outbound: set[OutboundStream] = set()
         self._serving: set[asyncio.Task[None]] = set()
@@ -313,7 +288,7 @@ class GrpcTransport:
             await self._handle(serve, context)
 
         options = [*_SERVER_OPTIONS, *self._options, ("grpc.max_allowed_incoming_connections", _max_connections())]
-        server = grpc.aio.server(options=options, maximum_concurrent_rpcs=self._max_streams)
+        server = grpc.aio.server(options=options, maximum_concurrent_rpcs=MAX_STREAMS)
         handlers = {METHOD: grpc.stream_stream_rpc_method_handler(handle)}
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, handlers),))
         if relay is not None:
@@ -342,10 +317,7 @@ class GrpcTransport:
 
     async def connect(self, address: str, timeout_s: float) -> Any:
         """Return a grpc channel to "KEY@host:port" on a dedicated connection; raises `Unreachable` as `dial`."""
-        try:
-            public_key, host, port = parse_peer(address)
-        except ValueError as error:
-            raise Unreachable(f"invalid address: {error}") from error
+        public_key, host, port = parse_peer(address)
         version, place = ip_version(host), format_address(host, port)
         target = (f"ipv{version}:" if version else "dns:///") + place
         channel: Any = grpc.aio.secure_channel(
@@ -372,11 +344,7 @@ class GrpcTransport:
 
     async def _handle(self, serve: Serve, context: Any) -> None:
         """Run the handler in a separate task, because grpc cancels this one when the client disconnects."""
-        try:
-            peer_id = peer_id_of(client_key(context.auth_context()))
-        except ProtocolError as error:
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, error.detail)
-        stream = InboundStream(context, self._limits, peer_id)
+        stream = InboundStream(context, self._limits, peer_id_of(await caller_key(context)))
         task = asyncio.ensure_future(serve(stream))
         self._serving.add(task)
         task.add_done_callback(self._on_served)
@@ -407,11 +375,16 @@ def server_credentials(certificate: Certificate) -> grpc.ServerCredentials:
     return grpc.ssl_server_credentials([(certificate.key, certificate.leaf)], root, require_client_auth=True)
 
 
-def client_key(auth_context: Mapping[str, Sequence[bytes]]) -> bytes:
-    """Return the public key that a client has proven; raises `ProtocolError` if it has not."""
-    if list(auth_context["ssl_tls_version"]) != [b"TLSv1.3"]:
-        raise ProtocolError("identity", "the connection does not use TLS 1.3")
-    return signer_of(auth_context["x509_pem_cert"][0])
+async def caller_key(context: Any) -> bytes:
+    """Return the public key that the caller of a gRPC method has proven; aborts the call if it has not."""
+    auth = context.auth_context()
+    try:
+        if list(auth["ssl_tls_version"]) != [b"TLSv1.3"]:
+            raise ProtocolError("identity", "the connection does not use TLS 1.3")
+        return signer_of(auth["x509_pem_cert"][0])
+    except ProtocolError as error:
+        await context.abort(grpc.StatusCode.UNAUTHENTICATED, error.detail)
+        raise
 
 
 async def _connect(channel: Any, place: str) -> None:

@@ -9,7 +9,6 @@ Only this module uses hivemind.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import functools
 import logging
@@ -22,7 +21,7 @@ import threading
 import time
 import types
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -50,12 +49,13 @@ STARTUP_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 3.0
 IDLE_TIMEOUT_S = 15.0
 RPC_TIMEOUT_S = 2.0
+STORE_TIMEOUT_S = 20.0
 
 SEARCH_WORKERS = 64
 """Number of concurrent requests in a thorough lookup, so that dead nodes do not delay live ones."""
 
 BEAM = 8
-"""A search ends when it has asked this many nodes nearest to the key. hivemind stores a value at 5 of them."""
+"""Number of nodes nearest to the key that a lookup queries. hivemind stores a value at 5 of them."""
 
 CONNECTION_S = 20
 """Grace period before p2pd may close a connection. Its default is two minutes, regardless of load."""
@@ -97,7 +97,7 @@ def _patch_hivemind() -> tuple[Any, Any]:
     subprocess = types.SimpleNamespace(**vars(asyncio.subprocess) | {"create_subprocess_exec": spawn})
     daemon.asyncio = types.SimpleNamespace(**vars(asyncio) | {"subprocess": subprocess})
     # importlib.resources.path warns in Python 3.11 and 3.12.
-    daemon.path = lambda package, name: contextlib.nullcontext(Path(package.__path__[0], name))
+    daemon.path = lambda package, name: nullcontext(Path(package.__path__[0], name))
     return node, import_hivemind("p2p.p2p_daemon_bindings.control")
 
 
@@ -147,13 +147,14 @@ def _is_free(port: int) -> bool:
 
 
 async def start_p2pd(
-    key: Path, port: int, announce: tuple[str, int] | None, listen: str | None, folder: Path
+    key: bytes, port: int, announce: tuple[str, int] | None, listen: str | None, folder: Path
 ) -> tuple[Any, int]:
-    """Start p2pd with its sockets in `folder`; return hivemind's P2P object and the port. See `HivemindNode.start`.
+    """Start p2pd with its key and sockets in `folder`; return hivemind's P2P object and the port.
 
     No bootstraps are passed, since p2pd fails if none responds and cannot change them later.
     """
     hivemind, control = load_hivemind()
+    (folder / "key").write_bytes(key)
     owner_pid = os.getpid()
 
     def finalize(p2p: Any) -> None:
@@ -165,7 +166,7 @@ async def start_p2pd(
         hosts = [format_transport(host, free) for host in ([listen] if listen else ["0.0.0.0", "::"])]
         creating = asyncio.ensure_future(
             private.create(
-                identity_path=str(key),
+                identity_path=str(folder / "key"),
                 check_if_identity_free=False,  # HOME has one daemon at a time; the check starts a second p2pd
                 host_maddrs=hosts,
                 announce_maddrs=[format_transport(announce[0], announce[1] or free)] if announce else None,
@@ -198,7 +199,7 @@ async def stop_p2pd(p2p: Any) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
         if child.returncode is None:
             # child.terminate() may reap a child that has just ended, and asyncio then logs a warning
-            with contextlib.suppress(ProcessLookupError):
+            with suppress(ProcessLookupError):
                 os.kill(child.pid, number)
             await asyncio.wait({ended}, timeout=STOP_TIMEOUT_S)
     p2p._terminate()
@@ -207,7 +208,7 @@ async def stop_p2pd(p2p: Any) -> None:
 class HivemindNode:
     """A running DHT node, created by `start`. It cannot be used after `stop`, or once p2pd has died."""
 
-    def __init__(self, p2p: Any, dht: Any, port: int, clock: DhtClock, cleanup: contextlib.AsyncExitStack) -> None:
+    def __init__(self, p2p: Any, dht: Any, port: int, clock: DhtClock, cleanup: AsyncExitStack) -> None:
         hivemind, control = load_hivemind()
         self.port = port
         self.key: str = p2p.peer_id.to_base58()
@@ -225,7 +226,7 @@ class HivemindNode:
     @classmethod
     async def start(
         cls,
-        key: Path,
+        key: bytes,
         port: int,
         announce: tuple[str, int] | None,
         value_key: ValueKey,
@@ -235,7 +236,7 @@ class HivemindNode:
         """Start a node.
 
         Args:
-            key: File with the node's private key.
+            key: See `peer.identity.Identity.dht_key`.
             port: TCP port; 0 selects a free one.
             announce: Host and port to advertise instead of this machine's addresses.
             value_key: Validates values; they are accepted only under the key that it returns.
@@ -248,7 +249,7 @@ class HivemindNode:
         """
         hivemind, _ = load_hivemind()
         with clock.use():  # also for the handlers of other nodes' requests
-            async with contextlib.AsyncExitStack() as undo:
+            async with AsyncExitStack() as undo:
                 # Any process that can write to p2pd's sockets controls the node, so they are in a private folder.
                 fits = len(os.fsencode(tempfile.gettempdir())) <= MAX_TEMP_PATH_BYTES
                 folder = undo.enter_context(files.scratch_folder(None if fits else "/tmp"))
@@ -269,19 +270,9 @@ class HivemindNode:
                 return cls(p2p, dht, free, clock, undo.pop_all())
 
     async def wait_for_exit(self, within_s: float) -> bool:
-        """Wait for p2pd to exit, at most within_s; return whether it has."""
+        """Wait up to `within_s` seconds for p2pd to exit, and return whether it did."""
         done, _ = await asyncio.wait({self._died}, timeout=within_s)
         return bool(done)
-
-    async def is_responsive(self, timeout_s: float) -> bool:
-        """Return whether p2pd still responds."""
-        pb = self._control.p2pd_pb
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._ask(pb.Request(type=pb.Request.IDENTIFY))
-        except self._failures:
-            return False
-        return True
 
     @property
     def neighbours(self) -> frozenset[str]:
@@ -341,49 +332,29 @@ class HivemindNode:
         for timed in (self._dht.protocol.storage, self._dht.protocol.cache, self._dht.blacklist):
             timed.clear()
 
-    async def neighbour_addresses(self, timeout_s: float) -> list[Multiaddr]:
-        """Return addresses of up to `MAX_NEIGHBOURS` neighbours, as far as p2pd knows them. Never raises."""
-        found: list[Multiaddr] = []
+    async def neighbour_addresses(self, timeout_s: float) -> list[Multiaddr] | None:
+        """Return addresses of up to `MAX_NEIGHBOURS` connected nodes; None if p2pd does not respond."""
+        pb, found = self._control.p2pd_pb, []
         try:
             async with asyncio.timeout(timeout_s):
-                for peer in list(self._dht.protocol.routing_table.peer_id_to_uid)[:MAX_NEIGHBOURS]:
-                    found += await self._addresses_of(peer)
+                reader, writer = await self._p2p._client.control.daemon_connector.open_connection()
+                with closing(writer):  # hivemind's `list_peers` leaks it on a timeout
+                    await self._control.write_pbmsg(writer, pb.Request(type=pb.Request.LIST_PEERS))
+                    await self._control.read_pbmsg_safe(reader, answer := pb.Response())
         except self._failures:
-            pass
+            return None
+        for peer in answer.peers[:MAX_NEIGHBOURS]:
+            with suppress(ConfigError, ValueError, IndexError):  # not a TCP address
+                transport, key = self._hivemind.Multiaddr(peer.addrs[0]), self._hivemind.PeerID(peer.id).to_base58()
+                found.append(parse_multiaddr(f"{transport}/p2p/{key}"))
         return found
-
-    async def _addresses_of(self, peer: Any) -> list[Multiaddr]:
-        pb = self._control.p2pd_pb
-        wanted = pb.DHTRequest(type=pb.DHTRequest.FIND_PEER, peer=peer.to_bytes())
-        answer = await self._ask(pb.Request(type=pb.Request.DHT, dht=wanted))
-        packed = list(answer.dht.peer.addrs)
-        if not packed:  # use the address of the current connection
-            answer = await self._ask(pb.Request(type=pb.Request.LIST_PEERS))
-            packed = [address for each in answer.peers if each.id == peer.to_bytes() for address in each.addrs]
-        found = []
-        for address in packed:
-            with contextlib.suppress(ConfigError, ValueError):  # another kind of address
-                found.append(parse_multiaddr(f"{self._hivemind.Multiaddr(address)}/p2p/{peer.to_base58()}"))
-        return found
-
-    async def _ask(self, request: Any) -> Any:
-        """Send a request to p2pd on a new connection, and return the response."""
-        reader, writer = await self._p2p._client.control.daemon_connector.open_connection()
-        try:
-            await self._control.write_pbmsg(writer, request)
-            answer = self._control.p2pd_pb.Response()
-            await self._control.read_pbmsg_safe(reader, answer)
-            return answer
-        finally:
-            writer.close()
 
     async def store(self, key: str, subkey: str, value: bytes, expires_s: float) -> bool:
-        """Store a value near its key; return False if it is rejected or a duplicate. Raises `Unreachable`."""
-        try:
-            with self._clock.use():
+        """Store a value near its key; return False if it is rejected or a duplicate. Never raises."""
+        with suppress(*self._failures), self._clock.use():
+            async with asyncio.timeout(STORE_TIMEOUT_S):
                 return bool(await self._dht.store(key, value, expires_s, subkey=subkey, beam_size=BEAM))
-        except self._failures as error:
-            raise Unreachable(f"the DHT rejected a record: {error}") from error
+        return False
 
     async def get(
         self, keys: Sequence[str], timeout_s: float, sufficient_expiry_s: float = math.inf
@@ -514,6 +485,4 @@ class _Validator:
         """Return the value unchanged; values are signed by `peer.net.dht`."""
         return record.value
 
-    def strip_value(self, record: Any) -> Any:
-        """Return the value unchanged."""
-        return record.value
+    strip_value = sign_value

@@ -106,12 +106,8 @@ class LanDiscovery:
 
     async def run(self) -> None:
         """Announce and browse until cancelled, restarting when the local address changes."""
-        last = None
         while True:
-            if (host := own_host()) != last:
-                logger.info("%s", describe(host))
-            last = host
-            if is_local(host):
+            if is_local(host := own_host()):
                 with suppress(OSError, zeroconf.Error):
                     await self._search(host)
             self._peers.clear()
@@ -119,7 +115,7 @@ class LanDiscovery:
             await asyncio.sleep(TICK_S)
 
     async def _search(self, host: str) -> None:
-        """Announce and search on the interface with an address, until it is no longer this machine's."""
+        """Announce and browse on one interface until its address changes."""
         own = self._announcement(host)
         name = f"{own.peer[:32]}.{SERVICE}"  # part of the key, so no other peer has it
         port = parse_peer(own.peer)[2]
@@ -142,7 +138,7 @@ class LanDiscovery:
                         await self._resolve_service(found, network.zeroconf)
 
     async def _resolve_service(self, name: str, network: zeroconf.Zeroconf) -> None:
-        """Remember the peer behind a service, and join its DHT node."""
+        """Record the peer of a discovered service, and join its DHT node."""
         found = None
         with suppress(zeroconf.Error):  # such as for a malformed name
             service = AsyncServiceInfo(SERVICE, name)
@@ -160,11 +156,3 @@ class LanDiscovery:
 def own_host() -> str:
     """Return this machine's IPv4 address on the default route; "" if there is none."""
     return local_hosts().get(4, "")
-
-
-def describe(host: str) -> str:
-    """Describe whether a machine with this address is discoverable on the local network."""
-    if is_local(host):
-        return f"peers on the local network find this one automatically at {host}"
-    where = f"its address {host} is a public one" if host else "it has no IPv4 network"
-    return f"local discovery is off because this machine is not on a local network: {where}"

@@ -1,4 +1,4 @@
-"""Limits on streams: how many other peers may hold open, and how fast this peer sends and receives."""
+"""Limits on the number of incoming streams, and on upload and download rates."""
 
 from __future__ import annotations
 
@@ -50,22 +50,20 @@ class ConnectionLimiter:
         """
         recent = self._recent_streams(peer_id, now_s) + 1
         if recent > MAX_STREAMS_PER_MINUTE:
-            detail = f"you opened more than {MAX_STREAMS_PER_MINUTE} streams in a minute; call less often"
+            detail = f"the limit of {MAX_STREAMS_PER_MINUTE} streams per minute is exceeded; retry later"
             return Refusal("too-many", detail)
         self._record(peer_id, recent, now_s)
         if self._open[peer_id] >= MAX_STREAMS_PER_PEER:
-            detail = f"you hold {MAX_STREAMS_PER_PEER} streams open, which is the limit; close one first"
+            detail = f"the limit of {MAX_STREAMS_PER_PEER} open streams is reached; close one first"
             return Refusal("too-many", detail)
         if self._open.total() >= MAX_INCOMING_STREAMS:
-            return Refusal("busy", f"others hold {MAX_INCOMING_STREAMS} streams open; ask another peer, or retry later")
+            return Refusal("busy", f"all {MAX_INCOMING_STREAMS} streams are in use; try another peer, or retry later")
         self._open[peer_id] += 1
         return None
 
     def leave(self, peer_id: str) -> None:
         """Count an admitted stream as closed."""
-        self._open[peer_id] -= 1
-        if not self._open[peer_id]:
-            del self._open[peer_id]
+        self._open -= Counter([peer_id])
 
     @property
     def first_message_timeout_s(self) -> float:
@@ -94,20 +92,19 @@ class TokenBucket:
         self._bytes_per_s = bits_per_s / 8
         self._burst_bytes = burst_bytes
         self._level_bytes = burst_bytes  # negative: debt
-        self._last_s: float | None = None
+        self._last_s = -math.inf
         self._lock = Lock()
 
     def take(self, size_bytes: int, now_s: float) -> float:
-        """Take the tokens of one frame; return the seconds for which it has to wait."""
+        """Consume tokens for one frame, and return the required delay in seconds."""
         with self._lock:
-            if self._last_s is not None and now_s > self._last_s:
-                self._fill(self._bytes_per_s * (now_s - self._last_s))
-            self._last_s = now_s if self._last_s is None else max(self._last_s, now_s)
+            self._fill(self._bytes_per_s * max(0.0, now_s - self._last_s))
+            self._last_s = max(self._last_s, now_s)
             self._level_bytes -= size_bytes
             return max(0.0, -self._level_bytes / self._bytes_per_s)
 
     def refund(self, size_bytes: int) -> None:
-        """Return the tokens of a frame that was not sent."""
+        """Refund the tokens of a frame that was not sent."""
         with self._lock:
             self._fill(size_bytes)
 
@@ -126,27 +123,17 @@ class RateLimits:
     Attributes:
         sent_bytes: Total size of sent messages, without about 0.1 % of transport overhead.
         received_bytes: Total size of received messages.
+        relay_bits_per_s: Rate at which this peer relays for others; 0 if it does not.
     """
 
     def __init__(self, max_upload: float | None = None, max_download: float | None = None, relay: bool = True) -> None:
         self.sent_bytes = 0
         self.received_bytes = 0
         self._counting = Lock()
-        self._max_upload, self._relay = max_upload, relay
+        self.limits_download = max_download is not None
+        self.relay_bits_per_s = min(MAX_RELAYED_BITS_PER_S, RELAY_SHARE * (max_upload or math.inf)) if relay else 0.0
         self._up = _bucket(max_upload)
         self._down = _bucket(max_download)
-
-    @property
-    def limits_download(self) -> bool:
-        """Whether there is a download limit."""
-        return self._down is not None
-
-    @property
-    def relay_bits_per_s(self) -> float:
-        """Rate at which this peer relays for others; 0 if it does not."""
-        if not self._relay:
-            return 0.0
-        return min(MAX_RELAYED_BITS_PER_S, RELAY_SHARE * (self._max_upload or math.inf))
 
     async def wait_to_send(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
         """Wait until a message may be sent, and count it; False if the stream is closed first."""

@@ -5,8 +5,8 @@ invites it there. Then, in this order:
 
     reversed   the inviting peer can be dialled itself: the other one connects to it
     punched    both open a TCP connection to each other simultaneously, from ports whose external addresses the relay
-               has seen: each router takes the other side's packets for answers
-    relayed    the relay passes the bytes on
+               has seen: each router treats the other side's packets as replies
+    relayed    the relay forwards the traffic
 
 In all three cases gRPC connects to a port on loopback, from where the bytes are carried to the other peer's server. TLS
 and the layers above it work as on a direct connection.
@@ -21,8 +21,7 @@ import random
 import socket
 import struct
 import time
-from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Any, Literal
 
 from peer.errors import Unreachable, printable
@@ -128,16 +127,10 @@ class RelayConnection:
 
     def check(self, address: str) -> None:
         """Raise `Unreachable` if the relay supplied a malformed address, or one in this peer's LAN."""
-        try:
-            host, _ = parse_address(location_of(address))
-        except ValueError as error:
-            raise Unreachable(f"the relay sent an invalid address: {error}") from error
-        if ip_version(host) is None:
-            raise Unreachable(f"the relay names {host}, which is not an IP address")
-        if is_routable(self._host) and not is_routable(host):
-            raise Unreachable(f"the relay names {host}, which is not a public address")
-        if is_own_machine(host) and not is_own_machine(self._host):
-            raise Unreachable(f"the relay names {host}, which is this machine")
+        host, _ = parse_address(location_of(address))
+        is_in_lan = is_routable(self._host) and not is_routable(host)
+        if ip_version(host) is None or is_in_lan or (is_own_machine(host) and not is_own_machine(self._host)):
+            raise Unreachable(f"the relay sent the address {host}, which is not a public IP address")
 
     async def has_data(self) -> bool:
         """Wait for the first bytes of the other peer; False if the connection ends without any."""
@@ -252,7 +245,7 @@ class HolePunch:
             self._tasks.add(asyncio.create_task(self._check(connected)))
 
     async def _check(self, connected: socket.socket) -> None:
-        """Keep a connection if it leads to the other peer and the inviter selects it; otherwise close it."""
+        """Keep a connection if it reaches the expected peer and the inviter selects it; otherwise close it."""
         self._accepted.discard(connected)
         reader, writer = await open_streams(connected)
         try:
@@ -295,11 +288,7 @@ class NatTraversal:
         address, relay = split_relay(address)
         if relay is None:
             return await self._transport.dial(address, timeout_s)
-        try:
-            public_key, *_ = parse_peer(address)
-            parse_peer(relay)
-        except ValueError as error:
-            raise Unreachable(f"invalid address: {error}") from error
+        public_key, *_ = parse_peer(address)
         try:
             async with asyncio.timeout(timeout_s):
                 pipe, route = await self._reach(peer_id_of(public_key), relay)
@@ -326,13 +315,13 @@ class NatTraversal:
         finally:
             await channel.close()
 
-    async def register(self, relay: str) -> AsyncIterator[None]:
-        """Register at a relay and answer invitations; yields once registered, and ends when the relay is lost."""
+    async def register(self, relay: str, registered: asyncio.Future[None]) -> None:
+        """Register at a relay, resolve `registered`, and answer invitations until the relay is lost."""
         connection = await self._open(relay)
         try:
             async for invitation in connection.stub.Register(RegisterRequest()):
-                if not invitation.token:
-                    yield
+                if not registered.done():  # the first message is the confirmation
+                    registered.set_result(None)
                 elif not self._answers.locked():
                     if invitation.address:
                         connection.check(invitation.address)
@@ -386,41 +375,25 @@ class NatTraversal:
         return next((each for each in self.own_addresses if ip_version(parse_peer(each)[1]) == version), "")
 
     async def _answer(self, invitation: Invitation, relay: str) -> None:
-        """Connect to a peer that has invited this one, and carry its bytes to this peer's server."""
-        async with self._answers:
-            with suppress(Unreachable, OSError):
-                pipe = await self._connect_to_inviter(invitation, relay)
-                try:
-                    server = shared_socket(self._transport.host)
-                    await connect(server, self._transport.host, self._transport.port, ANSWER_TIMEOUT_S)
-                    own = TcpPipe(*await open_streams(server))
-                except BaseException:
-                    await pipe.close()
-                    raise
-                await splice(own, pipe)
-
-    async def _connect_to_inviter(self, invitation: Invitation, relay: str) -> Pipe:
-        """Connect to an inviting peer directly, by hole punching, or through the relay."""
-        connection = await self._open(invitation.address or relay)
-        pipe: Pipe | None = None
-        try:
-            seen = await connection.connect(invitation.token)
-            if invitation.address:
-                pipe = connection
-            else:
-                connection.check(seen)
-                pipe = await _punched_or_relayed(connection, seen, invitation.token)
-            return pipe
-        finally:
-            if pipe is not connection:
-                await connection.close()
+        """Connect to a peer that has invited this one, and forward its traffic to this peer's server."""
+        with suppress(Unreachable, OSError):
+            async with self._answers, AsyncExitStack() as stack:
+                connection = await self._open(invitation.address or relay)
+                stack.push_async_callback(connection.close)
+                seen = await connection.connect(invitation.token)
+                pipe = (
+                    connection if invitation.address else await _punched_or_relayed(connection, seen, invitation.token)
+                )
+                if pipe is not connection:
+                    stack.push_async_callback(pipe.close)
+                    await connection.close()
+                server = shared_socket(self._transport.host)
+                await connect(server, self._transport.host, self._transport.port, ANSWER_TIMEOUT_S)
+                await splice(TcpPipe(*await open_streams(server)), pipe)
 
     async def _open(self, relay: str) -> RelayConnection:
-        """Connect to a relay from a port that is known here; raises `Unreachable`."""
-        try:
-            public_key, host, port = parse_peer(relay)
-        except ValueError as error:
-            raise Unreachable(f"invalid address: {error}") from error
+        """Connect to a relay from a known local port; raises `Unreachable`."""
+        public_key, host, port = parse_peer(relay)
         try:
             own = shared_socket(host)
         except OSError as error:  # such as a machine without IPv6, or with too many open files
@@ -432,7 +405,7 @@ class NatTraversal:
         return RelayConnection(channel, host, own_port)
 
     def _forward(self, public_key: bytes, pipe: Pipe) -> str:
-        """Return the address of a port on loopback that leads into a pipe, for one connection."""
+        """Forward one connection from a loopback port to a pipe, and return the port's address."""
         listener = socket.create_server((LOOPBACK, 0))
         listener.setblocking(False)
 
@@ -443,7 +416,7 @@ class NatTraversal:
                         connected, _ = await asyncio.get_running_loop().sock_accept(listener)
                 await splice(TcpPipe(*await open_streams(connected)), pipe)
             except TimeoutError:
-                logger.debug("nothing was sent into a pipe")
+                logger.debug("gRPC did not connect to a forwarded port")
             finally:
                 await pipe.close()
 
@@ -458,10 +431,11 @@ class NatTraversal:
 
 
 async def _punched_or_relayed(connection: RelayConnection, seen: str, token: bytes) -> Pipe:
-    """Return the pipe that the inviting peer uses: a punched one, or that through the relay.
+    """Return the pipe that the inviter has selected, either hole-punched or relayed.
 
     The inviter closes the relayed pipe once hole punching succeeds, possibly before this side notices.
     """
+    connection.check(seen)
     punching = asyncio.create_task(HolePunch(seen, connection.port, token, False).run())
     used = asyncio.create_task(connection.has_data())
     try:

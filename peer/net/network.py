@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import shutil
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field, replace
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from peer.core.peer_sampling import SwarmSize
 from peer.errors import ConfigError, ProtocolError, Unreachable
@@ -28,14 +26,14 @@ from peer.net.addresses import (
     parse_multiaddr,
     split_relay,
 )
-from peer.net.base import Claims, Member, Network, Reachability, Serve, Stream, cancel_tasks
+from peer.net.base import Claims, Member, Network, Reachability, Serve, Stream, cancel_tasks, wait_for_event
 from peer.net.dht import KNOWN_FILE, Dht, sign_record, verified_record
-from peer.net.grpc_transport import GrpcTransport, client_key
+from peer.net.grpc_transport import GrpcTransport
 from peer.net.hivemind_node import PORTS_FILE, load_ports, save_ports
 from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host
 from peer.net.limits import RateLimits
 from peer.net.nat_traversal import NatTraversal
-from peer.net.reachability import ROUTE_PROBES, ReachabilityMonitor
+from peer.net.reachability import ReachabilityMonitor, local_hosts, source_host
 from peer.net.relay import RelayServer
 from peer.system.files import scratch_folder, write_atomically
 from peer.system.signals import run_until_signal
@@ -68,17 +66,16 @@ class Endpoint:
         announce: HOST or HOST:PORT to advertise, if a router forwards both ports to this machine.
         dht_first: Swap the two ports.
         lan: Discover peers on the local network, unless all bootstraps are on this machine.
-        is_client: Publish no record, so that the identity of a running peer can be used.
         listen: IP address to which both ports are bound; None binds all interfaces.
         port_mapping: Request a port mapping (UPnP) if other peers cannot dial this one.
     """
 
     bootstraps: Sequence[str] = ()
+    _: KW_ONLY
     port: int = 0
     announce: str | None = None
     dht_first: bool = False
     lan: bool = False
-    is_client: bool = False
     listen: str | None = None
     port_mapping: bool = True
 
@@ -101,10 +98,10 @@ class InternetNetwork:
     ) -> None:
         endpoint = endpoint or Endpoint()
         bootstraps, announce = endpoint.bootstraps, endpoint.announce
-        self._identity = identity
+        self._identity, self.peer_id = identity, identity.peer_id
         self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
         self._listen = _check_listen(endpoint.listen)
-        self._is_client = endpoint.is_client
+        self._is_client = isinstance(endpoint, ClientOptions)
         self._ports = _two_ports(endpoint.port, endpoint.dht_first)
         host, announced_port = parse_announce(announce) if announce else (LOOPBACK, None)
         outside, dht_outside = _two_ports(announced_port or 0, endpoint.dht_first)
@@ -112,8 +109,8 @@ class InternetNetwork:
         self._announce = (host, outside or None) if announce else None
         self._limits = limits or RateLimits()
         self._transport = GrpcTransport(identity, limits=self._limits)
-        self._dht = Dht(home, bootstraps, (host, dht_outside or None) if announce else None)
-        self._relay = RelayServer(_key_of, self._dial_error, self._limits.relay_bits_per_s)
+        self._dht = Dht(home, bootstraps, (host, dht_outside) if announce else None)
+        self._relay = RelayServer(self._transport, self._limits.relay_bits_per_s)
         self._traversal = NatTraversal(self._transport, self._relay)
         self._monitor = ReachabilityMonitor(
             self._transport, self._traversal, self._relays, self._announce, endpoint.port_mapping
@@ -124,37 +121,28 @@ class InternetNetwork:
         self._tasks: list[asyncio.Task[None]] = []
         self._home = home
         self._last_file = home / LAST_FILE
-        self._last_expiry_s, self._published = _read_expiry(self._last_file), False
+        self._last_expiry_s = 0.0
+        with suppress(OSError, ValueError):
+            self._last_expiry_s = float(self._last_file.read_text("ascii"))
 
     async def start(self, serve: Serve) -> None:
         """Start gRPC server and DHT; raises `ConfigError` for a port in use, `Unreachable` if p2pd does not start."""
-        async with contextlib.AsyncExitStack() as undo:
+        async with AsyncExitStack() as undo:
             undo.push_async_callback(self.close)
             port, dht_port = self._ports if any(self._ports) else await asyncio.to_thread(load_ports, self._home)
             await self._transport.start(serve, port, self._relay, self._listen)
             if self._announce is None:
                 self._host = self._listen or await _own_host(self._bootstraps)
-            elif not await _is_resolvable(self._host):
-                logger.warning("other peers cannot use the announced name '%s': it cannot be resolved", self._host)
             await self._dht.start(dht_port, self._listen)
             await asyncio.to_thread(save_ports, self._home, self._transport.port, self._dht.port)
             self._tasks = [asyncio.create_task(self._monitor.run()), asyncio.create_task(self._advertise())]
             if self._lan is not None:
                 self._tasks.append(asyncio.create_task(self._lan.run()))
                 if self._dht.is_isolated or not self._bootstraps:
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(LAN_SEARCH_S):
-                            await self._lan.searched.wait()
+                    await wait_for_event(self._lan.searched, LAN_SEARCH_S)
             if not self._dht.is_isolated:  # so that this peer does not begin with an address that others cannot dial
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(MEASURE_TIMEOUT_S):
-                        await self._monitor.measured.wait()
+                await wait_for_event(self._monitor.measured, MEASURE_TIMEOUT_S)
             undo.pop_all()
-
-    @property
-    def peer_id(self) -> str:
-        """Peer id of this peer."""
-        return self._identity.peer_id
 
     @property
     def transferred_bytes(self) -> int:
@@ -177,12 +165,12 @@ class InternetNetwork:
 
     @property
     def is_isolated(self) -> bool:
-        """Whether bootstraps were given, and no other node can be reached."""
+        """Whether bootstrap nodes are configured but no node is reachable."""
         return self._dht.is_isolated
 
     @property
     def reachability(self) -> Reachability:
-        """How other peers connect to this one, as measured last."""
+        """The result of the latest reachability check."""
         return self._monitor.reachability
 
     @property
@@ -195,16 +183,13 @@ class InternetNetwork:
         return self._dht.now()
 
     async def publish(self, member: Member) -> bool:
-        """Sign this peer's record and store it; raises `ConfigError` if another daemon uses the same key."""
+        """Sign this peer's record and store it; False on failure."""
         try:
             signed = sign_record(member, self._identity)
         except ProtocolError:
             return False
-        if not self._published:  # later `members` finds the own record by chance
-            self._published = True
-            self._check_key(await self._dht.own_record(signed))
         self._last_expiry_s = max(self._last_expiry_s, member.expires_s)
-        with contextlib.suppress(OSError):  # a full disk does not stop the peer
+        with suppress(OSError):  # a full disk does not stop the peer
             await asyncio.to_thread(write_atomically, self._last_file, repr(self._last_expiry_s).encode())
         return await self._dht.publish(signed)
 
@@ -212,9 +197,9 @@ class InternetNetwork:
         """Store a record without addresses. It expires after all earlier ones, and so replaces them."""
         end_s = max(self._last_expiry_s, member.expires_s) + 0.001
         gone = replace(member, addresses=(), expires_s=end_s, claims=Claims())
-        with contextlib.suppress(ProtocolError, TimeoutError):
+        with suppress(ProtocolError, TimeoutError):
             async with asyncio.timeout(WITHDRAW_TIMEOUT_S):
-                await self._dht.withdraw(sign_record(gone, self._identity))
+                await self._dht.publish(sign_record(gone, self._identity))
 
     async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
         """Return a sample of the run's valid records; raises `ConfigError` if another daemon uses this peer's key."""
@@ -223,10 +208,10 @@ class InternetNetwork:
             self._check_key(member)
         return found
 
-    def _check_key(self, found: Member | None) -> None:
+    def _check_key(self, found: Member) -> None:
         """Raise `ConfigError` for a live record of this peer that expires later than any this home has published."""
-        is_own = found is not None and found.peer_id == self._identity.peer_id and not self._is_client
-        if found and found.addresses and is_own and found.expires_s > self._last_expiry_s:
+        is_own = found.peer_id == self.peer_id and not self._is_client
+        if found.addresses and is_own and found.expires_s > self._last_expiry_s:
             where = ", ".join(map(location_of, found.addresses))
             raise ConfigError(
                 f"Another daemon, at {where}, uses this peer's identity: each needs a home of its own, so move "
@@ -247,7 +232,7 @@ class InternetNetwork:
         local = self._lan.local_address(address) if self._lan is not None else None
         if local is not None and local != address:
             local_timeout_s = min(LAN_DIAL_TIMEOUT_S, timeout_s / 2)
-            with contextlib.suppress(Unreachable):
+            with suppress(Unreachable):
                 return await self._transport.dial(local, local_timeout_s)
             timeout_s -= local_timeout_s
         return await self._traversal.dial(address, timeout_s)
@@ -281,20 +266,12 @@ class InternetNetwork:
             route = self.reachability.route
             assumed = route == "unknown" and is_routable(self._host)
             if self._relay.is_open and (route in ("direct", "mapped") or assumed):
-                await self._dht.members(RELAYS)  # how many there are decides where their records are looked for
+                await self._dht.members(RELAYS)  # the number of relays determines their DHT keys
                 end_s, node = self.now() + RELAY_LIFE_S, self.bootstraps[0]
                 size = self._dht.swarm_size(RELAYS).size
                 record = Member(RELAYS, self.peer_id, self.addresses, 0, 0, end_s, node=node, swarm_size=size)
-                await self._dht.store(sign_record(record, self._identity))
+                await self._dht.publish(sign_record(record, self._identity))
             await asyncio.sleep(RELAY_LIFE_S / 3 if route != "unknown" else 5.0)
-
-    async def _dial_error(self, address: str, timeout_s: float) -> str:
-        """Dial a peer; return why that failed, or ""."""
-        try:
-            await (await self._transport.connect(address, timeout_s)).close()
-        except Unreachable as error:
-            return str(error)
-        return ""
 
 
 def _check_listen(host: str | None) -> str | None:
@@ -302,25 +279,12 @@ def _check_listen(host: str | None) -> str | None:
     if not host or host in ("0.0.0.0", "::"):
         return None
     if not is_own_address(host):
-        raise ConfigError(f"cannot listen on '{host}'; give an IP address of this machine, such as {LOOPBACK}")
+        raise ConfigError(f"cannot listen on '{host}'; use an IP address of this machine, such as {LOOPBACK}")
     return host
 
 
-def _key_of(context: Any) -> bytes:
-    """Return the public key that the caller of a gRPC method has proven."""
-    return client_key(context.auth_context())
-
-
-def _read_expiry(path: Path) -> float:
-    """Return the expiry (Unix time) of the last published record; 0 if unknown."""
-    try:
-        return float(path.read_text("ascii"))
-    except (OSError, ValueError):
-        return 0.0
-
-
 def _two_ports(port: int, dht_first: bool) -> tuple[int, int]:
-    """Return the ports of gRPC server and DHT, of which one is given and the other the next one; 0: none given."""
+    """Return the consecutive ports of the gRPC server and the DHT, or zeros if no port is configured."""
     if not port:
         return 0, 0
     if port >= MAX_PORT:
@@ -328,28 +292,18 @@ def _two_ports(port: int, dht_first: bool) -> tuple[int, int]:
     return (port + 1, port) if dht_first else (port, port + 1)
 
 
-async def _is_resolvable(host: str) -> bool:
-    with contextlib.suppress(OSError, TimeoutError):
-        async with asyncio.timeout(LOOK_UP_TIMEOUT_S):
-            return bool(await asyncio.get_running_loop().getaddrinfo(host, None))
-    return False
-
-
 async def _own_host(bootstraps: Sequence[Multiaddr]) -> str:
     """Return this machine's address on the route to the first bootstrap whose name can be resolved.
 
-    Without a bootstrap: on the default route; without a network: loopback. Nothing is sent.
+    Falls back to the default route, and then to loopback. Nothing is sent.
     """
-    loop = asyncio.get_running_loop()
-    for host, port in [*((address.host, address.port) for address in bootstraps), *ROUTE_PROBES.values()]:
-        with contextlib.suppress(OSError):
+    for bootstrap in bootstraps:
+        with suppress(OSError):
             async with asyncio.timeout(LOOK_UP_TIMEOUT_S):
-                found = await loop.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-            family, *_, target = found[0]
-            with socket.socket(family, socket.SOCK_DGRAM) as probe:
-                probe.connect(target)
-                return str(probe.getsockname()[0])
-    return LOOPBACK
+                found = await asyncio.get_running_loop().getaddrinfo(bootstrap.host, bootstrap.port)
+            if host := source_host(str(found[0][4][0])):
+                return host
+    return next(iter(local_hosts().values()), LOOPBACK)
 
 
 # ---------------------------------------------------------------- temporary connections of commands that do not train
@@ -359,28 +313,21 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class ClientOptions:
-    """How a client connects to the swarm.
+class ClientOptions(Endpoint):
+    """The endpoint of a client. It publishes no record, so it can use the identity of a running peer.
 
     Attributes:
-        bootstraps: Multiaddrs of DHT nodes.
         limits: Rate limits.
         identity: Defaults to a temporary identity, which closed runs refuse.
         known_peers_file: Receives the addresses of discovered DHT nodes, unless it exists.
         ports_of: A home whose last ports are reused if `port` is 0.
-
-    The other attributes are those of `Endpoint`.
     """
 
-    bootstraps: Sequence[str]
     limits: RateLimits = field(default_factory=lambda: RateLimits(relay=False))
     identity: Identity | None = None
     known_peers_file: Path | None = None
-    port: int = 0
-    announce: str | None = None
     ports_of: Path | None = None
-    listen: str | None = None
-    port_mapping: bool = False
+    port_mapping: bool = field(default=False, kw_only=True)
 
 
 def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
@@ -389,14 +336,14 @@ def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T
     Raises `ConfigError` without bootstraps, and KeyboardInterrupt on a shutdown signal.
     """
     if not options.bootstraps:
-        raise ConfigError("no bootstrap address is known; give the address of a node or a peer with --bootstrap")
+        raise ConfigError("no bootstrap address is known; pass the address of a node or a peer with --bootstrap")
     return run_until_signal(_run(options, work))
 
 
 async def _run(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
     async with connect(options) as network:
         if network.is_isolated:
-            logger.info("no node of the swarm answers yet, retrying; ask for a newer join link, or run: peer doctor")
+            logger.info("the swarm is not reachable yet, retrying; ask for a newer join link, or run: peer doctor")
         return await work(network)
 
 
@@ -408,15 +355,7 @@ async def connect(options: ClientOptions) -> AsyncIterator[Network]:
         if options.ports_of is not None:
             with suppress(OSError):
                 shutil.copyfile(options.ports_of / PORTS_FILE, folder / PORTS_FILE)
-        endpoint = Endpoint(
-            options.bootstraps,
-            options.port,
-            options.announce,
-            is_client=True,
-            listen=options.listen,
-            port_mapping=options.port_mapping,
-        )
-        network = InternetNetwork(identity, folder, endpoint, options.limits)
+        network = InternetNetwork(identity, folder, options, options.limits)
         try:
             await network.start(refuse_stream)
             yield network

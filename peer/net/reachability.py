@@ -1,9 +1,9 @@
 """Measures how other peers connect to this one, by asking some of them to dial it.
 
-For IPv4 and IPv6 each, the first of these that works:
+For each IP version, the first working route is used:
 
     direct    they dial the address that they see, at this peer's own or announced port
-    mapped    they dial a port that the router forwards on request (`PortMapper`)
+    mapped    they dial a port that the router forwards on request (UPnP)
     relayed   this peer registers at some relays, where others invite it (`peer.net.nat_traversal`)
 """
 
@@ -13,7 +13,7 @@ import asyncio
 import logging
 import random
 import socket
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from ipaddress import IPv4Address
@@ -21,7 +21,7 @@ from typing import Any
 
 from peer.errors import Unreachable, printable
 from peer.net.addresses import ip_version, is_routable, location_of, parse_address, parse_peer
-from peer.net.base import Reachability, cancel_tasks
+from peer.net.base import Reachability, cancel_tasks, wait_for_event
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.nat_traversal import NatTraversal
 
@@ -36,21 +36,28 @@ OBSERVERS = 3
 RELAYS = 2
 """Number of simultaneous relay registrations per IP version."""
 
-ROUTE_PROBES = {4: ("198.51.100.1", 9), 6: ("2001:db8::1", 9)}
+ROUTE_PROBES = {4: "198.51.100.1", 6: "2001:db8::1"}
 """IP version → an address that is reserved for documentation, so outside every local network."""
+
+LEASE = timedelta(hours=1)
+GATEWAY_SEARCH_S, MAPPING_TIMEOUT_S = 3, 10.0
+ANY = IPv4Address(0)
 
 _ORDER = ("direct", "mapped", "relayed", "unknown", "none")
 
 
+def source_host(target: str) -> str:
+    """Return this machine's address on the route to an IP address; "" if there is none. Nothing is sent."""
+    family = socket.AF_INET6 if ":" in target else socket.AF_INET
+    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((target, 9))
+        return str(probe.getsockname()[0])
+    return ""
+
+
 def local_hosts() -> dict[int, str]:
-    """Return IP version → this machine's address on the default route. Nothing is sent."""
-    found = {}
-    for version, outside in ROUTE_PROBES.items():
-        family = socket.AF_INET6 if version == 6 else socket.AF_INET
-        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(outside)
-            found[version] = str(probe.getsockname()[0])
-    return found
+    """Return IP version → this machine's address on the default route."""
+    return {version: host for version, target in ROUTE_PROBES.items() if (host := source_host(target))}
 
 
 class ReachabilityMonitor:
@@ -81,7 +88,7 @@ class ReachabilityMonitor:
         self._transport, self._traversal, self._find_relays = transport, traversal, find_relays
         self._announce, self._port_mapping = announce, port_mapping
         self._random = random.Random()
-        self._mapper: PortMapper | None = None
+        self._gateway: Any = None
         self._mapped = False
         self._registered: dict[str, asyncio.Task[None]] = {}
         self._relay_lost = asyncio.Event()
@@ -101,16 +108,16 @@ class ReachabilityMonitor:
     async def close(self) -> None:
         """Cancel relay registrations and remove port mappings."""
         await cancel_tasks(self._registered.values())
-        if self._mapper is not None:
-            await self._mapper.close()
+        if self._mapped:
+            self._mapped = False
+            with suppress(Exception):
+                async with asyncio.timeout(MAPPING_TIMEOUT_S):
+                    await self._gateway.async_delete_port_mapping(ANY, self._transport.port, "TCP")
 
     async def _wait(self, seconds: float, hosts: dict[int, str]) -> None:
-        """Wait until it is time to measure again, or something has changed."""
+        """Wait until the next measurement is due or the network changes."""
         for _ in range(int(seconds / TICK_S)):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(TICK_S):
-                    await self._relay_lost.wait()
-            if self._relay_lost.is_set() or await asyncio.to_thread(local_hosts) != hosts:
+            if await wait_for_event(self._relay_lost, TICK_S) or await asyncio.to_thread(local_hosts) != hosts:
                 return
 
     # ------------------------------------------------------------------
@@ -133,7 +140,7 @@ class ReachabilityMonitor:
         for port in (self._transport.port, announced) if self._mapped else (announced,):
             host, refused = await self._ask(observers, port)
             if not host:
-                return Reachability("unknown", f"no relay answers: {refused}"), []  # these may just have left
+                return Reachability("unknown", f"no relay is reachable: {refused}"), []  # these may just have left
             if not refused:
                 address = self._transport.address(host, port)
                 if self._mapped and port == self._transport.port:
@@ -157,7 +164,7 @@ class ReachabilityMonitor:
         A host is accepted once two peers confirm it, or if at least half do and none reports a different host. This
         keeps a single peer from causing a false announcement.
         """
-        refused, answers = "nobody answered", list[tuple[str, bool]]()
+        refused, answers = "no peer answered", list[tuple[str, bool]]()
         for observer in observers:
             try:
                 answer = await self._traversal.dial_back(observer, port)
@@ -174,16 +181,22 @@ class ReachabilityMonitor:
         if reached and 2 * len(reached) >= len(answers) and len({host for host, _ in answers}) == 1:
             return reached[0], ""
         if reached and len(reached) == len(answers):
-            return reached[0], "other peers see it at different addresses"
+            return reached[0], "other peers report different addresses"
         return next((host for host, is_reachable in answers if not is_reachable), ""), refused
 
     async def _map_port(self, host: str | None) -> bool:
         """Request or renew a port mapping; return whether it is new."""
         if not self._port_mapping or host is None or is_routable(host):
             return False
-        before, self._mapper = self._mapped, self._mapper or PortMapper(host, self._transport.port)
-        self._mapped = await self._mapper.map()
-        return self._mapped and not before
+        own, port, was_mapped = IPv4Address(host), self._transport.port, self._mapped
+        try:
+            async with asyncio.timeout(MAPPING_TIMEOUT_S):
+                self._gateway = self._gateway or await _find_gateway(host)
+                await self._gateway.async_add_port_mapping(ANY, port, "TCP", port, own, True, "peerloom", LEASE)
+            self._mapped = True
+        except Exception:  # noqa: BLE001  the library and routers fail in many ways
+            self._gateway, self._mapped = None, False
+        return self._mapped and not was_mapped
 
     async def _register(self, relays: Sequence[str]) -> list[str]:
         """Register at up to `RELAYS` of these relays, and return those that accepted."""
@@ -203,73 +216,17 @@ class ReachabilityMonitor:
 
     async def _stay_registered(self, relay: str, ready: asyncio.Future[None]) -> None:
         with suppress(Unreachable):
-            async for _ in self._traversal.register(relay):
-                if not ready.done():
-                    ready.set_result(None)
+            await self._traversal.register(relay, ready)
         if self._registered.pop(relay, None) is not None:
             self._relay_lost.set()
-
-
-# ------------------------------------------------------------------ port mapping by UPnP
-
-LEASE_S = 3600
-GATEWAY_SEARCH_S = 3
-MAPPING_TIMEOUT_S = 10.0
-ANY = IPv4Address(0)
-DESCRIPTION = "peerloom"
-_GATEWAY = "urn:schemas-upnp-org:device:InternetGatewayDevice:{}"
-
-
-class PortMapper:
-    """Requests a one-hour mapping of the router's TCP `port` to the same port of the local address `host`."""
-
-    def __init__(self, host: str, port: int) -> None:
-        self._host, self._port = host, port
-        self._gateway: Any = None
-        self._was_mapped = False
-
-    async def map(self) -> bool:
-        """Request or renew the mapping; return whether the router granted it. Never raises."""
-        own, port, lease = IPv4Address(self._host), self._port, timedelta(seconds=LEASE_S)
-        with suppress(Exception):  # the library and routers fail in many ways
-            async with asyncio.timeout(MAPPING_TIMEOUT_S):
-                self._gateway = self._gateway or await _find_gateway(self._host)
-                await self._gateway.async_add_port_mapping(ANY, port, "TCP", port, own, True, DESCRIPTION, lease)
-                self._was_mapped = True
-                return True
-        return False
-
-    async def close(self) -> None:
-        """Withdraw the mapping; never raises."""
-        if self._was_mapped:
-            self._was_mapped = False
-            with suppress(Exception):
-                async with asyncio.timeout(MAPPING_TIMEOUT_S):
-                    await self._gateway.async_delete_port_mapping(ANY, self._port, "TCP")
 
 
 async def _find_gateway(host: str) -> Any:
     from async_upnp_client.aiohttp import AiohttpRequester
     from async_upnp_client.client_factory import UpnpFactory
     from async_upnp_client.profiles.igd import IgdDevice
-    from async_upnp_client.search import async_search
 
     logging.getLogger("async_upnp_client").setLevel(logging.CRITICAL)
-    found: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-
-    async def answered(headers: Mapping[str, Any]) -> None:
-        if not found.done():
-            found.set_result(str(headers["location"]))
-
-    searches = [
-        asyncio.create_task(async_search(answered, GATEWAY_SEARCH_S, _GATEWAY.format(version), source=(host, 0)))
-        for version in (1, 2)
-    ]
-    try:
-        async with asyncio.timeout(GATEWAY_SEARCH_S + 1):
-            location = await found
-    finally:
-        for search in searches:
-            search.cancel()
-    device = await UpnpFactory(AiohttpRequester(), non_strict=True).async_create_device(location)
+    found, *_ = await IgdDevice.async_search((host, 0), GATEWAY_SEARCH_S)
+    device = await UpnpFactory(AiohttpRequester(), non_strict=True).async_create_device(found["location"])
     return IgdDevice(device, None)

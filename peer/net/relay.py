@@ -23,10 +23,11 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
-from peer.errors import ProtocolError
+from peer.errors import Unreachable
 from peer.identity import peer_id_of
-from peer.net.addresses import format_address, location_of, parse_address
+from peer.net.addresses import format_address, parse_address, parse_peer
 from peer.net.base import cancel_tasks
+from peer.net.grpc_transport import GrpcTransport, caller_key
 from peer.net.limits import BURST_BYTES, REMEMBERED_PEERS, TokenBucket
 from peer.wire.peer_pb2 import DialBackRequest, DialBackResponse, Invitation, InviteResponse, Packet, RegisterRequest
 
@@ -112,7 +113,7 @@ class IncomingPipe:
         self._context = context
 
     async def introduce(self, seen: str) -> None:
-        """Tell the peer the address of the other one, which begins the connection."""
+        """Start the connection by sending the other peer's address."""
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             await self._context.write(Packet(seen=seen))
 
@@ -136,20 +137,14 @@ class RelayServer:
     """Dials back, introduces and relays other peers, within limits.
 
     Args:
-        identify: Returns the authenticated public key of a gRPC context.
-        dial: Dials "KEY@host:port" with a timeout in seconds; returns the error, or "".
+        transport: Used to dial back.
         bits_per_s: Total rate limit of relayed traffic; 0 disables relaying.
     """
 
-    def __init__(
-        self,
-        identify: Callable[[Any], bytes],
-        dial: Callable[[str, float], Awaitable[str]],
-        bits_per_s: float,
-    ) -> None:
+    def __init__(self, transport: GrpcTransport, bits_per_s: float) -> None:
         self.is_open = bits_per_s > 0
         self.relayed_bytes = 0
-        self._identify, self._dial = identify, dial
+        self._transport = transport
         self._registered: dict[str, asyncio.Queue[Invitation | None]] = {}
         self._expected: dict[bytes, asyncio.Future[IncomingPipe]] = {}
         self._connected: Counter[str] = Counter()
@@ -164,7 +159,7 @@ class RelayServer:
         """Number of active relayed connections."""
         return self._connected.total() // 2
 
-    # ------------------------------------------------------------------ what peers call
+    # ------------------------------------------------------------------ gRPC methods
 
     async def DialBack(self, request: DialBackRequest, context: Any) -> DialBackResponse:
         """Dial the caller, only at its observed address."""
@@ -174,8 +169,11 @@ class RelayServer:
         async with self._dialling:
             host, _ = parse_address(seen)
             address = f"{public_key.hex()}@{format_address(host, request.port)}"
-            detail = await self._dial(address, DIAL_BACK_TIMEOUT_S)
-        return DialBackResponse(seen=seen, reachable=not detail, detail=detail)
+            try:
+                await (await self._transport.connect(address, DIAL_BACK_TIMEOUT_S)).close()
+            except Unreachable as error:
+                return DialBackResponse(seen=seen, detail=str(error))
+        return DialBackResponse(seen=seen, reachable=True)
 
     async def Register(self, request: RegisterRequest, context: Any) -> AsyncIterator[Invitation]:
         """Stream invitations to the caller. A new registration replaces its previous one."""
@@ -197,7 +195,7 @@ class RelayServer:
                 del self._registered[peer_id]
 
     async def Invite(self, request: Invitation, context: Any) -> InviteResponse:
-        """Invite a registered peer to a connection at this relay, or at the caller's own."""
+        """Invite a registered peer to connect, either through this relay or directly to the caller."""
         caller = await self._caller(context)
         invitations = self._registered.get(request.peer_id)
         if invitations is None:
@@ -258,12 +256,11 @@ class RelayServer:
         except PIPE_ERRORS:
             pass  # one of them left at once
         finally:
-            self._connected.subtract(peers)
-            self._connected += Counter()  # drops zero counts
+            self._connected -= Counter(peers)
             await asyncio.gather(own.close(), other.close())
 
     def _refusal(self, *peers: str) -> str:
-        """Return why two peers cannot be relayed; "" if they can."""
+        """Return the reason for refusing to relay between two peers, or an empty string."""
         if not self.is_open:
             return "relaying is disabled"
         if self.connections >= MAX_CONNECTIONS:
@@ -278,23 +275,19 @@ class RelayServer:
         return ""
 
     async def _throttle(self, size_bytes: int, *peers: str) -> None:
-        """Count bytes, and wait until they may be passed on; raises ConnectionError beyond `MAX_BYTES_PER_PEER`."""
+        """Count bytes, and wait until they may be forwarded; raises ConnectionError beyond `MAX_BYTES_PER_PEER`."""
         self.relayed_bytes += size_bytes
         for peer in peers:
             self._bytes[peer] += size_bytes
             if self._bytes[peer] > MAX_BYTES_PER_PEER:
-                raise ConnectionError("relayed enough")
+                raise ConnectionError("the relay quota is exhausted")
         if len(self._bytes) > REMEMBERED_PEERS:
             del self._bytes[min(self._bytes, key=lambda peer: self._bytes[peer])]
         await asyncio.sleep(self._bucket.take(size_bytes, asyncio.get_running_loop().time()))
 
     async def _caller(self, context: Any) -> bytes:
         """Return the caller's authenticated key; abort if it has none, or too many open calls."""
-        try:
-            public_key = self._identify(context)
-        except ProtocolError as error:
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, error.detail)
-            raise
+        public_key = await caller_key(context)
         peer_id = peer_id_of(public_key)
         if self._calls[peer_id] >= MAX_CALLS_PER_PEER:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many open calls ({MAX_CALLS_PER_PEER})")
@@ -303,18 +296,14 @@ class RelayServer:
         return public_key
 
     def _end_call(self, peer_id: str) -> None:
-        self._calls[peer_id] -= 1
-        if not self._calls[peer_id]:
-            del self._calls[peer_id]
+        self._calls -= Counter([peer_id])
 
 
 def _is_own(address: str, public_key: bytes, seen: str) -> bool:
     """Return whether "KEY@host:port" matches a peer's key and observed host."""
-    try:
-        host, _ = parse_address(location_of(address))
-    except ValueError:
-        return False
-    return address.startswith(f"{public_key.hex()}@") and host == parse_address(seen)[0]
+    with suppress(Unreachable):
+        return parse_peer(address)[:2] == (public_key, parse_address(seen)[0])
+    return False
 
 
 def seen_address(peer: str) -> str:

@@ -1,6 +1,6 @@
 """Settings of the inner optimizer, and the schedule of its learning rate: warm-up, then cosine, WSD or constant.
 
-The rate depends on the round and its fraction that is done, not on inner steps, so that fast and slow peers agree.
+The rate depends on the fractional round, not on inner steps, so that fast and slow peers agree.
 This module does not import torch, so that manifests load quickly.
 """
 
@@ -39,8 +39,8 @@ class InnerConfig:
     Attributes:
         optimizer: A key of `peer.optim.INNER_OPTIMIZERS`.
         lr: Learning rate at the peak of the schedule.
-        embedding_lr_scale: Factor on `lr` for embeddings and heads; 1 if None.
-        vector_lr_scale: Factor on `lr` for gains and biases; 1 if None.
+        embedding_lr_scale: Multiplier of `lr` for embeddings and heads; 1 if None.
+        vector_lr_scale: Multiplier of `lr` for gains and biases; 1 if None.
         momentum: Muon's momentum; 0.95 if None.
         clip: Maximum norm of the gradient.
         rank: LoRDO's rank; 0 for a twelfth of each matrix's shorter side.
@@ -84,7 +84,7 @@ class ScheduleConfig:
     floor: Annotated[float, Field(ge=0, le=1)] = 0.0
 
     def stretched(self, factor: float) -> ScheduleConfig:
-        """Return the schedule of a run that is longer by this factor: warm-up and decay change in proportion."""
+        """Return a copy with the warm-up and decay lengths scaled by a factor."""
         warmup, decay = factor * self.warmup_rounds, factor * self.decay_rounds
         return replace(self, warmup_rounds=warmup, decay_rounds=decay)
 

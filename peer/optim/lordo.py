@@ -18,7 +18,7 @@ expressed in it as in LDAdam (arXiv 2410.16103):
 
     Q' = qr(Δ Δᵀ Q)        R = Q'ᵀ Q        u ← R u        v ← (1 − β2ᵗ) |(R∘R)(v̂ − û²) + (R û)²|
 
-All other weights (embeddings, head, norms, biases, stacked experts) take AdamW's steps.
+All other weights (embeddings, head, norms, biases, stacked experts) are updated with AdamW.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Lordo(MatrixOptimizer):
 
     @staticmethod
     def check_state(state: Mapping[str, Tensors]) -> str | None:
-        """Return why downloaded state (slot → name → tensor) cannot stem from training, or None."""
+        """Validate downloaded state (slot → name → tensor), and return an error message or None."""
         for slot, tensors in state.items():
             for name, tensor in tensors.items():
                 if slot in ("step", "exp_avg_sq") and bool((tensor < 0).any()):
@@ -101,7 +101,7 @@ def low_rank_step(weight: Tensor, gradient: Tensor, state: Mapping[str, Tensor],
 
 
 def _full_rank_scale(gradient: Tensor, low: Tensor, epsilon: float) -> Tensor:
-    """Return 1 / (rms(S) + ε) of each column (q), or 0 where S is nothing but rounding errors."""
+    """Return 1 / (rms(S) + ε) of each column (q), or 0 where S is only rounding error."""
     directions = len(gradient) - len(low)
     whole = torch.linalg.vector_norm(gradient, dim=0) ** 2
     left = whole - torch.linalg.vector_norm(low, dim=0) ** 2  # ‖S‖², as Q is orthonormal
@@ -121,7 +121,7 @@ def initial_basis(shape: Shape, seed: int, name: str) -> Tensor:
 def next_basis(update: Tensor, old: Tensor) -> Tensor:
     """Return Q' = qr(Δ Δᵀ Q) for a local update Δ (p × q) and the old basis Q (p × r).
 
-    Directions that a rank-deficient Δ leaves open are those of the old basis, which is added with a weight of √eps. If
+    The old basis is added with a weight of √eps, so that it fills the remaining directions if Δ is rank-deficient. If
     Δ is zero or not finite, the old basis remains.
     """
     low = _project(old, update)

@@ -7,7 +7,7 @@ One round of a peer, with outer learning rate η (lr) and outer momentum γ (mom
     m     ← γ m + g              momentum
     θ     ← θ + η (g + γ m)      the next anchor
 
-Exchanges happen at any time and have no part in this step. Each adds a multiple of a delta to weights and anchor alike,
+Exchanges run independently of this step. Each adds a multiple of a delta to weights and anchor alike,
 so a delta is never part of g and never enters the momentum.
 
 With constant work weights and the same γ on all peers, their weighted mean follows DiLoCo (arXiv:2311.08105) exactly:
@@ -37,9 +37,9 @@ class OuterConfig:
 
     Attributes:
         lr: Outer learning rate η.
-        momentum: Outer Nesterov momentum γ. "auto" follows the swarm (`adapt`); a number turns that rule off.
+        momentum: Outer Nesterov momentum γ. "auto" follows the swarm (`adapt`).
         alpha: Gossip step size. With 1, an exchange moves two peers all the way to their mean.
-        max_lr_scale: Largest factor by which "auto" may raise the inner learning rate. About 4 suits AdamW and Muon
+        max_lr_scale: Largest factor by which `adapt` may raise the inner learning rate. About 4 suits AdamW and Muon
             with a rate tuned for one peer. Keep 1 for SGD, which diverges above a fixed rate.
     """
 
@@ -54,18 +54,17 @@ class OuterConfig:
         return MAX_AUTO_MOMENTUM if self.momentum == "auto" else self.momentum
 
     def adapt(self, share: float, steps_per_model: float) -> tuple[OuterConfig, float]:
-        """Return the outer settings for a peer's place in its swarm, and the factor on its inner learning rate.
+        """Return the outer settings and the inner learning rate multiplier, adapted to the swarm.
 
         The swarm's batch is 1 / share times this peer's, which allows steps that are 1 / √share times as large. The
-        rarer the averaging, the more of that gain comes from outer momentum. A peer that is alone trains plainly.
+        less often peers average, the more of that gain comes from outer momentum. A lone peer trains as usual.
 
         Args:
-            share: This peer's part of the swarm's work, above 0 and at most 1.
+            share: This peer's share of the swarm's work, above 0 and at most 1.
             steps_per_model: Inner steps that it takes while it uploads as many bytes as the model has.
         """
-        if self.momentum != "auto":
-            return self, 1.0
-        momentum = MAX_AUTO_MOMENTUM * (1 - share) * steps_per_model / (steps_per_model + HALF_MOMENTUM_STEPS)
+        automatic = MAX_AUTO_MOMENTUM * (1 - share) * steps_per_model / (steps_per_model + HALF_MOMENTUM_STEPS)
+        momentum = automatic if self.momentum == "auto" else self.momentum
         return replace(self, momentum=momentum), min(self.max_lr_scale, max(1.0, (1 - momentum) / math.sqrt(share)))
 
 
@@ -78,7 +77,7 @@ def initial_momentum(weights: Tensors) -> dict[str, Tensors]:
 def outer_step(outer: OuterConfig, state: State) -> float:
     """End a round: update weights, anchor and momentum in place; return the L2 norm of the local update.
 
-    Allocates one temporary tensor, of one parameter at a time. With η = 1 and γ = 0 the weights keep every bit, so a
+    Allocates one temporary tensor, of one parameter at a time. With η = 1 and γ = 0 the weights are unchanged, so a
     single peer is plain training.
     """
     squares = 0.0
@@ -96,7 +95,7 @@ def outer_step(outer: OuterConfig, state: State) -> float:
 
 
 def _step(outer: OuterConfig, weight: Tensor, anchor: Tensor, momentum: Tensor) -> float:
-    """Take the outer step of one parameter; a function of its own, so that the temporary is freed before the next."""
+    """Take the outer step of one parameter; as a separate function, it frees its temporary on return."""
     update = weight - anchor  # g
     norm = l2_norm(update)
     momentum.mul_(outer.gamma).add_(update)
@@ -119,7 +118,7 @@ def reset_to_anchor(state: State) -> State:
 
 
 def extrapolate_anchor(outer: OuterConfig, state: State) -> Tensors:
-    """Return where the momentum alone carries the anchor over all later outer steps: θ + η γ² / (1 − γ) m."""
+    """Return the limit of the anchor under outer steps with momentum only: θ + η γ² / (1 − γ) m."""
     factor = outer.lr * outer.gamma**2 / (1 - outer.gamma)
     return {name: anchor.add(state.outer["momentum"][name], alpha=factor) for name, anchor in state.anchor.items()}
 

@@ -106,11 +106,6 @@ class Checkpointer:
         self._unsaved_best: dict[retention.Series, tuple[State, Label]] = {}
         self.best: Validation | None = entry.validation if (entry := retention.current_best(saved)) else None
 
-    @property
-    def took_s(self) -> float:
-        """Duration of the last attempt to `save`; 0 before the first."""
-        return self._schedule.took_s
-
     def record_validation(self, state: State) -> None:
         """Record that `state.validation` was measured on these weights, and copy them if they are the best."""
         if (validation := state.validation) is None:
@@ -132,7 +127,7 @@ class Checkpointer:
         return self._schedule.due
 
     def save(self, state: State) -> bool:
-        """Save the state to resume from; return False if it is not finite, the disk refused, or the home is lost."""
+        """Save the state to resume from; return False if it is not finite, the write failed, or the home is lost."""
         with self._lock, self._schedule.charge_time():
             if (saved := self._write_with_best(state, "regular")) is None:
                 return False

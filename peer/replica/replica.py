@@ -16,7 +16,7 @@ from peer.core.compression import ModelDelta
 from peer.core.peer_selection import Claims, Member
 from peer.core.replacement import StateSummary, WeightsStatus
 from peer.core.state import SCALARS, State, copy_tensors, offloaded_copy
-from peer.core.token_count import combined_speed
+from peer.core.token_count import combined_speed, max_plausible_weight
 from peer.optim.outer import outer_step
 from peer.replica.round_clock import RoundClock
 from peer.replica.step_queue import StepQueue, WeightsLock
@@ -27,7 +27,7 @@ MAX_REPLAYED_ROUNDS = 64
 """Maximum number of missed rounds to replay. After that, only 0.9^64 = 0.1 % of the momentum remains."""
 
 MIN_SENT_MODELS = 1e-3
-"""A peer that uploads less of the model per round trains as if it were alone."""
+"""Fraction of the model uploaded per round below which a peer uses single-peer settings."""
 
 MIN_MEAN_SQUARE = 1e-30
 """Lower bound of Adam's mean second moment, so that a parameter without gradients has a positive sensitivity."""
@@ -58,7 +58,7 @@ class Replica:
         run: The run.
         state: Refers to the model's tensors; anchor and outer momentum are allocated here.
         optimizer: The inner optimizer; see `peer.optim` for its optional methods.
-        offload: What to keep on the CPU.
+        offload: The state to offload to the CPU.
         now: See `RoundClock`.
 
     Attributes:
@@ -95,7 +95,7 @@ class Replica:
         self._losses: list[Tensor | float] = []
         self._outer, self._lr_scale = run.outer.adapt(1.0, 0.0)
         self._sent_models, self._mixing = 0.0, 1.0
-        self._observed: tuple[Sequence[Member], int] = (), 0
+        self._other_weights, self._other_peers = list[float](), 0
         self._last_round: RoundStats | None = None
         self._min_tokens = (0, 0)  # a count that a majority has reached, and the revision that it applies to
         self._initial_inner = {
@@ -142,7 +142,7 @@ class Replica:
 
     @property
     def lr_factor(self) -> float:
-        """The factor on the optimizer's learning rates, from the run's schedule, its amendment and the swarm."""
+        """The learning rate multiplier, determined by the run's schedule, its amendment and the swarm."""
         amended, peak = self.clock.amendment.lr, self.optimizer.defaults.get("lr")
         return self._lr_scale * self.clock.lr_factor * (amended / float(peak) if amended and peak else 1.0)
 
@@ -195,7 +195,7 @@ class Replica:
 
     @property
     def summary(self) -> StateSummary:
-        """The state as the replacement rule and other peers see it."""
+        """The state summary used by the replacement rule and published to other peers."""
         state = self.state
         return StateSummary(
             round=state.round,
@@ -210,8 +210,13 @@ class Replica:
 
     @property
     def work_weight(self) -> float:
-        """The weight of this peer in averages: its recent speed, less if its connection affords few exchanges."""
+        """The weight of this peer in averages: its recent speed, reduced if its bandwidth limits exchanges."""
         return self.run.exchange.work_weight(self._mixing * self.clock.recent_work_per_s)
+
+    @property
+    def max_plausible_weight(self) -> float:
+        """The largest work weight that this peer accepts without evidence."""
+        return max_plausible_weight(self.run.exchange.work_weight(self.clock.work_per_s), self._other_weights)
 
     @property
     def claims(self) -> Claims:
@@ -229,9 +234,10 @@ class Replica:
             mixing: Factor on the work weight; below 1 for a peer that exchanges too little to stay near the others.
         """
         self._sent_models, self._mixing = (sent_models + (self._sent_models or sent_models)) / 2, mixing
-        clock, weigh, (sample, peers) = self.clock, self.run.exchange.work_weight, self._observed
-        own = weigh(mixing * clock.work_per_s)
-        share = own / (own + combined_speed(own, [weigh(each.summary.work_weight) for each in sample], peers))
+        clock, limit = self.clock, self.max_plausible_weight
+        own = self.run.exchange.work_weight(mixing * clock.work_per_s)
+        believed = [weight if weight <= limit else None for weight in self._other_weights]
+        share = own / (own + combined_speed(own, believed, self._other_peers))
         if not self.run.exchange.equal_weights:
             share = max(share, clock.work_share)  # a slow connection is no reason for larger steps
         if self._sent_models < MIN_SENT_MODELS or not clock.step_s:
@@ -247,7 +253,8 @@ class Replica:
             is_same_model = (other.generation, other.init_hash) == (own.generation, own.init_hash)
             return other.tokens if is_same_model and clock.limits.are_near(own.round, other.round) else 0
 
-        self._observed = sample, peers
+        self._other_weights = [self.run.exchange.work_weight(each.summary.work_weight) for each in sample]
+        self._other_peers = peers
         clock.others_per_s = combined_speed(clock.work_per_s, [each.claims.tokens_per_s for each in sample], peers)
         self._min_tokens = median_low([own.tokens, *(tokens_of(each.summary) for each in sample)]), revision
 
@@ -304,7 +311,7 @@ class Replica:
         self.set_round(state.round, state.tokens)
 
     def set_round(self, round: int, tokens: int) -> None:
-        """Move to another round and token count without changing the weights."""
+        """Set the round and the token count without changing the weights."""
         self.clock.set_round(round, tokens)
         self.revision += 1
 

@@ -16,7 +16,7 @@ MIN_STEP_S = 0.001
 """Assumed minimum duration of an inner step. It bounds the round of a run whose rounds are counted in steps."""
 
 MAX_LATE_ROUNDS = 4
-"""A longer delay, such as a suspension, is not made up for; the peer catches up from a donor instead."""
+"""Maximum delay to compensate for. After a longer one, such as a suspension, the peer catches up from a donor."""
 
 RECENT_STEPS = 16
 STALL_S = 10.0
@@ -76,7 +76,7 @@ class RoundClock:
         state.started_s = min(state.started_s, self.unix_time() - self.limits.min_age_s(state.round))
 
     def set_round(self, round: int, tokens: int) -> None:
-        """Move to another round and token count."""
+        """Set the round and the token count."""
         self._state.round, self._state.tokens, self._began_tokens = round, tokens, tokens
         if (round_s := self._run.round_seconds) and self._due_s < self.now():  # the new round includes the delay
             self._due_s += math.ceil((self.now() - self._due_s) / round_s) * round_s
@@ -103,7 +103,7 @@ class RoundClock:
 
     @property
     def rounds(self) -> int:
-        """The last round as amended; the current one once a round has ended with the token budget spent."""
+        """The final round after amendments, or the current round once the token budget is exhausted."""
         last = self.amendment.last_round(self._run.rounds)
         return min(last, self.round) if self._began_tokens >= (self.budget or math.inf) else last
 
@@ -137,7 +137,7 @@ class RoundClock:
 
     @property
     def work_share(self) -> float:
-        """The part of the swarm's work per second that this peer does; 1 before its first step."""
+        """The fraction of the swarm's throughput that this peer provides; 1 before its first step."""
         own = self.work_per_s
         return own / (own + self.others_per_s) if own else 1.0
 

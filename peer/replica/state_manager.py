@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from peer.core.peer_selection import Member
 from peer.core.replacement import CLEAR_MARGIN, Decision, ReplacementPolicy, StateSummary, SwarmView, vote_on_tokens
-from peer.core.state import State, Tensors, all_finite
+from peer.core.state import State, all_finite
 from peer.core.validation import Validation, ValidationMonitor, with_margin
 from peer.errors import Cancelled
 from peer.optim.outer import extrapolate_anchor, initial_momentum, reset_to_anchor
@@ -44,7 +44,7 @@ class StateManager:
         with suppress(Cancelled):
             if self.validator.dataset and (validation := self.validator.measure({}, cancelled)):
                 if math.isfinite(validation.loss):
-                    self._record(self.replica.state.weights, validation, training_loss)
+                    self._record(validation, training_loss)
                 else:
                     self.replica.weights_status = "missing"
 
@@ -56,7 +56,7 @@ class StateManager:
         return self.checkpoints.save(state if all_finite(state.weights) else reset_to_anchor(state))
 
     def replace_state(self, state: State, missed_rounds: int = 0) -> None:
-        """Save the present weights, continue from another state as in `Replica.catch_up`, and save that."""
+        """Save the current weights, continue from another state as in `Replica.catch_up`, and save that."""
         own = self.replica.state
         if self.checkpoints is not None and self.replica.weights_status == "trained":
             if (path := self.checkpoints.keep_replaced(own)) is not None:
@@ -117,25 +117,24 @@ class StateManager:
             replica.set_round(decision.round, vote_on_tokens(view, decision.round))
         return decision
 
-    def _record(self, weights: Tensors, validation: Validation, training_loss: float = math.nan) -> None:
+    def _record(self, validation: Validation, training_loss: float = math.nan) -> None:
         self.validator.record(validation, training_loss)
         if self.checkpoints is not None:
-            self.checkpoints.record_validation(replace(self.replica.state, weights=weights))
+            self.checkpoints.record_validation(replace(self.replica.state))
 
     def _measure_own_weights(self, dataset: str, cancelled: Callable[[], bool]) -> StateSummary:
-        """Measure the weights that this peer would serve as a donor, so that like is compared with like."""
-        weights = self.replica.state.shared_weights
-        validation = self.validator.measure(weights, cancelled)
+        """Return this peer's summary with a fresh measurement on the given data."""
+        validation = self.validator.measure({}, cancelled)
         if validation is None or validation.dataset != dataset:  # the validation set has just become available
             return replace(self.replica.summary, validation=None)
         if not math.isfinite(validation.loss):
             return replace(self.replica.summary, weights="missing")
         if dataset:
-            self._record(weights, validation)
+            self._record(validation)
         return replace(self.replica.summary, validation=validation)
 
     def _check_momentum(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
-        """Drop a donor's momentum if it would carry its weights to a loss above the limit."""
+        """Discard a donor's momentum if applying it would raise the loss above the limit."""
         ahead = self.validator.measure(
             state.model_tensors | extrapolate_anchor(self.replica.run.outer, state), cancelled
         )

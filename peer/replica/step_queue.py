@@ -38,7 +38,7 @@ class StepQueue:
     """Jobs that the training thread runs between two inner steps, with the weights lock held.
 
     Attributes:
-        owner: Held by the thread that acts as the training thread. Another one does so only to close the swarm.
+        owner: Held by the thread that acts as the training thread. Other threads take it only at shutdown.
     """
 
     def __init__(self, lock: WeightsLock) -> None:
@@ -232,7 +232,7 @@ class WeightsView:
             return function(momentum.to(device, non_blocking=True)).float().cpu()
 
     def sample(self, seed: bytes) -> WeightSample:
-        """Return the positions at which two peers compare their weights; both know the seed."""
+        """Return the positions at which two peers compare their weights, derived from a shared seed."""
         return WeightSample({name: weight.shape for name, weight in self._state.weights.items()}, seed)
 
     def norm(self, recompute: bool = False) -> float:

@@ -116,7 +116,7 @@ class Validator:
         return Validation(sum(losses) / len(losses), self.replica.clock.round, dataset)
 
     def record(self, validation: Validation, training_loss: float = math.nan) -> None:
-        """Make a measurement the state's latest one, and log it."""
+        """Store a measurement in the state, and log it."""
         self.replica.state.validation = validation
         best, loss = self.monitor.add(validation, training_loss), validation.loss
         self._log(Evaluation(validation.round, self.epoch(), loss, best.loss, best.round, self._took_s))
@@ -162,7 +162,7 @@ GUARD_BATCHES = 8
 """Batches of the validation set on which deltas are checked."""
 
 DELTA_TOLERANCE = 0.05
-"""Keep a delta that raises the loss by up to 5 %. Deltas of honest partners that lag by some rounds do that, too."""
+"""Tolerated loss increase per delta. Honest partners that lag by a few rounds can also raise the loss."""
 
 LOSS_JUMP = 0.2
 """All deltas are checked once a round's training loss is 20 % above the lowest of the recent rounds."""
@@ -207,24 +207,27 @@ class LossGuard:
             if not self._rounds_left:
                 logger.info("the loss has recovered; only outliers among the deltas are checked again")
 
-    def apply(self, add: Callable[[float], None], is_outlier: bool) -> Refusal | None:
+    def apply(self, add: Callable[[float], None], is_outlier: bool, must_improve: bool = False) -> Refusal | None:
         """Add a delta, and revert it if the loss rises by more than `DELTA_TOLERANCE` and three standard errors.
 
         Args:
             add: Adds a multiple of the delta to the weights.
             is_outlier: Whether the delta is suspicious by itself.
+            must_improve: Revert the delta if the loss rises at all.
 
         Returns:
             Why the delta was reverted, or None.
         """
-        before = np.array(self._measure() if is_outlier or self._always or self._rounds_left else [])
+        before = np.array(self._measure() if is_outlier or must_improve or self._always or self._rounds_left else [])
         add(1.0)
         if not len(before) or not np.isfinite(before).all():
             return None
         rises = np.array(self._measure()) - before
         loss, rise = float(before.mean()), float(rises.mean())
         noise = 3 * float(rises.std(ddof=1)) / math.sqrt(len(rises)) if len(rises) > 1 and math.isfinite(rise) else 0.0
-        if loss + rise <= max(with_margin(loss, DELTA_TOLERANCE), loss + noise):
+        is_tolerable = loss + rise <= max(with_margin(loss, DELTA_TOLERANCE), loss + noise)
+        if is_tolerable and not (must_improve and rise > 0):
             return None
         add(-1.0)
-        return Refusal("harmful", f"it raised the validation loss from {loss:.3f} by {rise:.3f}, and was reverted")
+        detail = f"the delta raised the validation loss from {loss:.3f} by {rise:.3f}, and was reverted"
+        return Refusal("no-gain", detail) if is_tolerable else Refusal("harmful", detail)

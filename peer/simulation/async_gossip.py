@@ -1,6 +1,6 @@
 """Runs the daemon's averaging and catch-up rules on a virtual clock.
 
-This module only moves messages and time. It simplifies in three ways: an exchange reads both peers' weights at its
+This module delivers messages and advances time. It assumes that an exchange reads both peers' weights at its
 start, exchanges and validation take no compute time, and every peer knows all others and the bandwidth of its upload.
 """
 
@@ -89,7 +89,7 @@ class AsyncGossip:
         return time_s <= self.world.now_s * (1 + 1e-12)
 
     def _advance(self) -> list[float]:
-        """Move to the next instant at which something happens; return the losses of the steps that end then."""
+        """Advance to the next event, and return the losses of the steps that complete at that time."""
         world, nodes = self.world, list(self.nodes.values())
         tick_s = self._ticks * world.round_s / (POLLS * self._ticks_per_poll)
         world.now_s = min(tick_s, *(node.step_end_s for node in nodes), *(event[0] for event in self._events[:1]))
@@ -126,7 +126,7 @@ class VirtualNode(BaseAverager):
 
     Attributes:
         step_end_s: When the inner step in progress ends; infinite without one.
-        shown_weights: Returns the weights that this peer shows to the partner with an index. Replace it to attack.
+        shown_weights: Returns the weights that this peer shows to the partner with an index. Override it for attacks.
     """
 
     def __init__(self, swarm: AsyncGossip, index: int) -> None:
@@ -183,7 +183,7 @@ class VirtualNode(BaseAverager):
         self._abandon_exchanges()
 
     def end_step(self) -> float:
-        """Do what `peer.Optimizer.step` does, and return the loss."""
+        """Simulate `peer.Optimizer.step`, and return the loss."""
         replica, loss = self._replica, self.peer.step()
         self.run_jobs()
         if replica.clock.round_is_over and not replica.check_finite():

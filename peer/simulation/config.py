@@ -8,10 +8,10 @@
     exchange = { codec = "rank4-int4", per_round = 4 }
     [[run]]
     label = "four exchanges"
-    seeds = [0]                                    # of this run alone
+    seeds = [0]                                    # for this run only
     vary = { "outer.momentum" = [0.5, 0.7] }          # one run for each combination, named after the values
 
-The other keys of a run are those of `Settings`. Relative paths start from the folder of the file. `Settings` become an
+The other keys of a run are those of `Settings`. Paths are relative to the grid file. `Settings` become an
 `Experiment`, which is complete: a manifest, an algorithm, and the network and churn to simulate.
 """
 
@@ -47,7 +47,7 @@ ALGORITHMS = {
     "noloco": OuterConfig(lr=0.7, momentum=0.5),
     "ddp": OuterConfig(lr=1.0, momentum=0.0),
 }
-"""Algorithm → constants of its outer step, as published. Data-parallel training has none: these change no weights."""
+"""Published hyperparameters of each outer step. For data-parallel training, the outer step is the identity."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,13 +74,11 @@ class Experiment:
 
     def __post_init__(self) -> None:
         if not 1 <= self.peers <= MAX_PEERS:
-            raise ConfigError(f"peers is {self.peers}; give a number from 1 to {MAX_PEERS}")
+            raise ConfigError(f"peers is {self.peers}; expected a number from 1 to {MAX_PEERS}")
         if self.graph != "one-peer" and self.algorithm not in ("gasloc", "dadam"):
-            raise ConfigError(f"graph only applies to gasloc and dadam; leave it out for {self.algorithm}")
+            raise ConfigError(f"graph only applies to gasloc and dadam; remove it for {self.algorithm}")
         if not 1 <= self.evaluations <= self.run.rounds:
-            raise ConfigError(
-                f"evaluations is {self.evaluations}; give a number from 1 to {self.run.rounds}, the rounds"
-            )
+            raise ConfigError(f"evaluations is {self.evaluations}; expected a number from 1 to {self.run.rounds}")
 
     def round_s(self, links: Links) -> float:
         """Return the duration of a round; if rounds are counted in steps, for the peer of median speed."""
@@ -89,10 +87,10 @@ class Experiment:
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Keys of [common] and [[run]] in a grid file. None: as in the manifest, or as in the model's preset.
+    """Keys of [common] and [[run]] in a grid file. None keeps the value from the manifest or preset.
 
-    run: manifest file, in place of model. config: overrides of the model's configuration. data, inner, schedule, outer,
-    exchange: overrides of the manifest's sections. For the others see `Experiment`.
+    `run` is a manifest file to use instead of `model`, and `config` overrides the model's configuration. The other
+    tables override the manifest's sections of the same name. See `Experiment` for the remaining keys.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -119,13 +117,13 @@ class Settings:
 
 
 def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Path = Path()) -> Experiment:
-    """Return the experiment of a table with the keys of `Settings`; raises `ConfigError`.
+    """Create an experiment from a table with the keys of `Settings`; raises `ConfigError` if it is invalid.
 
-    seed: None takes the manifest's. base: folder from which relative paths start.
+    `seed` defaults to that of the manifest. Relative paths are resolved from `base`.
     """
     settings = toml.validate(Settings, dict(table))
     if settings.algorithm not in ALGORITHMS:
-        raise ConfigError(f"algorithm is '{settings.algorithm}'; there are {', '.join(ALGORITHMS)}")
+        raise ConfigError(f"algorithm is '{settings.algorithm}'; choose from {', '.join(ALGORITHMS)}")
     run = _manifest(settings, base, seed)
     return Experiment(
         label=label,
@@ -141,13 +139,13 @@ def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Pat
 
 
 def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
-    """Return the run of some settings.
+    """Return the manifest that the settings describe.
 
-    With other `rounds`, warm-up and decay change in proportion. The outer optimizer's constants are those of the
-    settings, then of the algorithm, then, for the daemon's own algorithm, of the manifest; "ddp" has no outer step.
+    Warm-up and decay scale with `rounds`. The outer optimizer's hyperparameters default to the algorithm's published
+    values, or to the manifest's for "peerloom". "ddp" has no outer step.
     """
     if settings.run is not None and settings.model is not None:
-        raise ConfigError("the run's manifest names its model; leave out model, or run")
+        raise ConfigError("model and run are mutually exclusive; remove one of them")
     table: dict[str, Any] = {"model": settings.model or "gpt-nano"}
     if settings.run is not None:
         table = toml.parse(Manifest.load(base / settings.run).to_toml())
@@ -155,7 +153,9 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
     if settings.run is None:
         table["data"] = asdict(original.with_bundled_text().data)
     if original.is_pretrained:
-        raise ConfigError("the simulator draws the initial weights from the seed; leave init out of the run's manifest")
+        raise ConfigError(
+            "the simulator draws the initial weights from the seed; use a manifest without pretrained weights"
+        )
     if unknown := settings.config.keys() - original.config.keys():
         near = toml.nearest(min(unknown), original.config)
         raise ConfigError(f"the model's configuration has no '{min(unknown)}'; did you mean '{near}'?")
@@ -181,7 +181,7 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
 
 
 def _churn(value: str, base: Path) -> str:
-    """Return a rate as it is, and the path of a trace as an absolute one."""
+    """Return a churn rate unchanged, or make the path of a trace absolute."""
     try:
         float(value)
     except ValueError:
@@ -218,9 +218,11 @@ class _Run:
 
 @dataclass(frozen=True)
 class Grid:
-    """All experiments of a grid file, ordered by label, then by seed.
+    """All experiments of a grid file, ordered by label and seed.
 
-    reference: label of the run that others are compared with. references: the same for each label, as runs may differ.
+    Attributes:
+        reference: Label of the default reference run.
+        references: Label of a run → label of the run that it is compared with.
     """
 
     reference: str
@@ -241,15 +243,17 @@ class Grid:
 
     @classmethod
     def of(cls, table: Mapping[str, Any], base: Path) -> Grid:
-        """Return the grid of a file's values; base: folder from which relative paths start."""
+        """Create a grid from a parsed file. Relative paths are resolved from `base`."""
         file = toml.validate(_File, dict(table))
         runs = [each for run in file.run for each in _combinations(toml.merge(file.common, run))]
         labels = [run.label for run, _ in runs]
         if len({folder_name(label).casefold() for label in labels}) < len(labels):
-            raise ConfigError(f"labels have to differ in letters or digits; there are {', '.join(map(repr, labels))}")
+            raise ConfigError(f"labels must differ in letters or digits, but got {', '.join(map(repr, labels))}")
         references = {run.label: run.reference or file.reference or labels[0] for run, _ in runs}
         if unknown := {*references.values()} - {*labels}:
-            raise ConfigError(f"reference '{min(unknown)}' is no run's label; there are {', '.join(map(repr, labels))}")
+            raise ConfigError(
+                f"reference '{min(unknown)}' is not the label of a run; choose from {', '.join(map(repr, labels))}"
+            )
         every = tuple(
             _experiment(run.label, seed, settings, base) for run, settings in runs for seed in run.seeds or file.seeds
         )
@@ -266,10 +270,10 @@ class Grid:
         return tuple(sorted({each.run.seed for each in self.experiments}))
 
     def chosen(self, only: Collection[str] = (), seeds: Collection[int] = ()) -> tuple[Experiment, ...]:
-        """Return the experiments with some labels and seeds, by default all; raises `ConfigError` for unknown ones."""
+        """Filter the experiments by label and seed; raises `ConfigError` for unknown values."""
         for given, known in ((only, self.labels), (seeds, self.seeds)):
             if unknown := {*map(str, given)} - {*map(str, known)}:
-                raise ConfigError(f"the grid has no '{min(unknown)}'; there are {', '.join(map(repr, known))}")
+                raise ConfigError(f"the grid has no '{min(unknown)}'; choose from {', '.join(map(repr, known))}")
         return tuple(
             each
             for each in self.experiments
@@ -278,7 +282,7 @@ class Grid:
 
 
 def folder_name(label: str) -> str:
-    """Return a label as the name of a folder."""
+    """Convert a label to a folder name."""
     return re.sub(r"[^\w.+=-]+", "-", label).strip("-.")
 
 
@@ -290,7 +294,7 @@ def _experiment(label: str, seed: int, settings: Mapping[str, Any], base: Path) 
 
 
 def _combinations(table: dict[str, Any]) -> Iterator[tuple[_Run, dict[str, Any]]]:
-    """Yield a run and its settings, or those of each combination of the values that it varies."""
+    """Yield a run and its settings for each combination of its `vary` values."""
     run = toml.validate(_Run, {key: table.pop(key) for key in ("label", "vary", "reference", "seeds") if key in table})
     for values in itertools.product(*run.vary.values()):
         settings, label = table, run.label

@@ -1,10 +1,9 @@
-"""Model of the network: duration of transfers between virtual peers, and which peers are present when.
+"""Models transfer times between virtual peers, and churn.
 
-Nothing is sent; durations are formulas over sizes. Assumptions: only the access links of two peers limit a transfer,
-and both directions have their full bandwidth at once. Left out: packet loss, TCP's slow start and fairness, headers,
-jitter, bottlenecks that several peers share, and simultaneous transfers over one link. So real transfers take longer.
+Only the two peers' access links limit a transfer, and links are full duplex. Packet loss, TCP slow start, headers,
+jitter, shared bottlenecks and concurrent transfers are not modeled, so real transfers take longer.
 
-Peers are numbered from 0 here, and from 1 in files and messages. A Mbit is 10⁶ bits.
+Peers are numbered from 0 in the code, and from 1 in files and messages.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class _Group:
 
 @dataclass(frozen=True)
 class _File:
-    """A links file. step_s: duration of an inner step at speed 1."""
+    """A links file. `step_s` is the duration of an inner step at speed 1."""
 
     __pydantic_config__ = toml.CHECKED
 
@@ -50,11 +49,7 @@ class _File:
 
 @dataclass(frozen=True)
 class Link:
-    """Access link and speed of one peer.
-
-    up_mbit, down_mbit: bandwidth in Mbit/s. latency_s: one way; those of both ends add up. step_s: duration of an inner
-    step.
-    """
+    """A peer's bandwidths in Mbit/s, its one-way latency, and the duration of its inner steps."""
 
     up_mbit: float = math.inf
     down_mbit: float = math.inf
@@ -77,7 +72,7 @@ class Links:
     def load(cls, source: Path | dict[str, Any], peers: int) -> Links:
         """Read a TOML file, or its table, with `step_s` and [[peers]] groups; raises `ConfigError`.
 
-        Groups repeat if they have fewer peers than asked for; surplus peers are left out.
+        The groups are repeated or truncated to match the number of peers.
         """
         text = toml.read(source) if isinstance(source, Path) else ""
         try:
@@ -91,7 +86,7 @@ class Links:
         return cls(tuple(islice(cycle(entries), peers)))
 
     def round_s(self, steps: int) -> float:
-        """Return how long so many inner steps take the peer of median speed."""
+        """Return the duration of `steps` inner steps on the peer of median speed."""
         steps_s = sorted(link.step_s for link in self.peers)
         return steps * steps_s[len(steps_s) // 2]
 
@@ -106,7 +101,7 @@ class Links:
     def exchange_s(self, a: int, b: int, a_to_b_bytes: float, b_to_a_bytes: float, turns: int) -> float:
         """Return the duration of an exchange whose direction changes `turns` times.
 
-        Both directions are taken to transfer at the same time, so the longer one counts.
+        Both directions are assumed to overlap, so the slower one determines the duration.
         """
         sending_s = max(self._sending_s(a, b, a_to_b_bytes), self._sending_s(b, a, b_to_a_bytes))
         return turns * self._latency_s(a, b) + sending_s
@@ -144,7 +139,7 @@ _WORDS = {"leave": False, "join": True}
 
 @dataclass(frozen=True)
 class Change:
-    """A peer joins (present) or leaves at a time."""
+    """An event in which a peer joins or leaves."""
 
     at_s: float
     peer: int
@@ -163,11 +158,11 @@ def churn(spec: str, peers: int, round_s: float, rounds: int, seed: int) -> tupl
 def churn_by_rate(rate: float, peers: int, round_s: float, rounds: int, seed: int) -> tuple[Change, ...]:
     """Return random changes up to round_s × rounds, sorted by time.
 
-    rate: probability that a present peer leaves within one round. Both the time that a peer stays and the time that it
-    is away are exponentially distributed. The last peer never leaves.
+    `rate` is the probability that an online peer leaves within one round. Online and offline periods
+    are exponentially distributed. The last peer never leaves.
     """
     if not 0 <= rate < 1:
-        raise ConfigError(f"churn is {rate:g} a round; give a number from 0 to below 1, or the path of a trace")
+        raise ConfigError(f"churn is {rate:g} per round; expected a number in [0, 1) or the path of a trace")
     if rate == 0:
         return ()
     random = np.random.Generator(np.random.PCG64(seed))
@@ -178,7 +173,7 @@ def churn_by_rate(rate: float, peers: int, round_s: float, rounds: int, seed: in
     changes = []
     while due[0][0] <= round_s * rounds:
         at_s, peer = due[0]
-        # The last peer draws another stay, which leaves the distribution as it is: exponential ones have no memory.
+        # The last peer stays online. Resampling is unbiased because the exponential distribution is memoryless.
         if present != {peer}:
             present ^= {peer}
             changes.append(Change(at_s, peer, peer in present))
@@ -205,7 +200,7 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
         if change.at_s > now_s and not present:
             raise ConfigError(f"{place}: no peer is present before {change.at_s:g} s; keep at least one")
         if change.present == (change.peer in present):
-            state = "present already" if change.present else "away already"
+            state = "already online" if change.present else "already offline"
             raise ConfigError(f"{place}: peer {change.peer + 1} is {state}; remove the line")
         now_s = change.at_s
         present ^= {change.peer}
@@ -216,7 +211,7 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
 
 
 class Presence:
-    """Which peers are present at which time."""
+    """Tracks which peers are online over time."""
 
     def __init__(self, changes: Sequence[Change], peers: int) -> None:
         self._changes = changes
@@ -226,7 +221,7 @@ class Presence:
             self._of[change.peer].append(change)
 
     def at(self, time_s: float) -> frozenset[int]:
-        """Return the peers that are present, changes at this very time included."""
+        """Return the peers that are online after all changes up to and including `time_s`."""
         return frozenset(peer for peer, changes in enumerate(self._of) if _present(changes, time_s))
 
     def between(self, start_s: float, end_s: float) -> tuple[Change, ...]:
@@ -243,10 +238,10 @@ def _lines(path: Path, peers: int) -> Iterator[tuple[int, Change]]:
     try:
         text = path.read_text("utf-8")
     except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "it is not text in UTF-8"
+        why = error.strerror if isinstance(error, OSError) else "the file is not valid UTF-8"
         raise ConfigError(
             f"cannot read the churn trace '{path}': {why}; "
-            "give a rate such as 0.05, or a file with lines such as: 60 2 leave"
+            "pass a rate such as 0.05, or a file with lines such as: 60 2 leave"
         ) from error
     for number, line in enumerate(text.splitlines(), 1):
         words = line.partition("#")[0].split()
@@ -262,11 +257,9 @@ def _change(words: list[str], peers: int) -> Change:
         seconds, peer, word = words
         change = Change(float(seconds), int(peer) - 1, _WORDS[word])
     except (ValueError, KeyError):
-        raise ConfigError(
-            f"'{' '.join(words)[:60]}' is no change; write seconds, peer, and leave or join: 60 2 leave"
-        ) from None
+        raise ConfigError(f"'{' '.join(words)[:60]}' is invalid; expected a line such as '60 2 leave'") from None
     if not 0 <= change.at_s < math.inf:
-        raise ConfigError(f"{seconds} is no time; give seconds from 0 on")
+        raise ConfigError(f"{seconds} is not a valid time; expected non-negative seconds")
     if not 0 <= change.peer < peers:
-        raise ConfigError(f"there is no peer {peer}; give a number from 1 to {peers}")
+        raise ConfigError(f"there is no peer {peer}; expected a number from 1 to {peers}")
     return change

@@ -1,4 +1,4 @@
-"""Charts of simulations: held-out loss by rounds, by bytes sent and by time, and divergence by rounds."""
+"""Plots of validation loss, divergence and speed-up."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Chart:
-    """x, y: fields of `Point`. log: the logarithmic axis."""
+    """A plot of two fields of `Point`. `log` names the logarithmic axis, if any."""
 
     file: str
     x: Literal["round", "bytes", "seconds"]
@@ -28,7 +28,7 @@ class Chart:
     log: Literal["x", "y", ""] = ""
 
 
-_LOSS = "held-out loss of the average, nats per token"
+_LOSS = "validation loss of the averaged weights (nats/token)"
 
 CHARTS = (
     Chart("loss-rounds.png", "round", "rounds", "heldout_average", _LOSS),
@@ -39,7 +39,7 @@ CHARTS = (
 
 
 def mean_over_seeds(runs: Sequence[Sequence[Point]]) -> list[Point]:
-    """Return the mean of runs that differ in their seed, for the rounds that all of them have measured."""
+    """Average runs with different seeds, over the rounds that all of them have measured."""
     by_round = [{point.round: point for point in run} for run in runs]
     common = sorted(set[int].intersection(*map(set, by_round)))
     return [_mean([points[number] for points in by_round]) for number in common]
@@ -59,7 +59,7 @@ def _mean(points: Sequence[Point]) -> Point:
 
 
 def draw(series: Mapping[str, Sequence[Point]], folder: Path, rows: Sequence[Row] = ()) -> None:
-    """Write the charts of series by label, and of the rows' speed-ups, as PNG files; raises `ConfigError`."""
+    """Write all plots to a folder as PNG files; raises `ConfigError` if that fails."""
     figures = {chart.file: figure(chart, series) for chart in CHARTS}
     if speedups := {row.label: row.speedup for row in rows if row.speedup is not None}:
         figures["speedup.png"] = _speedup_figure(speedups)
@@ -83,8 +83,8 @@ def _speedup_figure(speedups: Mapping[str, float]) -> Figure:
 
 
 def figure(chart: Chart, series: Mapping[str, Sequence[Point]]) -> Figure:
-    """Return one chart, with a line for each series. A logarithmic axis leaves out what is 0."""
-    from matplotlib.figure import Figure  # takes a second
+    """Return a plot with one line per series. Zeros are omitted on a logarithmic axis."""
+    from matplotlib.figure import Figure  # slow import
     from matplotlib.ticker import EngFormatter
 
     picture = Figure(figsize=(9, max(4.8, 0.25 * len(series))), layout="constrained")
@@ -101,7 +101,7 @@ def figure(chart: Chart, series: Mapping[str, Sequence[Point]]) -> Figure:
         axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
     finite = [ys for ys in ([y for y in ys if math.isfinite(y)] for ys in shown) if ys]
     if chart.y == "heldout_average" and finite:
-        # Without the initial fall, which all series have in common, and without what diverges.
+        # Exclude the initial drop, which all series share, and runs that diverge.
         axes.set_ylim(0.98 * min(map(min, finite)), 1.1 * median(ys[0] for ys in finite))
     axes.grid(alpha=0.3)
     picture.legend(loc="outside right upper")

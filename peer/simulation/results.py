@@ -1,4 +1,4 @@
-"""Results of simulations: a JSON file for each, and a table that compares many."""
+"""Simulation results: their JSON format, and tables that compare them."""
 
 from __future__ import annotations
 
@@ -24,11 +24,15 @@ Number = Annotated[float, BeforeValidator(lambda value: math.nan if value is Non
 
 @dataclass(frozen=True)
 class Point:
-    """One measurement, at the end of a round.
+    """A measurement at the end of a round. Losses are in nats per token.
 
-    seconds: simulated so far. bytes: sent so far, mean per peer. train_loss: mean over the round, None before the
-    first. heldout_average: loss of the peers' averaged weights. heldout_peers: of each peer's own. Losses in nats per
-    token. divergence: root mean square distance of the peers' weights from their mean, relative to its norm.
+    Attributes:
+        seconds: Simulated time so far.
+        bytes: Mean upload per peer so far.
+        train_loss: Mean training loss of the round; None before the first round.
+        heldout_average: Validation loss of the peers' averaged weights.
+        heldout_peers: Validation loss of each peer.
+        divergence: RMS distance of the peers' weights from their mean, relative to the norm of the mean.
     """
 
     round: int
@@ -42,7 +46,7 @@ class Point:
 
 @dataclass(frozen=True)
 class Outcome:
-    """Summary of a simulation; fields as in `Point`. optimizer_bytes: state of one peer's inner optimizer."""
+    """Summary of a simulation; see `Point`. `optimizer_bytes` is the size of one peer's inner optimizer state."""
 
     algorithm: str
     peers: int
@@ -57,7 +61,7 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Result:
-    """Content of a results file. model_bytes: weights in float32."""
+    """Contents of a results file. `model_bytes` is the size of the weights in float32."""
 
     settings: dict[str, Any]
     model_bytes: int
@@ -71,7 +75,7 @@ def write(path: Path, result: Result) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         files.write_atomically(path, to_json(result).encode(), lasting=False)
     except OSError as error:
-        raise ConfigError(f"cannot write '{path}': {error.strerror}; give another folder with --out") from error
+        raise ConfigError(f"cannot write '{path}': {error.strerror}; choose another folder with --out") from error
 
 
 def to_json(value: Any) -> str:
@@ -84,17 +88,20 @@ def read(path: Path) -> Result:
     return TypeAdapter(Result).validate_json(path.read_bytes())
 
 
-# ---------------------------------------------------------------- many
+# ---------------------------------------------------------------- comparisons
 
 
 @dataclass(frozen=True)
 class Row:
-    """One run of a grid: means over seeds; fields as in `Outcome`.
+    """One run of a grid, averaged over seeds. See `Outcome` for the other fields.
 
-    deviation: of heldout_average over seeds, None for a single one. difference_percent: of heldout_average from the
-    reference's, over the seeds that both have. worst_peer: highest loss of any peer and seed. model_share:
-    bytes_per_round relative to the model. seconds_to_reference: simulated time until heldout_average reached the
-    reference's final value; None if it did not with every seed. speedup: see `speedup`.
+    Attributes:
+        deviation: Standard deviation of the loss; None for a single seed.
+        difference_percent: Loss relative to the reference run, over the seeds that both have.
+        worst_peer: Highest loss of any peer and seed.
+        model_share: Upload per round, relative to the size of the model.
+        seconds_to_reference: Time to reach the reference's final loss; None unless every seed reached it.
+        speedup: See `speedup`.
     """
 
     label: str
@@ -114,7 +121,7 @@ class Row:
 
 
 def row(label: str, results: Mapping[int, Result], reference: str, references: Mapping[int, Result]) -> Row:
-    """Return the row of a run, given the results by seed, at least one, and those of its reference."""
+    """Summarize a run and compare it with its reference. Both mappings are keyed by seed."""
     outcomes = [result.outcome for result in results.values()]
     losses = [outcome.heldout_average for outcome in outcomes]
     both = [seed for seed in results if seed in references]
@@ -184,17 +191,15 @@ def seconds_until(points: Sequence[Point], loss: float) -> float | None:
 
 
 LEGEND = (
-    "Held-out loss of the peers' averaged weights, in nats per token, ± standard deviation over seeds; difference from "
-    "the reference, '{reference}' or the one in brackets; highest loss of a single peer. Divergence: distance of the "
-    "peers' weights from their mean, relative to its norm. Sent: by one peer a round, in models of float32. Simulated "
-    "time, and until the loss was the reference's final one. State of one peer's inner optimizer. Speed-up: the "
-    "time that plain training on one peer needs for the same loss, over this run's time."
+    "The validation loss is that of the averaged weights, ± its standard deviation over seeds. The reference is "
+    "'{reference}' unless another one is given in brackets. 'sent' is a peer's upload per round, relative to the "
+    "float32 model. The speed-up is the time that a single peer needs for the same loss, divided by this run's time."
 )
 
 
 def table(rows: Sequence[Row], reference: str) -> str:
-    """Return a Markdown table of a grid, and its legend. reference: that of the rows whose label names no other one."""
-    headings = ["run", "seeds", "held-out loss", "difference", "worst peer", "divergence", "sent", "simulated"]
+    """Return a Markdown table with a legend. Rows show their reference only if it differs from `reference`."""
+    headings = ["run", "seeds", "validation loss", "difference", "worst peer", "divergence", "sent", "simulated"]
     headings += ["to reference", "optimizer", "speed-up"]
     cells = [_cells(row, reference) for row in rows]
     return _markdown([headings, *cells]) + "\n" + LEGEND.format(reference=reference)
@@ -202,7 +207,7 @@ def table(rows: Sequence[Row], reference: str) -> str:
 
 def measurements(result: Result) -> str:
     """Return a Markdown table of one simulation."""
-    headings = ("round", "simulated", "sent", "training loss", "held-out loss", "single peers", "divergence")
+    headings = ("round", "simulated", "sent", "training loss", "validation loss", "single peers", "divergence")
     cells = [
         (
             str(point.round),
@@ -216,11 +221,11 @@ def measurements(result: Result) -> str:
         for point in result.points
     ]
     sent = share(result.outcome.bytes_per_round / result.model_bytes)
-    return _markdown([headings, *cells]) + f"\nA peer sent {sent} of the model (in float32) a round."
+    return _markdown([headings, *cells]) + f"\nEach peer sent {sent} of the model (in float32) per round."
 
 
 def _markdown(lines: Sequence[Sequence[str]]) -> str:
-    """Return a table with aligned columns; lines: headings first."""
+    """Return a table with aligned columns. The first line contains the headings."""
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
     text = ""
@@ -247,7 +252,7 @@ def _cells(row: Row, reference: str) -> tuple[str, ...]:
 
 
 def share(value: float) -> str:
-    """Return a share of a model as text: "1/45", or "1.75 ×"."""
+    """Format a fraction of the model size, such as "1/45" or "1.75 ×"."""
     if value <= 0:
         return "0"
     if value > 0.95:

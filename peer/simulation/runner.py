@@ -1,4 +1,4 @@
-"""Run one simulation in this process, or those of a grid in a pool of processes."""
+"""Runs a single simulation in this process, or a grid of simulations in a process pool."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from peer.simulation.synchronous import Synchronous
 from peer.simulation.virtual_peers import CHUNK_TOKENS, World
 
 HELDOUT_TOKENS = 32768
-"""Tokens of each held-out loss, in windows spread over the held-out part of the corpus."""
+"""Size of the validation set for reported losses."""
 
 
 def load_corpus(experiment: Experiment, cache: Path | None = None) -> Corpus:
-    """Read the text that an experiment trains on. cache: folder for its tokens."""
+    """Load an experiment's training data, and optionally cache its tokens in a folder."""
     return token_files.load_corpus(experiment.run.data.text, experiment.run.load_tokenizer(), cache)
 
 
@@ -66,10 +66,12 @@ class Simulation:
         progress: Callable[[int, float | None], None] = lambda round, loss: None,
         stop: Callable[[], bool] = lambda: False,
     ) -> Result:
-        """Simulate all rounds, or until `stop` returns true after one of them.
+        """Simulate all rounds and return the result.
 
-        save: called after each measurement with the result so far. progress: called after each round with the number of
-        rounds done and the mean training loss.
+        Args:
+            save: Called with the intermediate result after each measurement.
+            progress: Called after each round with the number of completed rounds and the mean training loss.
+            stop: Checked after each round; the simulation ends early if it returns True.
         """
         points: list[Point] = []
         while True:
@@ -93,7 +95,7 @@ class Simulation:
         return self._train_loss
 
     def measure(self) -> Point:
-        """Compute the held-out loss of each present peer and of their average, and their divergence."""
+        """Compute the validation loss of each online peer and of their average, and their divergence."""
         world, model = self.world, self.world.model
         survey = HeldOutComparison(model, self._heldout, world.device)
         replicas = [world.peers[peer].replica for peer in world.present]
@@ -112,7 +114,7 @@ class Simulation:
         )
 
     def _is_due(self) -> bool:
-        """Return whether the experiment measures after this round; the last one always counts."""
+        """Return whether to evaluate after this round. The last round is always evaluated."""
         rounds, times = self.experiment.run.rounds, self.experiment.evaluations
         return self.round * times // rounds > (self.round - 1) * times // rounds
 
@@ -158,16 +160,16 @@ class Job:
     file: Path
 
     def result(self) -> Result | None:
-        """Return the results if the simulation has come to its end."""
+        """Return the results, or None if the simulation is incomplete."""
         result = results.read(self.file) if self.file.exists() else None
         return result if result is not None and result.outcome.rounds == self.experiment.run.rounds else None
 
 
 def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) -> list[Job]:
-    """Return the jobs of some experiments.
+    """Return one job per experiment.
 
-    The name of a results file contains a hash of all that determines them: settings, the content of the files that
-    these name, and the device. So an experiment is simulated again when any of it has changed.
+    The name of a results file contains a hash of the settings, the input files and the device, so an experiment is
+    repeated if any of them changes.
     """
     corpora = {token_files.BUILT_IN: token_files.BUILT_IN}
     jobs = []
@@ -187,17 +189,24 @@ def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) 
 
 
 def _content(source: object) -> str:
-    """Return the content of a file; any other setting as text."""
+    """Return the contents of a file, or any other setting as a string."""
     return Path(str(source)).read_text() if os.path.isfile(str(source)) else str(source)
 
 
 def simulate(
     jobs: Sequence[Job], tokens: Path, processes: int, device: torch.device, progress: Callable[[int], None]
 ) -> list[str]:
-    """Simulate jobs in a pool of processes; return a sentence for each that failed.
+    """Run jobs in a process pool. `KeyboardInterrupt` terminates the workers.
 
-    tokens: folder for the tokens of the corpora. progress: called with the number of jobs that are done. On
-    KeyboardInterrupt the processes are ended.
+    Args:
+        jobs: The simulations to run.
+        tokens: Cache folder for tokenized data.
+        processes: Number of workers.
+        device: The device to train on.
+        progress: Called with the number of completed jobs.
+
+    Returns:
+        An error message for each failed job.
     """
     corpora = {(job.experiment.run.data.text, job.experiment.run.tokenizer): job.experiment for job in jobs}
     for experiment in corpora.values():

@@ -26,11 +26,11 @@ from peer.simulation.network_model import allreduce_bytes
 from peer.simulation.virtual_peers import World
 
 Neighbourhood = tuple[int, ...]
-"""The peers over which one of them averages, in rising order, itself included."""
+"""Sorted indices of the peers that a peer averages over, including itself."""
 
 
 class Synchronous:
-    """Rounds that begin and end together.
+    """Runs the rounds of all peers in lockstep.
 
     With GASLoC and DAdam, a slow peer takes as many inner steps as fit into the round after sending its weights. With
     the other methods, all peers take the same number of steps and wait for the slowest.
@@ -149,7 +149,7 @@ def neighbourhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> d
 def average_results(states: Sequence[State], near: Mapping[int, Neighbourhood], of_anchors: bool = False) -> None:
     """Replace each peer's weights by the mean over its neighbourhood, in place.
 
-    of_anchors: average the weights at the beginning of the round instead, and add the peer's own local update.
+    With `of_anchors`, average the weights at the beginning of the round instead, and add the peer's own local update.
     """
     for name in states[0].weights:
         shared = {peer: (states[peer].anchor if of_anchors else states[peer].weights)[name] for peer in near}

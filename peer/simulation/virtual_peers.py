@@ -24,7 +24,7 @@ from peer.lm.trainer import clip_gradients
 from peer.replica.replica import Replica
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Links, Presence
-from peer.statesync.server import copy_shared_tensors, locate_tensor
+from peer.statesync.transfer import pack_state, state_layout, unpack_state
 
 MIN_SHARDS = 16
 """In swarms up to this size, a peer reads the same batches however many others there are."""
@@ -64,16 +64,10 @@ class VirtualPeer:
 
     def serve_state(self) -> tuple[State, int]:
         """Return the state that a joiner downloads from this peer, and its size in bytes."""
-        state, tensors = (
-            State({}, round=self.state.round, init_hash=self.state.init_hash),
-            copy_shared_tensors(self.replica),
-        )
-        for name, tensor in tensors.items():
-            part, key = locate_tensor(state, name)
-            part[key] = tensor
-        size_bytes = sum(tensor.nbytes for tensor in tensors.values())
-        self.sent_bytes += size_bytes
-        return replace(state, weights=state.anchor), size_bytes
+        values = pack_state(self.replica)
+        self.sent_bytes += values.nbytes
+        state = unpack_state(values, state_layout(self.replica))
+        return replace(state, round=self.state.round, init_hash=self.state.init_hash), values.nbytes
 
 
 class World:

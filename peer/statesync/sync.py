@@ -4,7 +4,7 @@
 
     records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
 
-A download has the donor's anchor, outer momentum and the low-rank part of its inner optimizer. AdamW's moments, twice
+A download contains the donor's weights, outer momentum and low-rank inner optimizer state. AdamW's moments, twice
 the size of the model, restart at zero.
 """
 
@@ -22,27 +22,26 @@ from typing import NamedTuple
 
 from peer.core.peer_sampling import is_fresh
 from peer.core.peer_selection import Member, rank_donors
-from peer.core.replacement import RecoveryPolicy, have_different_inits
+from peer.core.replacement import RecoveryPolicy, StateSummary, have_different_inits
 from peer.core.state import State, describe_mismatch, shapes_of
 from peer.core.validation import ValidationMonitor
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
-from peer.monitoring import events as event_types
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Skip, StateDecision
+from peer.monitoring.events import Skip, StateDecision, StateDownload
 from peer.optim.outer import reset_to_anchor
 from peer.replica.state_manager import StateManager
-from peer.statesync.client import Download, PartialDownload, request_summary
-from peer.statesync.server import state_layout
+from peer.statesync.transfer import Download, state_layout
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.units import duration, size
+from peer.wire.peer_pb2 import Message, SummaryRequest
 
 MAX_DONORS = 8
 """Maximum number of peers queried per search."""
 
 SUMMARY_TIMEOUT_S = 15.0
-"""Time for peers to send their current summaries."""
+"""Timeout for peers to send their current summaries."""
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 60.0
 """Delay between searches, which doubles while a donor is still needed."""
@@ -57,12 +56,12 @@ MAX_BUSY_S = 3600.0
 """Time that a peer without trained weights waits for busy donors. Other peers retry while training."""
 
 DOWNLOAD_TIMEOUT_S, MIN_BITS_PER_S = 300.0, 1e6
-"""Deadline of a download: this, plus the time that the state takes at this rate. It doubles whenever it is missed,
+"""Download timeout: this duration plus the transfer time at this rate. It doubles whenever it is missed,
 since this peer's own connection may be the slow one."""
 
 PROGRESS_S = 2.0
 
-_INVALID_STATE = ("checksum", "malformed", "non-finite", "init-hash", "out-of-order", "shapes")
+_INVALID_STATE = ("malformed", "non-finite", "init-hash", "oversized", "shapes")
 
 logger = logging.getLogger(__name__)
 
@@ -91,8 +90,7 @@ class StateSync:
     ) -> None:
         self._members, self._manager, self._home, self._events = members, manager, home, events
         self._replica, self._run, self._suspend_exchanges = manager.replica, manager.replica.run, suspend_exchanges
-        self._layout, self._recovery = state_layout(manager.replica), RecoveryPolicy()
-        self._download: PartialDownload | None = None
+        self._download, self._recovery = Download(self._run, state_layout(manager.replica)), RecoveryPolicy()
         self._generation = self._timeouts = 0
         self._pause_s, self._next_s, self._progress_s, self._download_s = FIRST_PAUSE_S, 0.0, 0.0, 0.0
         self._random = random.Random()  # the global generator belongs to the training script
@@ -147,7 +145,7 @@ class StateSync:
         advice = f"; list the intact checkpoints with: peer checkpoints{self._home.option}"
         raise ConfigError(
             f"training keeps diverging: {why}, and no earlier state has helped. Check the data and the hardware, try "
-            f"float32, or have the learning rate lowered{advice if checkpoint.newest(self._home.path) else ''}"
+            f"float32, or lower the learning rate{advice if checkpoint.newest(self._home.path) else ''}"
         )
 
     def _read_checkpoint(self, name: str, min_generation: int) -> State:
@@ -157,10 +155,7 @@ class StateSync:
                 f"checkpoint '{entry.path}' predates the organizer's rollback; export it, or choose a later one: "
                 f"peer checkpoints{self._home.option}"
             )
-        try:
-            return self._checked_state(checkpoint.read(entry.path, self._run.run_id))
-        except checkpoint.DamagedCheckpoint as error:
-            raise ConfigError(f"checkpoint '{entry.path}' cannot be read ({error}); choose another one") from error
+        return self._checked_state(checkpoint.read(entry.path, self._run.run_id))
 
     def _checked_state(self, loaded: checkpoint.LoadedCheckpoint) -> State:
         """Return a checkpoint's state with a round that is plausible for its age, even after a clock change.
@@ -174,23 +169,23 @@ class StateSync:
             for each in (self._replica.state, loaded.state)
         )
         if mismatch := describe_mismatch(*layouts):
-            raise ConfigError(f"checkpoint '{loaded.path}' is of another model: {mismatch}; use another home")
+            raise ConfigError(f"checkpoint '{loaded.path}' is from another model: {mismatch}; use another home")
         state, age_s = loaded.state, max(0.0, loaded.time - loaded.state.started_s)
         round = min(state.round, self._replica.clock.limits.max_round(age_s))
         if round < state.round:
-            message = "checkpoint '%s' claims round %d, which %s of training cannot explain; using round %d"
+            message = "checkpoint '%s' claims round %d, which is implausible after %s of training; using round %d"
             logger.warning(message, loaded.path, state.round, duration(age_s), round)
         return replace(state, round=round, started_s=min(state.started_s, self._replica.clock.unix_time() - age_s))
 
     async def _restore(self, state: State, source: str, reason: str, why: str) -> None:
-        """Continue from a state of this home."""
+        """Resume from a local state."""
         with self._suspend_exchanges():
             await self._replica.queue.run(lambda _: self._manager.replace_state(state))
         detail = f"continuing from the {source} of round {state.round}: {why}"
         self._events.write(StateDecision(state.round, source, True, reason, detail))
 
     async def _follow_rollback(self) -> None:
-        """Begin to follow a new rollback. The organizer's home has its checkpoint; all other peers need a donor."""
+        """Start applying a new rollback. The organizer's home has its checkpoint; all other peers need a donor."""
         order = self._members.amendment.rollback
         if order is None or order.generation <= max(self._generation, self._replica.state.generation):
             return
@@ -203,7 +198,7 @@ class StateSync:
                     state.generation = order.generation
                     await self._restore(state, "checkpoint", "rollback", "the organizer has rolled the run back")
             except ConfigError as error:
-                logger.warning("the rollback has to be ordered again: %s", error)
+                logger.warning("the rollback must be repeated: %s", error)
         self._generation = order.generation
 
     # ------------------------------------------------------------------ other peers
@@ -238,7 +233,7 @@ class StateSync:
         )
 
     async def catch_up(self) -> bool:
-        """Apply the rule before training; return whether a donor's state was taken."""
+        """Look for a better state before training; return whether a donor's state was adopted."""
         await self._follow_rollback()
         pause_s, end_s = FIRST_PAUSE_S, time.monotonic() + (MAX_BUSY_S if self._manager.view().needs_state else 0.0)
         while (candidate := await self.fetch()) is None and self.busy_donors and time.monotonic() < end_s:
@@ -253,13 +248,13 @@ class StateSync:
             raise ConfigError(f"{self._mismatches[live[0].peer_id]}; build the same model as the other peers")
 
     async def poll(self) -> None:
-        """Apply the rule during training. Sends nothing unless the other peers' records suggest a donor."""
+        """Look for a better state during training. Sends nothing unless the other peers' records suggest a donor."""
         await self._follow_rollback()
         own, live = self._replica.summary, self._members.live
         # Between models with different initial weights, only current summaries show which one is ahead.
         if not (self._choose_donors(live) or any(have_different_inits(own, each.summary) for each in live)):
             self._pause_s = FIRST_PAUSE_S
-            if self._members.live and self._download is not None:
+            if live:
                 self._download.clear()
         elif time.monotonic() >= self._next_s:
             if (candidate := await self.fetch()) is not None:
@@ -269,19 +264,17 @@ class StateSync:
 
     async def fetch(self) -> Candidate | None:
         """Download the most promising state that a donor serves, resuming a partial download; None if there is none."""
-        if self._download is None:
-            self._download = await asyncio.to_thread(PartialDownload.resume, self._home.partial_download)
         self.busy_donors = 0
         members = await self._update_summaries(self._choose_donors(await self._members.refresh()))
         for donor in self._choose_donors(members):
-            if (state := await self._fetch_from(donor, self._download)) is not None:
+            if (state := await self._fetch_from(donor)) is not None:
                 return Candidate(state, donor)
         return None
 
     def _choose_donors(self, members: list[Member]) -> list[Member]:
         """Order the donors: the partial download's donor first, and stale or rejected ones last."""
         rejections = self._manager.find_donors(members, self._download_s / DOWNLOAD_SHARE)
-        begun, now_s = self._download.donor if self._download else "", self._members.now()
+        begun, now_s = self._download.donor, self._members.now()
 
         def order(donor: Member) -> tuple[bool, bool, int]:
             return donor.peer_id != begun, not is_fresh(donor, now_s), rejections[donor.peer_id]
@@ -290,9 +283,9 @@ class StateSync:
         return sorted(rank_donors(donors, self._members.peer_id, self._run.exchange.max_lag), key=order)[:MAX_DONORS]
 
     async def _update_summaries(self, first: list[Member]) -> list[Member]:
-        """Return the live members after asking some, beginning with these, for their current summaries.
+        """Refresh the summaries of several members, starting with the given ones, and return the live members.
 
-        Records are several seconds old and outlive their peers. Members that cannot be reached are left out.
+        Records are several seconds old and outlive their peers. Members that cannot be reached are omitted.
         """
         live, now_s = self._members.live, self._members.now()
         members = list({member.peer_id: member for member in (*first, *self._random.sample(live, len(live)))}.values())
@@ -304,16 +297,20 @@ class StateSync:
         return answers + members[MAX_DONORS:]
 
     async def _request_summaries(self, members: list[Member]) -> list[Member]:
+        request = Message(summary_request=SummaryRequest())
+
         async def ask(member: Member) -> Member | None:
             with suppress(Unreachable, ProtocolError, TimeoutError):
                 async with asyncio.timeout(SUMMARY_TIMEOUT_S):
-                    return member.with_summary(await request_summary(self._members, member))
+                    answer = await self._members.request(member, request, SUMMARY_TIMEOUT_S)
+                if answer is not None and answer.HasField("summary"):
+                    return member.with_summary(StateSummary.from_wire(answer.summary))
             return None
 
         return [member for member in await asyncio.gather(*map(ask, members)) if member is not None]
 
-    async def _fetch_from(self, donor: Member, partial: PartialDownload) -> State | None:
-        download, began_s = Download(self._run, self._layout, partial), time.monotonic()
+    async def _fetch_from(self, donor: Member) -> State | None:
+        download, began_s = self._download, time.monotonic()
         timeout_s = (DOWNLOAD_TIMEOUT_S + 8 * download.size_bytes / MIN_BITS_PER_S) * 2**self._timeouts
         try:
             async with asyncio.timeout(timeout_s):
@@ -335,15 +332,13 @@ class StateSync:
                     logger.warning("cannot train with peer %s: %s", donor.peer_id[:8], error.detail)
                 if error.reason in _INVALID_STATE:
                     self._manager.policy.reject(donor.peer_id, time.monotonic())
-                if partial.donor == donor.peer_id:
-                    partial.clear()
+                if download.donor == donor.peer_id:
+                    download.clear()
             self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
             return None
-        self._download_s, fetched_bytes = time.monotonic() - began_s, download.size_bytes - download.kept_bytes
+        self._download_s = time.monotonic() - began_s
         self._next_s = began_s + self._download_s / DOWNLOAD_SHARE
-        self._events.write(
-            event_types.StateDownload(donor.peer_id, state.round, fetched_bytes, self._download_s, download.kept_bytes)
-        )
+        self._events.write(StateDownload(donor.peer_id, state.round, download.size_bytes, self._download_s))
         return state
 
     def _check_download(self, state: State) -> None:

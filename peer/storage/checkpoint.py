@@ -26,7 +26,6 @@ import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -111,8 +110,12 @@ class LoadedCheckpoint:
         return max(0.0, time.time() - self.time)
 
 
-class DamagedCheckpoint(Exception):
-    """A checkpoint cannot be read; the message is the reason."""
+class DamagedCheckpoint(ConfigError):
+    """A checkpoint cannot be read. `problem` is the message without advice."""
+
+    def __init__(self, path: Path, reason: str) -> None:
+        self.problem = f"checkpoint '{path}' cannot be read ({reason})"
+        super().__init__(f"{self.problem}; choose another one")
 
 
 class NonFiniteState(ValueError):
@@ -134,7 +137,7 @@ def entries(home: Path) -> list[CheckpointEntry]:
 
 
 def unreadable_paths(home: Path) -> list[Path]:
-    """Return the checkpoints that `entries` leaves out because they are damaged or have another format."""
+    """Return the checkpoints that `entries` omits because they are damaged or have another format."""
     return [path for path in checkpoint_paths(home / "checkpoints") if not _entry(path) and path.exists()]
 
 
@@ -149,7 +152,7 @@ def newest(home: Path) -> CheckpointEntry | None:
 
 
 def select(home: Path, name: str) -> CheckpointEntry:
-    """Return the checkpoint that a user has named.
+    """Look up a checkpoint by name.
 
     Args:
         home: The peer's home.
@@ -170,10 +173,7 @@ def select(home: Path, name: str) -> CheckpointEntry:
         return entry
     for path in (home / "checkpoints" / name, Path(os.path.expanduser(name))):
         if os.path.exists(path / ABOUT):
-            try:
-                return _describe_entry(path)
-            except DamagedCheckpoint as damage:
-                raise ConfigError(f"checkpoint '{path}' cannot be read ({damage}); choose another one") from damage
+            return _describe_entry(path)
     choices = ", ".join(key for key, entry in named.items() if entry)
     advice = f"choose one of: {choices}" if choices else "none has been saved there yet"
     raise ConfigError(f"there is no checkpoint '{name}' in home '{home}'; {advice}")
@@ -189,18 +189,18 @@ def describe(path: Path) -> dict[str, Any]:
     try:
         metadata = json.loads((path / ABOUT).read_bytes())
     except OSError as error:
-        raise DamagedCheckpoint(f"{ABOUT}: {error.strerror}") from error
+        raise DamagedCheckpoint(path, f"{ABOUT}: {error.strerror}") from error
     except ValueError as error:
-        raise DamagedCheckpoint(f"{ABOUT} is damaged") from error
+        raise DamagedCheckpoint(path, f"{ABOUT} is damaged") from error
     if not isinstance(metadata, dict) or metadata.pop("check", None) != check(metadata):
-        raise DamagedCheckpoint(f"{ABOUT} is damaged")
+        raise DamagedCheckpoint(path, f"{ABOUT} is damaged")
     if metadata["format"] > FORMAT:
         raise ConfigError(
             f"checkpoint '{path}' has format {metadata['format']}, and this peerloom reads format {FORMAT}; "
-            "install a newer peerloom, or give another folder with --home"
+            "install a newer peerloom, or choose another folder with --home"
         )
     if metadata["format"] < FORMAT:
-        raise DamagedCheckpoint(f"format {metadata['format']} is no longer supported")
+        raise DamagedCheckpoint(path, f"format {metadata['format']} is no longer supported")
     return metadata
 
 
@@ -220,7 +220,7 @@ def _is_copy(entry: CheckpointEntry | None) -> bool:
 def _entry(path: Path) -> CheckpointEntry | None:
     try:
         return _describe_entry(path)
-    except (DamagedCheckpoint, ConfigError):
+    except ConfigError:
         return None
 
 
@@ -248,11 +248,11 @@ def _verify(file: Path, metadata: dict[str, Any], checksum: bool = True) -> int:
     try:
         size_bytes = file.stat().st_size
         if size_bytes != expected["size_bytes"]:
-            raise DamagedCheckpoint(f"{file.name} has {size_bytes} bytes of {expected['size_bytes']}")
+            raise DamagedCheckpoint(file.parent, f"{file.name} has {size_bytes} bytes of {expected['size_bytes']}")
         if checksum and _file_digest(file) != expected["sha256"]:
-            raise DamagedCheckpoint(f"{file.name}: checksum mismatch")
+            raise DamagedCheckpoint(file.parent, f"{file.name}: checksum mismatch")
     except OSError as error:
-        raise DamagedCheckpoint(f"{file.name}: {error.strerror}") from error
+        raise DamagedCheckpoint(file.parent, f"{file.name}: {error.strerror}") from error
     return size_bytes
 
 
@@ -281,7 +281,7 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
                 other_run = owner
                 warnings.append(f"checkpoint '{path}' belongs to run {owner} and is skipped")
             except DamagedCheckpoint as damage:
-                warnings.append(f"checkpoint '{path}' cannot be read ({damage}) and is skipped")
+                warnings.append(f"{damage.problem} and is skipped")
         if other_run:
             raise ConfigError(
                 f"home '{home}' belongs to run {other_run}, not to run {run_id}; select a separate folder with --home"
@@ -334,7 +334,7 @@ def _read_tensors(file: Path, metadata: dict[str, Any], parts: Collection[str], 
                 if part in parts:  # copies instead of views of the file
                     setattr(state, part, _decode_tree(tree, lambda key: tensors.get_tensor(key).clone()))
     except (OSError, SafetensorError) as error:
-        raise DamagedCheckpoint(f"{file.name}: {error}") from error
+        raise DamagedCheckpoint(file.parent, f"{file.name}: {error}") from error
 
 
 # ---------------------------------------------------------------- writing
@@ -462,11 +462,8 @@ def _write_tensors(path: Path, parts: dict[str, Any], tensors: Tensors) -> dict[
     }
     with files.system_errors(path):
         save_file(tensors | shared, path)  # safetensors refuses tensors that share memory
-    with ThreadPoolExecutor(1) as executor:  # hashing takes about as long as flushing
-        flushed = executor.submit(_fsync, path)
-        digest = _file_digest(path)
-        flushed.result()
-    return {"size_bytes": path.stat().st_size, "sha256": digest, "parts": parts}
+    _fsync(path)
+    return {"size_bytes": path.stat().st_size, "sha256": _file_digest(path), "parts": parts}
 
 
 def _encode(state: State, parts: Sequence[str]) -> tuple[dict[str, Any], Tensors]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import fcntl
 import json
-import logging
 import os
 import shlex
 import tempfile
@@ -66,7 +65,6 @@ class Home:
         self.path = files.expand_user(path)
         self.identity_key = self.path / "identity.key"
         self.checkpoints = self.path / "checkpoints"
-        self.partial_download = self.path / "partial-download"
         self.events = self.path / "events.jsonl"
         self.config = self.path / "config.toml"
         self.settings = self.path / "settings.json"
@@ -123,24 +121,15 @@ class Home:
 
     def create(self) -> None:
         """Create the folder, accessible only to its owner; raises `ConfigError` if it cannot be written."""
-        try:
-            self.path.parent.mkdir(parents=True, exist_ok=True)
-            self.path.mkdir(mode=0o700, exist_ok=True)
-            with tempfile.TemporaryFile(dir=self.path):
-                pass
-        except (FileExistsError, NotADirectoryError) as error:
-            path = error.filename or self.path  # which may be a file above it
-            raise ConfigError(
-                f"'{path}' is not a folder, but home '{self.path}' needs one; give another with --home"
-            ) from error
-        except OSError as error:
-            raise self.unusable(error) from error
+        with self.checked_access():
+            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            tempfile.TemporaryFile(dir=self.path).close()
 
     def check_trained(self, advice: str = "") -> None:
         """Raise `ConfigError`, with `advice` appended, unless a peer has trained in this home."""
-        if not os.path.exists(self.manifest):  # not exists() of Path, which raises for a folder that may not be entered
+        if not os.path.exists(self.manifest):  # Path.exists raises if the folder is inaccessible
             raise ConfigError(
-                f"no peer has trained in home '{self.path}' yet; start one with: peer join, or name its folder with "
+                f"no peer has trained in home '{self.path}' yet; start one with: peer join, or select a home with "
                 f"--home{advice}"
             )
 
@@ -154,19 +143,18 @@ class Home:
             yield
             return
         self.create()
-        try:
+        with self.checked_access():
             file = os.open(self.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except OSError as error:
-            raise self.unusable(error) from error
         _held_locks.add(file)
         try:
-            try:
-                self._acquire(file)
+            with self.checked_access(), open(file, "rb", closefd=False) as opened:
+                try:
+                    files.lock_file(opened, LOCK_RETRY_S)
+                except ConfigError:
+                    raise self.in_use(self.holder()) from None
                 holder = {"pid": os.getpid(), "started": time.time(), "run_id": run_id, "peer_id": peer_id}
                 os.ftruncate(file, 0)
                 os.pwrite(file, json.dumps(holder).encode() + b"\n", 0)
-            except OSError as error:
-                raise self.unusable(error) from error
             self._lock = os.fstat(file)
             yield
         finally:
@@ -176,17 +164,6 @@ class Home:
                 with suppress(OSError):  # a file system without locks
                     fcntl.flock(file, fcntl.LOCK_UN)
                 os.close(file)
-
-    def _acquire(self, file: int) -> None:
-        deadline = time.monotonic() + LOCK_RETRY_S
-        while True:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                return
-            except BlockingIOError:
-                if time.monotonic() > deadline:
-                    raise self.in_use(_parse(os.pread(file, 65536, 0), live=True)) from None
-            time.sleep(0.01)
 
     @property
     def lost(self) -> bool:
@@ -202,28 +179,19 @@ class Home:
 
     def holder(self) -> Holder | None:
         """Return the current or most recent holder of the lock, or None."""
-        try:
-            file = os.open(self.lock_file, os.O_RDONLY | os.O_CLOEXEC)
-        except (FileNotFoundError, NotADirectoryError):
-            return None
-        except OSError as error:
-            raise self.unusable(error) from error
-        try:
+        missing_or_empty = suppress(FileNotFoundError, NotADirectoryError, ValueError, TypeError)
+        with self.checked_access(), missing_or_empty, self.lock_file.open("rb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                live = False
             except BlockingIOError:
-                live = True
-            return _parse(os.pread(file, 65536, 0), live)
-        finally:
-            os.close(file)
+                return Holder(**json.load(file), live=True)
+            return Holder(**json.load(file), live=False)
+        return None
 
     def write_address(self, address: str) -> None:
         """Write the address of a bootstrap node to a file, for scripts; raises `ConfigError`."""
-        try:
+        with self.checked_access():
             files.write_atomically(self.address, f"{address}\n".encode())
-        except OSError as error:
-            raise self.unusable(error) from error
 
     def read_address(self) -> str:
         """Return the address that a bootstrap node has written; "" if none has."""
@@ -243,16 +211,20 @@ class Home:
     def removed(self) -> ConfigError:
         """Return the error for a home that was removed or moved under a running daemon."""
         return ConfigError(
-            f"home '{self.path}' was removed or moved while this peer ran, so it ends without saving; stop a peer "
-            "before you do that, and give the new folder with --home"
+            f"home '{self.path}' was removed or moved while this peer ran, so it exits without saving; stop a peer "
+            "before you do that, and pass the new folder with --home"
         )
 
-    def unusable(self, error: OSError) -> ConfigError:
-        """Return the error for a home that cannot be read or written."""
-        reason, advice = error.strerror, "make it writable"
-        if error.errno in files.FULL:
-            reason, advice = "the disk is full", "free some space there"
-        return ConfigError(f"home '{self.path}' cannot be used ({reason}); {advice}, or give another with --home")
+    @contextmanager
+    def checked_access(self) -> Iterator[None]:
+        """Convert an OSError in the block to a `ConfigError` that says how to make this home usable."""
+        try:
+            yield
+        except (FileExistsError, NotADirectoryError) as error:
+            raise ConfigError(f"home '{self.path}' is not a folder; choose another with --home") from error
+        except OSError as error:
+            why = files.disk_error_advice(error, self.path)
+            raise ConfigError(f"home '{self.path}' cannot be used: {why}, or choose another with --home") from error
 
     @property
     def paused_s(self) -> float | None:
@@ -264,108 +236,42 @@ class Home:
 
     def pause(self) -> None:
         """Set the pause flag, which also holds for daemons that start later."""
-        try:
+        with self.checked_access():
             self.pause_file.touch(0o600)
-        except OSError as error:
-            raise self.unusable(error) from error
 
     def resume(self) -> bool:
         """Clear the pause flag; return whether it was set."""
-        try:
-            os.unlink(self.pause_file)
-        except (FileNotFoundError, NotADirectoryError):
-            return False
-        except OSError as error:
-            raise self.unusable(error) from error
-        return True
-
-
-def _parse(text: bytes, live: bool) -> Holder | None:
-    """Parse the content of a lock file; None if it has none yet."""
-    try:
-        content = json.loads(text)
-        return Holder(
-            pid=int(content["pid"]),
-            started=float(content["started"]),
-            run_id=str(content["run_id"]),
-            peer_id=str(content["peer_id"]),
-            live=live,
-        )
-    except (ValueError, KeyError, TypeError):
-        return None
+        with self.checked_access(), suppress(FileNotFoundError, NotADirectoryError):
+            self.pause_file.unlink()
+            return True
+        return False
 
 
 # ---------------------------------------------------------------- monthly traffic
 
-logger = logging.getLogger(__name__)
-
 
 class MonthlyTraffic:
-    """Byte counter of one home; only the daemon that holds the home's lock may create one.
-
-    If the file is damaged or cannot be written, a warning is logged and counting continues in memory.
-    """
+    """Byte counter of one home. It starts at 0 if its file is missing or damaged."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
-        self._counted = self._saved = self._load()  # month and bytes
-        self._writable = True
-        self._flushing = Lock()
+        self._path, self._flushing = path, Lock()
+        self._counted = self._saved = "", 0  # month and bytes
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            content = json.loads(path.read_bytes())
+            self._counted = self._saved = str(content["month"]), int(content["bytes"])
 
     def add(self, size_bytes: int, today: date) -> None:
         """Count bytes that were sent or received."""
-        if size_bytes:
-            self._counted = _month(today), self.used_bytes(today) + size_bytes
+        self._counted = f"{today:%Y-%m}", self.used_bytes(today) + size_bytes
 
     def used_bytes(self, today: date) -> int:
         """Return the number of bytes transferred this month."""
         month, used_bytes = self._counted
-        return used_bytes if month == _month(today) else 0
-
-    def left_bytes(self, limit_bytes: int, today: date) -> int:
-        """Return the remaining bytes of this month's quota, or 0 if it is exhausted."""
-        return max(0, limit_bytes - self.used_bytes(today))
+        return used_bytes if month == f"{today:%Y-%m}" else 0
 
     def flush(self) -> None:
-        """Write the file if the count has changed. A killed process loses what was counted since the last flush."""
-        with self._flushing:
-            if (counted := self._counted) == self._saved:
-                return
-            text = json.dumps(dict(zip(("month", "bytes"), counted, strict=True)))
-            try:
-                files.write_atomically(self._path, f"{text}\n".encode())
-            except OSError as error:
-                if self._writable:
-                    logger.info(
-                        f"cannot write '{self._path}' ({error.strerror}); the month's bytes are counted in memory"
-                    )
-                self._writable = False
-                return
-            self._saved, self._writable = counted, True
-
-    def _load(self) -> tuple[str, int]:
-        try:
-            content = json.loads(self._path.read_bytes())
-            return str(content["month"]), int(content["bytes"])
-        except FileNotFoundError:
-            return "", 0
-        except OSError as error:
-            raise ConfigError(
-                f"cannot read '{self._path}' ({error.strerror}); make it readable, or remove it"
-            ) from error
-        except (ValueError, LookupError, TypeError, RecursionError):
-            logger.info(f"'{self._path}' is damaged, so this month's bytes are counted from 0 again")
-            return "", 0
-
-
-def read_used_bytes(path: Path, today: date) -> int:
-    """Return this month's byte count from a traffic file; 0 if it is missing or damaged."""
-    try:
-        content = json.loads(path.read_bytes())
-        return int(content["bytes"]) if content["month"] == _month(today) else 0
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
-        return 0
-
-
-def _month(today: date) -> str:
-    return f"{today:%Y-%m}"
+        """Write the file if the count has changed. Requires the home's lock; disk errors are ignored."""
+        with self._flushing, suppress(OSError):
+            if (counted := self._counted) != self._saved:
+                files.write_atomically(self._path, json.dumps({"month": counted[0], "bytes": counted[1]}).encode())
+                self._saved = counted

@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from peer.errors import Refusal
 from peer.net.base import cancel_tasks
@@ -33,27 +33,16 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
-class GpuWatch(Protocol):
-    """Finds other programs on a GPU; `peer.system.gpu_usage.GpuUsage` is one."""
-
-    def other_process(self, now_s: float) -> int | None:
-        """Return the id of another process that computes on the GPU at now_s (Unix time), or None."""
-
-
 class Availability:
-    """The user's availability rules for one peer, checked about once per second."""
+    """The user's availability rules for one peer, checked about once per second. Set `gpu` to yield the GPU."""
 
     def __init__(self, config: SwarmConfig, home: Home, traffic: MonthlyTraffic) -> None:
         self._config, self._home, self._traffic = config, home, traffic
-        self._gpu: GpuYieldPolicy | None = None
-
-    def yield_gpu(self, watch: GpuWatch | None) -> None:
-        """Also pause while another program uses the GPU; None disables this."""
-        self._gpu = None if watch is None else GpuYieldPolicy(watch)
+        self.gpu: GpuYieldPolicy | None = None
 
     def check(self, now: datetime) -> Refusal | None:
-        """Return why the peer may not train at `now`, a timezone-aware local time; None if it may."""
-        gpu_in_use = None if self._gpu is None else self._gpu.check(now.timestamp())
+        """Return a refusal if training is not allowed at `now` (timezone-aware local time), otherwise None."""
+        gpu_in_use = None if self.gpu is None else self.gpu.check(now.timestamp())
         return self._paused() or self._hours(now) or self._quota_used_up(now) or gpu_in_use
 
     def _paused(self) -> Refusal | None:
@@ -67,12 +56,12 @@ class Availability:
         hours, minute = self._config.hours, 60 * now.hour + now.minute
         if hours is None or hours.open_at(minute):
             return None
-        opens = clock((minute + (hours.minutes_to_change(minute) or 0)) % DAY_MINUTES)
+        opens = clock(min((start for start, _ in hours.windows), key=lambda start: (start - minute) % DAY_MINUTES))
         return Refusal("hours", f"outside the hours {hours}; training resumes at {opens}")
 
     def _quota_used_up(self, now: datetime) -> Refusal | None:
         limit_bytes, today = self._config.quota, now.date()
-        if limit_bytes is None or self._traffic.left_bytes(limit_bytes, today):
+        if limit_bytes is None or self._traffic.used_bytes(today) < limit_bytes:
             return None
         next_month = (today.replace(day=1) + timedelta(days=31)).replace(day=1)
         return Refusal(
@@ -85,14 +74,14 @@ class Availability:
 class GpuYieldPolicy:
     """Pauses training while another program keeps using the GPU, until it has been idle for `IDLE_S`."""
 
-    def __init__(self, watch: GpuWatch) -> None:
+    def __init__(self, watch: gpu_usage.GpuUsage) -> None:
         self._watch = watch
         self._checks = 0
         self._busy_s = 0.0
         self._program: str | None = None
 
     def check(self, now_s: float) -> Refusal | None:
-        """Return why the peer has to wait at now_s (Unix time); None if it need not."""
+        """Return a refusal if the GPU is considered busy at `now_s` (Unix time), otherwise None."""
         other = self._watch.other_process(now_s)
         if other is not None:
             self._checks, self._busy_s = self._checks + 1, now_s
@@ -100,7 +89,7 @@ class GpuYieldPolicy:
                 self._program = gpu_usage.process_name(other)
         else:
             self._checks = 0
-            if not 0.0 <= now_s - self._busy_s < IDLE_S:  # also when the clock was put back
+            if not 0.0 <= now_s - self._busy_s < IDLE_S:  # also when the clock was set back
                 self._program = None
         if self._program is None:
             return None
@@ -140,7 +129,7 @@ class Gate:
         return self.refusal
 
     async def wait(self) -> bool:
-        """Return True once the peer may take part; False if it is asked to stop before."""
+        """Wait until the peer is available. Return False if it is stopped first."""
         reported: Refusal | None = None
         while not self.stopping.is_set():
             if (refusal := self.update()) is None:

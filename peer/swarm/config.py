@@ -33,16 +33,17 @@ class SwarmConfig:
         link: A join link, whose addresses are added to `bootstrap`.
         bootstrap: Multiaddrs of DHT nodes through which to find the other peers.
         rounds: Leave after this many rounds, even if the run is longer.
+        peers: Overrides `Run.peers`. Once one peer trains, the others stop waiting, too.
         port: TCP port; the next one is used, too. 0 picks free ones.
         announce: HOST or HOST:PORT that other peers connect to. Detected by default.
-        listen: IP address of this machine to listen on. By default all of them.
+        listen: IP address of this machine to listen on. Defaults to all interfaces.
         port_mapping: Ask the router to forward a port (UPnP) if other peers cannot connect.
         lan: Find peers of the same run on the local network.
         max_upload: Upload limit in bit/s.
         max_download: Download limit in bit/s.
         quota: Traffic limit in bytes per month, in both directions together.
         max_disk: Disk budget of the checkpoints in bytes. By default relative to the model's size.
-        hours: When to take part, by the local clock.
+        hours: Hours during which to train, in local time.
         share: Share of the measured bandwidth that exchanges may use.
         guard: Check every delta on the validation set, not only suspicious ones.
         relay: Relay for peers that cannot be dialled.
@@ -57,6 +58,7 @@ class SwarmConfig:
     link: Annotated[JoinLink, BeforeValidator(toml.from_text(JoinLink.parse))] | None = None
     bootstrap: tuple[Annotated[str, BeforeValidator(toml.from_text(parse_bootstrap))], ...] = ()
     rounds: Annotated[int, Field(ge=1)] | None = None
+    peers: Annotated[int, Field(ge=1, le=1000)] | None = None
     port: Annotated[int, Field(ge=0, lt=MAX_PORT)] = 0
     announce: str | None = None
     listen: str | None = None
@@ -95,7 +97,12 @@ class SwarmConfig:
         from peer.net.network import Endpoint  # slow to import
 
         return Endpoint(
-            self.bootstrap, self.port, self.announce, lan=self.lan, listen=self.listen, port_mapping=self.port_mapping
+            self.bootstrap,
+            port=self.port,
+            announce=self.announce,
+            lan=self.lan,
+            listen=self.listen,
+            port_mapping=self.port_mapping,
         )
 
     @cached_property
@@ -115,7 +122,7 @@ _WINDOW = re.compile(r"([01]?\d|2[0-4]):([0-5]\d)\s*-\s*([01]?\d|2[0-4]):([0-5]\
 
 @dataclass(frozen=True)
 class DailyHours:
-    """Time windows of every day: start (included) and end (excluded), in minutes after midnight.
+    """Daily time windows: start (inclusive) and end (exclusive), in minutes after midnight.
 
     A window whose end is before its start continues past midnight.
     """
@@ -133,12 +140,6 @@ class DailyHours:
     def open_at(self, minute: int) -> bool:
         """Return whether a minute of the day is in a window."""
         return any((minute - start) % DAY_MINUTES < (end - start) % DAY_MINUTES for start, end in self.windows)
-
-    def minutes_to_change(self, minute: int) -> int | None:
-        """Return the minutes until a window opens or closes; None if that never happens."""
-        edges = {(edge - minute) % DAY_MINUTES for window in self.windows for edge in window}
-        changes = [wait for wait in edges if self.open_at((minute + wait) % DAY_MINUTES) != self.open_at(minute)]
-        return min(changes, default=None)
 
 
 def clock(minute: int) -> str:

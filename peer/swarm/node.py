@@ -32,37 +32,36 @@ from peer.errors import ConfigError, PeerError, Refusal
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Amended, Pause, ReachabilityChange, Resume, Round, Start, Stop, TaskInfo
+from peer.monitoring.events import Alarm, Amended, Pause, ReachabilityChange, Resume, Round, Start, Stop, TaskInfo
 from peer.net.addresses import JoinLink, location_of
-from peer.net.base import IncomingStream, Network, Reachability, cancel_tasks
+from peer.net.base import IncomingStream, Network, Reachability, cancel_tasks, wait_for_event
 from peer.net.dht_time import clock_warning
+from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import Replica
 from peer.replica.state_manager import StateManager
 from peer.replica.validator import GUARD_BATCHES, LossGuard, Validator
 from peer.run import Run
 from peer.statesync.run_config import RunConfigServer
-from peer.statesync.server import StateServer
 from peer.statesync.sync import StateSync
+from peer.statesync.transfer import StateServer
 from peer.storage import checkpoint
 from peer.storage.home import Home, MonthlyTraffic
-from peer.swarm.availability import Availability, Gate, run_until
+from peer.swarm.availability import Availability, Gate, GpuYieldPolicy, run_until
 from peer.swarm.config import SwarmConfig
-from peer.swarm.request_server import ANSWER_TIMEOUT_S, RequestServer
+from peer.swarm.request_server import RequestServer
 from peer.system import gpu_usage
 from peer.system.cpu import release_freed_memory
-from peer.units import duration
+from peer.system.progress import activity
+from peer.units import counted
 
 TICK_S, POLL_S = 1.0, 0.02
-FLUSH_S = 10.0
-BOOTSTRAP_TRIES, BOOTSTRAP_PAUSE_S = 10, 3.0
-"""Attempts to reach a bootstrap before a new peer trains alone; that work is lost when it finds the swarm later."""
+FLUSH_S, MAX_STRAGGLER_S = 10.0, 300.0
+BOOTSTRAP_TIMEOUT_S = 30.0
+"""Time to reach a bootstrap before a new peer trains alone; that work is lost when it finds the swarm later."""
 
 EXCHANGE_GRACE_S = 1.5
 TASK_GRACE_S = 1.0
-WITHDRAW_TIMEOUT_S = 4.0
-SLOW_SAVE_S = 5.0
-"""If the last checkpoint took longer than this, the user is told how long the final one may take."""
 
 logger = logging.getLogger(__name__)
 
@@ -108,14 +107,16 @@ class Node:
         if config.guard and validator.eval_fn is None:
             raise ConfigError("guard needs a validation loss; pass eval_fn to peer.Optimizer")
         self.replica, self._has_replica = validator.replica, True
-        self.replica.guard = LossGuard(
-            lambda: validator.batch_losses(GUARD_BATCHES) if validator.dataset else [], config.guard
-        )
+        if config.guard or not run.exchange.non_iid:
+            self.replica.guard = LossGuard(
+                lambda: validator.batch_losses(GUARD_BATCHES) if validator.dataset else [], config.guard
+            )
         validator.default_dataset = self.members.peer_id
         validator.epoch = lambda: self._info.epoch(self.replica.state.tokens)
-        if config.yield_gpu:
-            self._availability.yield_gpu(gpu_usage.open_gpu(str(self.replica.device)))
-        self.checkpoints = Checkpointer(home.path, run.run_id, events, config.max_disk, lost=lambda: home.lost)
+        if config.yield_gpu and (gpu := gpu_usage.open_gpu(str(self.replica.device))):
+            self._availability.gpu = GpuYieldPolicy(gpu)
+        max_bytes = config.max_disk or run.disk_budget(sum(each.nbytes for each in self.replica.state.weights.values()))
+        self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lost)
         self.manager = StateManager(validator, self.checkpoints, capture)
         self.averager = Averager(config.bandwidth, self.members, self.replica, events)
         self.state_server = StateServer(self.replica, self.members)
@@ -202,7 +203,7 @@ class Node:
 
     @property
     def link(self) -> JoinLink:
-        """The link for other peers: through the bootstrap that this peer used, and through this peer."""
+        """The join link, with the addresses of this peer and of its bootstrap node."""
         return JoinLink.to(
             self.run.run_id, self.run.organizer, (*self._config.bootstrap[:1], *self._network.bootstraps[:1])
         )
@@ -210,7 +211,12 @@ class Node:
     def _may_train(self) -> bool:
         replica = self.replica
         has_rounds_left = replica.clock.round < min(replica.clock.rounds, self._last_round)
-        return self._is_training and has_rounds_left and replica.weights_status != "missing" and not replica.is_final
+        is_ready = replica.weights_status != "missing" and not (replica.is_final or self._awaited_peers())
+        return self._is_training and has_rounds_left and is_ready
+
+    def _awaited_peers(self) -> int:
+        has_begun = self.replica.state.tokens or any(each.summary.tokens for each in self.members.live)
+        return 0 if has_begun else max(0, (self._config.peers or self.run.peers or 1) - 1 - self.members.count)
 
     def _call_soon(self, function: Callable[[], None]) -> None:
         with suppress(RuntimeError):  # the loop has ended
@@ -247,28 +253,24 @@ class Node:
         saved = checkpoint.newest(self._home.path)
         self._opened.set()
         may_continue = run.organizer or config.serve or config.checkpoint
-        if (
-            saved
-            and saved.run_id == run.run_id
-            and run.is_over(self.members.amendment, saved.round, saved.tokens)
-            and not may_continue
-        ):
+        may_be_over = saved is not None and saved.run_id == run.run_id and not may_continue
+        if saved and may_be_over and run.is_over(self.members.amendment, saved.round, saved.tokens):
             self.is_run_over = True
             if await run_until(self.stopping, self._attached.wait()):
                 await self.sync.load_checkpoint()
-            return Stop(saved.round, "finished", f"all {saved.round} rounds were done before")
+            return Stop(saved.round, "finished", f"all {saved.round} rounds were already completed")
         if not await run_until(self.stopping, self._connect()) or (how := await self._start()) is None:
             return too_early
         if how == "over":
             self.is_run_over, rounds = True, self.replica.clock.expected_rounds or self.members.expected_rounds
-            return Stop(rounds, "finished", f"all {rounds} rounds were done before")
+            return Stop(rounds, "finished", f"all {rounds} rounds were already completed")
         if config.rounds:
             self._last_round = self._round + config.rounds
         self.events.write(self._start_event(how))
         return None
 
     async def _train(self) -> Stop:
-        """Run one active period after another."""
+        """Run active periods in a loop."""
         clock, serve = self.replica.clock, self._config.serve
         while True:
             await self._take_part()
@@ -293,12 +295,8 @@ class Node:
 
     async def _serve(self, stream: IncomingStream) -> None:
         """Serve an incoming stream, provided that the model is loaded before the caller times out."""
-        try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                await self._attached.wait()
-        except TimeoutError:
-            return
-        await self._server.serve(stream)
+        if await wait_for_event(self._attached, FIRST_MESSAGE_TIMEOUT_S):
+            await self._server.serve(stream)
 
     async def _start(self) -> str | None:
         """Join the swarm and find the state to start from, as `_find_state`; None if the peer is asked to stop."""
@@ -322,7 +320,7 @@ class Node:
         return how
 
     async def _find_state(self, resumed: bool) -> str:
-        """Return where the first state comes from, as `events.Start.how`; "over" if there is nothing left to do."""
+        """Return the source of the initial state, as in `events.Start.how`, or "over" if the run has ended."""
         replica, sync = self.replica, self.sync
         if resumed and not replica.check_finite():
             await sync.recover()
@@ -341,14 +339,14 @@ class Node:
         )
 
     async def _follow_amendment(self) -> None:
-        """Ask for a last-minute extension or rollback before leaving a run that is over."""
+        """Check for a late extension or rollback before leaving a run that is over."""
         await self.members.refresh_amendment()
         self._apply_amendment()
         if not self.sync.has_finished:
             await self.sync.catch_up()
 
     def _apply_amendment(self) -> None:
-        """Follow the newest amendment, and log it if it changes anything."""
+        """Apply the newest amendment, and log it if it changes anything."""
         clock, amendment = self.replica.clock, self.members.amendment
         previous, clock.amendment = clock.amendment, amendment
         if replace(previous, version=amendment.version) != amendment:
@@ -358,18 +356,15 @@ class Node:
 
     async def _reach_bootstrap(self) -> bool:
         """Wait briefly for a bootstrap node to respond."""
-        for attempt in range(BOOTSTRAP_TRIES):
-            if not self._network.is_isolated:
-                break
-            if not attempt:
-                logger.info(
-                    "No bootstrap could be reached; trying again for %.0f s", BOOTSTRAP_TRIES * BOOTSTRAP_PAUSE_S
-                )
-            await asyncio.sleep(BOOTSTRAP_PAUSE_S)
+        end_s = time.monotonic() + BOOTSTRAP_TIMEOUT_S
+        if self._network.is_isolated:
+            logger.info("No bootstrap could be reached; trying again for %.0f s", BOOTSTRAP_TIMEOUT_S)
+        while self._network.is_isolated and time.monotonic() < end_s:  # noqa: ASYNC110
+            await asyncio.sleep(TICK_S)
         return True
 
     def _log_link(self) -> None:
-        """Tell the user how others join, unless the link that this peer was given works for them, too."""
+        """Log the join command, unless other peers can reuse the link that this peer joined with."""
         if self._config.link is None or self._network.is_isolated:
             why = "Peers" if self._config.bootstrap else "No bootstrap was given; peers"
             if self._config.bootstrap and self._network.is_isolated:
@@ -396,7 +391,7 @@ class Node:
             await self.averager.close(EXCHANGE_GRACE_S)
             await cancel_tasks(tasks, TASK_GRACE_S)
             replica.is_active = False
-        await asyncio.gather(replica.queue.run(lambda _: self._save_and_release()), self._withdraw())
+        await asyncio.gather(replica.queue.run(lambda _: self._save_and_release()), self.members.withdraw())
         for task in tasks:
             if task.done() and not task.cancelled():
                 task.result()  # raises the error that ended it
@@ -410,6 +405,8 @@ class Node:
                 await self._end_run()
             elif clock.round >= self._last_round:
                 return
+            elif missing := self._awaited_peers():
+                await self._wait_for_peers(missing)
             elif not clock.run_is_over:
                 has_trained = True
                 await asyncio.sleep(5 * POLL_S)
@@ -419,16 +416,40 @@ class Node:
             else:
                 return
 
+    async def _wait_for_peers(self, missing: int) -> None:
+        """Return when the number of missing peers has changed."""
+        detail = f"waiting for {counted(missing, 'more peer')}; to begin now, restart with --peers 1"
+        self.events.write(Alarm("waiting", True, detail))
+        exchanges = 0
+        with activity(detail):
+            while self._awaited_peers() == missing:
+                await asyncio.sleep(POLL_S)
+                if exchanges < self.averager.counts.exchanges:  # possibly with the last joiner, which is training now
+                    exchanges = self.averager.counts.exchanges
+                    await self.members.refresh()
+        if not self._awaited_peers():
+            self.events.write(Alarm("waiting", False, "training begins"))
+
     async def _end_run(self) -> None:
         """Average for the duration of one more round, which removes most of the divergence, and validate."""
         replica, clock = self.replica, self.replica.clock
         if self.run.exchange.per_round and self.members.live:
+            logger.info("all rounds are done; running the final averaging")
+            await self._wait_for_stragglers()
             await replica.queue.run(lambda _: clock.begin_round())
-            logger.info("all rounds are done; averaging a last few times")
             while clock.run_is_over and clock.fraction < 1.0:  # noqa: ASYNC110  another thread changes the clock
                 await asyncio.sleep(POLL_S)
         if await replica.queue.run(lambda _: replica.check_finite()):
             await replica.queue.run(lambda cancelled: self.manager.validate(cancelled=cancelled))
+
+    async def _wait_for_stragglers(self) -> None:
+        """Wait up to `max_lag` rounds for peers that still train, which would otherwise end with a different model."""
+        clock = self.replica.clock
+        end_s = time.monotonic() + min(MAX_STRAGGLER_S, self.run.exchange.max_lag * clock.round_s)
+        while clock.run_is_over and time.monotonic() < end_s:
+            if not any(each.claims.tokens_per_s for each in await self.members.refresh()):
+                return
+            await asyncio.sleep(clock.round_s / 4)
 
     async def _serve_final_model(self) -> None:
         """Serve the saved weights until the run is extended or rolled back."""
@@ -436,14 +457,13 @@ class Node:
         logger.info("the run is over; serving its model to other peers until Ctrl-C")
         await replica.queue.run(lambda _: replica.finalize())
         await replica.queue.run(lambda _: self.manager.save())
-        while replica.clock.run_is_over:  # noqa: ASYNC110
-            await asyncio.sleep(5 * POLL_S)
+        with activity(""):
+            while replica.clock.run_is_over:  # noqa: ASYNC110
+                await asyncio.sleep(5 * POLL_S)
         replica.is_final = False
 
     def _save_and_release(self) -> None:
         self.replica.is_final = False
-        if self.checkpoints.took_s > SLOW_SAVE_S:
-            logger.info("saving, which took %s the last time", duration(self.checkpoints.took_s))
         if not self.manager.save():
             logger.warning("left without saving: all training since the last checkpoint is lost when this peer ends")
         if self.replica.device.type == "cuda":
@@ -463,11 +483,6 @@ class Node:
                     self.replica.state.shard = free
             if not self.replica.clock.is_stalled:  # the download would be outdated before the loop gets to it
                 await self.sync.poll()
-
-    async def _withdraw(self) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(WITHDRAW_TIMEOUT_S):
-                await self.members.withdraw()
 
     def _free_shard(self) -> int:
         """Return a shard of the data that no other peer reads, if there is one."""
@@ -513,7 +528,7 @@ class Node:
         self.events.write(ReachabilityChange(found.route, found.detail, addresses))
 
     def _check_available(self) -> Refusal | None:
-        """Return why the owner or the run's organizer does not let this peer take part now."""
+        """Return a refusal if the user's settings or the access list currently exclude this peer."""
         members, refusal = self.members, self._availability.check(datetime.now().astimezone())
         return refusal or (members.check_access(members.peer_id) if members.amendments.refreshed else None)
 
@@ -522,11 +537,11 @@ class Node:
         if self.replica.is_active:
             return None
         if self._gate.refusal is not None:
-            return Refusal(self._gate.refusal.reason, "this peer has left the swarm for a while; ask another peer")
-        return Refusal("starting", "this peer is not ready yet; ask another peer")
+            return Refusal(self._gate.refusal.reason, "this peer has left the swarm temporarily; try another peer")
+        return Refusal("starting", "this peer is not ready yet; try another peer")
 
     async def _pause(self) -> bool:
-        """Wait until this peer may take part again, and catch up; False if it is asked to stop meanwhile."""
+        """Wait until this peer is available again, and catch up. Return False if it is stopped first."""
         began_s = time.monotonic()
         if await self._gate.run(self.sync.catch_up) is None:
             return False

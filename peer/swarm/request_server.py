@@ -9,14 +9,12 @@ from contextlib import suppress
 from peer.averaging.averager import Averager
 from peer.errors import Refusal, Unreachable
 from peer.membership.member_list import MemberList
-from peer.net.base import IncomingStream
+from peer.net.base import IncomingStream, refuse
 from peer.net.limits import ConnectionLimiter
 from peer.run import RESTRICTED
 from peer.statesync.run_config import RunConfigServer
-from peer.statesync.server import StateServer
-from peer.wire.peer_pb2 import Abort, Message
-
-ANSWER_TIMEOUT_S = 15.0
+from peer.statesync.transfer import StateServer
+from peer.wire.peer_pb2 import Message
 
 
 class RequestServer:
@@ -38,7 +36,7 @@ class RequestServer:
         """Serve one stream, subject to the connection limits."""
         with suppress(Unreachable):
             if (refusal := self._limiter.enter(stream.peer_id, time.monotonic())) is not None:
-                await _refuse(stream, refusal)
+                await refuse(stream, refusal)
                 return
             try:
                 message = await stream.receive(self._limiter.first_message_timeout_s)
@@ -54,15 +52,15 @@ class RequestServer:
             await self._run_config.serve(stream, message.run_request)  # public: a joiner is not listed yet
         elif message.HasField("amendment_request"):  # for any caller: it may not know yet that it is invited
             await self._members.amendments.serve(stream, message.amendment_request)
-        elif (refusal := await self._members.check_caller(stream.peer_id)) is not None:
-            await _refuse(stream, refusal)
-        elif _claimed_peer_id(message) not in (None, stream.peer_id):
+        elif (refusal := self._members.check_access(stream.peer_id)) is not None:
+            await refuse(stream, refusal)
+        elif message.HasField("offer") and message.offer.peer_id != stream.peer_id:
             detail = f"the caller's peer id does not match its key, which belongs to {stream.peer_id}"
-            await _refuse(stream, Refusal("identity", detail))
+            await refuse(stream, Refusal("identity", detail))
         elif message.HasField("inquiry"):  # also while inactive: the partner waits for the outcome of an exchange
             await self._averager.answer_inquiry(stream, message.inquiry)
-        elif (inactive := self._check_active()) is not None:
-            await _refuse(stream, inactive)
+        elif inactive is not None:
+            await refuse(stream, inactive)
         elif message.HasField("run_request"):
             await self._run_config.serve(stream, message.run_request)
         elif message.HasField("offer"):
@@ -72,15 +70,4 @@ class RequestServer:
         elif message.HasField("state_request"):
             await self._state.serve(stream, message.state_request)
         else:
-            await _refuse(stream, Refusal("malformed", "a stream begins with an offer or a request"))
-
-
-def _claimed_peer_id(message: Message) -> str | None:
-    """Return the sender's peer id as stated in its first message, if any."""
-    if message.HasField("state_request"):
-        return message.state_request.peer_id
-    return message.offer.peer_id if message.HasField("offer") else None
-
-
-async def _refuse(stream: IncomingStream, refusal: Refusal) -> None:
-    await stream.send(Message(abort=Abort(reason=refusal.reason, detail=refusal.detail)), ANSWER_TIMEOUT_S)
+            await refuse(stream, Refusal("malformed", "a stream must begin with an offer or a request"))

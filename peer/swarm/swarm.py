@@ -45,10 +45,10 @@ class Swarm:
     Args:
         run: The run, or a join link that one of its peers has printed.
         home: Folder for this peer's key, checkpoints and event log. Each peer and each run needs its own.
-        config: All settings at once, instead of `settings`.
+        config: A complete configuration, as an alternative to `settings`.
         on_event: Called with each record of the event log, on any thread. It must neither block nor raise. By
             default, rounds and alarms go to the logger "peer".
-        network: Replaces the internet, for tests.
+        network: A custom network implementation, for tests.
         **settings: Fields of `SwarmConfig`, such as ``max_upload="20Mbit"``.
 
     Attributes:
@@ -129,7 +129,7 @@ class Swarm:
         self.node.pause_hooks.append(hook)
 
     async def wait_stopping(self) -> None:
-        """Return once the peer is shutting down, for whatever reason; for ``async with``."""
+        """Wait until the peer starts shutting down. For use with ``async with``."""
         await self.node.stopping.wait()
 
     def __enter__(self) -> Self:

@@ -37,7 +37,7 @@ def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
 
 
 def lower_priority(level: int = NICE_LEVEL) -> None:
-    """Lower the CPU priority of this thread and of those that it starts. Only Linux has priorities by thread."""
+    """Lower the CPU priority of this thread and of those that it starts. Only Linux has per-thread priorities."""
     if sys.platform == "linux":
         thread = threading.get_native_id()
         os.setpriority(os.PRIO_PROCESS, thread, max(level, os.getpriority(os.PRIO_PROCESS, thread)))

@@ -88,7 +88,7 @@ def free_bytes(folder: Path) -> int | None:
 
 
 def disk_error(folder: Path) -> str:
-    """Return why a folder cannot be written to, and what to do; empty if it can."""
+    """Return an error message if a folder is not writable, otherwise an empty string."""
     if not os.access(folder, os.W_OK):
         return disk_error_advice(OSError(errno.EROFS, os.strerror(errno.EROFS)), folder)
     free = free_bytes(folder)
@@ -113,7 +113,7 @@ def check_bounds(value: Any, levels: int = MAX_LEVELS) -> None:
         for inner in value.values() if isinstance(value, dict) else value:
             check_bounds(inner, levels - 1)
     elif isinstance(value, int) and value.bit_length() > MAX_BITS:
-        raise ConfigError(f"a number has {value.bit_length()} bits; give one of at most {MAX_BITS}")
+        raise ConfigError(f"a number has {value.bit_length()} bits; the maximum is {MAX_BITS}")
     elif isinstance(value, str) and "\0" in value:
         raise ConfigError("a string contains the character NUL; remove it")
 

@@ -8,33 +8,25 @@ other devices, and in a container, whose /proc hides other processes, no program
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from pathlib import Path
+from statistics import fmean
 from typing import Any
 
+import psutil
+
 BUSY_PERCENT = 10.0
-"""Mean utilization above which a program counts as computing. An idle desktop stays below."""
+"""Mean utilization above which a program counts as computing. An idle desktop stays below it."""
 
 WINDOW_S = 3.0
-NOT_SUPPORTED, NO_PERMISSION = 3, 4
-"""NVML error codes after which utilization by process is never available."""
 
 
-def parent_pid(pid: int) -> int | None:
-    """Return the id of a process's parent; None if there is no such process."""
+def is_foreign(pid: int) -> bool:
+    """Return whether a process is neither part of this one nor a peer. Peers must not yield to each other."""
     try:
-        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
-    except (OSError, IndexError):
-        return None
-
-
-def is_peer(pid: int) -> bool:
-    """Return whether a process is a peer. Peers do not yield to each other, or both would stop."""
-    try:
-        words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    except OSError:
+        process = psutil.Process(pid)
+        is_peer = any(os.path.basename(word) in ("peer", "peer.cli") for word in process.cmdline()[:4])
+        return not is_peer and psutil.Process() not in (process, *process.parents())
+    except psutil.Error:  # it has ended, or is outside of this container
         return False
-    return any(word.rpartition(b"/")[2] == b"peer" for word in words[:3])
 
 
 class GpuUsage:
@@ -43,65 +35,36 @@ class GpuUsage:
     Args:
         nvml: The module pynvml.
         uuid: The GPU's UUID, with or without "GPU-".
-        own_pid: This process and its descendants are ignored.
-        parent: Returns the parent of a process.
-        is_peer: Returns whether a process is another peer.
+
+    Raises:
+        NVMLError: If there is no such GPU.
     """
 
-    def __init__(
-        self,
-        nvml: Any,
-        uuid: str,
-        own_pid: int,
-        parent: Callable[[int], int | None] = parent_pid,
-        is_peer: Callable[[int], bool] = is_peer,
-    ) -> None:
-        """Raise NVMLError if there is no such GPU."""
+    def __init__(self, nvml: Any, uuid: str) -> None:
         nvml.nvmlInit()
-        self._nvml, self._own_pid, self._parent, self._is_peer = nvml, own_pid, parent, is_peer
-        self._handle = nvml.nvmlDeviceGetHandleByUUID(f"GPU-{uuid.removeprefix('GPU-')}")
-        self._by_utilization = True
+        self._nvml, self._handle = nvml, nvml.nvmlDeviceGetHandleByUUID(f"GPU-{uuid.removeprefix('GPU-')}")
 
     def other_process(self, now_s: float) -> int | None:
-        """Return the id of another process that computes on the GPU at now_s (Unix time); None if there is none."""
-        return next((pid for pid in self._busy(now_s) if self._is_foreign(pid)), None)
-
-    def _busy(self, now_s: float) -> list[int]:
+        """Return the id of another process that computes on the GPU at `now_s` (Unix time), or None."""
         try:
-            if self._by_utilization:
-                return self._computing(now_s)
-            return [process.pid for process in self._nvml.nvmlDeviceGetComputeRunningProcesses(self._handle)]
-        except self._nvml.NVMLError as error:
-            if self._by_utilization and getattr(error, "value", None) in (NOT_SUPPORTED, NO_PERMISSION):
-                self._by_utilization = False
-                return self._busy(now_s)
-            return []  # no samples: the GPU is idle
+            return next(filter(is_foreign, self._busy(since_us=int((now_s - WINDOW_S) * 1e6))), None)
+        except self._nvml.NVMLError:  # no samples: the GPU is idle
+            return None
 
-    def _computing(self, now_s: float) -> list[int]:
-        """Return the processes that used the GPU in the last `WINDOW_S`, the busiest first."""
-        since_us = int((now_s - WINDOW_S) * 1e6)
+    def _busy(self, since_us: int) -> list[int]:
+        try:
+            samples = self._nvml.nvmlDeviceGetProcessUtilization(self._handle, since_us)
+        except (self._nvml.NVMLError_NotSupported, self._nvml.NVMLError_NoPermission):
+            return [process.pid for process in self._nvml.nvmlDeviceGetComputeRunningProcesses(self._handle)]
         percents: dict[int, list[int]] = {}
-        for sample in self._nvml.nvmlDeviceGetProcessUtilization(self._handle, since_us):
+        for sample in samples:
             if sample.timeStamp > since_us and sample.smUtil <= 100:  # drivers also return outdated and invalid samples
                 percents.setdefault(sample.pid, []).append(sample.smUtil)
-        means = {pid: sum(several) / len(several) for pid, several in percents.items()}
-        return sorted((pid for pid, mean in means.items() if mean >= BUSY_PERCENT), key=lambda pid: -means[pid])
-
-    def _is_foreign(self, pid: int) -> bool:
-        above: int | None = pid
-        if self._parent(pid) is None:
-            return False  # has ended, or is outside of this container
-        if self._is_peer(pid):
-            return False
-        while above is not None and above > 1:
-            if above == self._own_pid:
-                return False
-            above = self._parent(above)
-        return True
+        return [pid for pid, values in percents.items() if fmean(values) >= BUSY_PERCENT]
 
 
 def open_gpu(device: str) -> GpuUsage | None:
-    """Return the usage of a torch device such as "cuda:1"; None if it is no GPU, or if NVML is not available."""
+    """Return the usage of a torch device such as "cuda:1"; None if it is not a GPU, or if NVML is not available."""
     if not device.startswith("cuda"):
         return None
     import pynvml
@@ -109,7 +72,7 @@ def open_gpu(device: str) -> GpuUsage | None:
 
     try:
         uuid = str(torch.cuda.get_device_properties(device).uuid)
-        return GpuUsage(pynvml, uuid, os.getpid())
+        return GpuUsage(pynvml, uuid)
     except (pynvml.NVMLError, AttributeError):  # no driver, or no such GPU; torch for AMD has no uuid
         return None
 
@@ -129,6 +92,6 @@ def installed_gpus() -> list[str]:
 def process_name(pid: int) -> str:
     """Return name and id of a process: "blender (process 1234)"."""
     try:
-        return f"{Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()} (process {pid})"
-    except OSError:
+        return f"{psutil.Process(pid).name()} (process {pid})"
+    except psutil.Error:
         return f"process {pid}"

@@ -24,7 +24,7 @@ class Heartbeat:
 
     @contextmanager
     def activity(self, what: str | Callable[[], str]) -> Iterator[None]:
-        """Name what a block or a decorated function does, in any thread.
+        """Set the progress message for a block or a decorated function. Thread-safe.
 
         Args:
             what: A phrase such as "loading the model", or a function that returns the whole line. An empty line marks

@@ -1,4 +1,4 @@
-"""Shutdown signals, and a process exit that does not wait for threads."""
+"""Shutdown signals, and process exit without joining threads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any, NoReturn, TypeVar
 T = TypeVar("T")
 
 SHUTDOWN_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""From Ctrl-C, from `kill` and service managers, and from a terminal that is closed."""
+"""Signals sent by Ctrl-C, by `kill` and service managers, and by a closing terminal."""
 
 FORCED_STATUS = 130
 
@@ -65,7 +65,7 @@ class Interrupts:
 
 
 def interrupt_main_thread(count: int) -> NoReturn:
-    """Raise KeyboardInterrupt for any signal, so that temporary files are removed; to be given to `Interrupts`.
+    """Raise KeyboardInterrupt for any signal, so that temporary files are removed; a callback for `Interrupts`.
 
     During an import the process ends immediately: torch and transformers would catch the exception.
     """
@@ -77,7 +77,7 @@ def interrupt_main_thread(count: int) -> NoReturn:
 @contextmanager
 def on_shutdown_signal(leave: Callable[[], object]) -> Iterator[None]:
     """Call `leave` on the running event loop at the first signal; a second one ends the process at once."""
-    import asyncio  # only here, because every command imports this file
+    import asyncio  # deferred, because every command imports this file
 
     loop, first_s = asyncio.get_running_loop(), time.monotonic()
 
@@ -110,7 +110,7 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
 
 @contextmanager
 def defer_interrupt() -> Iterator[None]:
-    """Postpone the KeyboardInterrupt of a first Ctrl-C to the end of the block, which must not be left half done."""
+    """Postpone the KeyboardInterrupt of a first Ctrl-C to the end of the block, so that the block completes."""
     handler = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
         yield

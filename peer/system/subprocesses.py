@@ -58,7 +58,7 @@ class ChildProcesses:
         self.stop(self._children)
 
     def start(self, name: str, *arguments: str) -> ChildProcess:
-        """Run `peer ARGUMENTS` with a new home of this name in the folder; its log is log.txt there."""
+        """Run `peer ARGUMENTS` with the new home FOLDER/NAME, and log its output to log.txt in that home."""
         home = self._folder / name
         home.mkdir(mode=0o700)
         return self.launch(home / "log.txt", *arguments, "--home", str(home))
@@ -86,7 +86,7 @@ class ChildProcesses:
 
 
 def _reap(process: subprocess.Popen[bytes], timeout_s: float) -> None:
-    """Wait for a process that was asked to end, and kill it after the timeout."""
+    """Wait for a process to terminate, and kill it after the timeout."""
     try:
         process.wait(timeout_s)
     except subprocess.TimeoutExpired:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CHECKED: ConfigDict = {"extra": "forbid", "allow_inf_nan": False, "revalidate_instances": "always"}
-"""`__pydantic_config__` of a dataclass that `validate` makes; holds for the dataclasses in its fields, too."""
+"""`__pydantic_config__` for dataclasses passed to `validate`. It also applies to nested dataclasses."""
 
 LIMIT_BYTES = 1 << 20
 """Maximum file size."""
@@ -41,11 +41,11 @@ def read(path: Path) -> str:
     except OSError as error:
         raise ConfigError(f"cannot read '{path}': {error.strerror}") from error
     if len(raw) > LIMIT_BYTES:
-        raise ConfigError(f"'{path}' is longer than {LIMIT_BYTES >> 20} MiB; give a TOML file")
+        raise ConfigError(f"'{path}' is longer than {LIMIT_BYTES >> 20} MiB; expected a TOML file")
     try:
         return raw.decode()
     except UnicodeDecodeError as error:
-        raise ConfigError(f"'{path}' is not UTF-8 text; give a TOML file") from error
+        raise ConfigError(f"'{path}' is not UTF-8 text; expected a TOML file") from error
 
 
 def parse(text: str) -> dict[str, Any]:
@@ -102,7 +102,7 @@ def match(pattern: str, allowed: str) -> Callable[[str], str]:
 
     def check(text: str) -> str:
         if not re.fullmatch(pattern, text):
-            raise ValueError(f"'{text}' is not allowed; give {allowed}")
+            raise ValueError(f"'{text}' is not allowed; expected {allowed}")
         return text
 
     return check

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
@@ -16,17 +17,9 @@ from peer.monitoring.status import Status
 from peer.net.addresses import JoinLink
 from peer.net.base import Network
 from peer.storage.home import Home
-from peer.units import describe_epoch, exact_size, percent, rate, size, throughput
-from peer.web.dashboard import (
-    Curve,
-    HomeReader,
-    columns,
-    describe_activity,
-    lines,
-    peer_rows,
-    tokens_per_s,
-)
-from peer.web.texts import SAMPLE_PROMPT, Samples, TextProcess
+from peer.units import describe_epoch, percent, throughput
+from peer.web.dashboard import Curve, HomeReader, columns, describe_activity, lines, peer_rows, tokens_per_s, traffic
+from peer.web.texts import SAMPLE_PROMPT, Samples
 
 if TYPE_CHECKING:  # it loads torch, which the page of a home does not need
     from peer.run import Run
@@ -39,12 +32,11 @@ SHOWN_PEERS = 100
 
 
 class HomePage:
-    """The page of a peer, running or not."""
+    """The page of a running or stopped peer."""
 
     def __init__(self, home: Home) -> None:
         self.home = home
-        self.texts = TextProcess(home)
-        self._reader, self._samples = HomeReader(home), Samples(home, self.texts)
+        self._reader, self._samples = HomeReader(home), Samples(home)
 
     def figures(self) -> Figures:
         """Return the current page content."""
@@ -58,8 +50,8 @@ class HomePage:
         state, sentence, command = describe_activity(status, others)
         if status.is_bootstrap:
             return {"name": "peerloom", "state": state, "sentence": sentence, "command": command}
-        samples, reader = self._samples.all, self._reader
-        details = list(lines(status))
+        reader, share = self._reader, percent(status.work_share)
+        details = lines(status, others)
         return {
             "name": status.name or "peerloom",
             "state": state,
@@ -69,17 +61,9 @@ class HomePage:
             "button": None if state == "finished" else "resume" if self.home.paused_s is not None else "pause",
             "loss": status.loss,
             "tiles": [
-                (
-                    "round",
-                    f"{status.round:,}",
-                    f"of {status.rounds:,}{describe_epoch(status.epoch)}" if status.rounds else "",
-                ),
+                ("round", f"{status.round:,}", f"of {status.rounds or '?'}{describe_epoch(status.epoch)}"),
                 ("validation loss", *_validation(status)),
-                (
-                    "speed",
-                    throughput(status.tokens_per_s or 0),
-                    f"{status.unit}/s, {percent(status.work_share)} of the swarm",
-                ),
+                ("speed", throughput(status.tokens_per_s or 0), f"{status.unit}/s, {share} of the swarm"),
                 ("other peers", f"{others:,}", _describe_sample(known)),
                 ("exchanges", f"{status.exchanges:,}", f"{status.failed:,} failed"),
             ],
@@ -89,33 +73,23 @@ class HomePage:
                 "median of the others": reader.others_loss.points,
                 "validation": reader.validation.points,
             },
-            "traffic": _traffic(status),
+            "traffic": list(traffic(status).items()),
             "month": status.month_bytes / status.quota if status.quota else None,
             "divergence": reader.divergence.points,
             "apart": dict(details).get("divergence", ""),
             "prompt": SAMPLE_PROMPT,
-            "samples": None if status.is_library else samples,
+            "samples": None if status.is_library else self._samples.all,
             "peers": _table(status.unit, peer_rows(known, status)),
             "details": details,
         }
 
     async def run(self) -> None:
         """Generate samples periodically until cancelled."""
-        try:
-            while True:
-                try:
-                    if not self.home.is_library and self._samples.is_due(self._reader.read().checkpoint_round):
-                        await self._samples.add()
-                except ConfigError:
-                    pass  # no peer has trained here yet
-                await asyncio.sleep(REFRESH_S)
-        finally:
-            await self.texts.close()
-            self.close()
-
-    def close(self) -> None:
-        """Close the event log."""
-        self._reader.close()
+        while True:
+            with suppress(ConfigError):  # no peer has trained here yet
+                if not self.home.is_library:
+                    await self._samples.update(self._reader.read().checkpoint_round)
+            await asyncio.sleep(REFRESH_S)
 
 
 def _validation(status: Status) -> tuple[str, str]:
@@ -125,74 +99,36 @@ def _validation(status: Status) -> tuple[str, str]:
     return f"{last.loss:.3f}", f"best {last.best_loss:.3f} at round {last.best_round:,}"
 
 
-def _traffic(status: Status) -> list[tuple[str, str]]:
-    """Return labels and texts of the traffic counters and their limits."""
-    up, down = (
-        "" if limit is None else f", at most {rate(limit)}" for limit in (status.max_upload, status.max_download)
-    )
-    quota = "" if status.quota is None else f" of {exact_size(status.quota)}"
-    return [
-        ("sent", f"{size(status.bytes_sent)}{up}"),
-        ("received", f"{size(status.bytes_received)}{down}"),
-        ("this month", f"{size(status.month_bytes)}{quota}"),
-    ]
-
-
 def _table(unit: str, rows: list[tuple[str, ...]]) -> Figures:
     more = len(rows) - SHOWN_PEERS
     return {"columns": columns(unit), "rows": rows[:SHOWN_PEERS], "more": f"and {more:,} more" if more > 0 else ""}
 
 
 def _describe_sample(known: PeerList) -> str:
-    return f"estimated; {len(known.peers)} known here" if len(known.peers) < known.count else "known here"
+    return f"estimated from {len(known.peers)} records" if len(known.peers) < known.count else "in the member list"
 
 
 class RunPage:
-    """The page of a run for its organizer, who needs no peer. It reads the records that peers publish."""
+    """The page of a whole run, built from the records that its peers publish. It needs no local peer."""
 
     def __init__(self, network: Network, link: JoinLink) -> None:
         self._network, self._link = network, link
-        self._name, self._unit, self._rounds, self._problem = "peerloom", "", 0, ""
-        self._known: PeerList | None = None
+        self._figures: Figures = {"name": "peerloom", "state": "loading", "sentence": "Looking up the run's peers."}
         self._loss = Curve()
 
     def figures(self) -> Figures:
         """Return the current page content."""
-        known = self._known
-        if known is None:
-            sentence = self._problem or "Looking up the peers of the run."
-            if self._network.is_isolated:
-                sentence = "No node of the join link answers. Retrying; if this persists, ask for a newer link."
-            return {"name": self._name, "state": "loading", "sentence": sentence}
-        if not known.peers:
-            return {"name": self._name, "state": "empty", "sentence": "No peer that trains this run is known here."}
-        rounds = [each.round for each in known.peers]
-        losses = [each.claims.loss for each in known.peers if each.claims.loss is not None]
-        speed, round = tokens_per_s(known), median(rounds)
-        return {
-            "name": self._name,
-            "state": "finished" if 0 < self._rounds <= round else "training",
-            "sentence": "These figures are reported by the peers and are not verified.",
-            "loss": median(losses) if losses else None,
-            "tiles": [
-                ("peers", f"{known.count:,}", _describe_sample(known)),
-                ("speed", throughput(speed), f"{self._unit}/s"),
-                ("round", f"{round:,.0f}", f"of {self._rounds:,}"),
-            ],
-            "progress": round / self._rounds if self._rounds else None,
-            "curves": {"median of the peers": self._loss.points},
-            "peers": _table(self._unit, peer_rows(known)),
-        }
+        return self._figures
 
     async def run(self) -> None:
-        """Read the records of the run's peers, until it is cancelled."""
+        """Read the records of the run's peers until cancelled."""
         run = await self._find_run()
         members = MemberList(self._network, run)
         while True:
             await members.refresh_amendment()
-            self._rounds = members.expected_rounds
             found = await members.refresh()
-            self._add(PeerList(members.now(), members.count, tuple(found)))
+            known = PeerList(members.now(), members.count, tuple(found))
+            self._figures = {"name": run.name, **self._summarize(known, run.unit, members.expected_rounds)}
             await asyncio.sleep(REFRESH_S)
 
     async def _find_run(self) -> Run:
@@ -203,16 +139,27 @@ class RunPage:
         while True:
             with tempfile.TemporaryDirectory(prefix="peer-web-") as folder:
                 try:
-                    run = await fetch_run_config(self._network, self._link.run_id, Run, Path(folder))
+                    return await fetch_run_config(self._network, self._link.run_id, Run, Path(folder))
                 except Unreachable as error:
-                    self._problem = str(error)
-                    continue
-            self._name, self._unit, self._rounds = run.name, run.unit, run.rounds
-            return run
+                    self._figures["sentence"] = str(error)
 
-    def _add(self, known: PeerList) -> None:
-        """Store the current records and extend the loss curve."""
-        losses = [each.claims.loss for each in known.peers if each.claims.loss is not None]
-        if losses:
-            self._loss.add(known.time_s, median(each.round for each in known.peers), median(losses))
-        self._known = known
+    def _summarize(self, known: PeerList, unit: str, rounds: int) -> Figures:
+        """Extend the loss curve, and return the page content for these records."""
+        if not known.peers:
+            return {"state": "empty", "sentence": "No peer of this run is online."}
+        round = median(each.round for each in known.peers)
+        if losses := [each.claims.loss for each in known.peers if each.claims.loss is not None]:
+            self._loss.add(known.time_s, round, median(losses))
+        return {
+            "state": "finished" if 0 < rounds <= round else "training",
+            "sentence": "These figures are reported by the peers and are not verified.",
+            "loss": median(losses) if losses else None,
+            "tiles": [
+                ("peers", f"{known.count:,}", _describe_sample(known)),
+                ("speed", throughput(tokens_per_s(known)), f"{unit}/s"),
+                ("round", f"{round:,.0f}", f"of {rounds:,}"),
+            ],
+            "progress": round / rounds if rounds else None,
+            "curves": {"median of the peers": self._loss.points},
+            "peers": _table(unit, peer_rows(known)),
+        }

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
+import asyncio
 import logging
 import os
-import random
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
@@ -21,11 +20,11 @@ from peer.net.network import ClientOptions, client_session
 from peer.storage.home import Home
 from peer.system.signals import run_until_signal
 from peer.web.pages import HomePage, RunPage
+from peer.web.texts import generate
 
 STATIC = Path(__file__).with_name("static")
 PORT = 7780
 MAX_REQUEST_BYTES = 64 << 10
-TEXT_TOKENS = 200
 
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
@@ -82,6 +81,7 @@ def application(page: HomePage | RunPage, token: str = "") -> web.Application:
 
 def _add_actions(app: web.Application, root: str, page: HomePage) -> None:
     """Add the routes that pause, resume and generate text."""
+    one_at_a_time = asyncio.Lock()
 
     async def pause(_: web.Request) -> web.Response:
         page.home.pause()
@@ -95,15 +95,17 @@ def _add_actions(app: web.Application, root: str, page: HomePage) -> None:
         if page.home.is_library:
             raise web.HTTPNotFound(text="This run has no language model.")
         prompt = (await request.read()).decode(errors="replace")
-        response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
-        await response.prepare(request)
+        response = web.StreamResponse(headers={"Content-Type": "text/plain; charset=utf-8"})
         with suppress(ClientConnectionResetError):  # the client has disconnected
-            try:
-                async with aclosing(page.texts.write(prompt, TEXT_TOKENS, random.getrandbits(32))) as answers:
-                    async for answer in answers:
-                        await response.write(json.dumps(answer).encode() + b"\n")
-            except PeerError as error:
-                await response.write(json.dumps({"error": str(error)}).encode() + b"\n")
+            async with one_at_a_time, aclosing(generate(page.home, prompt)) as output:
+                first = await anext(output, b"")  # until now, an error can be reported by the HTTP status
+                await response.prepare(request)
+                await response.write(first)
+                try:
+                    async for part in output:
+                        await response.write(part)
+                except PeerError as error:
+                    await response.write(f"\n[{error}]".encode())
         return response
 
     app.router.add_post(f"{root}/pause", pause)
@@ -123,7 +125,7 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
         ConfigError: If the address cannot be bound.
     """
     token = "" if is_loopback(host) else secrets.token_urlsafe(16)
-    runner = web.AppRunner(application(page, token), access_log=None, shutdown_timeout=1.0)
+    runner = web.AppRunner(application(page, token), access_log=None, shutdown_timeout=1.0, handler_cancellation=True)
     await runner.setup()
     try:
         ports = (PORT, 0) if port is None else (port,)
@@ -134,7 +136,7 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
             except OSError as error:
                 if each == ports[-1]:
                     why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
-                    detail = f"cannot listen at {host}, port {each} ({why}); give another --port or --host"
+                    detail = f"cannot listen at {host}, port {each} ({why}); use another --port or --host"
                     raise ConfigError(detail) from error
         name = own_host() if host in ("0.0.0.0", "::") else host
         logger.info(f"the page is at http://{format_address(name, runner.addresses[0][1])}/{token and token + '/'}")

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Message(_message.Message):
-    __slots__ = ("offer", "answer", "layout", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "state_chunk", "summary_request", "summary", "run_request", "run_piece", "amendment_request", "amendment_update")
+    __slots__ = ("offer", "answer", "layout", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "piece", "summary_request", "summary", "run_request", "amendment_request", "amendment_update")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
@@ -20,11 +20,10 @@ class Message(_message.Message):
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     STATE_REQUEST_FIELD_NUMBER: _ClassVar[int]
     STATE_HEADER_FIELD_NUMBER: _ClassVar[int]
-    STATE_CHUNK_FIELD_NUMBER: _ClassVar[int]
+    PIECE_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_REQUEST_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     RUN_REQUEST_FIELD_NUMBER: _ClassVar[int]
-    RUN_PIECE_FIELD_NUMBER: _ClassVar[int]
     AMENDMENT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     AMENDMENT_UPDATE_FIELD_NUMBER: _ClassVar[int]
     offer: Offer
@@ -39,14 +38,13 @@ class Message(_message.Message):
     outcome: Outcome
     state_request: StateRequest
     state_header: StateHeader
-    state_chunk: StateChunk
+    piece: Piece
     summary_request: SummaryRequest
     summary: Summary
     run_request: RunRequest
-    run_piece: RunPiece
     amendment_request: AmendmentRequest
     amendment_update: AmendmentUpdate
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., state_chunk: _Optional[_Union[StateChunk, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., run_piece: _Optional[_Union[RunPiece, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ...) -> None: ...
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("protocol", "run_id", "init_hash", "peer_id", "round", "exchange_id", "codec", "weight", "compute_ms", "budget_bytes", "summary")
@@ -191,42 +189,34 @@ class SummaryRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StateRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "peer_id", "snapshot_id", "first_chunk", "weights_only")
+    __slots__ = ("protocol", "run_id", "snapshot_id", "offset", "weights_only")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
-    PEER_ID_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
-    FIRST_CHUNK_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_ONLY_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
-    peer_id: str
     snapshot_id: str
-    first_chunk: int
+    offset: int
     weights_only: bool
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., snapshot_id: _Optional[str] = ..., first_chunk: _Optional[int] = ..., weights_only: bool = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., snapshot_id: _Optional[str] = ..., offset: _Optional[int] = ..., weights_only: bool = ...) -> None: ...
 
 class StateHeader(_message.Message):
-    __slots__ = ("snapshot_id", "round", "init_hash", "tensors", "size_bytes", "chunk_bytes", "hashes", "tokens", "generation")
+    __slots__ = ("snapshot_id", "round", "init_hash", "tensors", "tokens", "generation")
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     INIT_HASH_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
-    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    CHUNK_BYTES_FIELD_NUMBER: _ClassVar[int]
-    HASHES_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     snapshot_id: str
     round: int
     init_hash: str
     tensors: _containers.RepeatedCompositeFieldContainer[TensorEntry]
-    size_bytes: int
-    chunk_bytes: int
-    hashes: _containers.RepeatedScalarFieldContainer[bytes]
     tokens: int
     generation: int
-    def __init__(self, snapshot_id: _Optional[str] = ..., round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., size_bytes: _Optional[int] = ..., chunk_bytes: _Optional[int] = ..., hashes: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
+    def __init__(self, snapshot_id: _Optional[str] = ..., round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., tokens: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class TensorEntry(_message.Message):
     __slots__ = ("name", "shape")
@@ -236,13 +226,11 @@ class TensorEntry(_message.Message):
     shape: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ...) -> None: ...
 
-class StateChunk(_message.Message):
-    __slots__ = ("index", "payload")
-    INDEX_FIELD_NUMBER: _ClassVar[int]
+class Piece(_message.Message):
+    __slots__ = ("payload",)
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
-    index: int
     payload: bytes
-    def __init__(self, index: _Optional[int] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
 
 class RunRequest(_message.Message):
     __slots__ = ("run_id", "file", "protocol", "offset")
@@ -256,40 +244,25 @@ class RunRequest(_message.Message):
     offset: int
     def __init__(self, run_id: _Optional[str] = ..., file: _Optional[str] = ..., protocol: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
-class RunPiece(_message.Message):
-    __slots__ = ("payload",)
-    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
-    payload: bytes
-    def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
-
 class AmendmentRequest(_message.Message):
-    __slots__ = ("run_id", "version", "hashes")
+    __slots__ = ("run_id", "version")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    HASHES_FIELD_NUMBER: _ClassVar[int]
     run_id: str
     version: int
-    hashes: bytes
-    def __init__(self, run_id: _Optional[str] = ..., version: _Optional[int] = ..., hashes: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, run_id: _Optional[str] = ..., version: _Optional[int] = ...) -> None: ...
 
 class AmendmentUpdate(_message.Message):
-    __slots__ = ("version", "parts", "signature", "terms")
-    class PartsEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: int
-        value: bytes
-        def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    __slots__ = ("version", "peers", "signature", "terms")
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    PARTS_FIELD_NUMBER: _ClassVar[int]
+    PEERS_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     TERMS_FIELD_NUMBER: _ClassVar[int]
     version: int
-    parts: _containers.ScalarMap[int, bytes]
+    peers: bytes
     signature: bytes
     terms: bytes
-    def __init__(self, version: _Optional[int] = ..., parts: _Optional[_Mapping[int, bytes]] = ..., signature: _Optional[bytes] = ..., terms: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., peers: _Optional[bytes] = ..., signature: _Optional[bytes] = ..., terms: _Optional[bytes] = ...) -> None: ...
 
 class DialBackRequest(_message.Message):
     __slots__ = ("port",)

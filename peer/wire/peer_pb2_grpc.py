@@ -137,21 +137,21 @@ class RelayServicer(object):
     """
 
     def DialBack(self, request, context):
-        """Tells the caller the address that it is seen at, and whether it answers when it is dialled there.
+        """Tells the caller its observed address, and whether it can be dialled there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Register(self, request, context):
-        """Held open by a peer that cannot be dialled: here it gets its invitations.
+        """Held open by a peer that cannot be dialled, to receive invitations.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Invite(self, request, context):
-        """Passes an invitation on to a registered peer.
+        """Forwards an invitation to a registered peer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -31,7 +31,7 @@ def test_a_failed_run_is_reported_and_finished_runs_are_not_repeated(tmp_path: P
     record = json.loads(done.stdout)
     assert [run["label"] for run in record["runs"]] == ["one"]
     assert record["missing"] == [{"label": "other", "seed": 0}]
-    assert re.search(r"run 'other', seed 0: .*give more text", record["failures"][0])
+    assert re.search(r"run 'other', seed 0: .*more text", record["failures"][0])
     before = files(one)
 
     write_grid(tmp_path, length=32)

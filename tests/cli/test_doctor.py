@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -16,29 +15,22 @@ from click.testing import CliRunner
 from peer.cli.doctor import command
 from peer.core.amendment import Amendment
 from peer.daemon import diagnostics
+from peer.daemon.config import Config
 from peer.daemon.diagnostics import (
     DEFAULT_PARAMETERS,
-    PROBED_PEERS,
-    Finding,
-    Probe,
     check_connections,
-    check_daemon,
     check_device,
-    check_dht,
     check_disk,
     check_reachability,
     check_run,
-    check_shared_memory,
-    check_torch,
-    choose_peers,
-    probe_peer,
+    check_swarm,
 )
+from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import create_run, with_access
-from peer.monitoring.status import Status
-from peer.net.base import IncomingStream, Member, Reachability
+from peer.net.base import IncomingStream, Reachability
 from peer.statesync.run_config import RunConfigServer
 from peer.storage.home import Home
 from tests.support.memory_network import MemoryHub, MemoryNetwork
@@ -61,27 +53,14 @@ ME, OTHER = (Identity(bytes([number]) * 32) for number in (1, 2))
 # ------------------------------------------------------------------ this machine
 
 
-def test_a_torch_that_cannot_be_loaded_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert check_torch() == Finding("torch", "ok", torch.__version__)
-    monkeypatch.setitem(sys.modules, "torch", None)
-    found = check_torch()
-    assert found.level == "error" and "pip install" in found.detail
-
-
 def test_device_check_reports_missing_devices_and_unused_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert check_device("cpu").level == "ok"
-    assert check_device("cpu,cuda:99").level == "error"
+    assert check_device("cpu", []).level == "ok"
+    assert check_device("cpu,cuda:99", []).level == "error"
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     assert check_device("auto", gpus=[]).level == "ok"
     missed = check_device("auto", gpus=["NVIDIA GeForce RTX 4090"])
     assert missed.level == "warning" and "RTX 4090" in missed.detail
-
-
-def test_shared_memory_is_enough_where_there_is_room_or_no_limit(small_disk: SmallDisk, tmp_path: Path) -> None:
-    assert check_shared_memory(tmp_path / "missing").level == "ok"
-    assert check_shared_memory(tmp_path).level == "ok"
-    assert check_shared_memory(small_disk.path).level == "warning"
 
 
 @pytest.mark.parametrize(("missing_bytes", "level"), [(0, "ok"), (1, "warning")])
@@ -111,22 +90,13 @@ def test_without_a_swarm_the_machine_alone_is_checked(tmp_path: Path) -> None:
     good = doctor("--device", "cpu")
     assert good.exit_code == 0
     assert "peer doctor LINK" in good.output
-    bad = doctor("--device", "cuda:99", "--json")
+    bad = doctor("--device", "cuda:99")
     assert bad.exit_code == 1
-    found = json.loads(bad.output)
-    assert not found["can_take_part"]
-    assert [each["check"] for each in found["findings"] if each["level"] == "error"] == ["device"]
+    assert bad.output.split()[:2] == ["error", "device"]
     assert not (tmp_path / "home").exists()
 
 
 # ------------------------------------------------------------------ the swarm
-
-
-def test_the_alarms_of_a_running_daemon_are_warnings() -> None:
-    running = Status(running=True, pid=7, started="2026-01-31T12:00:00.000Z", round=3)
-    assert check_daemon(running).level == "ok"
-    running.alarms["saving"] = "the disk is full"
-    assert check_daemon(running) == Finding("this peer", "warning", "the disk is full")
 
 
 class Isolated(MemoryNetwork):
@@ -137,9 +107,9 @@ class Isolated(MemoryNetwork):
 
 
 async def test_an_unreachable_dht_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert (await check_dht(MemoryNetwork(MemoryHub(), "ann"))).level == "ok"
     monkeypatch.setattr(diagnostics, "BOOTSTRAP_TIMEOUT_S", 0.0)
-    assert (await check_dht(Isolated(MemoryHub(), "ann"))).level == "error"
+    with pytest.raises(ConfigError, match="swarm is unreachable"):
+        await check_swarm(Isolated(MemoryHub(), "ann"), Config(), print)
 
 
 async def test_a_peer_that_others_cannot_dial_is_told_why() -> None:
@@ -161,18 +131,7 @@ def test_a_run_needs_others_and_a_closed_one_an_invitation(tmp_path: Path) -> No
     assert levels == {ME.peer_id: "ok", OTHER.peer_id: "error", "": "error"}
 
 
-def test_direct_and_relayed_peers_are_probed() -> None:
-    def member(number: int, relay: str) -> Member:
-        return Member(RUN.run_id, f"{number}{relay}", (f"{'ab' * 32}@203.0.113.5:{number}{relay}",), 0, 0, 0.0)
-
-    members = [member(number, relay) for number in range(1, 9) for relay in ("", f"/{'cd' * 32}")]
-    chosen = choose_peers(members)
-    assert len(set(chosen)) == 2 * PROBED_PEERS
-    assert sum("/" in each.addresses[0] for each in chosen) == PROBED_PEERS
-    assert choose_peers(members[:1]) == members[:1]
-
-
-async def test_a_peer_is_called_at_the_first_address_that_answers(tmp_path: Path) -> None:
+async def test_one_connection_is_enough_and_none_is_an_error() -> None:
     hub, served = MemoryHub(), RunConfigServer(RUN)
 
     async def serve(stream: IncomingStream) -> None:
@@ -183,38 +142,28 @@ async def test_a_peer_is_called_at_the_first_address_that_answers(tmp_path: Path
     ann, ben = MemoryNetwork(hub, "ann"), MemoryNetwork(hub, "ben")
     for network in (ann, ben):
         await network.start(serve)
-    member = Member(RUN.run_id, "ben", ("gone:1", "ben:1"), 0, 0, 0.0)
-    good = await probe_peer(ann, member)
-    assert (good.route, good.error) == ("direct", "")
-    hub.kill("ben")
-    assert await probe_peer(ann, member) == Probe("ben", error="ben:1 cannot be reached")
-
-
-def test_one_connection_is_enough_and_none_is_an_error() -> None:
-    good, bad = Probe("ann", "direct"), Probe("ben", error="it cannot be reached")
-    assert [check_connections(probes).level for probes in ([good, bad], [bad])] == ["ok", "error"]
+    assert (await check_connections(ann, ["gone:1", "ben:1"])).level == "ok"
+    assert (await check_connections(ann, ["gone:1"])).level == "error"
 
 
 @pytest.mark.slow
-def test_a_link_is_checked_before_joining_beside_a_running_peer_and_after_the_swarm_has_gone(
-    swarm: ProcessSwarm, tmp_path: Path
-) -> None:
+def test_a_swarm_is_checked_before_joining_while_running_and_when_offline(swarm: ProcessSwarm, tmp_path: Path) -> None:
     swarm.join("ann")
     swarm.until(lambda: bool(swarm.events("ann", "round")))
     link, home = swarm.events("ann", "start")[0]["link"], tmp_path / "new"
 
     def levels(*arguments: str | Path) -> dict[str, str]:
-        patient = [sys.executable, "-c", PATIENT, "doctor", "--json", "--device", "cpu", *arguments]
+        patient = [sys.executable, "-c", PATIENT, "doctor", "--device", "cpu", *arguments]
         done = subprocess.run(patient, capture_output=True, text=True, timeout=DEADLINE_S, check=True)
-        return {each["check"]: each["level"] for each in json.loads(done.stdout)["findings"]}
+        return {line.split()[1]: line.split()[0] for line in done.stdout.splitlines()}
 
     good = levels(link, "--home", home)
     assert {good[check] for check in ("DHT", "clock", "run", "connections")} == {"ok"}
     assert not home.exists()
     beside = levels("--home", swarm.folder / "ann")
-    assert (beside["this peer"], beside["DHT"]) == ("ok", "ok")
+    assert beside["DHT"] == "ok"
     assert "reachability" not in beside
     assert swarm.processes["ann"].poll() is None
     for name in ("ann", "bootstrap"):
         swarm.kill(name)
-    assert "no node of the swarm answers" in run_peer("doctor", link, "--home", home, status=1).stdout
+    assert "the swarm is unreachable" in run_peer("doctor", link, "--home", home, status=1).stdout

@@ -1,10 +1,9 @@
-"""cli/export.py takes a model out of a home, with its card and manifest, and refuses what cannot be exported."""
+"""`peer export` writes a home's model with its card and manifest."""
 
 from __future__ import annotations
 
 import json
 import os
-import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,16 +17,18 @@ from peer.cli.export import command
 from peer.cli.home import checkpoints_command as list_checkpoints
 from peer.core.state import State
 from peer.core.validation import Validation
+from peer.daemon.config import Config
 from peer.errors import ConfigError
 from peer.identity import Identity
+from peer.lm.export import swarm_weights
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.messages import collect_messages
-from tests.support.simulate_command import TEXT
 
-MANIFEST = Manifest.preset("gpt-nano")
+NANO = Manifest.preset("gpt-nano")
+MANIFEST = replace(NANO, config=NANO.config | {"n_layer": 1, "n_embd": 16})
 BOOTSTRAP = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWFif5sUGT1UfvoSmQbZVf82WbfYunwJkBNGcxBN8AKLde"
 
 
@@ -79,7 +80,7 @@ def test_the_printed_code_loads_the_newest_weights_while_a_daemon_runs(home: Hom
     assert tokenizer("ab").input_ids == [97, 98]
 
 
-def test_a_better_checkpoint_is_listed_and_exported_by_the_printed_command(home: Home, tmp_path: Path) -> None:
+def test_the_best_checkpoint_is_listed_and_exported(home: Home, tmp_path: Path) -> None:
     best = save(home, round=1, loss=2.69)
     save(home, round=2, loss=5.0)
     save(home, round=3, loss=8.75)
@@ -87,10 +88,8 @@ def test_a_better_checkpoint_is_listed_and_exported_by_the_printed_command(home:
     rows = [(words[0], float(words[3]), words[4]) for words in map(str.split, listing.splitlines()[1:4])]
     assert rows == [("3", 8.75, "latest"), ("2", 5.0, "previous"), ("1", 2.69, "best")]
 
-    lines = export(tmp_path / "my model", "--home", home.path).stdout.splitlines()
-    out, *options = shlex.split(next(line for line in lines if "peer export" in line))[2:]
-    assert "peer export" not in export(Path(out), *options).stdout
-    weights = dict(causal_lm.read_weights(Path(out), MANIFEST.config).named_parameters())
+    export(tmp_path / "out", "--home", home.path, "--checkpoint", "best")
+    weights = dict(causal_lm.read_weights(tmp_path / "out", MANIFEST.config).named_parameters())
     assert all(torch.equal(weights[name], weight) for name, weight in best.weights.items())
 
 
@@ -113,25 +112,12 @@ def test_a_home_without_a_peer_or_a_checkpoint_is_an_error_with_the_next_step(ho
     assert list(tmp_path.iterdir()) == [home.path]
 
 
-def test_the_model_card_has_the_run_and_its_evaluation(tmp_path: Path) -> None:
-    (tmp_path / "text.txt").write_text(TEXT)
-    data = replace(MANIFEST.data, corpus=(str(tmp_path / "text.txt"),))
-    manifest = replace(MANIFEST, data=data)
-    home = create_home(tmp_path / "home", manifest)
-    save(home, round=3, manifest=manifest)
-    export(tmp_path / "plain", "--home", home.path)
-    assert "held-out loss" not in (tmp_path / "plain" / "README.md").read_text()
-    evaluation = export(tmp_path / "out", "--home", home.path, "--eval", "--device", "cpu").stdout.splitlines()[0]
-    assert evaluation.startswith("Held-out loss: 5.")
-    card = ModelCard.load(tmp_path / "out" / "README.md")  # as the hub reads it
-    assert card.data.to_dict() == {
-        "library_name": "transformers",
-        "pipeline_tag": "text-generation",
-        "tags": ["peerloom", "gpt2"],
-    }
-    facts = (manifest.run_id, "1,057,280 parameters", "| 3 of 10 |", "`text.txt`", "peerloom 0.", "from_pretrained(")
-    for words in (*facts, f"| {evaluation.split()[2]} nats per token, perplexity"):
-        assert words in card.text
+def test_the_model_card_describes_the_run(home: Home, tmp_path: Path) -> None:
+    save(home, round=3)
+    export(tmp_path / "out", "--home", home.path)
+    card = ModelCard.load(tmp_path / "out" / "README.md")
+    assert card.data.to_dict()["tags"] == ["peerloom", "gpt2"]
+    assert all(fact in card.text for fact in (MANIFEST.run_id, "round 3", "moby-dick"))
 
 
 @pytest.mark.parametrize("words", ["bytes", "a file"])
@@ -157,34 +143,26 @@ def test_the_exported_manifest_defines_the_same_run_in_any_folder(tmp_path: Path
 
 def test_contradictory_flags_are_refused(tmp_path: Path) -> None:
     out = tmp_path / "out"
-    for options in (["--run", "run.toml"], ["--model", "gpt-nano"], ["--bootstrap", "/ip4/203.0.113.5/tcp/1"]):
-        with pytest.raises(UsageError, match="add --swarm K"):
-            export(out, *options)
+    with pytest.raises(UsageError, match="add --swarm K"):
+        export(out, "--bootstrap", BOOTSTRAP)
     with pytest.raises(UsageError, match="--checkpoint cannot be combined"):
         export(out, "--swarm", "2", "--checkpoint", "best")
-    with pytest.raises(UsageError, match="--device only applies to evaluation; add --eval"):
-        export(out, "--device", "cpu")
-    with pytest.raises(UsageError, match="--home already has a run"):
-        export(out, "--swarm", "2", "--home", tmp_path, "--model", "gpt-nano")
 
 
-def test_a_closed_run_needs_the_home_of_an_invited_peer(tmp_path: Path) -> None:
-    (tmp_path / "run.toml").write_text(MANIFEST.sign(Identity.generate(), closed=True).to_toml())
-    with pytest.raises(ConfigError, match=r"is closed, so only invited peers .* an invited peer's home"):
-        export(tmp_path / "out", "--swarm", "2", "--run", tmp_path / "run.toml", "--bootstrap", BOOTSTRAP)
+def test_a_closed_run_needs_the_home_of_an_invited_peer() -> None:
+    with pytest.raises(ConfigError, match="an invited peer's home"):
+        swarm_weights(MANIFEST.sign(Identity.generate(), closed=True), 2, Config(), None)
 
 
 def test_without_a_bootstrap_or_a_run_the_error_says_what_to_give(home: Home, tmp_path: Path) -> None:
     out = tmp_path / "out"
-    with pytest.raises(ConfigError, match="no bootstrap address is known; give the address of a node or a peer"):
+    with pytest.raises(ConfigError, match="no bootstrap address is known; pass the address of a node or a peer"):
         export(out, "--swarm", "2", "--home", home.path)
-    with pytest.raises(ConfigError, match="no bootstrap address is known"):
-        export(out, "--swarm", "2", "--model", "gpt-nano")
-    with pytest.raises(ConfigError, match="or select a run with --run or --model"):
+    with pytest.raises(ConfigError, match="join link"):
         export(out, "--swarm", "2", "--home", tmp_path / "none")
 
 
-def test_an_existing_file_is_refused_before_a_connection(tmp_path: Path) -> None:
+def test_an_existing_file_is_refused_before_a_connection(home: Home, tmp_path: Path) -> None:
     (tmp_path / "out").write_text("mine")
     with pytest.raises(ConfigError, match="already exists"):
-        export(tmp_path / "out", "--swarm", "2", "--model", "gpt-nano", "--bootstrap", BOOTSTRAP)
+        export(tmp_path / "out", "--swarm", "2", "--home", home.path, "--bootstrap", BOOTSTRAP)

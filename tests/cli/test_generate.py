@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from tests.support.process_swarm import DEADLINE_S, PEER
 
 RUN = Manifest.preset("gpt-nano")
 
@@ -50,17 +51,14 @@ def test_the_text_of_the_newest_checkpoint_follows_the_prompt_while_a_daemon_has
     expected = model.eval().generate(ids, max_new_tokens=12, do_sample=False)[0].tolist()
     with home.lock(RUN.run_id, "peer"):
         text = generate("Once upon a time", "--home", home.path, "--temperature", "0")
-        facts = json.loads(generate("--home", home.path, "--temperature", "0", "--json", stdin="Once upon a time\n"))
+        assert text == generate("--home", home.path, "--temperature", "0", stdin="Once upon a time\n")
     assert text == f"{RUN.load_tokenizer().decode(expected)}\n"
-    assert facts["prompt"] + facts["text"] + "\n" == text
-    assert (facts["run_id"], facts["round"]) == (RUN.run_id, 3)
 
 
 def test_sampling_is_random_by_default_and_reproducible_with_a_seed(home: Home) -> None:
     save(home)
-    first, second = (json.loads(generate("Once", "--home", home.path, "--json")) for _ in range(2))
-    assert first["text"] != second["text"]
-    assert json.loads(generate("Once", "--home", home.path, "--json", "--seed", str(first["seed"]))) == first
+    texts = [generate("Once", "--home", home.path, *seed) for seed in ([], [], ["--seed=1"], ["--seed=1"])]
+    assert texts[0] != texts[1] and texts[2] == texts[3]
 
 
 def test_a_missing_model_is_an_error_that_says_what_to_do(home: Home, tmp_path: Path) -> None:
@@ -68,7 +66,19 @@ def test_a_missing_model_is_an_error_that_says_what_to_do(home: Home, tmp_path: 
         generate("Once", "--home", home.path)
     with pytest.raises(ConfigError, match=r"neither a peer's home nor a model's folder.*; check the path, or start"):
         generate("Once", "--home", tmp_path / "none")
-    with pytest.raises(ConfigError, match=r"no peer has trained in home .* yet; start one with: peer join"):
-        generate("Once", "--home", tmp_path / "none", "--swarm", "2")
-    with pytest.raises(UsageError, match="omit --home and --swarm"):
+    with pytest.raises(UsageError, match="--model or --home"):
         generate("Once", "--home", home.path, "--model", "hf:openai-community/gpt2")
+
+
+@pytest.mark.slow
+def test_sigterm_ends_generation_without_an_abort_message(home: Home) -> None:
+    save(home)
+    arguments = [str(PEER), "generate", "Once", "--home", str(home.path), "--tokens", "1000000", "--temperature", "0"]
+    with subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None and len(process.stdout.read(20)) == 20 and process.poll() is None
+            process.terminate()
+            _, errors = process.communicate(timeout=DEADLINE_S)
+        finally:
+            process.kill()
+    assert (process.returncode, errors) == (0, b"")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from contextlib import closing
 from pathlib import Path
 
 import torch
@@ -32,8 +31,7 @@ def test_a_library_run_is_inspected_and_amended(tmp_path: Path) -> None:
         assert result.exit_code == 0 and not re.search("peer (join|export)|tokens|diverged", result.output)
         return result.output
 
-    with closing(HomePage(home)) as dashboard:
-        page = dashboard.figures()
+    page = HomePage(home).figures()
     assert page["samples"] is None
     assert all("images/s" in shown for shown in (invoke("status"), invoke("top"), page["peers"]["columns"]))
     for line in ("pause", "resume", "checkpoints", "run show", f"run invite {other}", f"run block {other}"):

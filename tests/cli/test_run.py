@@ -17,7 +17,6 @@ from peer.cli.run import command
 from peer.core.state import State
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.lm.export import checkpoint_weights
 from peer.lm.manifest import Manifest
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import resolve_peer_id
@@ -87,9 +86,7 @@ def test_a_lost_access_list_is_only_replaced_on_request(folder: Path) -> None:
     run("invite", BEN, "--run", "a.toml")
     for path in (folder / "home").glob("amendment-*"):
         path.unlink()
-    with pytest.raises(
-        ConfigError, match=r"so nothing is changed; name a node .* --bootstrap\. Only if .* --start-over"
-    ):
+    with pytest.raises(ConfigError, match=r"so nothing was changed; .* --bootstrap\. Only if .* --start-over"):
         run("invite", CAT, "--run", "a.toml")
     run("block", BEN, "--run", "a.toml", "--start-over")
     assert allowed() == [True, False, False]
@@ -133,6 +130,7 @@ def test_show_lists_the_access_list_before_the_run_begins() -> None:
     assert f"{BEN}  not connected\n" in run("show", "--run", "a.toml")
 
 
+@pytest.mark.slow
 def test_simultaneous_changes_of_the_access_list_are_all_kept() -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     code = "from peer.cli.main import main; main()"
@@ -152,7 +150,9 @@ def test_an_access_list_that_cannot_be_written_is_not_changed(monkeypatch: pytes
 
     with monkeypatch.context() as patch:
         patch.setattr(files, "write_atomically", full)
-        with pytest.raises(ConfigError, match=r"cannot be kept in this home .No space left on device., so nothing is"):
+        with pytest.raises(
+            ConfigError, match=r"cannot be saved in this home .No space left on device., so nothing was"
+        ):
             run("block", BEN, "--run", "a.toml")
     assert allowed() == [True, True, True]
 
@@ -170,18 +170,18 @@ def test_a_file_that_cannot_be_written_or_read_leaves_no_home(folder: Path) -> N
     [
         (["new", "a.toml"], "'a.toml' already exists; choose a new file name"),
         (["invite", "ben", "--run", "a.toml"], "'ben' is not a peer id, which has 32 letters and digits"),
-        (["amend", "--run", "a.toml"], "give --lr"),
+        (["amend", "--run", "a.toml"], "specify --lr"),
         (
             ["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"],
             "one of --rounds, --tokens and --finish-in",
         ),
-        (["amend", "--lr", "nan", "--run", "a.toml"], "give a number from"),
+        (["amend", "--lr", "nan", "--run", "a.toml"], "expected a number from"),
         (["amend", "--rounds", "1", "--run", "a.toml"], "too few for the run's warm-up"),
         (["amend", "--finish-in", "2", "--run", "a.toml"], "no finished round is known"),
         (["rollback", "best", "--run", "a.toml"], "there is no checkpoint"),
-        (["invite", BEN], "no run is in home 'home'; name its manifest with --run"),
+        (["invite", BEN], "home 'home' has no run; specify a manifest with --run"),
         (["block", BEN, "--run", "plain.toml"], "has no organizer; create one that does: peer run new FILE"),
-        (["block", BEN, "--run", "foreign.toml"], "only its organizer can do this: name the folder that has organizer"),
+        (["block", BEN, "--run", "foreign.toml"], "only its organizer can do this: set --home"),
     ],
 )
 def test_invalid_arguments_are_refused_with_advice(folder: Path, arguments: list[str], sentence: str) -> None:
@@ -196,7 +196,7 @@ def test_a_changed_manifest_has_no_valid_signature(folder: Path) -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     signed = (folder / "a.toml").read_text()
     (folder / "a.toml").write_text(signed.replace("rounds = ", "rounds = 1"))
-    with pytest.raises(ConfigError, match=r"a.toml': the signature of its organizer is not valid, .* remove the lines"):
+    with pytest.raises(ConfigError, match=r"a.toml': the signature of its organizer is not valid, .* remove the keys"):
         run("show", "--run", "a.toml")
     own = "".join(line for line in signed.splitlines(True) if not line.startswith(("organizer", "signature")))
     (folder / "draft.toml").write_text(own)
@@ -212,17 +212,9 @@ def test_the_home_of_a_run_cannot_begin_another_one(folder: Path) -> None:
 
 
 def test_no_manifest_is_written_for_missing_data() -> None:
-    with pytest.raises(ConfigError, match=r"missing\.txt'; give a text file"):
+    with pytest.raises(ConfigError, match=r"missing\.txt'; specify a text file"):
         run("new", "a.toml", "--model", "gpt-nano", "--data", "missing.txt", "--data", "moby-dick")
     assert not Path("a.toml").exists()
-
-
-def test_redundant_access_change_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    run("new", "a.toml", "--model", "gpt-nano")
-    run("block", BEN, "--run", "a.toml")
-    assert not caplog.records
-    assert run("block", BEN, BEN, "--run", "a.toml").startswith("1 peer blocked")
-    assert [record.message for record in caplog.records] == [f"peer {BEN[:8]} may not take part already"]
 
 
 def save_checkpoint(round: int, home: str = "home", run_id: str = "") -> Path:
@@ -236,7 +228,6 @@ def test_amendments_accumulate_and_an_extension_cancels_an_early_finish() -> Non
     for arguments in (["amend", "--finish-in", "3"], ["block", BEN], ["amend", "--lr", "0.5"]):
         assert run(*arguments, "--run", "a.toml").endswith("peer join --run a.toml --home home\n")
     assert "ends at round 7, peak learning rate 0.5" in run("show", "--run", "a.toml")
-    assert checkpoint_weights(Home("home"), Manifest.load(Path("a.toml"))).rounds == 7
     for arguments in (["--rounds", "4"], ["--finish-in", "7"]):
         with pytest.raises(ConfigError, match="at round 4"):
             run("amend", *arguments, "--run", "a.toml")

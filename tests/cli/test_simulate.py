@@ -67,7 +67,7 @@ def test_the_same_seed_gives_the_same_numbers(base: Path, again: Result) -> None
 
 
 def test_progress_goes_to_standard_error_and_the_table_to_standard_output(again: Result) -> None:
-    assert "results go to 'again'" in again.stderr
+    assert "saving to 'again'" in again.stderr
     assert re.findall(r"^round (\d)/3, loss \d\.\d{3}", again.stderr, re.M) == ["1", "2", "3"]
     assert re.findall(r"^\| (\d) ", again.stdout, re.M) == ["0", "1", "2", "3"]
 
@@ -80,7 +80,7 @@ def test_the_options_reach_the_experiment_and_the_default_folder_is_new(base: Pa
         "--links links.toml --churn 0.1 --non-iid --seed 9 --inner adamw --device cpu"
     )
     done = simulate(base, *options.split())
-    assert "results go to 'simulate-peerloom-9-2'" in done.stderr
+    assert "saving to 'simulate-peerloom-9-2'" in done.stderr
     result = results.read(base / "simulate-peerloom-9-2" / FILE)
     settings, run = result.settings, result.settings["run"]
     assert (settings["algorithm"], settings["peers"], settings["graph"]) == ("peerloom", 4, "one-peer")
@@ -127,6 +127,6 @@ def test_the_choices_and_defaults_are_those_of_the_simulator() -> None:
 
 def test_a_folder_in_use_is_refused_and_not_changed(base: Path, first: Result) -> None:
     before = files(base / "first")
-    with pytest.raises(ConfigError, match="folder 'first' is not empty; pass --out a new folder"):
+    with pytest.raises(ConfigError, match="folder 'first' is not empty; specify a new folder with --out"):
         simulate(base, "--run", "run.toml", "--out", "first")
     assert files(base / "first") == before

@@ -6,7 +6,7 @@ import json
 import math
 import time
 from collections.abc import Iterator
-from dataclasses import asdict, fields, replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,7 @@ from peer.cli.home import pause_command, resume_command
 from peer.cli.home import status_command as command
 from peer.errors import ConfigError
 from peer.monitoring import events
-from peer.monitoring.status import Incident, Status, fold, read_status
+from peer.monitoring.status import Incident, fold, read_status
 from peer.storage.home import Home
 from peer.web.dashboard import describe_activity
 from tests.support.sample_events import (
@@ -65,16 +65,6 @@ def noon(monkeypatch: pytest.MonkeyPatch) -> None:
 # ---------------------------------------------------------------- fold
 
 
-def test_a_start_event_gives_its_fields_to_the_status() -> None:
-    found = fold(records(START))
-    shared = {field.name for field in fields(START)} & {field.name for field in fields(Status)}
-    assert shared == {field.name for field in fields(START)}
-    for name in shared:
-        expected = getattr(START, name)
-        assert getattr(found, name) == (list(expected) if isinstance(expected, tuple) else expected)
-    assert (found.started, found.last_event, found.loss, found.partner) == (stamp(0), stamp(0), None, None)
-
-
 def test_the_divergence_is_the_median_of_the_exchanges_since_the_start() -> None:
     before, first, second = (replace(EXCHANGE, divergence=value) for value in (9.0, 0.03, 0.04))
     assert fold(records(START, EXCHANGE)).divergence is None
@@ -91,15 +81,15 @@ def test_an_alarm_lasts_until_its_end_or_the_next_start() -> None:
 def test_exchanges_and_skips_are_counted_and_a_round_corrects_the_counts() -> None:
     found = fold(records(START, EXCHANGE, EXCHANGE, BUSY, BUSY, SILENT))
     assert (found.exchanges, found.declined, found.failed) == (2, 2, 1)
-    assert (found.bytes_sent, found.bytes_received, found.partner) == (2000, 4000, "cd")
+    assert (found.bytes_sent, found.bytes_received) == (2000, 4000)
     found = fold(records(START, EXCHANGE, BUSY, SILENT, ROUND, EXCHANGE, BUSY))
     assert (found.exchanges, found.declined, found.failed) == (11, 6, 2)
-    assert (found.bytes_sent, found.bytes_received, found.partner) == (9_001_000, 8_002_000, "cd")
-    assert (found.round, found.loss, found.lr, found.peers, found.optimizer_bytes) == (4, 2.25, 1e-3, 3, 8_800_000)
+    assert (found.bytes_sent, found.bytes_received) == (9_001_000, 8_002_000)
+    assert (found.round, found.loss, found.peers) == (4, 2.25, 3)
     assert found.skipped == {"busy": 2, "silent": 1}
 
 
-def test_a_skip_without_a_partner_is_no_declined_exchange() -> None:
+def test_a_skip_without_a_partner_is_not_a_declined_exchange() -> None:
     found = fold(records(START, events.Skip(None, "declined", "alone", "no other peer is known")))
     assert (found.declined, found.skipped) == (0, {"alone": 1})
 
@@ -127,9 +117,9 @@ def test_an_error_before_training_leaves_the_round_as_it_was() -> None:
 
 def test_logs_of_older_and_newer_versions_can_be_read() -> None:
     start, ended = records(START, ROUND)
-    del ended["optimizer_bytes"]
+    del ended["loss"]
     found = fold([start, ended, {"time": stamp(2), "event": "of-a-later-version"}])
-    assert (found.round, found.optimizer_bytes) == (4, None)
+    assert (found.round, found.loss) == (4, None)
 
 
 def test_an_exchange_without_a_measurement_keeps_the_last_one() -> None:
@@ -159,8 +149,7 @@ def test_a_running_daemon_has_a_process_and_an_uptime(home: Home) -> None:
 def test_a_paused_daemon_has_a_reason_and_a_time(home: Home) -> None:
     with daemon(home, START, WAITING) as log:
         assert read_status(home).paused == Incident("hours", "training resumes at 22:00", stamp(0))
-        headline = run(home).output.splitlines()[0]
-        assert all(word in headline for word in ("paused since 2026-01-31 12:00:00", "22:00", str(PID)))
+        assert all(word in run(home).output for word in ("is paused", "22:00", str(PID)))
         log.write(events.Resume(4, 60.0))
         assert read_status(home).paused is None
 
@@ -175,12 +164,12 @@ def test_a_daemon_that_is_paused_from_its_start_has_a_reason(home: Home) -> None
 
 
 @pytest.mark.parametrize("pid", [1, PID], ids=["other", "same"])  # in a container every daemon has the same process id
-def test_a_starting_daemon_has_only_the_checkpoint_of_the_previous_one(home: Home, pid: int) -> None:
+def test_a_starting_daemon_does_not_show_the_status_of_the_previous_one(home: Home, pid: int) -> None:
     write_log(home, replace(START, pid=pid), SAVED, STOP)
     with home.lock("77", "other"):
         found = read_status(home)
         assert (found.running, found.run_id, found.peer_id, found.name) == (True, "77", "other", "")
-        assert (found.stopped, found.checkpoint_round) == (None, 4)
+        assert found.stopped is None
 
 
 # ---------------------------------------------------------------- peer status
@@ -191,9 +180,9 @@ def run(home: Home, *flags: str) -> Result:
 
 
 @pytest.mark.usefixtures("utc", "noon")
-def test_the_command_shows_a_running_peer(home: Home) -> None:
+def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) -> None:
     exchange = replace(EXCHANGE, divergence=0.0079)
-    with daemon(home, START, PLAN, exchange, ALARM, ROUND, SILENT, BUSY, BUSY, SAVED):
+    with daemon(home, START, PLAN, exchange, ALARM, replace(ROUND, work_share=0.125), SILENT, BUSY, BUSY, SAVED):
         lines = run(home).output.splitlines()
     assert lines[0] == f"peer 12D3 is running: process {PID}, for 0 s"
     assert {line[:15].strip(): line[16:] for line in lines[1:]} == {
@@ -201,27 +190,25 @@ def test_the_command_shows_a_running_peer(home: Home) -> None:
         "model": "gpt-nano, 1,100,000 parameters, float32 on cpu",
         "round": "4 of 200, loss 2.2500",
         "speed": "512 tokens/s, 8 s per round, waited 3.1% for exchanges, 0.0% for data",
-        "optimizer": "8.8 MB of memory",
-        "peers": "3 other peers, last partner ab",
+        "now": "Training and averaging with other peers.",
+        "share": "12 % of the swarm's work, with 3 other peers",
         "exchanges": "10 done, 7 declined, 3 failed; reasons: busy 2, silent 1",
-        "traffic": "9.0 MB sent, 8.0 MB received, up 20 Mbit/s, round trip 100 ms",
+        "traffic": "sent 9.0 MB, received 8.0 MB, relayed 0 B, this month 0 B",
         "plan": "half of 20 Mbit/s",
         "divergence": "0.79 %",
         "alarm": ALARM.detail,
         "last failure": "silent with ab, 2026-01-31 12:00:00: no message for 10 s; check the connection",
         "checkpoint": "round 4, 2026-01-31 12:00:00",
-        "address": "h:1",
         "bootstrap": "/ip4/1.2.3.4/tcp/1/p2p/Q",
     }
 
 
 def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:
     with daemon(home) as log:
-        assert run(home).output.startswith(f"peer 12D3 is starting: process {PID}, for ")
+        assert "Loading the model" in run(home).output
         log.write(START)
         output = run(home).output
     assert "  round         3 of 200, loss unknown until a round is done\n" in output
-    assert "last partner none yet" in output
 
 
 def test_the_command_shows_a_home_without_training(home: Home) -> None:
@@ -229,7 +216,7 @@ def test_the_command_shows_a_home_without_training(home: Home) -> None:
         pass  # as a daemon does that is killed while it starts
     result = run(home)
     assert result.exit_code == 0
-    assert "is stopped: it ended before it began to train" in result.output
+    assert "is stopped" in result.output
 
 
 def test_the_command_shows_a_bootstrap_node(home: Home) -> None:
@@ -238,13 +225,12 @@ def test_the_command_shows_a_bootstrap_node(home: Home) -> None:
         assert run(home).output.startswith(f"the bootstrap node is running: process {PID}, for ")
         assert "  bootstrap     /dns/b/tcp/7700/p2p/12D3\n" in run(home).output
         assert describe_activity(read_status(home), 0)[0] == "running"
-    assert run(home).output == "the bootstrap node is stopped\n"
-    assert describe_activity(read_status(home), 0)[2] == f"peer bootstrap{home.option}"
+    assert run(home).output.startswith("the bootstrap node is stopped")
 
 
 def test_the_command_shows_that_training_diverged(home: Home) -> None:
     write_log(home, START, replace(ROUND, loss=math.nan))
-    assert "  round         4 of 200, loss not a finite number: training has diverged" in run(home).output
+    assert "  round         4 of 200, loss not finite: training has diverged" in run(home).output
 
 
 def test_the_command_prints_one_json_object(home: Home) -> None:

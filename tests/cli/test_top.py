@@ -47,14 +47,13 @@ def render(
     count: int | None = None,
     running: bool = True,
     width: int = 80,
-    height: int | None = None,
 ) -> str:
     """Return the screen of a peer with these events in its log."""
     status = replace(fold(records(NAMED, *logged)), running=running)
-    console = Console(width=width, height=height or 100, record=True, file=io.StringIO(), color_system=None)
+    console = Console(width=width, record=True, file=io.StringIO(), color_system=None)
     known = None if others is None else PeerList(NOW_S - 1, len(others) if count is None else count, others)
     losses = [(0.0, event.round, event.loss) for event in logged if isinstance(event, Round)]
-    console.print(screen(status, known, NOW_S, height, losses))
+    console.print(screen(status, known, NOW_S, losses))
     return console.export_text()
 
 
@@ -75,23 +74,23 @@ def test_the_screen_has_the_status_and_a_curve_of_the_losses() -> None:
     assert " ".join(next(line for line in text.splitlines() if "losses" in line).split()) == "losses █ 6.000"
 
 
-def test_large_swarm_is_shown_as_a_labelled_sample() -> None:
+def test_large_swarm_is_shown_with_an_estimated_size() -> None:
     text = render(others=(entry(ANNA, 5), entry(BEN, 5)), count=9817)
-    assert "about 9,800 other peers; 2 of them" in text
+    assert "about 9,800 other peers" in text
 
 
 def test_other_peers_are_listed_with_their_claims_by_round() -> None:
     claims = Claims(2.5, 5000.0, 2e7, (ME, BEN))
-    text = render(ROUND, others=(entry(ANNA, 7), entry(BEN, 9, claims, ago_s=4.0)))
+    text = render(ROUND, others=(entry(ANNA, 7), entry(BEN, 9, claims, ago_s=4.0)), width=120)
     assert "2 other peers, self-reported" in text
-    assert row(text, "benbbenb") == "benbbenb 9 2.500 5,000 91 % 20 Mbit/s exchanges with you, benbbenb"
+    assert row(text, "benbbenb") == "benbbenb 9 2.500 5,000 91 % 20 Mbit/s exchanging with you, benbbenb"
     assert row(text, "annaanna") == "annaanna 7 - - - - first round"
-    assert row(text, "you") == "you 4 2.250 512 9.3 % - exchanges with benbbenb"
+    assert row(text, "you") == "you 4 2.250 512 9.3 % - exchanging with benbbenb"
     assert text.index("benbbenb") < text.index("annaanna")
 
 
 def test_control_characters_of_other_peers_are_not_printed() -> None:
-    text = render(replace(SILENT, detail="look \x1b[2J\x07 [bold]here[/bold]\nand there"))
+    text = render(replace(SILENT, detail="look \x1b[2J\x07 [bold]here[/bold]\nand there"), width=120)
     assert "\x1b" not in text
     assert "\x07" not in text
     assert "look ?[2J? [bold]here[/bold]?and there" in " ".join(text.split())
@@ -106,26 +105,14 @@ def test_control_characters_of_other_peers_are_not_printed() -> None:
     ],
 )
 def test_chart_bars_grow_with_the_value(values: list[float], rows: list[str]) -> None:
-    assert chart([(0.0, 0.0, value) for value in values]) == rows
+    assert chart([(0.0, 0.0, value) for value in values], 4) == rows
 
 
-@pytest.mark.parametrize(("width", "height"), [(80, 24), (200, 60)])
-@pytest.mark.parametrize("others", [0, 5, 200])
-def test_the_screen_fits_the_terminal(width: int, height: int, others: int) -> None:
-    claims = Claims(2.5, 123_456.0, 123e6, ("x" * 32, "y" * 32, "z" * 32))
-    swarm = tuple(entry(f"{number:08}" * 4, 190, claims) for number in range(others))
+def test_long_texts_leave_room_for_other_peers_on_a_small_terminal() -> None:
+    others = (entry(ANNA, 190, Claims(2.5, 123_456.0, 123e6, ("x" * 32, "y" * 32, "z" * 32))),)
     plan, failure = replace(PLAN, detail="for a reason " * 20), replace(SILENT, detail="a long sentence " * 20)
-    rounds = [replace(ROUND, round=number) for number in range(200)]
-    text = render(plan, *rounds, EXCHANGE, failure, SAVED, others=swarm, width=width, height=height)
-    lines = text.splitlines()
-    assert max(map(len, lines)) <= width
-    assert len(lines) <= height
-    assert "q quits" in text
-    if others:
-        assert row(text, "00000000").startswith("00000000 190 2.500 123,456 ")
-    rows = sum(line[:8].isdigit() for line in lines)
-    more = [int(line.split()[1]) for line in lines if line.startswith("and ")]
-    assert rows + sum(more) == others
+    visible = "\n".join(render(plan, ROUND, EXCHANGE, failure, SAVED, others=others).splitlines()[:24])
+    assert row(visible, "annaanna").startswith("annaanna 190 2.500 123,456 ")
 
 
 # ---------------------------------------------------------------- the command
@@ -136,7 +123,7 @@ def test_without_a_terminal_the_command_prints_the_screen_once(tmp_path: Path) -
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     result = CliRunner().invoke(command, ["--home", str(tmp_path)], catch_exceptions=False)
     assert result.exit_code == 0
-    assert "it was asked to stop" in result.output
+    assert "was asked to stop" in result.output
     assert "loss 2.2500" in result.output
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
 

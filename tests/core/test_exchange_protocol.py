@@ -397,7 +397,7 @@ def test_a_responder_that_reports_a_larger_difference_than_two_models_can_have_i
         payload[first : first + 2 * part.rank] = encode(torch.full((part.rank,), std), Format.BF16)
         return [Message(frame=Frame(leg=2, payload=bytes(payload)))]
 
-    with pytest.raises(ProtocolError, match="proportion: the partner reports"):
+    with pytest.raises(ProtocolError, match="proportion: the partner reported"):
         pair.run(replace_first_frame(2, overstate), FRAME_BYTES)
 
 

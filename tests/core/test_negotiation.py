@@ -399,7 +399,7 @@ def test_an_offer_is_declined_because_of_other_exchanges(
         ({"accepted": False, "reason": "busy", "detail": "ask another peer"}, "busy", "ask another peer"),
         ({"accepted": False, "reason": "x" * 1000}, "malformed", ""),
         ({"accepted": False}, "malformed", ""),
-        ({"codec": "none"}, "malformed", "codec 'none' is not the run's"),
+        ({"codec": "none"}, "malformed", "codec 'none' is not allowed"),
         ({"weight": 0.75}, "malformed", "weight 0.75"),
         ({"budget_bytes": 0}, "malformed", "budget_bytes is 0"),
     ],

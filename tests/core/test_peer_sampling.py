@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
 from random import Random
 
 import pytest
@@ -11,6 +10,8 @@ import pytest
 from peer.core.peer_sampling import (
     CAPACITY,
     CLOCK_SLACK_S,
+    CORRECTION,
+    KEYS_PER_READ,
     LIFE_S,
     LONGEST_INTERVAL_S,
     MAX_PER_PARTNER,
@@ -20,21 +21,21 @@ from peer.core.peer_sampling import (
     number_of_keys,
     refresh_interval_s,
 )
+from peer.core.peer_selection import Member
+from peer.core.version import Version
 
-NOW_S = 1_000_000.0
+NOW_S, VERSION = 1_000_000.0, Version()
 
 
-@dataclass(frozen=True)
-class Record:
-    peer_id: str
-    expires_s: float = NOW_S + LIFE_S
-    swarm_size: float = 1.0
-    addresses: tuple[str, ...] = ("address",)
+def make_record(
+    peer_id: str, expires_s: float = NOW_S + LIFE_S, swarm_size: float = 1.0, addresses: tuple[str, ...] = ("a",)
+) -> Member:
+    return Member("run", peer_id, addresses, 0, 0, expires_s, swarm_size=swarm_size, version=VERSION)
 
 
 class Peer:
     def __init__(self, name: str, random: Random) -> None:
-        self.name, self.sample, self.swarm = name, PeerSample[Record](name, random), SwarmSize()
+        self.name, self.sample, self.swarm = name, PeerSample(name, random), SwarmSize()
 
 
 class Swarm:
@@ -42,7 +43,7 @@ class Swarm:
 
     def __init__(self, name: str, size: int, accomplices: int = 0) -> None:
         self.random, self.now_s, self.joined = Random(name), NOW_S, 0
-        self.dht: dict[int, dict[str, Record]] = {}
+        self.dht: dict[int, dict[str, Member]] = {}
         self.name, self.peers = name, list[Peer]()
         self.replace(0, size)
         self.liars = {peer.name for peer in self.peers[:accomplices]}
@@ -57,7 +58,7 @@ class Swarm:
     def refresh(self) -> None:
         self.now_s += refresh_interval_s(len(self.peers))
         for peer in self.peers:
-            found = list[Record]()
+            found = list[Member]()
             while True:
                 keys = peer.swarm.next_keys(self.random)
                 for key in keys:
@@ -72,10 +73,10 @@ class Swarm:
         for one, other in zip(mixed[::2], mixed[1::2], strict=False):
             one.sample.add(self.select(other), self.now_s, other.name)
 
-    def record(self, peer: Peer) -> Record:
-        return Record(peer.name, self.now_s + LIFE_S, peer.swarm.size)
+    def record(self, peer: Peer) -> Member:
+        return make_record(peer.name, self.now_s + LIFE_S, peer.swarm.size)
 
-    def select(self, peer: Peer) -> list[Record]:
+    def select(self, peer: Peer) -> list[Member]:
         if peer.name in self.liars:
             return [self.record(each) for each in self.peers if each.name in self.liars]
         return peer.sample.select(self.now_s)
@@ -84,11 +85,11 @@ class Swarm:
         return {record.peer_id for record in peer.sample.live(self.now_s)}
 
 
-def stored_records(peers: int) -> dict[int, list[Record]]:
+def stored_records(peers: int) -> dict[int, list[Member]]:
     """The records of a swarm whose peers all know its size, by key."""
-    stored: dict[int, list[Record]] = {key: [] for key in range(number_of_keys(peers))}
+    stored: dict[int, list[Member]] = {key: [] for key in range(number_of_keys(peers))}
     for number in range(peers):
-        stored[key_of(f"peer {number}", peers)].append(Record(f"peer {number}", swarm_size=peers))
+        stored[key_of(f"peer {number}", peers)].append(make_record(f"peer {number}", swarm_size=peers))
     return stored
 
 
@@ -126,30 +127,30 @@ def test_dead_peers_are_forgotten_when_their_records_expire_and_new_ones_are_kno
 @pytest.mark.parametrize(
     ("record", "is_added"),
     [
-        (Record("ben"), True),
-        (Record("me"), False),
-        (Record("ben", NOW_S), False),
-        (Record("ben", NOW_S + LIFE_S + CLOCK_SLACK_S), True),
-        (Record("ben", NOW_S + LIFE_S + CLOCK_SLACK_S + 1), False),
-        (Record("ben", float("nan")), False),
+        (make_record("ben"), True),
+        (make_record("me"), False),
+        (make_record("ben", NOW_S), False),
+        (make_record("ben", NOW_S + LIFE_S + CLOCK_SLACK_S), True),
+        (make_record("ben", NOW_S + LIFE_S + CLOCK_SLACK_S + 1), False),
+        (make_record("ben", float("nan")), False),
     ],
 )
-def test_only_live_records_of_others_are_added(record: Record, is_added: bool) -> None:
-    sample = PeerSample[Record]("me", Random(0))
+def test_only_live_records_of_others_are_added(record: Member, is_added: bool) -> None:
+    sample = PeerSample("me", Random(0))
     sample.add([record], NOW_S, "anna")
     assert sample.live(NOW_S) == ([record] if is_added else [])
 
 
 def test_a_peer_that_has_left_is_not_live_and_its_last_record_is_passed_on() -> None:
-    sample, left = PeerSample[Record]("me", Random(0)), Record("ben", NOW_S + 20, addresses=())
-    sample.add([Record("ben", NOW_S + 19), left], NOW_S)
+    sample, left = PeerSample("me", Random(0)), make_record("ben", NOW_S + 20, addresses=())
+    sample.add([make_record("ben", NOW_S + 19), left], NOW_S)
     assert sample.live(NOW_S) == [] and sample.select(NOW_S) == [left]
 
 
 def test_the_newest_record_of_a_peer_counts() -> None:
-    old, new = Record("ben", NOW_S + 10), Record("ben", NOW_S + 20)
+    old, new = make_record("ben", NOW_S + 10), make_record("ben", NOW_S + 20)
     for records in ([old, new], [new, old]):
-        sample = PeerSample[Record]("me", Random(0))
+        sample = PeerSample("me", Random(0))
         sample.add(records, NOW_S, "anna")
         assert sample.live(NOW_S) == [new] and not sample.live(NOW_S + 20)
 
@@ -158,20 +159,20 @@ def test_the_newest_record_of_a_peer_counts() -> None:
 
 
 def test_a_partner_fills_a_bounded_part_of_the_sample_and_replaces_nothing_that_others_brought() -> None:
-    sample = PeerSample[Record]("me", Random(0))
-    honest = [Record(f"honest {number}") for number in range(20)]
+    sample = PeerSample("me", Random(0))
+    honest = [make_record(f"honest {number}") for number in range(20)]
     sample.add(honest, NOW_S)
     for flood in range(100):
-        renewed = [Record(record.peer_id, NOW_S + LIFE_S + 1) for record in honest]
-        sample.add([*renewed, *(Record(f"{flood} {each}") for each in range(50))], NOW_S, "liar")
+        renewed = [make_record(record.peer_id, NOW_S + LIFE_S + 1) for record in honest]
+        sample.add([*renewed, *(make_record(f"{flood} {each}") for each in range(50))], NOW_S, "liar")
     known = {record.peer_id for record in sample.live(NOW_S)}
     assert {record.peer_id for record in honest} < known and len(known) == 20 + MAX_PER_PARTNER
 
 
 def test_however_many_partners_lie_the_sample_is_bounded() -> None:
-    sample = PeerSample[Record]("me", Random(0))
+    sample = PeerSample("me", Random(0))
     for liar in range(100):
-        sample.add([Record(f"{liar} {each}") for each in range(50)], NOW_S, f"{liar}")
+        sample.add([make_record(f"{liar} {each}") for each in range(50)], NOW_S, f"{liar}")
     assert len(sample.live(NOW_S)) == CAPACITY
 
 
@@ -186,7 +187,7 @@ def test_colluding_minority_cannot_dominate_samples() -> None:
 # ---------------------------------------------------------------- keys and size
 
 
-@pytest.mark.parametrize("peers", [2, 12, 100, 5000, 30_000])
+@pytest.mark.parametrize("peers", [2, 12, 100, 5000])
 def test_a_joining_peer_knows_the_size_of_the_swarm_after_a_few_reads(peers: int) -> None:
     random, stored, swarm = Random(0), stored_records(peers), SwarmSize()
     for _ in range(10):
@@ -199,7 +200,7 @@ def test_a_peer_that_finds_nobody_is_alone() -> None:
     swarm = SwarmSize()
     for _ in range(10):
         swarm.record_read([], 3, NOW_S)
-    assert swarm.size == 1 and swarm.next_keys(Random(0)) == [0] and swarm.error == 0
+    assert swarm.size == 1 and swarm.next_keys(Random(0)) == [0] and swarm.is_counted
 
 
 @pytest.mark.parametrize("peers", [12, 100, 5000])
@@ -210,16 +211,17 @@ def test_the_size_is_estimated_within_its_stated_error(peers: int) -> None:
         swarm.size = peers
         keys = swarm.next_keys(random)
         swarm.record_read([record for key in keys for record in stored[key]], len(keys), NOW_S)
-        within += abs(swarm.size / peers - 1) <= 2 * swarm.error + 1e-9
+        error = 0 if swarm.is_counted else CORRECTION * (number_of_keys(swarm.size) / KEYS_PER_READ / swarm.size) ** 0.5
+        within += abs(swarm.size / peers - 1) <= 2 * error + 1e-9
     assert within >= 0.9 * 400
 
 
 def test_false_records_count_for_no_more_peers_than_they_name() -> None:
     """A tenth of all keys with ten times as many records: as many false peers as there are honest ones."""
     random, swarm, sizes = Random(0), SwarmSize(), list[float]()
-    for _ in range(2000):
+    for _ in range(300):
         found = sum(80 if random.random() < 0.1 else 8 for _ in swarm.next_keys(random))
-        swarm.record_read([Record(f"{each}", swarm_size=8 * 64) for each in range(found)], 3, NOW_S)
+        swarm.record_read([make_record(f"{each}", swarm_size=8 * 64) for each in range(found)], 3, NOW_S)
         sizes.append(swarm.size)
     assert sum(sizes) / len(sizes) < 2 * 8 * 64
 

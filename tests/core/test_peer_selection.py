@@ -153,7 +153,7 @@ def test_beyond_the_capacity_the_backoff_that_ends_first_is_dropped() -> None:
         (
             [replace(ANNA, addresses=()), replace(BEN, addresses=())],
             "address",
-            "none of 2 live peers gives an address",
+            "none of 2 live peers has an address",
         ),
         (
             [replace(ANNA, round=9), replace(BEN, round=20)],

@@ -152,6 +152,26 @@ def test_an_extended_run_does_not_fall_back_to_its_own_annealed_model() -> None:
     assert find_donors(swarm) and not find_donors(replace(swarm, best=Validation(3.22, 60, "run")))
 
 
+def test_an_old_copy_does_not_rewind_a_swarm_whose_measurements_are_stale() -> None:
+    active, returning = replace(at(1, 4.7), round=20, tokens=2000), at(12, 2.6)
+    assert not find_donors(view(active, returning, active))
+    assert find_donors(view(returning, active, active))
+    assert decide_replacement(view(returning, active, active), "0", Validation(2.4, 12, "run")).round == 20
+
+
+@pytest.mark.parametrize(("loss", "action"), [(1.9, "keep"), (1.7, "replace")])
+def test_a_model_with_less_training_must_be_clearly_better(loss: float, action: str) -> None:
+    own, other = model("a", 90, 9000, WEEK_S), model("a", 40, 4000, WEEK_S, loss=0.1)
+    assert decide_replacement(view(own, other, own), "0", Validation(loss, 90, "run")).action == action
+
+
+def test_a_donor_that_stays_at_another_round_cannot_reset_a_peer_continuously() -> None:
+    policy, swarm = ReplacementPolicy(10.0), view(at(40, 2.0), at(80, 1.9), at(40, 2.0))
+    assert policy.find_donors(swarm, 0)
+    assert policy.decide(swarm, "0", Validation(1.99, 40, "run"), 0).action == "replace"
+    assert not policy.find_donors(swarm, 1)
+
+
 def test_the_downloads_that_a_false_claim_causes_grow_with_the_logarithm_of_time() -> None:
     policy, swarm, times = ReplacementPolicy(10.0), view(at(40, 2.0), at(40, 0.1)), []
     for now_s in range(400):

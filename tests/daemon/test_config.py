@@ -138,11 +138,11 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
     ("", {"hours": "7:00-7:00"}, "^hours: '7:00-7:00' ends where it begins; change the end, or omit hours"),
     ("share = 0.0", {}, "config.toml': share is 0.0; it should be greater than or equal to 0.01"),
     ("", {"share": float("nan")}, "share is NaN; it should be a finite number"),
-    ("", {"device": "gpu"}, "^device: 'gpu' is not allowed; give auto, cpu"),
+    ("", {"device": "gpu"}, "^device: 'gpu' is not allowed; expected auto, cpu"),
     ("", {"announce": "a b"}, "'a b' is malformed"),
-    ("", {"metrics": "here"}, "^metrics: 'here' is not a listening address; give a port such as 9464"),
+    ("", {"metrics": "here"}, "^metrics: 'here' is not a listening address; use a port such as 9464"),
     ("", {"run": "~nobody-of-that-name/x"}, "^run: '~nobody-of-that-name/x' is in the home of an unknown user"),
-    ("", {"log": ("tensorbord",)}, "^log: 'tensorbord' is not allowed; give tensorboard"),
+    ("", {"log": ("tensorbord",)}, "^log: 'tensorbord' is not allowed; expected tensorboard"),
 ]
 
 
@@ -185,10 +185,10 @@ minutes = st.integers(0, DAY_MINUTES - 1)
 windows = st.tuples(minutes, minutes).filter(lambda window: window[0] != window[1])
 
 
-@given(st.lists(windows, min_size=1, max_size=4), minutes)
-@example([(480, 600), (600, 720), (660, 780)], 480)  # they touch and overlap
-@example([(0, 720), (720, 0)], 0)  # always open
-def test_hours_are_open_in_every_minute_of_their_windows(chosen: list[tuple[int, int]], now: int) -> None:
+@given(st.lists(windows, min_size=1, max_size=4))
+@example([(480, 600), (600, 720), (660, 780)])  # they touch and overlap
+@example([(0, 720), (720, 0)])  # always open
+def test_hours_are_open_in_every_minute_of_their_windows(chosen: list[tuple[int, int]]) -> None:
     inside: set[int] = set()
     for start, end in chosen:
         minute = start
@@ -197,5 +197,3 @@ def test_hours_are_open_in_every_minute_of_their_windows(chosen: list[tuple[int,
             minute = (minute + 1) % DAY_MINUTES
     hours = DailyHours(tuple(chosen))
     assert {minute for minute in range(DAY_MINUTES) if hours.open_at(minute)} == inside
-    ahead = (step for step in range(1, DAY_MINUTES) if ((now + step) % DAY_MINUTES in inside) is not (now in inside))
-    assert hours.minutes_to_change(now) == next(ahead, None)

@@ -1,11 +1,8 @@
-"""Manifest, daemons, held-out losses and printed results of a local swarm, without processes."""
+"""The manifest and the validation losses of a local swarm, without processes."""
 
 from __future__ import annotations
 
-import json
-import math
 import os
-import signal
 from pathlib import Path
 
 import numpy as np
@@ -15,103 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch.nn import functional
 
-from peer.cli.swarm import Progress
-from peer.daemon.local_swarm import LocalPeer, Report, swarm_manifest
+from peer.daemon.local_swarm import swarm_manifest
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.lm.evaluation import HeldOutComparison, PeerLoss, WeightSpread, mean_loss, measure_losses
+from peer.lm.evaluation import HeldOutComparison, WeightSpread, mean_loss, measure_losses
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.monitoring.events import Event, ExchangeDone, Round, Skip, Start, Stop, record
-from peer.monitoring.status import fold
 from peer.units import size
-
-START = Start("me", "run", "n", "gpt-nano", 1, "cpu", "float32", 0, 200, "fresh", (), (), 1, "0")
-FINISHED = Stop(10, "finished", "at round 10 of 10")
-
-
-def a_round(number: int, loss: float, sent: int) -> Round:
-    return Round(number, 25, loss, 1e-3, 25600, 5.0, 1.0, 3, 4, 0, 0, sent, sent, "you", 0.1, 8, 9, 0.0, 0)
-
-
-def an_exchange(sent: int = 100) -> ExchangeDone:
-    return ExchangeDone("you", "initiator", 1, 1, "rank4-int8", 5000, 0.5, sent, sent, 0.2, 0.1, None, 1.0)
-
-
-def a_peer(*events: Event, number: int = 1) -> LocalPeer:
-    peer = LocalPeer(number, Path("nowhere"))
-    peer.status = fold(record(event, 0.0) for event in events)
-    return peer
-
-
-# ---------------------------------------------------------------- the end of a daemon
-
-
-@pytest.mark.parametrize(
-    ("events", "status", "stopping", "stage", "error"),
-    [
-        ([START, FINISHED], 0, False, "done", ""),
-        ([START, Stop(3, "signal", "")], 0, True, "stopped", ""),
-        ([], -signal.SIGTERM, True, "stopped", ""),
-        ([], -signal.SIGTERM, False, "failed", "signal 15"),
-        ([START], -signal.SIGKILL, True, "failed", "signal 9"),
-        ([START], 0, False, "failed", "exit status 0"),
-        ([START, FINISHED], 1, False, "failed", "exit status 1"),
-        ([START, Stop(3, "error", "the disk is gone")], 1, False, "failed", "the disk is gone"),
-    ],
-)
-def test_only_a_peer_that_finishes_and_exits_with_0_is_done(
-    events: list[Event], status: int, stopping: bool, stage: str, error: str
-) -> None:
-    peer = a_peer(*events)
-    peer.end(status, stopping)
-    assert (peer.stage, peer.ended, bool(peer.error)) == (stage, True, bool(error))
-    assert error in peer.error
-
-
-# ---------------------------------------------------------------- the report
-
-
-def a_report() -> Report:
-    one = a_peer(START, an_exchange(), an_exchange(), a_round(1, 5.0, 500), a_round(2, 4.0, 900), FINISHED)
-    lost = [Skip("me", "failed", "lost", ""), Skip("me", "declined", "busy", "")]
-    two = a_peer(START, an_exchange(), an_exchange(), a_round(1, 5.0, 250), *lost, FINISHED, number=2)
-    three = a_peer(number=3)
-    one.end(0)
-    two.end(0)
-    three.end(-9)
-    return Report(2, (one, two, three), PeerLoss(5.5, (2.0, math.nan, None), 1.9, 0.01), 12.34, ("peer 3 failed",))
-
-
-def test_a_report_is_one_json_object() -> None:
-    assert json.loads(json.dumps(a_report().json(), allow_nan=False)) == {
-        "peers": 3,
-        "rounds": 2,
-        "heldout_start": 5.5,
-        "heldout_end": [2.0, None, None],
-        "heldout_average_end": 1.9,
-        "exchanges": 4,
-        "skipped": {"lost": 1, "busy": 1},
-        "bytes_sent_per_round": 383,  # 900 + 250 in 3 rounds
-        "divergence": 0.01,
-        "wall_s": 12.3,
-    }
-
-
-def test_a_swarm_without_any_result_has_a_report() -> None:
-    report = Report(2, (a_peer(),), PeerLoss(5.5, (None,), None, None), 1.0).json()
-    assert (report["bytes_sent_per_round"], report["heldout_average_end"], report["divergence"]) == (0, None, None)
-
-
-def test_a_swarm_is_successful_only_if_every_peer_is_done_and_nothing_failed() -> None:
-    done, stopped = a_peer(START, FINISHED), a_peer(START, Stop(1, "signal", ""))
-    done.end(0)
-    stopped.end(0)
-    found = PeerLoss(5.5, (None,), None, None)
-    assert Report(2, (done, done), found, 1.0).successful
-    assert not Report(2, (done, stopped), found, 1.0).successful
-    assert not Report(2, (done, done), found, 1.0, ("the bootstrap node ended too early",)).successful
-
 
 # ---------------------------------------------------------------- held-out losses and divergence
 
@@ -132,7 +39,7 @@ def test_weight_spread_has_the_mean_and_the_divergence_of_the_models(seed: int, 
 
 
 def test_the_mean_loss_counts_every_token_once_also_in_a_short_last_batch() -> None:
-    run = swarm_manifest("gpt-nano", 2)
+    run = swarm_manifest("", 2)
     model = causal_lm.build_model(run.config, 1).eval()
     windows = np.random.default_rng(0).integers(0, 256, (5, 17))
     tokens = torch.from_numpy(windows)
@@ -144,7 +51,7 @@ def test_the_mean_loss_counts_every_token_once_also_in_a_short_last_batch() -> N
 
 
 def test_equal_models_are_evaluated_once() -> None:
-    run = swarm_manifest("gpt-nano", 2)
+    run = swarm_manifest("", 2)
     window = np.random.default_rng(0).integers(0, 256, (1, 17))
     model, forwards = causal_lm.build_model(run.config, 0), []
     model.register_forward_hook(lambda *_: forwards.append(1))
@@ -158,7 +65,7 @@ def test_equal_models_are_evaluated_once() -> None:
 
 
 def test_peers_and_their_average_are_evaluated_on_the_same_tokens() -> None:
-    run = swarm_manifest("gpt-nano", 2)
+    run = swarm_manifest("", 2)
     heldout = np.random.default_rng(0).integers(0, 256, 1025, dtype=np.uint16)
     first = {name: weight.detach() for name, weight in causal_lm.build_model(run.config, run.seed).named_parameters()}
     other = {name: weight.detach() for name, weight in causal_lm.build_model(run.config, 7).named_parameters()}
@@ -178,9 +85,8 @@ def test_peers_and_their_average_are_evaluated_on_the_same_tokens() -> None:
 
 def test_the_manifest_is_the_preset_with_the_given_values() -> None:
     preset = Manifest.preset("gpt-nano")
-    run = swarm_manifest("gpt-nano", 4, rounds=3, codec="int4", seed=9, inner="lordo")
-    assert (run.rounds, run.exchange.codec, run.seed) == (3, "int4", 9)
-    assert run.inner == preset.with_optimizer("lordo").inner
+    run = swarm_manifest("gpt-nano", 4, rounds=3, seed=9)
+    assert (run.rounds, run.seed) == (3, 9)
     assert (run.outer, run.inner_steps) == (preset.outer, preset.inner_steps)
     assert run.run_id != preset.run_id
     assert Manifest.parse(run.to_toml()).run_id == run.run_id
@@ -211,7 +117,7 @@ def test_a_manifest_file_can_replace_the_preset(tmp_path: Path) -> None:
     run = swarm_manifest("", 2, file=file)
     assert (run.name, run.rounds, run.seed, run.exchange.codec) == ("swarm-ours", 7, 5, "int4")
     assert swarm_manifest("", 2, rounds=2, seed=1, file=file).seed == 1
-    with pytest.raises(ConfigError, match="is for model 'gpt-nano', not 'gpt-10m'"):
+    with pytest.raises(ConfigError, match="omit --model"):
         swarm_manifest("gpt-10m", 2, file=file)
 
 
@@ -223,19 +129,6 @@ def test_impossible_numbers_of_peers_and_rounds_are_refused() -> None:
 
 
 # ---------------------------------------------------------------- what is printed
-
-
-def test_progress_is_a_line_for_each_round(capsys: pytest.CaptureFixture[str]) -> None:
-    peer = a_peer(START)
-    peer.stage = "training"
-    progress = Progress(10)
-    progress.show([peer])
-    progress.show([peer])
-    peer.status = fold([record(START, 0.0), record(a_round(1, 5.25, 2_500_000), 0.0)])
-    progress.show([peer, a_peer(number=2)])
-    first, second = capsys.readouterr().err.splitlines()
-    assert first.startswith("peer 1 training: round 0/10")
-    assert second.startswith("peer 1 training: round 1/10, loss 5.250")
 
 
 @pytest.mark.parametrize(

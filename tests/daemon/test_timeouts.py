@@ -10,7 +10,7 @@ from peer.core.peer_sampling import LIFE_S, LONGEST_INTERVAL_S, SHORTEST_INTERVA
 from peer.daemon import daemon
 from peer.daemon.config import Config
 from peer.membership import member_list
-from peer.net import base, grpc_transport, limits
+from peer.net import base, grpc_transport, limits, network
 from peer.run import ExchangeConfig
 from peer.swarm import node
 
@@ -41,5 +41,5 @@ def test_a_record_outlives_lost_refreshes_and_pauses_after_failures_become_longe
 
 def test_a_daemon_stops_within_ten_seconds() -> None:
     assert exchange_driver.LAST_MESSAGE_S < node.EXCHANGE_GRACE_S
-    graces_s = (node.EXCHANGE_GRACE_S, daemon.STEP_GRACE_S, node.WITHDRAW_TIMEOUT_S)
+    graces_s = (node.EXCHANGE_GRACE_S, daemon.STEP_GRACE_S, network.WITHDRAW_TIMEOUT_S)
     assert sum(graces_s) + grpc_transport.STOP_S + grpc_transport.LINGER_S < 10

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
@@ -19,13 +20,13 @@ import pytest
 
 from peer.daemon import trackers
 from peer.daemon.config import Config
-from peer.daemon.trackers import Listener, LoggerThread, event_listener, scalars
+from peer.daemon.trackers import Listener, event_listener, scalars, tracker_thread
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.monitoring import events
 from peer.monitoring.events import Record
 from tests.support.messages import collect_messages
-from tests.support.sample_events import EXCHANGE, ROUND, START, VALIDATED
+from tests.support.sample_events import EXCHANGE, ROUND, START
 
 RUN = Manifest.preset("gpt-nano")
 STARTED = events.record(START, 0.0)
@@ -33,30 +34,6 @@ STARTED = events.record(START, 0.0)
 
 def round_event(number: int, loss: float = 2.5) -> Record:
     return events.record(replace(ROUND, round=number, loss=loss), 0.0)
-
-
-class FakeLogger:
-    """Keeps the steps that it is given. fails: method that raises. gate: `log` waits until it is set."""
-
-    def __init__(self, fails: str = "", gate: threading.Event | None = None) -> None:
-        self.steps: list[int] = []
-        self.closed = False
-        self._fails, self._gate = fails, gate
-        self._raise_in("create")
-
-    def log(self, step: int, scalars: dict[str, float]) -> None:
-        if self._gate is not None:
-            self._gate.wait()
-        self._raise_in("log")
-        self.steps.append(step)
-
-    def close(self) -> None:
-        self._raise_in("close")
-        self.closed = True
-
-    def _raise_in(self, method: str) -> None:
-        if method == self._fails:
-            raise RuntimeError("no room")
 
 
 # ---------------------------------------------------------------- the thread of a logger
@@ -69,42 +46,30 @@ def test_scalars_use_event_field_names_and_omit_nulls() -> None:
     assert (found["lr"], found["tokens_per_s"], found["local_update_norm"]) == (1e-3, 512.0, 0.5)
 
 
-def test_rounds_are_logged_in_order_from_the_start_event_on() -> None:
-    logger = FakeLogger()
-    thread = LoggerThread("fake", lambda start: logger)
-    for record in (round_event(1), STARTED, round_event(4), events.record(EXCHANGE, 0.0), round_event(5)):
-        thread.put(record)
-    thread.close()
-    assert (logger.steps, logger.closed) == ([4, 5], True)
+def test_a_failing_tracker_is_reported_once() -> None:
+    def track(start: Record, records: Iterator[Record]) -> None:
+        raise RuntimeError("no room")
 
-
-@pytest.mark.parametrize("method", ["create", "log", "close"])
-def test_an_error_is_reported_once_and_switches_the_logger_off(method: str) -> None:
     messages = collect_messages()
-    thread = LoggerThread("fake", lambda start: FakeLogger(method))
-    for record in (STARTED, *map(round_event, range(10))):
-        thread.put(record)
-    thread.close()
-    for _ in range(3 * trackers.QUEUE_EVENTS):
-        thread.put(round_event(4))
+    with tracker_thread("fake", track) as log:
+        for record in (STARTED, round_event(4), STARTED):
+            log(record)
     assert messages == ["--log fake is disabled, training continues: RuntimeError: no room"]
 
 
-def test_a_logger_that_hangs_delays_neither_training_nor_the_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tracker_that_hangs_delays_neither_training_nor_the_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trackers, "CLOSE_TIMEOUT_S", 0.01)
-    gate = threading.Event()
-    logger = FakeLogger(gate=gate)
-    thread = LoggerThread("fake", lambda start: logger)
-    thread.put(STARTED)
-    for number in range(3 * trackers.QUEUE_EVENTS):
-        thread.put(round_event(number))
-    thread.close()
-    assert logger.steps == []
+    gate, rounds = threading.Event(), Future[list[int]]()
+
+    def track(start: Record, records: Iterator[Record]) -> None:
+        gate.wait()
+        rounds.set_result([record["round"] for record in records])
+
+    with tracker_thread("fake", track) as log:
+        for record in (round_event(9), STARTED, events.record(EXCHANGE, 0.0), *map(round_event, range(2000))):
+            log(record)
     gate.set()
-    thread._thread.join(60)
-    assert logger.closed
-    assert logger.steps == sorted(set(logger.steps))
-    assert 0 < len(logger.steps) <= trackers.QUEUE_EVENTS + 1  # the rest is a gap
+    assert rounds.result(60)[:3] == [0, 1, 2] and len(rounds.result()) <= trackers.QUEUE_EVENTS
 
 
 # ---------------------------------------------------------------- the real loggers
@@ -114,7 +79,8 @@ def log_to(name: str, home: Path) -> AbstractContextManager[Listener]:
     return event_listener(Config(home=home, log=(name,)), RUN, lambda record: None)
 
 
-def test_tensorboard_shows_the_rounds_and_after_a_restart_only_the_repeated_ones(tmp_path: Path) -> None:
+def test_tensorboard_curves_continue_after_a_restart(tmp_path: Path) -> None:
+    import torch.utils.tensorboard  # noqa: F401  the first import can outlast CLOSE_TIMEOUT_S
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     for start, rounds in ((3, (4, 5, 6)), (4, (5, 6, 7))):  # killed at 6, resumed at 4
@@ -130,22 +96,8 @@ def test_tensorboard_shows_the_rounds_and_after_a_restart_only_the_repeated_ones
     assert b'name = "gpt-nano"' in text.tensor_proto.string_val[0]
 
 
-def test_tensorboard_replaces_the_rounds_after_a_rollback(tmp_path: Path) -> None:
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-
-    with log_to("tensorboard", tmp_path) as log:
-        log(STARTED)
-        for loss, number in enumerate((4, 5, 6, 5)):
-            log(round_event(number, loss))
-            log(events.record(replace(VALIDATED, round=number, loss=loss), 0.0))
-    found = EventAccumulator(str(tmp_path / "tensorboard"))
-    found.Reload()
-    for name in ("loss", "validation/loss"):
-        assert [(point.step, point.value) for point in found.Scalars(name)] == [(4, 0), (5, 3)]
-
-
 @pytest.mark.slow
-def test_wandb_without_an_account_logs_offline_and_its_file_has_the_rounds_and_the_run(tmp_path: Path) -> None:
+def test_wandb_logs_the_rounds_and_the_manifest(tmp_path: Path) -> None:
     script = f"""
 import json, sys
 from pathlib import Path
@@ -165,14 +117,13 @@ with trackers.event_listener(config, Manifest.preset("gpt-nano"), lambda record:
     done = subprocess.run(
         [sys.executable, "-P", "-W", "error", "-c", script],
         input=lines,
-        env={**environment, "HOME": str(tmp_path), "NETRC": str(tmp_path / "none")},
+        env={**environment, "HOME": str(tmp_path), "WANDB_MODE": "offline"},
         capture_output=True,
         text=True,
         timeout=180,
     )
     assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("--log wandb found no account (wandb login), so it logs offline")
-    assert len(done.stdout.splitlines()) == 1
+    assert not done.stdout
     (folder,) = (tmp_path / "wandb").glob("offline-run-*")
     (file,) = folder.glob("run-*.wandb")
     history, run = wandb_records(file)
@@ -218,14 +169,14 @@ def leveldb_log(data: bytes) -> Iterator[bytes]:
 # ---------------------------------------------------------------- without the package
 
 
-def test_a_missing_package_is_reported_with_the_command_that_helps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_package_is_reported_with_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tensorboard", None)
     message = r"--log tensorboard needs a package: pip install 'peerloom\[tensorboard\]'"
     with pytest.raises(ConfigError, match=message), log_to("tensorboard", Path()):
         pass
 
 
-def test_a_folder_of_that_name_is_no_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_folder_of_that_name_is_not_a_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "wandb", raising=False)
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
     (tmp_path / "wandb").mkdir()

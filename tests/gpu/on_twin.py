@@ -243,15 +243,14 @@ def run_command(line: str) -> str:
 
 
 @pytest.mark.slow
-def test_eval_export_and_doctor(tmp_path: Path) -> None:
+def test_eval_and_doctor(tmp_path: Path) -> None:
     async def train_one_round() -> None:
         await MemorySwarm(tmp_path, RUN).join("ann", rounds=1)
 
     asyncio.run(train_one_round())
     home = Home(tmp_path / "ann")
     home.manifest.write_text(RUN.to_toml())
-    run_command(f"export {tmp_path / 'out'} --home {home.path} --eval")
-    assert json.loads(run_command(f"eval {tmp_path / 'out'} --json"))["loss"] < math.log(257)
+    assert json.loads(run_command(f"eval {home.path} --json"))["loss"] < math.log(257)
     assert "twin" in run_command(f"doctor --home {home.path}")
 
 

@@ -48,5 +48,5 @@ def test_daemons_and_commands_run_and_recover_on_a_second_device() -> None:
 def test_a_local_swarm_trains_and_is_evaluated_on_a_second_device(tmp_path: Path, device_log: Path) -> None:
     (tmp_path / "run.toml").write_text(replace(tiny_run(), rounds=4).to_toml())
     report = json.loads(run_peer("swarm", "--peers", "2", "--run", tmp_path / "run.toml", "--json").stdout)
-    assert report["heldout_average_end"] < report["heldout_start"]
+    assert report["average"] < report["start"]
     assert device_log.read_text().count("computed") == 3  # two `peer join`, and the evaluation

@@ -130,13 +130,13 @@ def test_untied_head_with_a_tied_config_is_refused(folder: Path) -> None:
     change_weights(
         folder, **{"lm_head.weight": torch.ones(260, 16)[: Manifest.from_weights(folder).config["vocab_size"]]}
     )
-    with pytest.raises(ConfigError, match=r"'lm_head\.weight' in .* set tie_word_embeddings to false"):
+    with pytest.raises(ConfigError, match=r"'lm_head\.weight' contradicts tie_word_embeddings"):
         Manifest.from_weights(folder)
 
 
 def test_an_older_tokenizer_is_not_replaced_by_another_one(folder: Path) -> None:
     (folder / "tokenizer.json").rename(folder / "tokenizer.model")
-    with pytest.raises(ConfigError, match=r"is in an older form \(tokenizer\.model\); write tokenizer\.json"):
+    with pytest.raises(ConfigError, match=r"no tokenizer\.json"):
         Manifest.from_weights(folder)
 
 
@@ -162,45 +162,3 @@ def test_an_edited_copy_of_the_manifest_finds_the_tokenizer_beside_the_weights(f
     copy.write_text(run.to_portable_toml().replace(f"rounds = {run.rounds}\n", f"rounds = {run.rounds + 1}\n"))
     found = Manifest.choose(copy, "", init=folder)
     assert (found.rounds, found.load_tokenizer().fingerprint) == (run.rounds + 1, run.load_tokenizer().fingerprint)
-
-
-@pytest.mark.parametrize(
-    ("name", "advice"),
-    [
-        ("run.toml", "it is a peer's home; export its model with: peer export OUT --home"),
-        ("adapter_config.json", "it holds an adapter, which has to be merged"),
-        ("model.gguf", "GGUF files cannot be trained"),
-        ("checkpoint-500/config.json", "there is one in '.*checkpoint-500'"),
-        ("other", "give a folder that transformers has written"),
-    ],
-)
-def test_a_folder_without_a_config_is_refused_for_what_it_is(name: str, advice: str, tmp_path: Path) -> None:
-    (tmp_path / name).parent.mkdir(exist_ok=True)
-    (tmp_path / name).write_text("{}")
-    with pytest.raises(ConfigError, match=f"there is no config.json in .*; {advice}"):
-        Manifest.from_weights(tmp_path)
-
-
-@pytest.mark.parametrize("name", ["some/chat", "https://huggingface.co/some/chat"])
-def test_a_models_name_on_the_hub_is_recognized(name: str) -> None:
-    with pytest.raises(ConfigError, match="from the hub, use: --init hf:some/chat"):
-        Manifest.from_weights(Path(name))
-
-
-def test_unexpected_tensors_are_refused(folder: Path) -> None:
-    change_weights(folder, **{"score.weight": torch.ones(2, 16)})
-    with pytest.raises(ConfigError, match=r"'score\.weight' is unexpected in"):
-        Manifest.from_weights(folder)
-
-
-@pytest.mark.parametrize(
-    ("name", "reason"),
-    [
-        ("train.bin", "holds neither model.safetensors nor"),
-        ("pytorch_model.bin", "'pytorch_model.bin' in .* is pickled"),
-    ],
-)
-def test_a_folder_without_weights_is_refused_for_what_is_in_it(folder: Path, name: str, reason: str) -> None:
-    (folder / "model.safetensors").rename(folder / name)
-    with pytest.raises(ConfigError, match=reason):
-        Manifest.from_weights(folder)

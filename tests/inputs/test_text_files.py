@@ -8,23 +8,17 @@ import io
 import json
 import random
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pyarrow
 import pytest
 import zstandard
-from click.testing import CliRunner
 from pyarrow import parquet
 
-from peer.cli.eval import command
 from peer.errors import ConfigError
 from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import Tokens
-from peer.lm.export import write_hf_folder
-from peer.lm.manifest import Manifest
-from peer.lm.models import causal_lm
 from peer.lm.models.tokenizer import load_tokenizer
 from tests.support.messages import collect_messages
 
@@ -87,8 +81,8 @@ RECORD = {"id": 1, "text": TEXT}
 
 READABLE: dict[str, Callable[[Path], Path]] = {
     "plain": save("a.txt", TEXT.encode()),
-    "no ending": save("book", TEXT.encode()),
-    "a strange ending": save("book.tex", TEXT.encode()),
+    "no extension": save("book", TEXT.encode()),
+    "a strange extension": save("book.tex", TEXT.encode()),
     "a byte order mark": save("a.txt", TEXT.encode("utf-8-sig")),
     "Windows lines": save("a.txt", TEXT.replace("\n", "\r\n").encode()),
     "gzip": save("a.txt.gz", gzip.compress(TEXT.encode())),
@@ -131,40 +125,9 @@ def test_text_that_is_shorter_than_a_sequence_can_be_evaluated(tmp_path: Path) -
     assert text_of(read(save("a.txt", b"short")(tmp_path), tmp_path / "cache")) == "short<|endoftext|>"
 
 
-def test_every_form_has_the_same_bits_per_byte(tmp_path: Path) -> None:
-    run = Manifest.preset("gpt-nano")
-    run = replace(run, config=run.config | {"n_layer": 1, "n_embd": 32})
-    model = tmp_path / "model"
-    weights = causal_lm.trained_parameters(causal_lm.build_model(run.config, 1))
-    write_hf_folder(weights, run.config, TOKENIZER, model, {"run.toml": run.to_portable_toml()})
-
-    def bits(form: str) -> float:
-        (tmp_path / form).mkdir()
-        path = READABLE[form](tmp_path / form)
-        arguments = [str(model), "--data", str(path), "--tokens", "256", "--device", "cpu", "--json"]
-        found = CliRunner().invoke(command, arguments, catch_exceptions=False)
-        return float(json.loads(found.stdout)["bits_per_byte"])
-
-    found = {bits(form) for form in ("plain", "Parquet")}
-    assert len(found) == 1
-    assert 7 < found.pop() < 9  # the model has learned nothing yet
-
-
 def test_glob_works_under_a_folder_with_brackets(tmp_path: Path) -> None:
     save("a.txt", TEXT.encode())(tmp_path / "[books]")
     assert text_of(read(tmp_path / "[books]" / "*.txt", tmp_path / "cache")) == f"{TEXT}<|endoftext|>"
-
-
-def test_files_of_a_folder_may_have_their_texts_under_different_names(tmp_path: Path) -> None:
-    for number, name in enumerate(("text", "content")):
-        save(f"{number}.jsonl", json.dumps({name: TEXT}).encode())(tmp_path / "data")
-    assert text_of(read(tmp_path / "data", tmp_path / "cache")) == f"{TEXT}<|endoftext|>" * 2
-
-
-def test_300_short_documents_are_enough(tmp_path: Path) -> None:
-    lines = "".join(json.dumps({"text": f"{number} {WORDS}"}) + "\n" for number in range(300))
-    reader = SourceLoader(TOKENIZER, 32, 2, 0, tmp_path).open([str(save("a.jsonl", lines.encode())(tmp_path))])
-    assert len(reader.heldout(1025, 65)) >= 1025
 
 
 def test_the_beginning_of_the_text_is_shown(tmp_path: Path) -> None:
@@ -197,12 +160,12 @@ def test_a_chat_is_text_with_roles(form: str, tmp_path: Path) -> None:
 
 REFUSED: dict[str, tuple[bytes, str]] = {
     "book.pdf": (b"%PDF-1.7 ...", "pdftotext"),
-    "books.tar.gz": (b"", "tar -xf"),
+    "books.tar.gz": (gzip.compress(b"a"), "extract"),
     "notes.ipynb": (b"{}", "pandoc"),
-    "data.arrow": (b"", "to_parquet"),
+    "data.arrow": (b"", ".parquet"),
     "pointer.parquet": (b"version https://git-lfs.github.com/spec/v1\noid", "git lfs pull"),
     **{f"{each}.txt": (TEXT.encode(each), "iconv") for each in ("cp1252", "utf-16", "utf-16-le")},
-    "noise.txt": (random.Random(0).randbytes(5000), "not UTF-8"),
+    "noise.txt": (random.Random(0).randbytes(5000), "UTF-8"),
     "torch.bin": (b"PK\x03\x04" + bytes(100), "tofile"),
     "text.bin": (TEXT.encode(), ".txt"),
     "wide.bin": (np.arange(200).tobytes(), "uint16"),

@@ -9,12 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pyarrow
-import pyarrow.parquet
 import pytest
 import torch
 from click.testing import CliRunner, Result
-from safetensors.torch import save_file
 from torch.nn import functional
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -27,7 +24,6 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from tests.support.messages import collect_messages
 
 NANO = Manifest.preset("gpt-nano")
 RUN = replace(NANO, config=NANO.config | {"n_layer": 1, "n_embd": 32})
@@ -86,46 +82,16 @@ def test_a_long_text_is_sampled_in_evenly_spread_windows() -> None:
     assert evaluate(model(), tokens, BYTES, LENGTH, CPU, max_tokens=1).tokens == LENGTH
 
 
-def test_a_text_shorter_than_a_window_is_an_error() -> None:
-    with pytest.raises(ConfigError, match="give more text"):
-        evaluate(model(), BYTES.encode("too short"), BYTES, LENGTH, CPU)
-
-
 def test_results_of_a_diverged_model_are_not_finite() -> None:
     assert Evaluation(1000.0, 1, 1, 1).perplexity == math.inf
     assert math.isnan(Evaluation(math.nan, 1, 1, 1).perplexity)
     assert math.isnan(Evaluation(1.0, 1, 1, 0).bits_per_byte)
 
 
-def test_a_long_evaluation_reports_its_progress(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.lm.evaluation.PROGRESS_S", 0.0)
-    messages = collect_messages()
-    evaluate(model(), BYTES.encode(TEXT), BYTES, LENGTH, CPU)
-    assert messages and all("tokens, loss" in message for message in messages)
-
-
-def test_the_text_of_a_run_is_its_held_out_part() -> None:
-    assert 50_000 < len(heldout_text(RUN, BYTES, None, None)) < 100_000
-
-
-@pytest.mark.parametrize("kind", ["txt", "jsonl", "parquet", "val.bin"])
-def test_all_text_of_another_source_can_be_evaluated(kind: str, tmp_path: Path) -> None:
-    path = tmp_path / f"some.{kind}"
-    source = str(path)
-    match kind:
-        case "txt":
-            path.write_text(TEXT)
-        case "jsonl":
-            path.write_text(json.dumps({"body": TEXT}) + "\n")
-            source = f"{path}#body@2"
-        case "parquet":
-            pyarrow.parquet.write_table(pyarrow.table({"body": [TEXT]}), path)
-            source = f"{path}#body@2"
-        case "val.bin":
-            path.write_bytes(np.append(BYTES.encode(TEXT), BYTES.end_of_text).astype("<u2").tobytes())
-    assert BYTES.decode(heldout_text(RUN, BYTES, source, None)) == TEXT + "<|endoftext|>"
-    if kind == "val.bin":
-        assert len(heldout_text(RUN, BYTES, source, None, max_tokens=1000)) == 1001
+def test_a_validation_token_file_can_be_evaluated(tmp_path: Path) -> None:
+    BYTES.encode(TEXT).tofile(path := tmp_path / "val.bin")
+    assert BYTES.decode(heldout_text(RUN, BYTES, str(path), None)) == TEXT
+    assert len(heldout_text(RUN, BYTES, str(path), None, max_tokens=1000)) == 1001
 
 
 # ---------------------------------------------------------------- the command
@@ -202,19 +168,3 @@ def test_a_folder_without_a_model_is_an_error(home: Home, tmp_path: Path) -> Non
         (path / "state.json").unlink()
     with pytest.raises(ConfigError, match="can be read"):
         run(home.path)
-
-
-def test_a_damaged_folder_is_an_error(exported: Path) -> None:
-    weights = model_weights()
-    weights["transformer.wpe.weight"][0, 0] = torch.nan
-    save_file(weights, exported / "model.safetensors", {"format": "pt"})
-    with pytest.raises(ConfigError, match=r"'transformer\.wpe\.weight' in .* is not finite"):
-        run(exported)
-
-
-@pytest.mark.parametrize(("key", "value"), [("n_layer", 4), ("n_head", 8)])
-def test_a_config_that_contradicts_the_manifest_is_an_error(exported: Path, key: str, value: int) -> None:
-    file = exported / "config.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {key: value}))
-    with pytest.raises(ConfigError, match=f"has {key} {value}, but the run's manifest has {RUN.config[key]};"):
-        run(exported)

@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from transformers import AutoModelForCausalLM
 
 from peer.cli.main import group
+from peer.core.retention import CheckpointInfo, keeps_optimizer, plan_retention
 from peer.core.state import hash_model, state_of
 from peer.daemon.config import Config
 from peer.errors import ConfigError, Unreachable
@@ -26,6 +27,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.lm.trainer import Trainer
+from peer.monitoring.event_log import KEPT_FILES, LIMIT_BYTES
 from peer.optim.inner import ScheduleConfig
 from peer.run import RESTRICTED
 from peer.statesync import run_config
@@ -79,7 +81,7 @@ def test_one_peer_has_the_losses_of_a_plain_peft_loop(
     assert peer.state.init_hash == hash_model(state_of(run.initial_model(), with_frozen=False))
     model: Any = peft.get_peft_model(AutoModelForCausalLM.from_pretrained(BASE), config)
     model.get_base_model().load_state_dict(peer.copy_weights(), strict=False)
-    optimizer = torch.optim.AdamW(model.parameters(), 0.01, (0.9, 0.95), weight_decay=0.0)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, (0.5, 0.95), weight_decay=0.0)
     for batch in torch.from_numpy(sequences(run).read(Cursor(), 32)[0]).chunk(8):
         loss = model(input_ids=batch, labels=batch).loss
         loss.backward()
@@ -139,6 +141,60 @@ async def test_peers_share_only_adapters_and_a_download_of_the_base_resumes(
     assert saved is not None and all(".lora_" in each for each in saved.state.model_tensors)
 
 
+@pytest.mark.parametrize("guard", [False, True])
+async def test_a_delta_that_raises_the_loss_on_own_data_is_kept_unless_guarded(tmp_path: Path, guard: bool) -> None:
+    lora_run(tiny())
+    swarm = MemorySwarm(
+        tmp_path, replace(tiny_run(rounds=10**6), exchange=Manifest.from_weights(BASE, rank=4).exchange)
+    )
+    swarm.join("ann", guard=guard)
+    await swarm.until(lambda: swarm.events("ann", "validation"))
+    replica = swarm.node("ann").replica
+    bias = replica.state.weights["transformer.ln_f.bias"].data
+
+    def add(times: float) -> None:
+        bias[0] += 1000 * times
+
+    refusal = await replica.queue.run(lambda _: replica.guard.apply(add, is_outlier=True))
+    await swarm.stop()
+    assert (refusal is not None) == guard
+
+
+def test_a_run_for_three_peers_is_three_times_as_long() -> None:
+    lora_run(tiny())
+    for peers in (1, 3):
+        invoke(f"run new {peers}.toml --init '{BASE}' --lora 4 --data {CORPUS} --peers {peers} --home home")
+    one, three = Manifest.load(Path("1.toml")), Manifest.load(Path("3.toml"))
+    assert one.tokens and (three.peers, three.tokens) == (3, 3 * one.tokens)
+
+
+@pytest.mark.parametrize(("planned", "override"), [(3, None), (9, 1)])
+async def test_training_waits_for_all_peers_unless_one_starts(planned: int, override: int | None) -> None:
+    swarm = MemorySwarm(Path.cwd(), tiny_run(rounds=10**6, peers=planned))
+    swarm.join("ann")
+    swarm.join("ben")
+    await swarm.until(lambda: swarm.events("ann", "reachability") and swarm.events("ben", "reachability"))
+    assert [swarm.node(name).replica.state.step for name in ("ann", "ben")] == [0, 0]
+    await swarm.until(lambda: any(each["what"] == "waiting" for each in swarm.events("ann", "alarm")))
+    swarm.join("cy", peers=override)
+    await swarm.train(1, "ann", "ben", "cy")
+    swarm.daemons["cy"].stop()
+    await swarm.lives["cy"]
+    await swarm.train(2, "ann")
+    await swarm.stop()
+
+
+def test_a_home_for_smollm2_stays_under_300_mb_for_a_month_even_while_saving() -> None:
+    weights, tokenizer_and_data = 19_592_608, 10e6  # bytes, for rank 16
+    budget, kept = lora_run(tiny()).disk_budget(4 * 4_884_480), list[CheckpointInfo]()
+    for time in range(0, 30 * 86_400, 3600):
+        kept.insert(0, CheckpointInfo(time=time, weights_bytes=weights, optimizer_bytes=78_436_120))
+        assert sum(each.size_bytes for each in kept) + (KEPT_FILES + 1) * LIMIT_BYTES + tokenizer_and_data < 300e6
+        plan = zip(kept, plan_retention(kept, budget), strict=True)
+        kept = [each if keeps_optimizer(why) else replace(each, optimizer_bytes=0) for each, why in plan if why]
+    assert len(kept) == 4
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--lora 4"])
 def test_the_command_that_run_new_prints_starts_the_run(options: str) -> None:
@@ -170,7 +226,7 @@ def test_a_joiner_of_a_closed_run_gets_the_base_once_invited(
     processes.start("ben", "join", link, "--data", "own.txt", "--home", "ben", "--no-lan")
     processes.until(lambda: processes.events("ben", "exchange"))
     processes.stop("ben")
-    invoke(f"export out {link} --home ben --eval")
+    invoke(f"export out {link} --home ben")
     assert json.loads(invoke("eval out --home ben --json"))["run_id"] == run.run_id
 
 

@@ -14,8 +14,6 @@ from hypothesis import strategies as st
 
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.lm.data import token_files
-from peer.lm.data.sampler import Sequences
 from peer.lm.manifest import Manifest
 from peer.lm.models import configs, tokenizer
 from peer.optim.inner import InnerConfig
@@ -51,15 +49,7 @@ def test_a_preset_is_a_complete_run_of_its_model(model: str) -> None:
     manifest = Manifest.preset(model)
     assert (manifest.version, manifest.name, manifest.model) == (1, model, model)
     assert manifest.config == configs.resolve_config(model)
-    assert manifest.tokenizer == configs.tokenizer_for(model)
-
-
-@pytest.mark.parametrize("words", ["bytes", "gpt2"])
-def test_the_built_in_corpus_is_long_enough_for_every_preset(words: str, tmp_path: Path) -> None:
-    for manifest in map(Manifest.preset, configs.preset_names()):
-        if manifest.tokenizer == words:
-            texts = token_files.load_corpus("moby-dick", tokenizer.load_tokenizer(words), tmp_path)
-            Sequences(texts.train, manifest.data.sequence_length, manifest.shards, manifest.seed)
+    assert manifest.tokenizer == configs.tokenizer_for(model, manifest.config)
 
 
 # ------------------------------------------------------------------ the run id
@@ -125,13 +115,15 @@ def test_the_run_id_is_that_of_older_versions(tmp_path: Path) -> None:
     path = write_config(tmp_path, configs.resolve_config("gpt-nano") | {"n_layer": 2, "odd": None})
     run = dataclasses.replace(Manifest.preset(str(path)), outer=OuterConfig(0.7, 0.65))
     older = run.to_toml().replace("max_lr_scale = 1.0\n", "").replace("equal_weights = false\n", "")
-    assert Manifest.parse(older).run_id == "9272c2c594559e129113f386edaa8be0"
+    assert Manifest.parse(older.replace("non_iid = false\n", "")).run_id == "9272c2c594559e129113f386edaa8be0"
 
 
 def test_a_tokenizer_file_is_identified_by_its_content(tmp_path: Path) -> None:
     ids = []
-    for folder, kind in [("a", "bytes"), ("b", "bytes"), ("c", "gpt2")]:
-        tokenizer.load_tokenizer(kind).save(tmp_path / folder)
+    for folder, suffix in [("a", ""), ("b", ""), ("c", " ")]:
+        tokenizer.load_tokenizer("bytes").save(tmp_path / folder)
+        with (tmp_path / folder / "tokenizer.json").open("a") as file:
+            file.write(suffix)
         ids.append(Manifest.parse(NANO + f'tokenizer = "{folder}"', tmp_path).run_id)
     assert ids[0] == ids[1] != ids[2]
 
@@ -167,7 +159,7 @@ def test_a_corpus_is_one_source_or_a_list() -> None:
     [
         ("[]", r"data.corpus is \[\]; .*at least 1 item"),
         ('""', "data is empty"),
-        ('["a", "a@2"]', "data 'a' is named twice"),
+        ('["a", "a@2"]', "data 'a' is listed twice"),
         ('"hf:thing"', "data 'hf:thing' is not a valid hub dataset"),
         ("3", "data.corpus is 3; .*tuple"),
     ],
@@ -181,7 +173,7 @@ sources = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="@
 
 
 @given(
-    name=st.from_regex(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", fullmatch=True),
+    name=st.text("aZ0._-", max_size=63).map("a".__add__),
     corpus=st.lists(sources, min_size=1, max_size=3, unique=True),
     seed=st.integers(0, 2**32 - 1),
     rounds=st.integers(2, 10**9),
@@ -248,7 +240,7 @@ def test_a_manifest_must_agree_with_the_given_model(tmp_path: Path) -> None:
     run.write_text(NANO + "seed = 5")
     assert Manifest.choose(None, "gpt-nano").seed == 0
     assert Manifest.choose(run, "").seed == Manifest.choose(run, "gpt-nano").seed == 5
-    with pytest.raises(ConfigError, match=r"run.toml' is for model 'gpt-nano', not 'gpt-10m'; omit --model"):
+    with pytest.raises(ConfigError, match=r"omit --model"):
         Manifest.choose(run, "gpt-10m")
 
 
@@ -258,22 +250,21 @@ def test_a_manifest_must_agree_with_the_given_inner_optimizer(written: str, aske
     run.write_text(NANO + f'[inner]\noptimizer = "{written}"')
     assert Manifest.choose(None, "gpt-nano", asked) == Manifest.preset("gpt-nano").with_optimizer(asked)
     assert Manifest.choose(run, "", written) == Manifest.choose(run, "")
-    sentence = f'run.toml\' trains with {written}, not {asked}; leave --inner out .* or write optimizer = "{asked}"'
-    with pytest.raises(ConfigError, match=sentence):
+    with pytest.raises(ConfigError, match="omit --inner"):
         Manifest.choose(run, "", asked)
 
 
 # ------------------------------------------------------------------ what is refused
 
 REFUSED = [
-    ("", "no model is named"),
+    ("", "no model is specified"),
     ("model = \nseed = 1", "not TOML: .*line 1"),
     (NANO + "version = 2", "version 2 is in a format unknown to peerloom"),
     (NANO + "sed = 2", r"unknown key 'sed'; did you mean 'seed'\?"),
     (NANO + "[data]\nbatches = 2", r"unknown key 'data.batches'; did you mean 'batch'\?"),
     (NANO + "data = 3", "data is 3; it should be a dictionary"),
     (NANO + 'seed = "two"', 'seed is "two"; it should be a valid integer'),
-    (NANO + 'name = "a b"', "name: 'a b' is not allowed; give 1 to 64 letters"),
+    (NANO + 'name = "a b"', "name: 'a b' is not allowed; expected 1 to 64 letters"),
     (NANO + "rounds = 0", "rounds is 0; it should be greater than or equal to 1"),
     (NANO + "round_seconds = 0", "round_seconds is 0; it should be greater than or equal to 0.1"),
     (NANO + "inner_steps = 1\nround_seconds = 1", "either inner_steps or round_seconds"),
@@ -287,7 +278,7 @@ REFUSED = [
     (NANO + "[outer]\nlr = 0", "outer.lr is 0; "),
     (NANO + '[exchange]\ncodec = "rank4-int7"', "unknown codec 'rank4-int7'"),
     (NANO + "[exchange]\nper_round = -1", "exchange.per_round is -1"),
-    ('model = "gpt-nan"', "unknown model 'gpt-nan'; did you mean 'gpt-nano'"),
+    ('model = "gpt-nan"', "unknown model 'gpt-nan'.*gpt-nano"),
     (NANO + "seed = " + "9" * 5000, "not TOML"),
 ]
 
@@ -334,7 +325,6 @@ DEEP = "[" * 700 + "1" + "]" * 700
         (f"model = '''{{{chr(34)}a{chr(34)}: {DEEP}}}'''", "nested more than 32 deep"),
         (f"model = '''{{{chr(34)}a{chr(34)}: {'[' * 50_000}'''", "is not JSON"),
         (f"model = '''{{{chr(34)}n_embd{chr(34)}: {'9' * 400}}}'''", "a number has 1329 bits"),
-        ("model = '''{\"model_type\": \"gpt2\", \"architectures\": 5}'''", "an invalid architectures list"),
     ],
     ids=lambda value: value[:40],
 )

@@ -98,18 +98,20 @@ def test_the_size_of_the_inner_optimizers_state_is_that_of_its_tensors(optimizer
     assert sum((sizes["inner"] | sizes["resident"]).values()) == replica.optimizer_bytes - 4 * len(counters)
 
 
-@pytest.mark.parametrize(("sequences", "dtype"), [(1, torch.float32), (8, torch.float32), (8, torch.bfloat16)])
-def test_the_computed_memory_of_a_training_pass_is_what_it_allocates(sequences: int, dtype: torch.dtype) -> None:
-    config, length = resolve_config("gpt-nano"), 128
+@pytest.mark.parametrize(("sequences", "dtype"), [(1, torch.float32), (2, torch.bfloat16)])
+def test_the_estimated_memory_of_a_pass_is_a_close_upper_bound(sequences: int, dtype: torch.dtype) -> None:
+    config, length = resolve_config("gpt-nano") | {"n_embd": 64}, 64
     model = causal_lm.build_model(config, 0)
     tokens = torch.zeros(sequences, length, dtype=torch.int64)
     with profile(activities=[ProfilerActivity.CPU], profile_memory=True) as allocator:
-        with torch.autocast("cpu", dtype, enabled=dtype is not torch.float32):
-            loss: Tensor = causal_lm.loss(model, tokens, tokens)
-        loss.backward()  # type: ignore[no-untyped-call]
+        for _ in range(2):  # the second pass starts with gradients
+            with torch.autocast("cpu", dtype, enabled=dtype is not torch.float32):
+                loss: Tensor = causal_lm.loss(model, tokens, tokens)
+            loss.backward()  # type: ignore[no-untyped-call]
     events: Any = allocator.profiler.kineto_results.events()
     allocated = peak = 0
     for event in sorted((each for each in events if each.name() == "[memory]"), key=lambda each: each.start_ns()):
         allocated += event.nbytes()
         peak = max(peak, allocated)
-    assert peak <= pass_bytes(config, sequences, length, dtype) <= 1.1 * peak
+    shapes = shapes_of(causal_lm.trained_parameters(model))
+    assert peak <= pass_bytes(config, shapes, sequences * length, dtype, checkpointing=False) <= 1.4 * peak

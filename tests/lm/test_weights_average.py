@@ -1,9 +1,10 @@
-"""`peer.lm.weights_average`: the mean of several peers' weights, against torch's mean of their anchors."""
+"""`WeightsAverager`: the mean of several peers' weights, against torch's mean of them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 import pytest
 import torch
@@ -11,8 +12,8 @@ import torch
 from peer.core.amendment import AccessRules, Amendment
 from peer.core.state import Tensors
 from peer.errors import Unreachable
+from peer.lm.export import ModelSource, WeightsAverager
 from peer.lm.manifest import Manifest
-from peer.lm.weights_average import OTHER_MODEL, AveragedWeights, WeightsAverager
 from peer.membership.member_list import MemberList
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import RUN, WEIGHTS_LAYOUT, FakeDonor, die_after, stall, start_client, start_donors
@@ -22,48 +23,65 @@ from tests.support.messages import collect_messages
 ORGANIZED = replace(RUN, organizer="00" * 32)
 
 
-async def average(hub: MemoryHub, count: int, run: Manifest = RUN, rules: AccessRules | None = None) -> AveragedWeights:
+async def average(hub: MemoryHub, count: int, run: Manifest = RUN, rules: AccessRules | None = None) -> ModelSource:
     """Average weights as a client that takes no part in the run."""
     members = MemberList(await start_client(hub, "client"), run)
     members.amendments.current = Amendment(access=rules or AccessRules())
-    return await WeightsAverager(run, members, WEIGHTS_LAYOUT, 0.2).average(count)
+    return await WeightsAverager(run, members, WEIGHTS_LAYOUT, 0.0).average(count)
 
 
-def assert_mean(found: AveragedWeights, anchors: list[Tensors]) -> None:
-    expected = {name: torch.stack([each[name].double() for each in anchors]).mean(0).float() for name in anchors[0]}
+def assert_mean(found: ModelSource, models: list[Tensors]) -> None:
+    expected = {name: torch.stack([each[name].double() for each in models]).mean(0).float() for name in models[0]}
     torch.testing.assert_close(found.weights, expected, rtol=1e-6, atol=1e-7)
 
 
-def names(found: AveragedWeights) -> list[str]:
+def names(found: ModelSource) -> list[str]:
     return [each.peer_id for each in found.peers]
 
 
 # ---------------------------------------------------------------- honest peers
 
 
-async def test_the_average_is_the_mean_of_the_anchors_with_their_divergence() -> None:
+async def test_the_average_is_the_mean_of_the_models_with_their_divergence() -> None:
     hub = MemoryHub()
     donors = await start_donors(hub, ann=10, ben=10, cat=10)
     messages = collect_messages()
     found = await average(hub, 3)
-    assert_mean(found, [donor.state.anchor for donor in donors])
+    assert_mean(found, [donor.state.weights for donor in donors])
     distances = [
-        sum(float((donor.state.anchor[name] - weight).square().sum()) for name, weight in found.weights.items())
+        sum(float((donor.state.weights[name] - weight).square().sum()) for name, weight in found.weights.items())
         for donor in donors
     ]
     size = sum(float(weight.square().sum()) for weight in found.weights.values())
     assert found.divergence == pytest.approx((sum(distances) / 3 / size) ** 0.5, rel=1e-5)
     assert set(names(found)) == {"ann", "ben", "cat"}
     assert {(each.round, each.tokens) for each in found.peers} == {(10, 30)}
-    assert found.refused == {}
     assert len([message for message in messages if "sent its weights of round 10" in message]) == 3
 
 
-async def test_one_peers_weights_are_its_anchor_to_the_bit() -> None:
+@pytest.mark.parametrize(
+    ("settings", "speeds", "weights"),
+    [
+        ({}, [100, 200, 700], [1, 2, 7]),
+        ({}, [100, 200, 10**6], [1, 2, 20]),  # ten times the median
+        ({"max_speed": 300.0}, [100, 200, 700], [1, 2, 3]),
+        ({"equal_weights": True}, [100, 200, 700], [1, 1, 1]),
+    ],
+)
+async def test_the_average_is_weighted_by_work(settings: dict[str, Any], speeds: list[int], weights: list[int]) -> None:
+    hub, run = MemoryHub(), replace(RUN, exchange=replace(RUN.exchange, **settings))
+    donors = await start_donors(hub, run, ann=10, ben=10, cat=10)
+    for donor, speed in zip(donors, speeds, strict=True):
+        await donor.publish(10, work_weight=speed)
+    repeated = [donor.state.weights for donor, weight in zip(donors, weights, strict=True) for _ in range(weight)]
+    assert_mean(await average(hub, 3, run), repeated)
+
+
+async def test_one_peers_weights_are_exported_to_the_bit() -> None:
     hub = MemoryHub()
     (ann,) = await start_donors(hub, ann=1)
     found = await average(hub, 1)
-    assert all(torch.equal(found.weights[name], weight) for name, weight in ann.state.anchor.items())
+    assert all(torch.equal(found.weights[name], weight) for name, weight in ann.state.weights.items())
     assert found.divergence == 0.0
 
 
@@ -114,22 +132,21 @@ async def test_a_peer_that_dies_during_the_download_is_replaced_and_not_in_the_m
     messages = collect_messages()
     found = await average(hub, 2)
     assert names(found) == ["cat", "ben"]
-    assert_mean(found, [ben.state.anchor, cat.state.anchor])
-    assert found.refused == {"ann": "ann:1 cannot be reached"}
-    assert "peer ann is left out: ann:1 cannot be reached" in messages
+    assert_mean(found, [ben.state.weights, cat.state.weights])
+    assert "peer ann is skipped: ann:1 cannot be reached" in messages
 
 
 async def test_a_silent_peer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.lm.weights_average.DOWNLOAD_S", 0.2)
+    monkeypatch.setattr("peer.lm.export.DOWNLOAD_S", 0.2)
     hub = MemoryHub()
     (eve,) = await start_donors(hub, eve=10)
     eve.fault = stall
-    with pytest.raises(Unreachable, match="eve: it did not send its weights within"):
+    with pytest.raises(Unreachable, match="eve: the peer sent no weights within"):
         await average(hub, 1)
 
 
 def serve_nan(donor: FakeDonor) -> None:
-    donor.state.anchor["transformer.ln_f.bias"] = torch.full((16,), torch.nan)
+    donor.state.weights["transformer.ln_f.bias"] = torch.full((16,), torch.nan)
 
 
 def serve_another_run(donor: FakeDonor) -> None:
@@ -150,20 +167,21 @@ Attack = Callable[[FakeDonor], None]
 @pytest.mark.parametrize(
     ("lie", "reason"),
     [
-        (serve_nan, "non-finite: the donor's anchor/transformer.ln_f.bias is not finite"),
+        (serve_nan, "non-finite: the donor's weights/transformer.ln_f.bias is not finite"),
         (serve_another_run, "run: the remote"),
-        (serve_round_0, "malformed: the donor's state is of round 0; expected 4 to 100"),
-        (serve_a_round_past_the_end, "malformed: the donor's state is of round 101; expected 4 to 100"),
+        (serve_round_0, "malformed: the donor sent round 0; expected 4 to 100"),
+        (serve_a_round_past_the_end, "malformed: the donor sent round 101; expected 4 to 100"),
     ],
 )
 async def test_invalid_weights_are_refused_with_the_reason(lie: Attack, reason: str) -> None:
     hub = MemoryHub()
     ann, eve, ben = await start_donors(hub, ann=10, eve=9, ben=8)
     lie(eve)
+    messages = collect_messages()
     found = await average(hub, 2)
     assert names(found) == ["ann", "ben"]
-    assert_mean(found, [ann.state.anchor, ben.state.anchor])
-    assert found.refused["eve"].startswith(reason)
+    assert_mean(found, [ann.state.weights, ben.state.weights])
+    assert any(reason in message for message in messages)
 
 
 async def test_a_peer_with_an_implausible_round_does_not_exclude_the_others() -> None:
@@ -171,10 +189,6 @@ async def test_a_peer_with_an_implausible_round_does_not_exclude_the_others() ->
     await start_donors(hub, eve=90, ann=10, ben=11, cat=9, late=2)
     found = await average(hub, 5)
     assert names(found) == ["ben", "ann", "cat"]
-    assert found.refused == {
-        "eve": "it reports round 90, and the median of all peers is 10",
-        "late": "it is at round 2, 9 behind the others' 11",
-    }
 
 
 # ---------------------------------------------------------------- peers with different models
@@ -185,15 +199,15 @@ def serve_another_origin(donor: FakeDonor) -> None:
 
 
 def serve_opposite_weights(donor: FakeDonor) -> None:
-    donor.state.anchor = {name: -weight for name, weight in donor.state.anchor.items()}
+    donor.state.weights = {name: -weight for name, weight in donor.state.weights.items()}
 
 
 def serve_huge_weights(donor: FakeDonor) -> None:
-    donor.state.anchor = {name: torch.full_like(weight, 3e38) for name, weight in donor.state.anchor.items()}
+    donor.state.weights = {name: torch.full_like(weight, 3e38) for name, weight in donor.state.weights.items()}
 
 
 def serve_zeros(donor: FakeDonor) -> None:
-    donor.state.anchor = {name: torch.zeros_like(weight) for name, weight in donor.state.anchor.items()}
+    donor.state.weights = {name: torch.zeros_like(weight) for name, weight in donor.state.weights.items()}
 
 
 @pytest.mark.parametrize("round", [12, 7], ids=["first", "last"])
@@ -204,9 +218,8 @@ async def test_the_majority_decides_on_the_model_in_any_order(lie: Attack, round
     lie(eve)
     found = await average(hub, 3)
     assert set(names(found)) == {"ann", "ben", "cat"}
-    assert_mean(found, [donor.state.anchor for donor in honest])
-    assert found.divergence < 0.1
-    assert found.refused == ({"eve": OTHER_MODEL} if eve.served else {})
+    assert_mean(found, [donor.state.weights for donor in honest])
+    assert found.divergence is not None and found.divergence < 0.1
 
 
 async def test_tie_between_models_selects_the_first_with_a_warning() -> None:
@@ -216,7 +229,6 @@ async def test_tie_between_models_selects_the_first_with_a_warning() -> None:
     messages = collect_messages()
     found = await average(hub, 2)
     assert names(found) == ["eve"]
-    assert found.refused == {"ann": OTHER_MODEL}
     assert messages[-1].startswith("an equal number of peers sent a different model")
 
 
@@ -224,16 +236,16 @@ async def test_if_all_peers_have_different_models_one_is_taken() -> None:
     hub = MemoryHub()
     for seed, donor in enumerate(await start_donors(hub, ann=12, ben=11, cat=10, dan=9)):
         torch.manual_seed(seed)
-        donor.state.anchor = {name: torch.randn(weight.shape) for name, weight in donor.state.anchor.items()}
+        donor.state.weights = {name: torch.randn(weight.shape) for name, weight in donor.state.weights.items()}
     found = await average(hub, 2)
     assert names(found) == ["cat"]
-    assert set(found.refused.values()) == {OTHER_MODEL}
 
 
 async def test_initial_weights_of_the_manifest_decide_on_the_model() -> None:
     hub, run = MemoryHub(), replace(RUN, init_hash="0" * 64)
     ann, _, _ = await start_donors(hub, run, ann=9, eve=10, eva=10)
     ann.state.init_hash = run.init_hash
+    messages = collect_messages()
     found = await average(hub, 3, run)
     assert names(found) == ["ann"]
-    assert found.refused["eve"].startswith("init-hash: the donor started from weights 'same'")
+    assert any("init-hash: the donor started from weights 'same'" in message for message in messages)

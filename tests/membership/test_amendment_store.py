@@ -12,7 +12,7 @@ import pytest
 from peer.core.amendment import AccessRules, Amendment, signed_content
 from peer.core.peer_selection import Member
 from peer.errors import ProtocolError
-from peer.identity import Identity, peer_id_of
+from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.membership import amendment_store
 from peer.membership.amendment_store import ANSWER_TIMEOUT_S, AmendmentStore
@@ -41,9 +41,10 @@ def new_list(run: Manifest, version: int, *peers: str, file: Path | None = None)
 
 
 def signed(run: Manifest, version: int, *peers: str, by: Identity = ORGANIZER, terms: bytes = b"{}") -> AmendmentUpdate:
-    parts = AccessRules(frozenset(peers)).differences(b"")
-    content = signed_content(run.run_id, version, list(parts.values()), terms)
-    return AmendmentUpdate(version=version, parts=parts, terms=terms, signature=by.sign(content))
+    update = Amendment(version, AccessRules(frozenset(peers))).to_wire()
+    update.terms = terms
+    update.signature = by.sign(signed_content(run.run_id, update))
+    return update
 
 
 async def publish(hub: MemoryHub, access: AmendmentStore) -> None:
@@ -113,28 +114,14 @@ async def test_a_closed_run_accepts_a_peer_once_it_is_invited(tmp_path: Path) ->
     await swarm.stop()
 
 
-@pytest.mark.slow
-async def test_a_peer_that_was_just_invited_is_not_refused_by_an_outdated_list(tmp_path: Path) -> None:
-    run = organized_run(closed=True)
-    swarm = MemorySwarm(tmp_path, run)
-    Home(tmp_path / ANN).create()
-    new_list(run, 1, ANN, file=Home(tmp_path / ANN).amendment(run.run_id))
-    swarm.join(ANN)
-    await swarm.until(lambda: bool(swarm.events(ANN, "round")))
-    await publish(swarm.hub, new_list(run, 2, ANN, BEN))
-    swarm.join(BEN)
-    await swarm.until(lambda: bool(swarm.events(BEN, "start")))
-    assert swarm.events(BEN, "start")[0]["how"] == "caught-up"
-    await swarm.stop()
-
-
 async def test_no_older_or_foreign_list_is_accepted_also_after_a_restart(tmp_path: Path) -> None:
     run, other_run = organized_run(closed=False), organized_run(closed=True)
     new_list(run, 5, BEN, file=tmp_path / "list")
     older, newer = signed(run, 4), signed(run, 6, CAT)
-    moved = AmendmentUpdate(version=7, parts=newer.parts, terms=newer.terms, signature=newer.signature)
-    edited = AmendmentUpdate(version=6, parts=newer.parts, terms=b'{"rounds":1}', signature=newer.signature)
-    foreign = [edited, signed(run, 6, CAT, by=IMPOSTOR), signed(other_run, 6, CAT), moved]
+    moved = AmendmentUpdate(version=7, peers=newer.peers, terms=newer.terms, signature=newer.signature)
+    edited = AmendmentUpdate(version=6, peers=newer.peers, terms=b'{"rounds":1}', signature=newer.signature)
+    emptied = AmendmentUpdate(version=6, terms=newer.terms, signature=newer.signature)
+    foreign = [edited, emptied, signed(run, 6, CAT, by=IMPOSTOR), signed(other_run, 6, CAT), moved]
     access = AmendmentStore(run, tmp_path / "list")
     assert not any(map(access.merge, [older, signed(run, 5), *foreign]))
     assert access.current == Amendment(5, AccessRules(frozenset({BEN})))
@@ -155,7 +142,7 @@ def test_signed_terms_out_of_bounds_are_ignored(terms: bytes) -> None:
 
 
 @pytest.mark.parametrize("damage", [b"", b"\xff", b"x" * 100])
-def test_a_damaged_file_is_no_list(tmp_path: Path, damage: bytes) -> None:
+def test_a_damaged_file_is_ignored(tmp_path: Path, damage: bytes) -> None:
     (tmp_path / "list").write_bytes(damage)
     assert AmendmentStore(organized_run(closed=True), tmp_path / "list").current == Amendment()
 
@@ -178,8 +165,8 @@ async def test_outdated_peer_receives_the_newer_access_list(tmp_path: Path) -> N
     assert await own.synchronize(network[1]) and served.current == own.current
 
 
-class Babbler:
-    """A stream to a peer whose answers are no messages."""
+class MalformedStream:
+    """A stream to a peer whose answers are malformed."""
 
     async def send(self, message: Message, timeout_s: float) -> None: ...
 
@@ -189,31 +176,16 @@ class Babbler:
     async def close(self) -> None: ...
 
 
-async def test_a_peer_that_answers_with_no_message_does_not_end_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_malformed_answer_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     run, hub = organized_run(closed=False), MemoryHub()
     await serve_list(hub, "ben", run, new_list(run, 2))
     network, own = await start_client(hub, "ann"), AmendmentStore(run)
 
-    async def dial(address: str, timeout_s: float) -> Babbler:
-        return Babbler()
+    async def dial(address: str, timeout_s: float) -> MalformedStream:
+        return MalformedStream()
 
     monkeypatch.setattr(network, "dial", dial)
     assert not await own.refresh(network)
-
-
-async def test_an_invitation_to_10000_peers_costs_each_3_kb_and_a_joiner_gets_the_list_in_210_kb() -> None:
-    run, hub = organized_run(closed=True), MemoryHub()
-    peers = {peer_id_of(number.to_bytes(32)) for number in range(10_000)}
-    served, own = new_list(run, 1, *peers), AmendmentStore(run)
-    await serve_list(hub, "ben", run, served)
-    network = await start_client(hub, "ann")
-    for size_bytes, version in ((210_000, 1), (3_000, 2), (1_100, 2)):  # the list, one more peer, nothing new
-        if version > served.current.version:
-            served.sign(Amendment(version, AccessRules(frozenset({*peers, ANN}))), ORGANIZER)
-        before = network.transferred_bytes
-        await own.refresh(network)
-        assert own.current == served.current
-        assert network.transferred_bytes - before < size_bytes
 
 
 @pytest.mark.usefixtures("frequent_refresh")
@@ -232,3 +204,13 @@ async def test_a_change_that_one_peer_knows_reaches_all(tmp_path: Path) -> None:
                 await asyncio.sleep(0)
         for task in tasks:
             task.cancel()
+
+
+@pytest.mark.parametrize(
+    ("closed", "listed", "reason"),
+    [(False, False, ""), (False, True, "blocked"), (True, False, "uninvited"), (True, True, "")],
+)
+def test_a_list_invites_to_a_closed_run_and_blocks_in_an_open_one(closed: bool, listed: bool, reason: str) -> None:
+    refusal = AccessRules(frozenset({ANN} if listed else {BEN})).check(ANN, closed)
+    assert ("" if refusal is None else refusal.reason) == reason
+    assert refusal is None or f"peer run invite {ANN}" in refusal.detail

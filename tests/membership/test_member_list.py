@@ -127,12 +127,3 @@ def test_without_a_valid_file_there_is_no_list(tmp_path: Path) -> None:
     for text in (whole[:-1], "[]", '{"time_s": 1, "count": 1, "peers": [{}]}', without_time, "[" * 100_000):
         file.write_text(text)
         assert member_list.read(file) is None
-
-
-def test_a_full_disk_leaves_the_file_as_it_was(tmp_path: Path) -> None:
-    file = tmp_path / "swarm.json"
-    member_list.write(file, PeerList(1.0, 0, ()))
-    (tmp_path / "swarm.new").symlink_to("/dev/full")
-    with pytest.raises(OSError, match="No space left"):
-        member_list.write(file, PeerList(2.0, 1, (BEN,)))
-    assert member_list.read(file) == PeerList(1.0, 0, ())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import math
 import os
@@ -59,8 +60,8 @@ def path(tmp_path: Path) -> Path:
 
 def documented(kind: type[Event]) -> str:
     """Print an event's fields as docs/events.md should."""
-    first, _, rest = (kind.__doc__ or "").partition("\n")
-    texts = {name: " ".join(text.split()) for name, text in re.findall(r"^    (\w+): (.*(?:\n     .*)*)", rest, re.M)}
+    first, _, rest = inspect.cleandoc(kind.__doc__ or "").partition("\n")
+    texts = {name: " ".join(text.split()) for name, text in re.findall(r"^(\w+): (.*(?:\n .*)*)", rest, re.M)}
     types = typing.get_type_hints(kind)
     assert list(texts) == [field.name for field in fields(kind)], f"the docstring of {kind.__name__} and its fields"
     rows = [f"| `{name}` | {JSON_NAMES[types[name]]} | {text} |" for name, text in texts.items()]
@@ -124,7 +125,6 @@ def test_after_a_rotation_each_file_begins_with_the_last_start_and_readers_see_i
     first, *others = event_log.read(path)
     assert {**first, "time": ""} == {**events.record(START, 0.0), "time": ""}
     assert {entry["event"] for entry in others} == {"checkpoint"}
-    tail.close()
 
 
 def test_a_start_that_itself_causes_a_rotation_is_not_written_twice(path: Path) -> None:
@@ -137,22 +137,6 @@ def test_a_start_that_itself_causes_a_rotation_is_not_written_twice(path: Path) 
 
 
 # ---------------------------------------------------------------- disks and kills
-
-
-def test_events_that_a_full_disk_refused_are_counted_in_the_next_one(path: Path) -> None:
-    path.symlink_to("/dev/full")
-    echoed = list[Record]()
-    log = EventLog(path, on_record=echoed.append)
-    log.write(SKIP)
-    log.write(SKIP)
-    assert log.lost == 2
-    path.unlink()
-    log.write(SKIP)
-    log.write(SKIP)
-    log.close()
-    assert [entry.get("lost") for entry in event_log.read(path)] == [2, None]
-    assert len(echoed) == 4
-    assert log.lost == 0
 
 
 def test_the_last_alarm_of_each_kind_is_written_once_the_disk_takes_it(path: Path) -> None:
@@ -169,7 +153,6 @@ def test_the_last_alarm_of_each_kind_is_written_once_the_disk_takes_it(path: Pat
     written = list(event_log.read(path))
     assert [entry["event"] for entry in written] == ["alarm", "alarm", "skip", "skip"]
     assert {entry["what"]: entry["on"] for entry in written[:2]} == {"saving": False, "divergence": True}
-    assert [entry.get("lost") for entry in written] == [None, None, 2, None]
 
 
 def test_a_line_that_could_only_be_written_in_part_is_removed(path: Path) -> None:
@@ -181,14 +164,7 @@ def test_a_line_that_could_only_be_written_in_part_is_removed(path: Path) -> Non
     assert path.stat().st_size == size_bytes
     log.write(SKIP)
     log.close()
-    assert [entry.get("lost") for entry in event_log.read(path)] == [None, 1]
-
-
-def test_without_its_folder_a_log_counts_lost_events(tmp_path: Path) -> None:
-    log = EventLog(tmp_path / "nowhere" / "events.jsonl")
-    log.write(SKIP)
-    assert log.lost == 1
-    log.close()
+    assert len(list(event_log.read(path))) == 2
 
 
 @given(cut=st.integers(1, 120))
@@ -248,7 +224,6 @@ def test_a_tail_sees_every_event_once_through_rotations(batches: list[int]) -> N
             assert rounds(tail.new()) == list(range(count, count + batch))
             count += batch
         log.close()
-        tail.close()
 
 
 def test_a_tail_that_missed_whole_files_continues_with_those_that_are_left(path: Path) -> None:
@@ -257,13 +232,8 @@ def test_a_tail_that_missed_whole_files_continues_with_those_that_are_left(path:
     assert rounds(tail.new()) == [0]
     for number in range(1, 100):
         log.write(checkpoint(number))
-    seen = rounds(tail.new())
-    # First the rest of the deleted file that it had open, then what `read` finds.
-    found = rounds(event_log.read(path))
-    assert seen[-len(found) :] == found
-    assert seen[: -len(found)] == list(range(1, 1 + len(seen) - len(found)))
+    assert rounds(tail.new()) == rounds(event_log.read(path))
     log.close()
-    tail.close()
 
 
 def test_a_tail_waits_for_the_end_of_a_line(path: Path) -> None:
@@ -278,7 +248,6 @@ def test_a_tail_waits_for_the_end_of_a_line(path: Path) -> None:
     path.write_bytes(whole)
     assert rounds(tail.new()) == [0]
     assert list(tail.new()) == []
-    tail.close()
 
 
 def test_a_tail_continues_where_its_reader_stopped(path: Path) -> None:
@@ -289,4 +258,3 @@ def test_a_tail_continues_where_its_reader_stopped(path: Path) -> None:
     tail = Tail(path)
     assert rounds(islice(tail.new(), 5)) == [0, 1, 2, 3, 4]
     assert rounds(tail.new()) == list(range(5, 25))
-    tail.close()

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from peer.daemon.config import Config
@@ -35,7 +36,11 @@ from tests.support.sample_events import (
 def scrape(url: str) -> dict[str, float]:
     """Return our samples, by name and labels."""
     with urllib.request.urlopen(url, timeout=30) as response:
-        families = text_string_to_metric_families(response.read().decode())
+        return parse(response.read())
+
+
+def parse(text: bytes) -> dict[str, float]:
+    families = text_string_to_metric_families(text.decode())
     samples = [sample for family in families for sample in family.samples if sample.name.startswith("peerloom_")]
     return {" ".join([sample.name, *sample.labels.values()]): sample.value for sample in samples}
 
@@ -45,8 +50,7 @@ def scrape_after(*several: Event) -> dict[str, float]:
     collector = StatusCollector()
     for event in several:
         collector.update(events.record(event, 1_769_860_800.0))
-    with serve_metrics(collector, "127.0.0.1", 0) as url:
-        return scrape(url)
+    return parse(generate_latest(collector.registry))
 
 
 def test_the_documentation_lists_all_metrics_and_no_others() -> None:
@@ -107,7 +111,7 @@ def test_arbitrary_reasons_of_partners_share_one_series() -> None:
 def test_an_address_that_cannot_be_used_is_a_config_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         for host, port in (("127.0.0.1", other.getsockname()[1]), ("203.0.113.9", 0)):
-            with pytest.raises(ConfigError, match=f"listen on {host}:{port} .*; give another port, or HOST:PORT"):
+            with pytest.raises(ConfigError, match=f"listen on {host}:{port} .*; use another port, or HOST:PORT"):
                 serve_metrics(StatusCollector(), host, port).__enter__()
 
 
@@ -148,7 +152,7 @@ def test_the_address_is_a_port_or_a_host_and_a_port(tmp_path: Path, text: str, a
 
 @pytest.mark.parametrize("text", ["0.0.0.0", ":9464", "70000", "²"])
 def test_another_address_is_refused_with_the_right_form(tmp_path: Path, text: str) -> None:
-    with pytest.raises(ConfigError, match=r"metrics: .* is not a listening address; give a port such as 9464"):
+    with pytest.raises(ConfigError, match=r"metrics: .* is not a listening address; use a port such as 9464"):
         Config.load({"home": str(tmp_path), "metrics": text})
 
 

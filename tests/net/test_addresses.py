@@ -22,9 +22,7 @@ from peer.net.addresses import (
 
 ED = "12D3KooWFif5sUGT1UfvoSmQbZVf82WbfYunwJkBNGcxBN8AKLde"
 RSA = "QmcgpsyWgH8Y8ajJz1Cu72KnS5uo2Aa2LpzU7kinSupNKC"
-HOSTS = st.one_of(
-    st.ip_addresses().map(str), st.from_regex(r"[a-z]([a-z0-9-]{0,20}[a-z0-9])?(\.[a-z]{2,9}){0,3}", fullmatch=True)
-)
+HOSTS = st.ip_addresses().map(str) | st.sampled_from(["a", "a-1.example.org", "localhost"])
 
 
 @given(HOSTS, st.integers(1, 65535))

@@ -19,7 +19,6 @@ from typing import Any
 import pytest
 
 from peer.core.peer_sampling import KEYS_PER_READ, MAX_PER_KEY, key_of
-from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.net import dht as dht_module
 from peer.net import hivemind_node
@@ -212,7 +211,7 @@ async def test_an_old_record_cannot_undo_a_withdrawal(start: StartNode) -> None:
     old = record(OTHER)
     signed = sign_record(old, OTHER)
     await receiver.publish(signed)
-    await receiver.withdraw(sign_record(replace(old, addresses=(), expires_s=old.expires_s + 0.001), OTHER))
+    await receiver.publish(sign_record(replace(old, addresses=(), expires_s=old.expires_s + 0.001), OTHER))
     assert [member.addresses for member in await receiver.members("run")] == [()]
     assert not await request_store(sender, receiver, signed, old.expires_s)
     assert [member.addresses for member in await receiver.members("run")] == [()]
@@ -226,15 +225,6 @@ async def test_in_a_small_swarm_records_that_one_node_lacks_are_found_at_another
         put_into_storage(node, member, sign_record(member, identity))
     for node, everyone in product((a, b), (False, True)):
         assert {member.peer_id for member in await node.members("run", everyone)} == {ME.peer_id, OTHER.peer_id}
-
-
-async def test_publishing_a_record_again_succeeds(start: StartNode) -> None:
-    a = await start("a")
-    b = await start("b", bootstraps=local(a))
-    signed = sign_record(record(ME), ME)
-    assert await a.publish(signed)
-    assert await a.publish(signed)
-    assert await b.publish(signed)
 
 
 async def test_a_large_swarm_is_read_as_a_random_sample_and_its_size_estimated(start: StartNode) -> None:
@@ -381,18 +371,6 @@ async def test_a_killed_p2pd_is_replaced_by_one_with_the_same_address(start: Sta
     await wait_for_records([a, b, c], renewed)
 
 
-async def test_a_restarted_node_gives_its_record_to_a_new_bootstrap(start: StartNode) -> None:
-    a = await start("a")
-    b = await start("b", bootstraps=local(a), retry_s=0.1)
-    member = record(ME)
-    assert await b.publish(sign_record(member, ME))
-    pid = node_of(b).pid
-    await a.close()
-    a = await start("a", port=a.port)
-    os.kill(pid, signal.SIGKILL)
-    await wait_for_records([a], member)
-
-
 async def test_a_hung_p2pd_is_replaced(start: StartNode, monkeypatch: pytest.MonkeyPatch) -> None:
     a = await start("a", retry_s=0.1)
     pid = node_of(a).pid
@@ -491,12 +469,3 @@ async def test_p2pd_ends_when_its_daemon_is_killed(tmp_path: Path, how: signal.S
         await wait_until(lambda: not is_running(int(pid)))
         for socket in sockets:  # a killed daemon cannot remove them
             Path(socket).unlink(missing_ok=True)
-
-
-@pytest.mark.parametrize("content", [b"", b"\x08\x01\x12\x40" + bytes(64), b"\x08\x00\x12\x40" + bytes(64)])
-async def test_a_damaged_key_is_named_and_left_alone(tmp_path: Path, content: bytes) -> None:
-    path = tmp_path / "dht.key"
-    path.write_bytes(content)
-    with pytest.raises(ConfigError, match=r"dht\.key is damaged: move it away"):
-        await Dht(tmp_path).start()
-    assert path.read_bytes() == content

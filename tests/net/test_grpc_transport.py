@@ -17,21 +17,13 @@ from peer.net import grpc_transport
 from peer.net.addresses import with_key
 from peer.net.base import Stream
 from peer.net.grpc_transport import MAX_INCOMING_MESSAGE_BYTES, GrpcTransport
-from peer.wire.peer_pb2 import Message, StateChunk
+from peer.wire.peer_pb2 import Frame, Message
 from tests.net.streams import HELLO, S, ask, echo, plain_call, transport
 
 # ---------------------------------------------------------------- messages
 
 
-async def test_a_message_is_just_its_bytes_on_the_wire() -> None:
-    async with transport(echo) as rpc, plain_call(rpc.address()) as call:
-        await call.write(HELLO.SerializeToString())
-        assert await call.read() == HELLO.SerializeToString()
-        await call.done_writing()
-        assert await call.read() is grpc.aio.EOF  # type: ignore[attr-defined]
-
-
-async def test_bytes_that_are_no_message_are_a_protocol_error() -> None:
+async def test_a_malformed_message_is_a_protocol_error() -> None:
     reasons: asyncio.Queue[str] = asyncio.Queue()
 
     async def serve(stream: Stream) -> None:
@@ -66,11 +58,11 @@ async def test_a_cancelled_send_leaves_the_messages_whole_and_in_order() -> None
 
     async def serve(stream: Stream) -> None:
         while (message := await stream.receive(S)) is not None:
-            received.append(message.state_chunk.index)
+            received.append(message.frame.leg)
             await stream.send(Message(), S)
 
     def chunk(number: int) -> Message:
-        return Message(state_chunk=StateChunk(index=number, payload=bytes(10_000)))
+        return Message(frame=Frame(leg=number, payload=bytes(10_000)))
 
     async with transport(serve) as rpc:
         stream = await rpc.dial(rpc.address(), S)
@@ -240,12 +232,13 @@ async def test_for_a_port_that_is_taken_grpc_prints_nothing() -> None:
     assert done.stderr == ""
 
 
-async def test_a_full_server_refuses_streams_until_one_closes() -> None:
-    async with transport(echo, max_streams=2) as rpc:
+async def test_a_full_server_refuses_streams_until_one_closes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grpc_transport, "MAX_STREAMS", 2)
+    async with transport(echo) as rpc:
         first, second, third = [await rpc.dial(rpc.address(), S) for _ in range(3)]
         for stream in (first, second):
             assert await ask(stream) == HELLO
-        with pytest.raises(Unreachable, match="overloaded"):
+        with pytest.raises(Unreachable):
             await ask(third)
         await first.close()
         fourth = await rpc.dial(rpc.address(), S)

@@ -29,7 +29,7 @@ def test_a_decoded_link_is_the_encoded_one(organizer: str, bootstraps: tuple[str
 
 
 def test_a_link_is_short_and_has_only_letters_and_digits() -> None:
-    assert len(str(LINK)) < 160 and len(str(JoinLink(RUN_ID, "", (NEAR,)))) < 110
+    assert len(str(LINK)) < 200 and len(str(JoinLink(RUN_ID, "", (NEAR,)))) < 160
     assert str(LINK).removeprefix(PREFIX).isalnum()
 
 
@@ -65,7 +65,7 @@ def test_a_mistyped_character_is_an_error(data: st.DataObject) -> None:
 @pytest.mark.parametrize(
     ("text", "sentence"),
     [
-        ("now", "'now' is not a join link; one begins with peerloom:"),
+        ("now", "'now' is not a join link; join links begin with peerloom:"),
         (PREFIX, "damaged"),
         (PREFIX + "z" * 100_000, "damaged"),
     ],

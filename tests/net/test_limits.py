@@ -116,7 +116,7 @@ def test_open_streams_are_limited_per_peer() -> None:
     for _ in range(3):
         refusal = limiter.enter("0", 1.0)
         assert refusal is not None and refusal.reason == "too-many"
-        assert f"hold {MAX_STREAMS_PER_PEER} streams" in refusal.detail
+        assert f"{MAX_STREAMS_PER_PEER} open streams" in refusal.detail
     assert limiter.enter("other", 1.0) is None
     limiter.leave("0")
     assert limiter.enter("0", 1.0) is None
@@ -135,7 +135,7 @@ def test_stream_rate_is_limited_per_peer() -> None:
     limiter = ConnectionLimiter()
     assert open_and_close(limiter, "busy", 2 * MAX_STREAMS_PER_MINUTE, 100.0) == MAX_STREAMS_PER_MINUTE
     refusal = limiter.enter("busy", 100.0)
-    assert refusal is not None and "in a minute" in refusal.detail
+    assert refusal is not None and "per minute" in refusal.detail
     assert limiter.enter("other", 100.0) is None
     assert open_and_close(limiter, "busy", 2 * MAX_STREAMS_PER_MINUTE, 106.0) == MAX_STREAMS_PER_MINUTE // 10
     assert open_and_close(limiter, "busy", 2 * MAX_STREAMS_PER_MINUTE, 1000.0) == MAX_STREAMS_PER_MINUTE

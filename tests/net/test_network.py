@@ -31,7 +31,8 @@ def make(home: Path, limits: RateLimits | None = None, **options: Any) -> Intern
 
 
 @pytest.fixture
-async def start(tmp_path: Path) -> AsyncIterator[StartNetwork]:
+async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StartNetwork]:
+    monkeypatch.setattr("peer.net.hivemind_node.PORT_TIMEOUT_S", 0.2)
     async with AsyncExitStack() as stack:
 
         async def start(name: str, **options: Any) -> InternetNetwork:
@@ -146,19 +147,20 @@ async def test_a_copied_home_is_refused_while_the_first_one_is_used(start: Start
     assert [member.addresses for member in await first.members("run")] == [first.addresses]
 
 
+@pytest.mark.slow
 async def test_of_two_copies_that_start_at_once_one_is_refused(start: StartNetwork, tmp_path: Path) -> None:
     bootstraps = (await start("bootstrap")).bootstraps[:1]
     Identity.load(tmp_path / "one")
     shutil.copytree(tmp_path / "one", tmp_path / "other")
     one, other = await start("one", bootstraps=bootstraps), await start("other", bootstraps=bootstraps)
     assert await one.publish(record_of(one, life_s=60))
-    assert await other.publish(record_of(other, "other-run"))  # so that it does not look for itself in this one
     assert await other.publish(record_of(other, life_s=61))
     with pytest.raises(ConfigError, match="uses this peer's identity"):
         await one.members("run")
     assert [member.addresses for member in await other.members("run")] == [other.addresses]
 
 
+@pytest.mark.slow
 async def test_a_restarted_peer_is_not_taken_for_a_second_one(start: StartNetwork) -> None:
     bootstraps = (await start("bootstrap")).bootstraps[:1]
     for _ in range(2):
@@ -169,6 +171,7 @@ async def test_a_restarted_peer_is_not_taken_for_a_second_one(start: StartNetwor
         await peer.close()  # without a withdrawal, as after a crash
 
 
+@pytest.mark.slow
 async def test_a_client_session_saves_the_known_nodes_for_the_next_peer(start: StartNetwork, tmp_path: Path) -> None:
     named = await start("named")
     other = await start("other", bootstraps=named.bootstraps[:1])
@@ -180,6 +183,7 @@ async def test_a_client_session_saves_the_known_nodes_for_the_next_peer(start: S
     assert other.bootstraps[0].rpartition("/")[2] in keys
 
 
+@pytest.mark.slow
 async def test_a_relay_is_found_by_a_peer_that_has_just_joined(start: StartNetwork) -> None:
     relay = await start("relay", announce="203.0.113.7")
     peer = await start("peer", bootstraps=[relay.bootstraps[0].replace("203.0.113.7", "127.0.0.1")])

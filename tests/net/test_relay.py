@@ -15,7 +15,7 @@ from peer.errors import Unreachable
 from peer.identity import Identity
 from peer.net import nat_traversal, relay
 from peer.net.addresses import location_of, split_relay
-from peer.net.grpc_transport import GrpcTransport, client_key
+from peer.net.grpc_transport import GrpcTransport
 from peer.net.nat_traversal import HolePunch, NatTraversal, RelayConnection
 from peer.net.relay import RelayServer, seen_address
 from peer.wire.peer_pb2 import Frame, Invitation, Message
@@ -26,7 +26,7 @@ LARGE = Message(frame=Frame(leg=1, payload=bytes(range(256)) * 4096))
 
 @dataclass
 class Node:
-    """A peer with all that connects it."""
+    """The transport, relay and NAT traversal of one peer."""
 
     transport: GrpcTransport
     relay: RelayServer
@@ -40,15 +40,7 @@ class Node:
 @asynccontextmanager
 async def node(bits_per_s: float = 1e10) -> AsyncIterator[Node]:
     transport = GrpcTransport(Identity.generate())
-
-    async def dial(address: str, timeout_s: float) -> str:
-        try:
-            await (await transport.connect(address, timeout_s)).close()
-        except Unreachable as error:
-            return str(error)
-        return ""
-
-    server = RelayServer(lambda context: client_key(context.auth_context()), dial, bits_per_s)
+    server = RelayServer(transport, bits_per_s)
     found = Node(transport, server, NatTraversal(transport, server))
     await transport.start(echo, relay=server)
     try:
@@ -61,15 +53,9 @@ async def node(bits_per_s: float = 1e10) -> AsyncIterator[Node]:
 @asynccontextmanager
 async def registered(peer: Node, at: Node) -> AsyncIterator[str]:
     """Register a peer at a relay, and give the address by which others reach it there."""
-    ready = asyncio.Event()
-
-    async def stay() -> None:
-        async for _ in peer.traversal.register(at.address):
-            ready.set()
-
-    staying = asyncio.create_task(stay())
-    async with asyncio.timeout(S):
-        await ready.wait()
+    ready = asyncio.Future[None]()
+    staying = asyncio.create_task(peer.traversal.register(at.address, ready))
+    await asyncio.wait_for(ready, S)
     try:
         yield f"{peer.address.partition('@')[0]}@{location_of(at.address)}/{at.address.partition('@')[0]}"
     finally:
@@ -80,7 +66,7 @@ async def registered(peer: Node, at: Node) -> AsyncIterator[str]:
 
 @pytest.fixture(autouse=True)
 def short_punch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On loopback each side's port is open, so hole punching would always succeed: tests choose the way."""
+    """On loopback each side's port is open, so hole punching would always succeed: tests choose the route."""
     monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", 0.0)
 
 
@@ -232,7 +218,8 @@ async def test_relay_quota_resets_daily() -> None:
 async def test_disabled_relay_refuses_registration_but_dials_back() -> None:
     async with node(bits_per_s=0) as closed, node() as ben:
         async with asyncio.timeout(S):
-            assert [each async for each in ben.traversal.register(closed.address)] == []
+            await ben.traversal.register(closed.address, ready := asyncio.Future[None]())
+        assert not ready.done()
         assert (await ben.traversal.dial_back(closed.address, ben.transport.port)).reachable
 
 

@@ -26,6 +26,7 @@ from peer.optim.lordo import (
     next_basis,
     rotate,
 )
+from peer.statesync.transfer import state_layout, unpack_state
 from peer.storage import checkpoint
 from tests.support.local_training import (
     LocalPeer,
@@ -311,8 +312,9 @@ async def test_a_joiner_gets_the_low_rank_state_and_none_of_adamws(tmp_path: Pat
     loaded = checkpoint.load(tmp_path / "ben", swarm.run.run_id)
     assert loaded is not None
     steps, mine = loaded.state.inner["step"], loaded.state.step
-    given = dict(zip([entry.name for entry in snapshot.header.tensors], snapshot.tensors, strict=True))
-    assert int(steps[ATTENTION]) == int(given[f"inner/step/{ATTENTION}"]) + mine
+    values = torch.frombuffer(snapshot.content, dtype=torch.float32)
+    given = unpack_state(values, state_layout(swarm.node("ann").replica))
+    assert int(steps[ATTENTION]) == int(given.inner["step"][ATTENTION]) + mine
     assert int(steps["transformer.wte.weight"]) == mine
 
 

@@ -101,14 +101,14 @@ def test_there_are_ten_measurements_but_at_most_one_a_round() -> None:
     [
         ({"pears": 8}, "unknown key 'pears'; did you mean 'peers'"),
         ({"peers": 0}, "peers is 0; "),
-        ({"algorithm": "diloko"}, "algorithm is 'diloko'; there are .*diloco"),
+        ({"algorithm": "diloko"}, "algorithm is 'diloko'; choose from .*diloco"),
         ({"algorithm": "diloco", "outer": {"momentum": 1.5}}, r"outer\.momentum is 1\.5"),
         ({"exchange": {"per_rond": 4}}, "unknown key 'exchange.per_rond'; did you mean 'per_round'"),
         ({"config": {"n_layers": 1}}, "no 'n_layers'; did you mean 'n_layer'"),
         ({"rounds": 2, "evaluations": 3}, "evaluations is 3"),
         ({"inner_steps": 2, "round_seconds": 2}, "either inner_steps or round_seconds"),
         ({"graph": "ring"}, "gasloc"),
-        ({"model": "gpt-nano", "run": "r.toml"}, "leave out model, or run"),
+        ({"model": "gpt-nano", "run": "r.toml"}, "mutually exclusive"),
         ({"run": "r.toml"}, "cannot read '/somewhere/r.toml'"),
     ],
     ids=str,
@@ -171,9 +171,9 @@ def test_labels_and_seeds_can_be_chosen_and_unknown_ones_are_named() -> None:
     found = grid('seeds = [0, 1]\n[[run]]\nlabel = "first"\n[[run]]\nlabel = "second"')
     assert [(each.label, each.run.seed) for each in found.chosen(["second"], [1])] == [("second", 1)]
     assert len(found.chosen()) == 4
-    with pytest.raises(ConfigError, match="the grid has no 'secnd'; there are 'first', 'second'"):
+    with pytest.raises(ConfigError, match="the grid has no 'secnd'; choose from 'first', 'second'"):
         found.chosen(["secnd"])
-    with pytest.raises(ConfigError, match="the grid has no '7'; there are 0, 1"):
+    with pytest.raises(ConfigError, match="the grid has no '7'; choose from 0, 1"):
         found.chosen(seeds=[7])
 
 
@@ -200,10 +200,10 @@ RUN = '[[run]]\nlabel = "a"\n'
         ("seeds = []\n" + RUN, r"seeds is \[\]; "),
         ("seeds = [-1]\n" + RUN, "seeds is -1; "),
         ("[[run]]\npeers = 2", "label is missing"),
-        (RUN + RUN, "labels have to differ in letters or digits; there are 'a', 'a'"),
-        (RUN + '[[run]]\nlabel = "A "', "labels have to differ"),
+        (RUN + RUN, "labels must differ.* 'a', 'a'"),
+        (RUN + '[[run]]\nlabel = "A "', "labels must differ"),
         ('[[run]]\nlabel = "!"', 'label is "!"; '),
-        (RUN + '\nreference = "b"', "reference 'b' is no run's label; there are 'a'"),
+        (RUN + '\nreference = "b"', "reference 'b' .* 'a'"),
         (RUN + "pears = 2", "run 'a': unknown key 'pears'; did you mean 'peers'"),
         (RUN + "vary = { peers = [] }", r"vary.peers is \[\]; "),
         (RUN + 'vary = { "exchange.codek" = ["none"] }', "run 'a, codek none': unknown key 'exchange.codek'"),

@@ -229,16 +229,16 @@ def test_one_peer_may_replace_the_last_other_at_the_same_time(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("text", "number", "reason"),
     [
-        ("1 1 leave\n2 2 leaves", 2, "'2 2 leaves' is no change; write seconds, peer, and leave or join"),
-        ("1 1", 1, "'1 1' is no change; write seconds, peer, and leave or join"),
-        ("\n\nsoon 1 leave", 3, "'soon 1 leave' is no change"),
-        ("-1 1 leave", 1, "-1 is no time; give seconds from 0 on"),
-        ("nan 1 leave", 1, "nan is no time"),
-        ("inf 1 leave", 1, "inf is no time"),
-        ("1 0 leave", 1, "there is no peer 0; give a number from 1 to 3"),
-        ("1 4 leave", 1, "there is no peer 4; give a number from 1 to 3"),
-        ("1 1 leave\n2 1 leave", 2, "peer 1 is away already; remove the line"),
-        ("1 1 leave\n2 1 join\n3 1 join", 3, "peer 1 is present already; remove the line"),
+        ("1 1 leave\n2 2 leaves", 2, "'2 2 leaves' is invalid"),
+        ("1 1", 1, "'1 1' is invalid"),
+        ("\n\nsoon 1 leave", 3, "'soon 1 leave' is invalid"),
+        ("-1 1 leave", 1, "-1 is not a valid time"),
+        ("nan 1 leave", 1, "nan is not a valid time"),
+        ("inf 1 leave", 1, "inf is not a valid time"),
+        ("1 0 leave", 1, "there is no peer 0"),
+        ("1 4 leave", 1, "there is no peer 4"),
+        ("1 1 leave\n2 1 leave", 2, "peer 1 is already offline; remove the line"),
+        ("1 1 leave\n2 1 join\n3 1 join", 3, "peer 1 is already online; remove the line"),
         ("5 1 leave\n4 2 leave", 2, "4 s comes after 5 s; sort the lines by time"),
         ("1 1 leave\n1 2 leave\n1 3 leave\n2 1 join", 4, "no peer is present before 2 s; keep at least one"),
         ("1 1 join\n1 2 join\n1 3 join", 1, "no peer is present before 1 s"),
@@ -257,7 +257,7 @@ def test_a_trace_after_which_no_peer_is_present_is_refused(tmp_path: Path) -> No
 
 def test_a_trace_that_is_not_text_is_refused(tmp_path: Path) -> None:
     (tmp_path / "trace.txt").write_bytes(b"\xff\xfe")
-    with pytest.raises(ConfigError, match="it is not text in UTF-8"):
+    with pytest.raises(ConfigError, match="UTF-8"):
         churn_by_trace(tmp_path / "trace.txt", 1)
 
 
@@ -269,13 +269,13 @@ def test_churn_takes_a_rate_or_the_path_of_a_trace(tmp_path: Path) -> None:
     path.write_text("1 2 leave")
     assert churn("0.3", 4, 1.0, 50, 8) == churn_by_rate(0.3, 4, 1.0, 50, 8) != ()
     assert churn(str(path), 4, 1.0, 50, 8) == (Change(1.0, 1, False),)
-    with pytest.raises(ConfigError, match=r"cannot read the churn trace '5%': No such file.*give a rate such as 0\.05"):
+    with pytest.raises(ConfigError, match=r"cannot read the churn trace '5%': No such file.*a rate such as 0\.05"):
         churn("5%", 4, 1.0, 50, 8)
 
 
 @pytest.mark.parametrize("spec", ["1", "-0.1", "nan"])
 def test_a_rate_outside_0_to_below_1_is_refused(spec: str) -> None:
-    with pytest.raises(ConfigError, match="give a number from 0 to below 1, or the path of a trace"):
+    with pytest.raises(ConfigError, match="or the path of a trace"):
         churn(spec, 4, 1.0, 50, 8)
 
 

@@ -12,12 +12,16 @@ import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from peer.core.peer_selection import MAX_PREFERENCE, Member, PeerScores, choose_partner
+from peer.core.bandwidth import ThroughputEstimator
+from peer.core.peer_selection import MAX_PREFERENCE, Claims, Member, PeerScores, choose_partner
 from peer.core.state import State
 from peer.core.token_count import partner_pull
+from peer.monitoring.events import Alarm
 from peer.optim.outer import OuterConfig
 from peer.replica.replica import Replica
+from peer.replica.validator import LossGuard
 from peer.run import ExchangeConfig, Run
+from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.network_model import Link, Links
 from tests.support.virtual_swarm import (
     PlainPeer,
@@ -100,8 +104,9 @@ def test_a_peer_regains_its_weight_over_one_round_after_a_stall_or_a_download() 
 
 @given(st.floats(1e-9, 1), st.floats(0, 1e6))
 def test_the_rule_keeps_explicit_settings_and_by_default_the_inner_rate(share: float, steps: float) -> None:
-    explicit = OuterConfig(0.8, 0.5, max_lr_scale=4)
+    explicit = OuterConfig(0.8, 0.5)
     assert explicit.adapt(share, steps) == (explicit, 1.0)
+    assert OuterConfig(momentum=0, max_lr_scale=4).adapt(1 / 4, steps)[1] == 2
     assert OuterConfig().adapt(share, steps)[1] == 1.0
     outer, scale = OuterConfig(lr=0.9, max_lr_scale=4).adapt(share, steps)
     assert outer.lr == 0.9 and 0 <= outer.gamma < 0.8 and 1 <= scale <= 4
@@ -117,3 +122,49 @@ def test_the_rule_is_plain_training_alone_and_raises_the_rate_in_a_swarm() -> No
         plain.step()
     assert_close(weights(alone)[0], plain.state.weights, atol=1e-7)
     assert 1.5 < swarm.peers[0].replica.lr_factor / alone.peers[0].replica.lr_factor <= 2
+
+
+def test_a_donor_serves_its_current_weights_in_the_middle_of_a_round() -> None:
+    world = make_world(make_experiment("peerloom", 4, peers=2))
+    simulate_gossip(world, 1)
+    donor = world.peers[0]
+    world.compute_gradients([donor])
+    donor.step()
+    assert_close(donor.serve_state()[0].weights, donor.state.weights, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("link", "alarms"), [(Link(), []), (Link(step_s=200), ["slow-device"]), (Link(up_mbit=1e-3), ["slow-upload"])]
+)
+def test_a_peer_that_cannot_help_is_told_after_its_first_round(link: Link, alarms: list[str]) -> None:
+    world = make_world(timed(make_experiment("peerloom", 2, "auto", peers=2), 1000, 2.0), Links((link, Link())))
+    gossip, log = AsyncGossip(world), list[object]()
+    own, other = gossip.nodes.values()
+    own._stats._log, throughput = log.append, ThroughputEstimator()
+    throughput.measure = own.link.bits_per_s
+    own.link.add(other.peer_id, throughput, None)
+    gossip.records[other.peer_id] = replace(other.record, claims=Claims(tokens_per_s=world.run.tokens_per_step))
+    while not own.peer.state.round:
+        world.now_s = own.step_end_s
+        world.compute_gradients([own.peer])
+        own.end_step()
+    assert [event.what for event in log if isinstance(event, Alarm)] == alarms
+
+
+@pytest.mark.parametrize(("ratio", "is_believed"), [(5, True), (1000, False)])
+def test_an_exceptional_weight_moves_a_peer_only_toward_a_better_model(ratio: float, is_believed: bool) -> None:
+    world = make_world(make_experiment("peerloom", 4))
+    gossip = simulate_gossip(world, 2)
+    own, liar, *_ = gossip.nodes.values()
+    liar.peer.replica.adapt_settings(1.0, mixing=ratio)
+    gossip.records = {liar.peer_id: liar.record}
+    before = weights(world)[0]
+
+    def loss() -> list[float]:  # any change makes it slightly worse
+        return [1 + max(float((before[name] - each).abs().max()) for name, each in weights(world)[0].items())]
+
+    own.peer.replica.guard = LossGuard(loss)
+    own.peer.replica.clock.steps = 1  # an exchange is due
+    assert own.offer_if_due()
+    gossip._run_events([own, liar])
+    assert (loss()[0] > 1 + 1e-6) == is_believed

@@ -19,12 +19,18 @@ from peer.net.base import IncomingStream, Serve
 from peer.statesync import run_config
 from peer.statesync.run_config import RunConfigServer, fetch_run_config, parse_run_config
 from peer.system import toml
-from peer.wire.peer_pb2 import Message, RunPiece
+from peer.wire.peer_pb2 import Message, Piece
 from tests.support.fake_donor import refuse_calls, start_client
 from tests.support.memory_network import MemoryHub, MemoryNetwork
+from tests.support.virtual_time import use_virtual_time
 
 PRESET = Manifest.preset("gpt-nano")
 ORGANIZER = Identity(bytes(32))
+
+
+@pytest.fixture(autouse=True)
+async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_virtual_time(monkeypatch)
 
 
 async def start_peer(hub: MemoryHub, name: str, run_id: str, serve: Serve) -> None:
@@ -45,7 +51,7 @@ def serve_with(server: RunConfigServer) -> Serve:
 def serve_text(text: bytes) -> Serve:
     async def serve(stream: IncomingStream) -> None:
         await stream.receive(20)
-        await stream.send(Message(run_piece=RunPiece(payload=text)), 20)
+        await stream.send(Message(piece=Piece(payload=text)), 20)
 
     return serve
 
@@ -133,7 +139,7 @@ async def test_a_run_that_needs_another_version_ends_the_search_with_what_to_do(
 async def test_peer_that_trickles_bytes_is_skipped(tmp_path: Path) -> None:
     async def trickle(stream: IncomingStream) -> None:
         for byte in PRESET.canonical().encode():
-            await stream.send(Message(run_piece=RunPiece(payload=bytes([byte]))), 20)
+            await stream.send(Message(piece=Piece(payload=bytes([byte]))), 20)
         await stream.receive(20)
 
     hub = MemoryHub()

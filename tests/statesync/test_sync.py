@@ -1,4 +1,4 @@
-"""`peer.statesync.sync`: a joiner gets the state of one donor, to the bit, whatever fails on the way."""
+"""`peer.statesync.sync`: a joiner gets the state of one donor, exactly, despite failures."""
 
 from __future__ import annotations
 
@@ -19,12 +19,11 @@ from peer.monitoring.events import Record
 from peer.net.base import Stream
 from peer.replica.state_manager import StateManager
 from peer.replica.validator import Validator
-from peer.statesync.server import MAX_SNAPSHOTS
 from peer.statesync.sync import Candidate, StateSync
+from peer.statesync.transfer import MAX_SNAPSHOTS
 from peer.storage.home import Home
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import (
-    FAULTY_CHUNK,
     LAG,
     RUN,
     EndOfStream,
@@ -41,15 +40,12 @@ from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
-from tests.support.small_disk import flip_bit
 from tests.support.virtual_time import use_virtual_time
 
-STATE_BYTES, CHUNK_BYTES, CHUNKS = 63_488, 4096, 16
-"""Size of a donor's state. Each chunk is one message."""
-
+STATE_BYTES, PIECE_BYTES, PIECES = 63_488, 4096, 16
 
 KEPT = 12
-"""Chunks that an interrupted download has left."""
+"""Pieces that arrive before a download is interrupted."""
 
 Pace = Callable[[], Awaitable[object]]
 NO_PAUSE: Pace = partial(asyncio.sleep, 0)
@@ -57,17 +53,18 @@ NO_PAUSE: Pace = partial(asyncio.sleep, 0)
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.statesync.client.PAUSE_S", 0.01)
+    monkeypatch.setattr("peer.statesync.transfer.PAUSE_S", 0.01)
+    monkeypatch.setattr("peer.statesync.transfer.PIECE_BYTES", PIECE_BYTES)
     monkeypatch.setattr("peer.statesync.sync.FIRST_PAUSE_S", 0.1)
 
 
 class PacedNetwork(MemoryNetwork):
-    """Waits for `pace` before each message but the first of a stream. chunks: indices of those that have arrived."""
+    """Waits for `pace` before each message but the first of a stream. Counts the received `pieces`."""
 
     def __init__(self, hub: MemoryHub, name: str, pace: Pace) -> None:
         super().__init__(hub, name)
         self.pace = pace
-        self.chunks: list[int] = []
+        self.pieces = 0
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         return _PacedStream(self, await super().dial(address, timeout_s))
@@ -82,13 +79,13 @@ class _PacedStream(ForwardingStream):
         if self.received_bytes:
             await self._network.pace()
         message = await super().receive(timeout_s)
-        if message is not None and message.HasField("state_chunk"):
-            self._network.chunks.append(message.state_chunk.index)
+        if message is not None and message.HasField("piece"):
+            self._network.pieces += 1
         return message
 
 
 class Joiner:
-    """A peer without a state. Another one with the same folder and name is the same peer after a restart."""
+    """A peer without a state."""
 
     def __init__(
         self, hub: MemoryHub, folder: Path, name: str = "new", pace: Pace = NO_PAUSE, run: Manifest = RUN
@@ -134,27 +131,26 @@ async def test_a_first_round_that_is_well_under_way_is_joined_at_its_present_wei
 async def test_after_a_donors_death_the_whole_state_comes_from_the_next(tmp_path: Path) -> None:
     hub = MemoryHub()
     ann, ben = await start_donors(hub, ann=12, ben=11)
-    ann.fault = die_after(CHUNKS // 2)
+    ann.fault = die_after(PIECES // 2)
     joiner = Joiner(hub, tmp_path)
     found = await joiner.fetch()
     assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
     assert [(skip["partner"], skip["reason"]) for skip in joiner.events("skip")] == [("ann", "state-sync")]
     assert joiner.events("state-sync")[0]["size_bytes"] == STATE_BYTES
-    assert not joiner.home.partial_download.exists()
 
 
-async def send_zeros(donor: FakeDonor, message: Message) -> None:
-    if message.state_chunk.index == FAULTY_CHUNK:
-        message.state_chunk.payload = bytes(CHUNK_BYTES)
+async def send_nan(donor: FakeDonor, message: Message) -> None:
+    if message.HasField("piece"):
+        message.piece.payload = b"\xff" * len(message.piece.payload)
 
 
 async def send_one_byte(donor: FakeDonor, message: Message) -> None:
-    if message.state_chunk.index == FAULTY_CHUNK:
-        message.state_chunk.payload = b"x"
+    if message.HasField("piece"):
+        message.piece.payload = b"x"
 
 
 async def end_early(donor: FakeDonor, message: Message) -> None:
-    if message.state_chunk.index == FAULTY_CHUNK:
+    if message.HasField("piece"):
         raise EndOfStream
 
 
@@ -168,34 +164,21 @@ async def omit_the_init_hash(donor: FakeDonor, message: Message) -> None:
         message.state_header.init_hash = ""
 
 
-async def leave_out_a_hash(donor: FakeDonor, message: Message) -> None:
-    if message.HasField("state_header"):
-        del message.state_header.hashes[-1]
-
-
-async def announce_huge_chunks(donor: FakeDonor, message: Message) -> None:
-    if message.HasField("state_header"):
-        message.state_header.chunk_bytes = 1 << 30
-
-
 @pytest.mark.parametrize(
     ("fault", "detail"),
     [
-        (send_zeros, "checksum: chunk 5 does not match its hash"),
-        (send_one_byte, "malformed: a piece of 1 bytes does not fit chunk 5"),
+        (send_nan, "non-finite: "),
+        (send_one_byte, "malformed: "),
         (end_early, "the donor ended the stream early"),
-        (stall, "the other side sent nothing for 1 s"),
+        (stall, "the other side sent nothing"),
         (change_a_shape, "shapes: "),
         (omit_the_init_hash, "init-hash: "),
-        (leave_out_a_hash, "malformed: the donor's number of hashes does not fit its size"),
-        (announce_huge_chunks, "malformed: the donor's chunks have 1073741824 bytes"),
     ],
 )
 async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_asked(
     fault: Fault, detail: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if fault is stall:
-        monkeypatch.setattr("peer.statesync.client.IDLE_TIMEOUT_S", 1.0)
+    use_virtual_time(monkeypatch)
     hub = MemoryHub()
     eve, ben, _ = await start_donors(hub, eve=12, ben=11, cat=10)
     eve.fault = fault
@@ -237,7 +220,7 @@ async def test_the_records_of_dead_peers_do_not_hide_the_last_live_one(tmp_path:
 async def test_without_a_donor_a_peer_continues_from_its_own_state_and_reports_that(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     (eve,) = await start_donors(swarm.hub, eve=50)
-    eve.fault = send_zeros
+    eve.fault = send_nan
     for how in ("fresh", "resumed"):
         await swarm.join("ben", rounds=1)
         assert swarm.events("ben", "start")[-1]["how"] == how
@@ -245,15 +228,15 @@ async def test_without_a_donor_a_peer_continues_from_its_own_state_and_reports_t
     assert [event["round"] for event in swarm.events("ben", "round")] == [1, 2]
 
 
-# ---------------------------------------------------------------- restarted joiners
+# ---------------------------------------------------------------- interrupted downloads
 
 
 async def interrupt_download(hub: MemoryHub, folder: Path) -> Joiner:
-    """Start a download, and kill the joiner after `KEPT` chunks."""
+    """Start a download, and disconnect the joiner after `KEPT` pieces."""
     enough = asyncio.Event()
 
     async def pace() -> None:
-        if len(joiner.network.chunks) == KEPT:
+        if joiner.network.pieces == KEPT and not enough.is_set():
             enough.set()
             await asyncio.Event().wait()
 
@@ -267,76 +250,33 @@ async def interrupt_download(hub: MemoryHub, folder: Path) -> Joiner:
     return joiner
 
 
-async def test_a_restarted_joiner_downloads_only_missing_chunks(tmp_path: Path) -> None:
+async def test_an_interrupted_download_resumes_from_the_same_donor(tmp_path: Path) -> None:
     hub = MemoryHub()
     ann, ben = await start_donors(hub, ann=12, ben=11)
-    await interrupt_download(hub, tmp_path)
+    joiner = await interrupt_download(hub, tmp_path)
     await ben.publish(15)  # it would be asked first by now
-    joiner = Joiner(hub, tmp_path)
-    found = await joiner.fetch()
-    assert joiner.network.chunks == list(range(KEPT, CHUNKS))
-    assert is_state_of(found.state, ann)
-    (event,) = joiner.events("state-sync")
-    assert (event["kept_bytes"], event["size_bytes"]) == (KEPT * CHUNK_BYTES, STATE_BYTES - KEPT * CHUNK_BYTES)
-    assert ben.served == 0
-    assert not joiner.home.partial_download.exists()
+    assert is_state_of((await joiner.fetch()).state, ann)
+    assert (joiner.network.pieces, ben.served) == (PIECES, 0)
 
 
-@pytest.mark.parametrize(
-    ("damage", "first"),
-    [
-        (lambda folder: flip_bit(folder / "content", 5 * CHUNK_BYTES + 7), 5),
-        (lambda folder: (folder / "content").unlink(), 0),
-        (lambda folder: flip_bit(folder / "label", 40), 0),
-    ],
-    ids=["content", "no content", "label"],
-)
-async def test_damaged_chunks_on_the_disk_are_downloaded_again(
-    damage: Callable[[Path], None], first: int, tmp_path: Path
-) -> None:
-    hub = MemoryHub()
-    (ann,) = await start_donors(hub, ann=12)
-    damage((await interrupt_download(hub, tmp_path)).home.partial_download)
-    joiner = Joiner(hub, tmp_path)
-    found = await joiner.fetch()
-    assert joiner.network.chunks == list(range(first, CHUNKS))
-    assert is_state_of(found.state, ann)
-
-
-async def test_chunks_of_two_snapshots_are_never_mixed(tmp_path: Path) -> None:
+async def test_pieces_of_two_snapshots_are_never_mixed(tmp_path: Path) -> None:
     hub = MemoryHub()
     ann, ben = await start_donors(hub, ann=12, ben=11)
-    await interrupt_download(hub, tmp_path)
+    joiner = await interrupt_download(hub, tmp_path)
     ann.server.snapshots.clear()  # as after a restart of the donor
-    ann.state.anchor, ann.state.round = ben.state.outer["momentum"], 13
-    joiner = Joiner(hub, tmp_path)
+    ann.state.weights, ann.state.round = ben.state.outer["momentum"], 13
     found = await joiner.fetch()
     assert found.donor.peer_id == "ann" and is_state_of(found.state, ann)
-    assert joiner.events("state-sync")[0]["kept_bytes"] == 0
-    await interrupt_download(hub, tmp_path)
+    joiner = await interrupt_download(hub, tmp_path)
     hub.kill("ann")
-    found = await Joiner(hub, tmp_path).fetch()
-    assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
-
-
-async def test_other_weights_under_the_same_snapshot_id_are_refused(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    eve, ben = await start_donors(hub, eve=12, ben=11)
-    await interrupt_download(hub, tmp_path)
-    (snapshot,) = eve.server.snapshots
-    snapshot.tensors[0].mul_(2.0)
-    del snapshot.header.hashes[:]
-    snapshot.compute_hashes()
-    joiner = Joiner(hub, tmp_path)
     found = await joiner.fetch()
-    assert is_state_of(found.state, ben)
-    assert joiner.events("skip")[0]["detail"] == "out-of-order: received chunk 12, expected 0"
+    assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
 
 
 async def test_a_donor_keeps_snapshots_for_disconnected_readers_but_never_more_than_two(tmp_path: Path) -> None:
     hub = MemoryHub()
     (ann,) = await start_donors(hub, ann=12)
-    await interrupt_download(hub, tmp_path)
+    joiner = await interrupt_download(hub, tmp_path)
     for number in range(4):  # other joiners get newer ones
         ann.state.round += LAG
         await ann.publish(ann.state.round)
@@ -344,10 +284,9 @@ async def test_a_donor_keeps_snapshots_for_disconnected_readers_but_never_more_t
         assert found.state.round == ann.state.round
         ann.server.drop_unused()
         assert len(ann.server.snapshots) == MAX_SNAPSHOTS
-    joiner = Joiner(hub, tmp_path)
     found = await joiner.fetch()
     assert found.state.round == 12
-    assert joiner.network.chunks == list(range(KEPT, CHUNKS))
+    assert joiner.network.pieces == PIECES
 
 
 # ---------------------------------------------------------------- during training
@@ -410,9 +349,9 @@ async def test_one_download_suffices_on_a_slow_link_while_the_swarm_trains_on(tm
             donor.state.round += rounds
             await donor.publish(donor.state.round)
 
-    swarm.join("dan", network=PacedNetwork(swarm.hub, "dan", advance))  # two rounds for each chunk
+    swarm.join("dan", network=PacedNetwork(swarm.hub, "dan", advance))  # two rounds for each piece
     await swarm.until(lambda: bool(swarm.events("dan", "start")))
-    assert swarm.events("dan", "start")[0]["round"] == donors[0].state.round >= 10 + 2 * CHUNKS
+    assert swarm.events("dan", "start")[0]["round"] == donors[0].state.round >= 10 + 2 * PIECES
 
     # It falls behind again, and downloads while it trains.
     await advance(3 * LAG)
@@ -421,7 +360,7 @@ async def test_one_download_suffices_on_a_slow_link_while_the_swarm_trains_on(tm
     await swarm.until(lambda: clock.round == donors[0].state.round)
     downloads = swarm.events("dan", "state-sync")
     assert len(downloads) == 2
-    assert downloads[1]["round"] <= clock.round - 2 * CHUNKS
+    assert downloads[1]["round"] <= clock.round - 2 * PIECES
     await swarm.stop()
 
 
@@ -431,7 +370,7 @@ async def test_a_third_peer_that_leaves_does_not_disturb_a_download(tmp_path: Pa
     ann, _ = await start_donors(hub, ann=12, cat=10)
 
     async def kill_cat(donor: FakeDonor, message: Message) -> None:
-        if message.state_chunk.index == CHUNKS // 2:
+        if message.HasField("piece"):
             hub.kill("cat")
 
     ann.fault = kill_cat

@@ -339,6 +339,7 @@ def save_in_children() -> None:
         print("killed" if os.WIFSIGNALED(os.waitpid(pid, 0)[1]) else "saved", flush=True)
 
 
+@pytest.mark.slow
 def test_a_kill_at_any_instant_leaves_the_previous_checkpoint_or_the_new_one(tmp_path: Path) -> None:
     checkpoint.save(tmp_path, a_state(), RUN)
     checkpoint.save(tmp_path, a_state(), RUN)

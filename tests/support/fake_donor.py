@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
+from typing import Any
 
 import torch
 
@@ -19,7 +20,7 @@ from peer.lm.models import causal_lm
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
 from peer.run import Run
-from peer.statesync.server import StateServer, weights_layout
+from peer.statesync.transfer import StateServer, weights_layout
 from peer.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
@@ -55,7 +56,7 @@ class FakeDonor:
         self.state.outer["momentum"] = {name: 0.1 * weight for name, weight in weights_of(seed + 500).items()}
         self.state.work = 3 * round
         for weight in self.state.weights.values():
-            weight += 1  # joiners get the anchor
+            weight += 1  # joiners get the weights, which differ from the anchor
         self.members = MemberList(self.network, run)
         self.serve_run(run)
         self.served = 0
@@ -65,18 +66,17 @@ class FakeDonor:
         """Serve the state as that of this run."""
         self.replica.run = run
         self.server = StateServer(self.replica, self.members)
-        self.server.open()
 
     async def start(self) -> None:
         """Accept requests, and publish a record."""
         await self.network.start(self.serve)
         await self.publish(self.state.round)
 
-    async def publish(self, round: int, age_s: float = 0.0) -> None:
+    async def publish(self, round: int, age_s: float = 0.0, **claims: Any) -> None:
         """Publish a record of this round, as if that had happened age_s ago."""
         expires_s = time.time() + LIFE_S - age_s
         member = Member(self.run.run_id, self.name, self.network.addresses, round, 0, expires_s)
-        await self.network.publish(member.with_summary(replace(self.replica.summary, round=round)))
+        await self.network.publish(member.with_summary(replace(self.replica.summary, round=round, **claims)))
 
     async def serve(self, stream: IncomingStream) -> None:
         """Answer a request."""
@@ -128,7 +128,7 @@ def is_state_of(state: State, donor: FakeDonor) -> bool:
         state.round == theirs.round
         and state.init_hash == theirs.init_hash
         and state.weights is state.anchor
-        and all(torch.equal(state.anchor[name], weight) for name, weight in theirs.anchor.items())
+        and all(torch.equal(state.anchor[name], weight) for name, weight in theirs.weights.items())
         and all(torch.equal(state.outer["momentum"][name], each) for name, each in theirs.outer["momentum"].items())
     )
 
@@ -137,8 +137,6 @@ def is_state_of(state: State, donor: FakeDonor) -> bool:
 
 Fault = Callable[[FakeDonor, Message], Awaitable[None]]
 """Changes a message before it is sent, or never returns."""
-
-FAULTY_CHUNK = 5
 
 
 class EndOfStream(Exception):
@@ -150,8 +148,8 @@ async def no_fault(donor: FakeDonor, message: Message) -> None:
 
 
 async def stall(donor: FakeDonor, message: Message) -> None:
-    """Send nothing more from one chunk on, and keep the stream open."""
-    if message.state_chunk.index == FAULTY_CHUNK:
+    """Send nothing after the header, and keep the stream open."""
+    if message.HasField("piece"):
         await asyncio.Event().wait()
 
 

@@ -124,13 +124,12 @@ MESSAGES = tuple(
         wire.Message(layout=wire.Layout(ranks=[1, 2, 300])),
         wire.Message(commit=wire.Commit(sample=[1.0] * 9)),
         wire.Message(abort=wire.Abort(reason="busy", detail="ask another peer")),
-        wire.Message(state_chunk=wire.StateChunk(index=3, payload=b"x" * 50)),
-        wire.Message(state_header=wire.StateHeader(tensors=[wire.TensorEntry(name="anchor/w", shape=[4, 3])])),
+        wire.Message(piece=wire.Piece(payload=b"x" * 50)),
+        wire.Message(state_header=wire.StateHeader(tensors=[wire.TensorEntry(name="weights/w", shape=[4, 3])])),
         wire.Message(frame=wire.Frame(leg=2, payload=b"payload" * 9)),
     )
 )
 ALLOCATION = Allocation({"w": (96, 64), "bias": (40,), "v": (32, 96)}, parse_codec("rank-int4"))
-LINK = b"\1" + bytes(range(16)) + b"\1" + ME.public_key + b"\0\x2e\0\x1e\x14\x26\0\x24\x08\1" + bytes(38)
 LEAF = load_pem_x509_certificate(issue_certificate(ME).leaf).public_bytes(Encoding.DER)
 ADDRESSES = tuple(
     text.encode()
@@ -139,14 +138,11 @@ ADDRESSES = tuple(
         "/ip4/203.0.113.5/tcp/7700/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN",
     )
 )
+LINK = b"\2" + bytes(range(16)) + b"\1" + ME.public_key + ADDRESSES[-1]
 RUN = Manifest.preset("gpt-nano")
 ORGANIZED, INVITED = RUN.sign(ME, closed=True), Amendment(3, AccessRules(frozenset({ME.peer_id})), rounds=20)
-CHANGE = wire.AmendmentUpdate(
-    version=3,
-    parts=INVITED.access.differences(b""),
-    terms=INVITED.encode_terms(),
-    signature=ME.sign(signed_content(ORGANIZED.run_id, 3, INVITED.access.parts, INVITED.encode_terms())),
-).SerializeToString()
+CHANGE = INVITED.to_wire()
+CHANGE.signature = ME.sign(signed_content(ORGANIZED.run_id, CHANGE))
 LLAMA = """{"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 2, "vocab_size": 257,
  "architectures": ["LlamaForCausalLM"], "rope_scaling": {"factor": 8.0, "rope_type": "linear"}, "rms_norm_eps": 1e-6}"""
 MANIFESTS = (
@@ -221,7 +217,7 @@ PARSERS = (
     Parser("message", damaged(MESSAGES), wire.Message.FromString, (DecodeError,)),
     Parser("record", damaged([signed(RECORD)]) | worded(RECORD).map(signed), open_record),
     Parser("record inside", damaged([RECORD.SerializeToString()]).map(signed), open_record),
-    Parser("amendment", damaged([CHANGE]), _read_amendment_update, (DecodeError,)),
+    Parser("amendment", damaged([CHANGE.SerializeToString()]), _read_amendment_update, (DecodeError,)),
     Parser("link", damaged([LINK[:50], LINK]), _read_join_link, (ConfigError,)),
     Parser(
         "run",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -16,9 +15,8 @@ from peer.errors import ProtocolError
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Serve
 from peer.run import Run
-from peer.statesync.client import Download
-from peer.statesync.server import StateServer
-from peer.wire.peer_pb2 import Message, StateChunk, StateHeader, StateRequest, TensorEntry
+from peer.statesync.transfer import Download, StateServer
+from peer.wire.peer_pb2 import Message, Piece, StateHeader, StateRequest, TensorEntry
 from tests.support.fuzz_input import worded
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_network import MemoryHub, MemoryNetwork
@@ -26,20 +24,17 @@ from tests.support.memory_network import MemoryHub, MemoryNetwork
 TIMEOUT_S = 20.0
 RUN = Run("test", rounds=100, inner_steps=4)
 SHAPES: dict[str, tuple[int, ...]] = {"w": (4, 3), "bias": (5,)}
-REQUEST = StateRequest(protocol=PROTOCOL, run_id=RUN.run_id, peer_id="eve")
+REQUEST = StateRequest(protocol=PROTOCOL, run_id=RUN.run_id)
 PAYLOAD = torch.arange(17, dtype=torch.float32).numpy().tobytes()
 HEADER = StateHeader(
     snapshot_id="s",
     round=7,
     init_hash="0" * 64,
-    tensors=[TensorEntry(name=f"anchor/{name}", shape=shape) for name, shape in SHAPES.items()],
-    size_bytes=len(PAYLOAD),
-    chunk_bytes=4096,
-    hashes=[hashlib.sha256(PAYLOAD).digest()],
+    tensors=[TensorEntry(name=f"weights/{name}", shape=shape) for name, shape in SHAPES.items()],
 )
-CHUNK = StateChunk(index=0, payload=PAYLOAD)
-ANSWERS = st.tuples(worded(HEADER), st.just(CHUNK)) | st.tuples(st.just(HEADER), worded(CHUNK))
-"""What a donor sends: a damaged header and a valid chunk, or the other way round."""
+PIECE = Piece(payload=PAYLOAD)
+ANSWERS = st.tuples(worded(HEADER), st.just(PIECE)) | st.tuples(st.just(HEADER), worded(PIECE))
+"""What a donor sends: a damaged header and a valid piece, or the other way round."""
 
 
 @asynccontextmanager
@@ -59,27 +54,26 @@ async def _network_with_donor(serve: Serve) -> AsyncIterator[MemoryNetwork]:
         raise error
 
 
-async def download(header: StateHeader, chunk: StateChunk) -> None:
+async def download(header: StateHeader, piece: Piece) -> None:
     """Download the state from a donor that sends this."""
 
     async def serve(stream: IncomingStream) -> None:
         await stream.receive(TIMEOUT_S)
         await stream.send(Message(state_header=header), TIMEOUT_S)
-        await stream.send(Message(state_chunk=chunk), TIMEOUT_S)
+        await stream.send(Message(piece=piece), TIMEOUT_S)
 
     async with _network_with_donor(serve) as network:
         expected = {entry.name: tuple(entry.shape) for entry in HEADER.tensors}
         donor = Member(RUN.run_id, "ann", ("ann:1",), 7, 0, 0.0)
-        download = Download(RUN, expected, None)
+        download = Download(RUN, expected)
         state = await download._resume(MemberList(network, RUN), donor, lambda *_: None)  # without retries
-    assert {name: tuple(weight.shape) for name, weight in state.anchor.items()} == SHAPES
+    assert {name: tuple(weight.shape) for name, weight in state.weights.items()} == SHAPES
 
 
 async def ask_donor(request: StateRequest) -> None:
-    """Send a request to a real donor; raises `ProtocolError` when it refuses."""
+    """Send a request to a real donor; raises `ProtocolError` if it refuses."""
     replica = ManualReplica(RUN, {name: torch.zeros(shape) for name, shape in SHAPES.items()}, 9)
     donor = StateServer(replica, MemberList(MemoryNetwork(MemoryHub(), "ann"), RUN))
-    donor.open()
 
     async def serve(stream: IncomingStream) -> None:
         message = await stream.receive(TIMEOUT_S)

@@ -79,12 +79,8 @@ def lead(workers: WorkerGroup) -> None:
     same(1)  # less than one for each process
     same(BATCH, scale=1024.0)
     with torch.no_grad():
-        for several in zip(
-            causal_lm.trained_parameters(team.model).values(),
-            causal_lm.trained_parameters(alone.model).values(),
-            strict=True,
-        ):
-            for parameter in several:
+        for each in (team, alone):
+            for parameter in causal_lm.trained_parameters(each.model).values():
                 parameter.mul_(1.5)
     same(BATCH)
     with torch.no_grad():  # as with another peer's state, which has other frozen parameters

@@ -13,10 +13,10 @@ import pyarrow
 import zstandard
 from pyarrow import parquet
 
-from peer.lm.data.formats import BadRows, TextField, units
+from peer.lm.data.formats import TextField, units
 from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import DataCursor
-from peer.lm.data.source import File, LocalFile
+from peer.lm.data.source import File, local_file
 from peer.lm.data.streaming import Documents
 from peer.lm.models.tokenizer import load_tokenizer
 
@@ -24,7 +24,7 @@ TOKENIZER = load_tokenizer("bytes")
 FIELD = TextField("", TOKENIZER.chat_text)
 LENGTH = 32
 SHARDS = 5
-KINDS = ("jsonl", "json", "jsonl.zst", "parquet", "txt", "folder", "tables")
+KINDS = ("jsonl", "txt", "folder")
 
 
 def random_texts(count: int = 400, seed: int = 0) -> list[str]:
@@ -51,12 +51,10 @@ def write_parquet(path: Path, texts: Sequence[str], group: int = 50) -> None:
 
 
 def write_files(folder: Path, kind: str, texts: Sequence[str]) -> list[Path]:
-    """Write texts as files of one of `KINDS`; return their paths in order."""
+    """Write texts as a file with this extension, or as a "folder" of three formats; return their paths in order."""
     if kind == "folder":
         third = len(texts) // 3
         parts = {"a.jsonl": texts[:third], "b.jsonl.gz": texts[third : 2 * third], "c.parquet": texts[2 * third :]}
-    elif kind == "tables":
-        parts = {f"{number}.parquet": texts[number::3] for number in range(3)}
     else:
         parts = {f"data.{kind}": texts}
     for name, part in parts.items():
@@ -74,8 +72,9 @@ def source_loader(shards: int = SHARDS, cache: Path | None = None) -> SourceLoad
 
 def open_documents(paths: Sequence[Path | File], shards: int = SHARDS, seed: int = 0) -> Documents:
     """Return the documents that `source_loader` finds in files."""
-    files = [LocalFile(path) if isinstance(path, Path) else path for path in paths]
-    return Documents("it", units(files, FIELD), TOKENIZER, LENGTH, shards, seed, BadRows("it"))
+    files = [local_file(path) if isinstance(path, Path) else path for path in paths]
+    found = units(files, FIELD)
+    return Documents("it", lambda: found, TOKENIZER, LENGTH, shards, seed)
 
 
 def read_epoch(documents: Documents, shard: int = 0, epoch: int = 0) -> list[str]:

@@ -25,9 +25,9 @@ def use_virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
             now_s += timeout_s
         return ready
 
-    async def run_here(function: Callable[..., Any], *arguments: Any) -> Any:
+    async def run_here(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         await asyncio.sleep(0)
-        return function(*arguments)
+        return function(*arguments, **options)
 
     monkeypatch.setattr(selector, "select", jump)
     monkeypatch.setattr(time, "monotonic", lambda: now_s)

@@ -12,7 +12,7 @@ import pytest
 from peer.daemon.config import Config
 from peer.errors import Refusal
 from peer.storage.home import HOME, Home, MonthlyTraffic
-from peer.swarm.availability import BUSY_CHECKS, IDLE_S, Availability
+from peer.swarm.availability import BUSY_CHECKS, IDLE_S, Availability, GpuYieldPolicy
 from peer.swarm.config import DailyHours
 
 NOON = datetime(2026, 11, 12, 12, 0, tzinfo=UTC)
@@ -37,12 +37,12 @@ def home(tmp_path: Path) -> Home:
 
 
 def availability(
-    home: Home, watch: FakeGpuWatch | None = None, used_bytes: int = 0, used: datetime = NOON, **settings: Any
+    home: Home, watch: Any = None, used_bytes: int = 0, used: datetime = NOON, **settings: Any
 ) -> Availability:
     quota = MonthlyTraffic(home.traffic)
     quota.add(used_bytes, used.date())
     made = Availability(Config(home=home.path, **settings), home, quota)
-    made.yield_gpu(watch)
+    made.gpu = watch and GpuYieldPolicy(watch)
     return made
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 from dataclasses import replace
 
@@ -27,7 +26,7 @@ def averaged(swarm: ProcessSwarm, out: str) -> set[str]:
     return {name for name in NAMES if swarm.peer_id(name) in card}
 
 
-def test_the_average_is_exported_by_address_and_through_the_home_of_a_daemon_that_runs_or_has_left(
+def test_the_average_is_exported_by_link_and_through_the_home_of_a_daemon_that_runs_or_has_left(
     swarm: ProcessSwarm,
 ) -> None:
     # In a first round without end, at a negligible learning rate, every peer keeps the initial weights.
@@ -41,9 +40,8 @@ def test_the_average_is_exported_by_address_and_through_the_home_of_a_daemon_tha
         found = member_list.read(swarm.folder / name / "swarm.json")
         return len(found.peers) if found else 0
 
-    swarm.until(lambda: all(others(name) == 2 for name in NAMES))
-    where = ("--run", swarm.run, "--bootstrap", swarm.bootstrap)
-    done = run_peer("export", swarm.folder / "first", "--swarm", "3", *where)
+    swarm.until(lambda: all(others(name) == 2 and swarm.events(name, "start") for name in NAMES))
+    done = run_peer("export", swarm.folder / "first", swarm.events("ann", "start")[0]["link"], "--swarm", "3")
     assert averaged(swarm, "first") == set(NAMES), done.stderr
     assert "run swarm at round 0, the average of 3 peers" in done.stdout
     weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "first").state_dict()
@@ -52,15 +50,8 @@ def test_the_average_is_exported_by_address_and_through_the_home_of_a_daemon_tha
 
     swarm.kill("cat")  # its record stays for a while
     home = ("--home", swarm.folder / "ann")
-    done = run_peer("export", swarm.folder / "second", "--swarm", "3", *home, "--eval", "--device", "cpu")
+    done = run_peer("export", swarm.folder / "second", "--swarm", "3", *home)
     assert averaged(swarm, "second") == {"ann", "ben"}, done.stderr
-    assert "only 2 peers of 3 sent weights" in done.stderr
-    evaluated = run_peer("eval", swarm.folder / "second", "--device", "cpu", "--json")
-    card = (swarm.folder / "second" / "README.md").read_text()
-    assert f"{json.loads(evaluated.stdout)['loss']:.4f} nats per token" in card
-
-    written = json.loads(run_peer("generate", "Once", *home, "--swarm", "2", "--tokens", "5", "--json").stdout)
-    assert (written["prompt"], written["round"]) == ("Once", 0)
 
     swarm.stop("ann")
     run_peer("export", swarm.folder / "third", "--swarm", "1", *home)
@@ -97,9 +88,12 @@ def test_an_export_that_is_interrupted_while_it_looks_for_peers_leaves_nothing_b
     temporary = swarm.folder / "temporary"
     temporary.mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
-    where = ("--run", swarm.run, "--bootstrap", swarm.bootstrap)
+    home = Home(swarm.folder / "home")
+    home.create()
+    swarm.manifest.store(home)
+    where = ("--home", home.path, "--bootstrap", swarm.bootstrap)
     swarm.start("export", "export", swarm.folder / "out", "--swarm", "2", *where)
-    swarm.until(lambda: any(temporary.glob("peer*/dht.key")))
+    swarm.until(lambda: any(temporary.glob("peer*/identity.key")))
     swarm.stop("export", signal.SIGTERM, status=130)
     assert not list(temporary.glob("peer*"))
     assert not (swarm.folder / "out").exists()

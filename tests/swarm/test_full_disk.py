@@ -100,5 +100,5 @@ def test_a_new_home_on_a_full_or_read_only_disk_is_refused_in_one_sentence(small
     small_disk.fill()
     with pytest.raises(ConfigError, match="No space left on device"):
         main(config, print)
-    with small_disk.read_only(), pytest.raises(ConfigError, match=r"\(Read-only file system\); make it writable, or"):
+    with small_disk.read_only(), pytest.raises(ConfigError, match="Read-only file system"):
         main(config, print)

@@ -72,11 +72,13 @@ def offer(swarm: MemorySwarm, initiator: Identity) -> Message:
     )
 
 
-async def test_offers_and_requests_with_another_peers_id_are_refused(swarm: MemorySwarm, eve: GrpcTransport) -> None:
+async def test_requests_with_a_wrong_peer_id_run_or_protocol_are_refused(
+    swarm: MemorySwarm, eve: GrpcTransport
+) -> None:
     for message, reason in (
         (offer(swarm, BEN), "identity"),
-        (Message(state_request=StateRequest(peer_id=BEN.peer_id)), "identity"),
-        (Message(state_request=StateRequest(peer_id=EVE.peer_id)), "protocol"),
+        (Message(state_request=StateRequest(protocol=PROTOCOL, run_id="other")), "run"),
+        (Message(state_request=StateRequest(run_id=swarm.run.run_id)), "protocol"),
     ):
         assert await refusal(await dial_ann(eve, swarm), message) == reason
 

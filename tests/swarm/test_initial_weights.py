@@ -172,7 +172,7 @@ def test_the_hash_is_part_of_the_run_and_the_folders_tokenizer_goes_with_it(tmp_
 
 def test_a_folder_is_refused_for_a_run_that_draws_its_weights(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text('model = "gpt-nano"\n')
-    with pytest.raises(ConfigError, match="draws its initial weights from its seed"):
+    with pytest.raises(ConfigError, match="omit --init"):
         Manifest.choose(tmp_path / "run.toml", "", None, tmp_path)
 
 
@@ -184,7 +184,7 @@ def test_a_swarm_needs_the_folder_and_the_simulator_draws_its_weights(tmp_path: 
     assert swarm_manifest("", 2, init=folder).init_hash == run.init_hash
     with pytest.raises(ConfigError, match="starts from pretrained weights; specify their folder with"):
         swarm_manifest("", 2, file=tmp_path / "run.toml")
-    with pytest.raises(ConfigError, match="leave init out"):
+    with pytest.raises(ConfigError, match="without pretrained weights"):
         experiment("one", None, {"run": str(tmp_path / "run.toml")})
 
 
@@ -196,7 +196,7 @@ def test_an_invalid_hash_is_refused(init: str) -> None:
 
 def test_weights_for_another_model_than_the_one_named_are_refused(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder", "llama")
-    with pytest.raises(ConfigError, match=r"'lm_head.weight' in '.*' is \(257, 16\) and should be \(257, 128\)"):
+    with pytest.raises(ConfigError, match=r"'lm_head.weight' is \(257, 16\) instead of \(257, 128\)"):
         Manifest.choose(None, "gpt-nano", None, folder)
 
 

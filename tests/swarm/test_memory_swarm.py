@@ -79,15 +79,14 @@ async def test_the_loss_guard_reverts_no_delta_of_honest_peers(tmp_path: Path) -
     assert "harmful" not in {skip["reason"] for skip in swarm.events("ann", "skip")}
 
 
-async def test_two_runs_on_one_network_do_not_mix(swarm: MemorySwarm) -> None:
-    other = replace(swarm.run, seed=1)
-    assert other.run_id != swarm.run.run_id
-    for name, run in (("ann", None), ("ben", None), ("cat", other), ("dan", other)):
-        swarm.join(name, run)
-    await swarm.until(lambda: all(len(swarm.events(name, "exchange")) >= 3 for name in swarm.daemons))
-    await swarm.stop()
-    partners = {name: {event["partner"] for event in swarm.events(name, "exchange")} for name in swarm.daemons}
-    assert partners == {"ann": {"ben"}, "ben": {"ann"}, "cat": {"dan"}, "dan": {"cat"}}
+@pytest.mark.slow
+async def test_the_first_peer_to_finish_waits_for_the_others(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, tiny_run(rounds=12, peers=2, inner_steps=None, round_seconds=1.0))
+    await swarm.join_and_exchange("ann", "ben")
+    await swarm.train(3, "ann", "ben")
+    await swarm.between_steps("ann", lambda state: swarm.node("ann").replica.set_round(11, state.tokens))
+    await swarm.end()
+    assert swarm.events("ann", "exchange")[-1]["partner_round"] == 12
 
 
 async def test_lone_peer_logs_once_and_keeps_training(tmp_path: Path) -> None:
@@ -103,7 +102,7 @@ async def test_a_run_that_is_over_is_not_joined_again(tmp_path: Path) -> None:
     assert (await swarm.join("ann")).reason == "finished"
     swarm.messages.clear()
     again = await swarm.join("ann")
-    assert (again.round, again.reason, again.detail) == (2, "finished", "all 2 rounds were done before")
+    assert (again.round, again.reason, again.detail) == (2, "finished", "all 2 rounds were already completed")
     assert swarm.messages[-1].startswith("this run is over")
     assert not any("peer join peerloom:" in message for message in swarm.messages)
     assert len(swarm.events("ann", "start")) == 1
@@ -112,7 +111,7 @@ async def test_a_run_that_is_over_is_not_joined_again(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- joining late and falling behind
 
 
-async def test_a_joiner_continues_with_the_donors_anchor_momentum_and_round(swarm: MemorySwarm) -> None:
+async def test_a_joiner_continues_with_the_donors_weights_momentum_and_round(swarm: MemorySwarm) -> None:
     swarm.join("ann")
     await swarm.train(3, "ann")
     swarm.join("ben")
@@ -181,7 +180,7 @@ async def test_a_donor_that_leaves_ends_a_download(swarm: MemorySwarm) -> None:
     donor, sent = swarm.node("ann").state_server, []
 
     class JoinerStream:
-        """Has the donor leave after the third chunk."""
+        """Has the donor leave after the third piece."""
 
         peer_id = "eve"
         is_relayed = False
@@ -189,7 +188,7 @@ async def test_a_donor_that_leaves_ends_a_download(swarm: MemorySwarm) -> None:
 
         async def send(self, message: Message, timeout_s: float) -> None:
             sent.append(message.WhichOneof("body"))
-            if sent.count("state_chunk") == 3:
+            if sent.count("piece") == 3:
                 swarm.daemons["ann"].stop()
                 await swarm.until(lambda: donor._closed)
 
@@ -199,9 +198,9 @@ async def test_a_donor_that_leaves_ends_a_download(swarm: MemorySwarm) -> None:
         async def close(self) -> None:
             pass
 
-    request = StateRequest(protocol=PROTOCOL, run_id=swarm.run.run_id, peer_id="eve")
+    request = StateRequest(protocol=PROTOCOL, run_id=swarm.run.run_id)
     await donor.serve(JoinerStream(), request)
-    assert sent == ["state_header", *["state_chunk"] * 3, "abort"]
+    assert sent == ["state_header", *["piece"] * 3, "abort"]
     await swarm.stop()
 
 

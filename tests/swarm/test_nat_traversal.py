@@ -19,6 +19,8 @@ import pytest
 from tests.support.nat_topology import SECOND, Nat, NatTopology, Node, missing_requirement, start_miniupnpd
 from tests.support.process_swarm import ProcessSwarm
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", autouse=True)
 def namespaces() -> None:
@@ -70,9 +72,9 @@ class HostedSwarm(ProcessSwarm):
     ("ann", "ben", "is_relayed"),
     [
         ("port-restricted", "port-restricted", False),
-        pytest.param("full-cone", "full-cone", False, marks=pytest.mark.slow),
-        pytest.param("full-cone", "symmetric", False, marks=pytest.mark.slow),
-        pytest.param("port-restricted", "symmetric", True, marks=pytest.mark.slow),
+        ("full-cone", "full-cone", False),
+        ("full-cone", "symmetric", False),
+        ("port-restricted", "symmetric", True),
     ],
 )
 def test_peers_behind_two_routers_exchange(
@@ -90,7 +92,6 @@ def test_peers_behind_two_routers_exchange(
         swarm.wait_for_exchanges_without_relay()
 
 
-@pytest.mark.slow
 def test_a_peer_that_drops_all_inbound_exchanges_directly_with_one_that_does_not(
     tmp_path: Path, internet: NatTopology
 ) -> None:
@@ -103,7 +104,6 @@ def test_a_peer_that_drops_all_inbound_exchanges_directly_with_one_that_does_not
     swarm.wait_for_exchanges_without_relay()
 
 
-@pytest.mark.slow
 def test_peers_with_ipv6_only_exchange(tmp_path: Path) -> None:
     with NatTopology(ip=6) as internet:
         hosts = {"ann": internet.host(), "ben": internet.host(drops_inbound=True)}
@@ -115,7 +115,6 @@ def test_peers_with_ipv6_only_exchange(tmp_path: Path) -> None:
         swarm.wait_for_exchanges_without_relay()
 
 
-@pytest.mark.slow
 def test_a_port_that_the_router_forwards_on_request_is_used_and_closed_at_the_end(
     tmp_path: Path, internet: NatTopology
 ) -> None:
@@ -136,7 +135,6 @@ def test_a_port_that_the_router_forwards_on_request_is_used_and_closed_at_the_en
     assert " dnat ip to " not in router.run("nft list ruleset")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mbit", [None, 0.1])
 def test_unroutable_or_slow_network_interface_is_not_used(
     tmp_path: Path, internet: NatTopology, mbit: float | None
@@ -160,7 +158,6 @@ def test_unroutable_or_slow_network_interface_is_not_used(
     assert hosts["ann"].carried_bytes(SECOND) < 0.1 * swarm.exchanged_bytes()
 
 
-@pytest.mark.slow
 def test_when_a_relay_dies_another_one_takes_over(tmp_path: Path, internet: NatTopology) -> None:
     hosts = {"ann": internet.host(behind="symmetric"), "ben": internet.host(behind="symmetric")}
     relays = {"bootstrap": internet.host(), "second": internet.host()}

@@ -85,7 +85,7 @@ async def test_a_donor_that_lies_about_its_loss_is_measured_and_rejected(swarm: 
     state = saved_state(swarm, "ann")
     assert state.validation
     junk = {name: weight.flip(0) for name, weight in state.anchor.items()}
-    await start_donor(swarm, replace(state, anchor=junk, validation=Validation(0.1, 10, state.validation.dataset)))
+    await start_donor(swarm, replace(state, weights=junk, validation=Validation(0.1, 10, state.validation.dataset)))
     await swarm.join("ann", rounds=3)
     assert [(each["replaced"], each["reason"]) for each in swarm.events("ann", "state-decision")] == [(False, "worse")]
     assert losses(swarm, "ann")[-1] < 1.05 * state.validation.loss

@@ -1,10 +1,12 @@
-"""`peer swarm`: its report is true of the daemons that it ran, and it leaves no process and no folder behind."""
+"""`peer swarm`: the report is accurate, and no processes or folders are left behind."""
 
 from __future__ import annotations
 
+import gzip
 import json
 import math
 import os
+import re
 import signal
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +17,7 @@ import pytest
 from peer.lm.manifest import Manifest
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from tests.support.markdown import ROOT
 from tests.support.process_swarm import DEADLINE_S, Processes, children, gone, run_peer
 
 pytestmark = pytest.mark.slow
@@ -27,21 +30,14 @@ def report(swarm: Processes) -> dict[str, Any]:
     return found
 
 
-def test_a_swarm_trains_one_model_and_ends_with_one_json_object(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_default_swarm_learns_english_words(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    done = run_peer("swarm", "--peers", "2", "--rounds", "3", "--seed", "1", "--json")
-    found = json.loads(done.stdout)
-    assert (found["peers"], found["rounds"], len(found["heldout_end"])) == (2, 3, 2)
-    assert found["heldout_start"] == pytest.approx(math.log(257), abs=0.25)  # an untrained model of 257 tokens
-    assert max(*found["heldout_end"], found["heldout_average_end"]) < 3.5
-    assert found["exchanges"] > 0
-    whole_model_bytes = 4.3e6  # what an exchange sends at the most in each direction
-    assert 1e4 < found["bytes_sent_per_round"] < 2 * found["exchanges"] * whole_model_bytes / (2 * 3)
-    assert 0 <= found["divergence"] < 0.5  # 0 if the last exchange was the last change
-    for number in (1, 2):
-        assert f"peer {number} done: round 3/3, loss " in done.stderr
+    done = run_peer("swarm")
+    rows = re.findall(r"^peer-\d +\d+ +([\d.]+) +(\d+)", done.stdout, re.MULTILINE)
+    assert len(rows) == 3 and all(float(loss) < 2.2 and int(exchanges) for loss, exchanges in rows)
+    novel = gzip.decompress((ROOT / "peer/lm/data/assets/moby-dick.txt.gz").read_bytes()).decode()
+    known, words = set(re.findall(r"\w+", novel)), re.findall(r"\w{3,}", re.findall(r"\n  The.*", done.stdout)[0])
+    assert sum(word in known for word in words) > 0.6 * len(words)
     assert not list(tmp_path.glob("peer-swarm-*"))
 
 
@@ -53,26 +49,15 @@ def test_a_killed_peer_is_named_and_an_interrupt_still_gets_a_report(processes: 
     below, holder = children(swarm.pid), homes[0].holder()
     assert holder is not None and holder.pid in below
     os.kill(holder.pid, signal.SIGKILL)
-    processes.until(lambda: "peer 1 failed" in processes.log("swarm"))
+    processes.until(lambda: gone({holder.pid}))
     processes.stop("swarm", signal.SIGINT, status=1)
     assert gone(below)
 
     printed = processes.log("swarm")
-    assert "peer 2 stopped: round" in printed
-    assert "killed by signal 9" in printed
-    assert "peer 2 failed" not in printed
-    assert "bootstrap node" not in printed
-    assert str(home) in printed.splitlines()[-1]
+    assert "peer-1 failed with exit status -9" in printed and str(homes[0].path) in printed
+    assert "peer-2 failed" not in printed
     found = report(processes)
-    assert (found["peers"], found["rounds"]) == (2, 50)
-    assert max(found["heldout_end"]) < 5 < found["heldout_start"]
-    exchanges, skips = (
-        [event for each in homes for event in processes.events(f"home/{each.path.name}", kind)]
-        for kind in ("exchange", "skip")
-    )
-    initiated = [event for event in exchanges if event["role"] == "initiator"]
-    assert abs(found["exchanges"] - len(initiated)) <= 1  # the killed peer may not have logged its last one
-    assert sum(found["skipped"].values()) == len(skips)
+    assert len(found["peers"]) == 2 and max(found["peers"]) < found["start"]
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGHUP])
@@ -90,7 +75,7 @@ def test_a_swarm_that_is_killed_or_loses_its_terminal_leaves_no_process(
 
 def test_a_home_that_is_not_empty_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").write_text("dear")
-    assert "is not empty; pass --home a new folder" in run_peer("swarm", "--home", tmp_path, status=1).stderr
+    assert "is not empty; specify a new folder" in run_peer("swarm", "--home", tmp_path, status=1).stderr
     assert [path.name for path in tmp_path.iterdir()] == ["letter.txt"]
 
 

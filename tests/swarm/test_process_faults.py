@@ -13,7 +13,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from peer.statesync.client import PartialDownload
 from tests.support.process_swarm import ProcessSwarm
 
 pytestmark = pytest.mark.slow
@@ -72,43 +71,6 @@ def test_a_stopped_peer_is_given_up_in_seconds_and_rejoins_later(swarm: ProcessS
     for one, other in permutations(names, 2):  # a delta is applied on both sides
         applied = exchanges(one, other)
         swarm.until(lambda applied=applied, one=one, other=other: applied <= exchanges(other, one))  # type: ignore[misc]
-
-
-def test_a_download_is_resumed_after_a_restart_and_a_dead_donor_is_replaced_by_another(swarm: ProcessSwarm) -> None:
-    def half_a_download(name: str) -> PartialDownload:
-        """Start a joiner, and return its partial download when half of the state has arrived."""
-        swarm.join(name, "--max-download", "64kbit")
-        folder = swarm.folder / name / "partial-download"
-        swarm.until(lambda: (part := PartialDownload.resume(folder)).size_bytes * 2 >= part.header.size_bytes > 0)
-        return PartialDownload.resume(folder)
-
-    for name in ("ann", "ben"):
-        swarm.join(name)
-    swarm.wait_for_exchanges("ann", "ben")
-    donors = {swarm.peer_id(name): name for name in ("ann", "ben")}
-
-    # the joiner is killed, and resumes its download
-    half_a_download("cat")
-    swarm.kill("cat")
-    left = PartialDownload.resume(swarm.folder / "cat" / "partial-download")
-    assert not swarm.events("cat", "start")
-    swarm.join("cat")
-    swarm.until(lambda: swarm.events("cat", "round"))
-    download = swarm.events("cat", "state-sync")[0]
-    assert (download["donor"], download["round"]) == (left.donor, left.header.round)
-    assert download["kept_bytes"] == left.size_bytes
-    assert download["size_bytes"] == left.header.size_bytes - left.size_bytes <= left.header.size_bytes // 2
-    assert not (swarm.folder / "cat" / "partial-download").exists()
-    swarm.kill("cat")
-
-    # the donor is killed, and the joiner downloads the whole state of another one
-    half = half_a_download("dan")
-    swarm.kill(donors[half.donor])
-    swarm.until(lambda: swarm.events("dan", "round"))
-    download = swarm.events("dan", "state-sync")[0]
-    assert download["donor"] != half.donor
-    assert (download["kept_bytes"], download["size_bytes"]) == (0, half.header.size_bytes)
-    assert half.donor in [skip["partner"] for skip in swarm.events("dan", "skip") if skip["reason"] == "state-sync"]
 
 
 def test_a_peer_with_256_descriptors_and_little_shared_memory_trains_and_never_forks_among_threads(

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 ONE_TRY = """
 from peer.swarm import node
-node.BOOTSTRAP_TRIES = 1
+node.BOOTSTRAP_TIMEOUT_S = 1
 from peer.cli.main import main
 main()
 """

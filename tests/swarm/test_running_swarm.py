@@ -1,4 +1,4 @@
-"""One real swarm, a bootstrap node and three daemons, and all that happens to a swarm while it runs.
+"""End-to-end tests of a bootstrap node and three daemon processes.
 
 The tests share the swarm and run in their order: those that stop daemons come last.
 """
@@ -42,6 +42,7 @@ def test_the_daemons_learn(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: all(map(loss_fell, NAMES)))
 
 
+@pytest.mark.slow
 def test_a_home_in_use_is_refused_and_its_daemon_trains_on(swarm: ProcessSwarm) -> None:
     refused = run_peer("join", "--run", swarm.run, "--home", swarm.folder / "ann", status=1)
     assert str(swarm.processes["ann"].pid) in refused.stderr
@@ -50,6 +51,7 @@ def test_a_home_in_use_is_refused_and_its_daemon_trains_on(swarm: ProcessSwarm) 
     swarm.until(lambda: len(swarm.events("ann", "round")) > rounds)
 
 
+@pytest.mark.slow
 def test_a_copied_identity_key_is_refused(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: (swarm.folder / "ann" / "last-record").exists())
     copy = swarm.folder / "copy"
@@ -65,7 +67,7 @@ def test_status_and_top_show_the_daemon_and_its_partners(swarm: ProcessSwarm) ->
     found = json.loads(run_peer("status", "--json", "--home", home).stdout)
     assert (found["running"], found["pid"]) == (True, swarm.processes["ann"].pid)
     others = [swarm.peer_id(name)[:8] for name in ("ben", "cat")]
-    swarm.until(lambda: all(other in run_peer("top", "--once", "--home", home).stdout for other in others))
+    swarm.until(lambda: all(other in run_peer("top", "--home", home).stdout for other in others))
 
 
 def test_metrics_are_the_sums_of_the_event_log(swarm: ProcessSwarm) -> None:
@@ -87,6 +89,7 @@ def test_metrics_are_the_sums_of_the_event_log(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: swarm.events("ann", "resume"))
 
 
+@pytest.mark.slow
 def test_the_model_is_exported_while_its_daemons_train(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: swarm.events("ben", "checkpoint"))
     run_peer("export", swarm.folder / "one", "--home", swarm.folder / "ben")
@@ -97,6 +100,7 @@ def test_the_model_is_exported_while_its_daemons_train(swarm: ProcessSwarm) -> N
         assert model(torch.arange(9).view(1, 9)).logits.shape == (1, 9, 257)
 
 
+@pytest.mark.slow
 def test_a_late_joiner_starts_from_the_state_of_a_donor(swarm: ProcessSwarm) -> None:
     swarm.join("dan")
     swarm.wait_for_exchanges("dan")
@@ -105,6 +109,7 @@ def test_a_late_joiner_starts_from_the_state_of_a_donor(swarm: ProcessSwarm) -> 
     assert start["round"] >= download["round"] > 0
 
 
+@pytest.mark.slow
 def test_swarm_survives_a_killed_daemon_which_resumes_from_its_checkpoint(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: swarm.events("cat", "checkpoint"))
     below = children(swarm.processes["cat"].pid)

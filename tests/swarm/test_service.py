@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -12,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from peer.monitoring.status import read_status
-from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.process_swarm import Processes, run_peer
 
@@ -55,20 +55,19 @@ def test_a_peer_that_is_killed_is_started_again_with_its_state_until_it_is_unins
     soon = session.folder / ".config/systemd/user/peerloom.service.d/soon.conf"
     soon.parent.mkdir(parents=True)
     soon.write_text("[Service]\nRestartSec=100ms\n")
-    run_peer("service", "install", "--model", "gpt-nano", "--device", "cpu")
-    session.until(lambda: checkpoint.newest(home.path))
+    run_peer("join", "--model", "gpt-nano", "--device", "cpu", "--no-lan", "--rounds", "1")
+    enable, disable = re.findall(r"systemctl .*", run_peer("service").stdout)
+    subprocess.run(enable.split(), check=True)
+    session.until(lambda: (status := read_status(home)).running and status.started)
     first = read_status(home)
     assert first.running and first.pid is not None
-    assert f"PID: {first.pid}" in run_peer("service", "status").stdout
 
     os.kill(first.pid, signal.SIGKILL)
     session.until(lambda: read_status(home).pid not in (None, first.pid) and read_status(home).started)
     second = read_status(home)
     assert (second.peer_id, second.how) == (first.peer_id, "resumed")
-    assert f"PID: {second.pid}" in run_peer("service", "status").stdout
 
-    run_peer("service", "uninstall")
+    subprocess.run(disable.split(), check=True)
     session.until(lambda: not read_status(home).running)
     ended = read_status(home).stopped
     assert ended is not None and ended.reason == "signal"
-    assert "no service is installed" in run_peer("service", "status").stdout

@@ -36,6 +36,7 @@ print(before - resident_pages())
 STEP_PAGES = (152 << 20) // 4096
 
 
+@pytest.mark.slow
 def test_a_step_reuses_the_memory_of_the_step_before_and_releases_it_when_asked() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=True)
     faults, released = map(int, done.stdout.split())

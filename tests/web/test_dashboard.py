@@ -15,7 +15,7 @@ from peer.membership.member_list import PeerList
 from peer.monitoring.events import Event, Stop
 from peer.monitoring.status import fold
 from peer.storage.home import Home
-from peer.web.dashboard import MAX_POINTS, Curve, HomeReader, columns, describe_activity, lines, peer_rows, thin
+from peer.web.dashboard import MAX_POINTS, Curve, HomeReader, columns, describe_activity, lines, peer_rows
 from tests.support.sample_events import (
     EXCHANGE,
     ROLLED_BACK,
@@ -68,15 +68,15 @@ def test_a_row_says_what_a_peer_contributes_and_does() -> None:
     assert [dict(zip(columns("tokens"), row, strict=True)) for row in rows] == [
         dict(zip(columns("tokens"), cells, strict=True))
         for cells in [
-            ("you", "4", "2.250", "512", "25 %", "-", "trains"),
+            ("you", "4", "2.250", "512", "25 %", "-", "training"),
             ("benbbenb", "9", "-", "-", "-", "-", "silent for 60 s"),
-            ("annaanna", "5", "2.500", "1,536", "75 %", "20 Mbit/s", "exchanges with benbbenb"),
+            ("annaanna", "5", "2.500", "1,536", "75 %", "20 Mbit/s", "exchanging with benbbenb"),
         ]
     ]
 
 
 @pytest.mark.parametrize("count", [1, 399, 400, 401, 5000])
-def test_a_curve_of_any_length_has_few_points_and_keeps_its_mean(count: int) -> None:
+def test_a_curve_of_any_length_has_few_points_and_spans_all_rounds(count: int) -> None:
     curve = Curve()
     for number in range(count):
         curve.add(10.0 * number, number, float(number))
@@ -85,14 +85,13 @@ def test_a_curve_of_any_length_has_few_points_and_keeps_its_mean(count: int) -> 
     assert curve.points[-1][1] >= count - 1 - 2 * count / MAX_POINTS
     for time_s, round, value in curve.points:
         assert time_s == pytest.approx(10 * round) and value == pytest.approx(round)
-    assert len(thin(curve.points, 60)) <= 60
 
 
 def test_curve_rewinds_when_rounds_are_repeated() -> None:
     curve = Curve()
     for number, round in enumerate([1, 2, 3, 4, 3, 4]):
         curve.add(number, round, 0.0)
-    assert [point[:2] for point in curve.points] == [(0, 1), (1, 2), (2, 3), (4, 3), (5, 4)]
+    assert [point[:2] for point in curve.points] == [(0, 1), (1, 2), (4, 3), (5, 4)]
 
 
 def test_a_home_is_read_as_it_grows_through_restarts(tmp_path: Path) -> None:
@@ -105,7 +104,6 @@ def test_a_home_is_read_as_it_grows_through_restarts(tmp_path: Path) -> None:
         later = records(*first, replace(START, round=4), replace(ROUND, round=5, loss=2.0, others_loss=1.5))[3:]
         file.writelines(json.dumps(record) + "\n" for record in later)
     assert reader.read().round == 5
-    reader.close()
     curves = (reader.loss, reader.others_loss, reader.divergence)
     assert [[point[1:] for point in curve.points] for curve in curves] == [
         [(4, 2.25), (5, 2.0)],
@@ -126,7 +124,6 @@ def test_a_rollback_rewinds_the_status_and_all_curves(tmp_path: Path) -> None:
     write_log(home, START, *history, ROLLED_BACK)
     reader = HomeReader(home)
     status = reader.read()
-    reader.close()
     assert (status.round, status.validation) == (2, None)
     for curve in (reader.loss, reader.validation):
         assert [round for _, round, _ in curve.points] == [1, 2]

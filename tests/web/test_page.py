@@ -22,11 +22,13 @@ browsers = pytest.importorskip("tests.support.browser", reason="selenium is miss
 if browsers.MISSING:
     pytest.skip(f"{' and '.join(browsers.MISSING)} missing; Debian has them", allow_module_level=True)
 
+pytestmark = pytest.mark.slow
+
 MARKUP = "<img src=x onerror=document.title='taken'><b>bold</b>"
 
 
 class Page:
-    """A page in the browser. What it shows is read by the ids of its parts."""
+    """A page in the browser. Its elements are found by CSS selectors."""
 
     def __init__(self, browser: Any, until: Callable[[Callable[[], object]], None]) -> None:
         self.browser, self._until = browser, until
@@ -54,7 +56,7 @@ def browser() -> Iterator[Any]:
 
 
 def address(processes: Processes, name: str) -> str:
-    """Return where the page is that a process serves."""
+    """Return the URL of the page that a process serves."""
     processes.until(lambda: "the page is at" in processes.log(name))
     return str(re.findall(r"the page is at (\S+)", processes.log(name))[0])
 
@@ -137,7 +139,7 @@ def test_the_page_reconnects_when_its_server_returns(page: Page, processes: Proc
     page.until("#state", "stopped")
 
 
-# ---------------------------------------------------------------- beside a daemon
+# ---------------------------------------------------------------- with a daemon
 
 
 def test_dashboard_shows_pauses_resumes_and_prompts_a_running_peer(browser: Any, swarm: ProcessSwarm) -> None:

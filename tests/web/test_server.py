@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from tests.support.sample_events import EXCHANGE, ROUND, START, STOP, write_log
 @pytest.fixture
 def home(tmp_path: Path) -> Home:
     home = Home(tmp_path)
-    write_log(home, START, ROUND, EXCHANGE, STOP)
+    write_log(home, START, replace(ROUND, work_share=0.25), EXCHANGE, STOP)
     return home
 
 
@@ -34,7 +35,7 @@ async def client(home: Home, token: str = "") -> AsyncIterator[TestClient[Any, A
 
 
 def own(client: TestClient[Any, Any]) -> dict[str, str]:
-    """Return the header by which a browser says that the page itself asks."""
+    """Return the header of a same-origin request."""
     return {"Origin": str(client.make_url("/")).rstrip("/")}
 
 
@@ -45,6 +46,12 @@ async def test_the_page_has_the_figures_of_the_commands(home: Home) -> None:
     assert figures["details"] == [list(pair) for pair in lines(status)]
     assert (figures["state"], figures["loss"]) == ("stopped", status.loss)
     assert [point[1:] for point in figures["curves"]["this peer"]] == [[4, 2.25]]
+
+
+def test_the_page_shows_the_peers_share_of_the_work(home: Home) -> None:
+    figures = HomePage(home).figures()
+    assert ("speed", "512", "tokens/s, 25 % of the swarm") in figures["tiles"]
+    assert dict(figures["details"])["share"].startswith("25 %")
 
 
 async def test_a_home_without_a_peer_says_what_to_type(tmp_path: Path) -> None:
@@ -108,5 +115,5 @@ async def test_damaged_samples_file_is_ignored(home: Home) -> None:
 
 async def test_a_port_that_is_taken_is_an_error_that_says_what_to_do(home: Home) -> None:
     async with client(home) as page:
-        with pytest.raises(ConfigError, match=r"Address already in use.*give another"):
+        with pytest.raises(ConfigError, match=r"Address already in use.*use another"):
             await serve(HomePage(home), "127.0.0.1", page.port)

@@ -2,32 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
 from contextlib import aclosing
 from itertools import pairwise
 from pathlib import Path
 
+import psutil
 import pytest
+from aiohttp.test_utils import TestClient, TestServer
 
 from peer.core.state import State
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from peer.web.texts import MAX_SAMPLES, Samples, TextProcess, most_redundant
+from peer.web.pages import HomePage
+from peer.web.server import application
+from peer.web.texts import MAX_SAMPLES, Samples, generate, most_redundant
 
 RUN = Manifest.preset("gpt-nano")
-
-
-@pytest.fixture
-async def texts(tmp_path: Path) -> AsyncIterator[TextProcess]:
-    home = Home(tmp_path / "home")
-    home.create()
-    home.manifest.write_text(RUN.to_toml())
-    texts = TextProcess(home)
-    yield texts
-    await texts.close()
 
 
 def save(home: Home, round: int) -> None:
@@ -36,38 +28,24 @@ def save(home: Home, round: int) -> None:
     checkpoint.save(home.path, State(weights, anchor, {}, round=round), RUN.run_id)
 
 
-async def test_generation_is_streamed_and_serialized_and_samples_are_saved(texts: TextProcess) -> None:
-    home = Home(texts.home.path)
-    async with aclosing(texts.write("Once", 5, seed=1)) as answers:
-        assert ["there is no checkpoint" in each["error"] for each in [each async for each in answers]] == [True]
-    save(home, round=3)
-
-    async with aclosing(texts.write("Once", 100_000, seed=1)) as answers:
-        first = await anext(answers)  # the reader leaves, and the text ends
-    async with aclosing(texts.write("Once", 5, seed=1)) as answers:
-        *pieces, last = [each async for each in answers]
-    assert pieces[0] == first
-    assert last["round"] == 3
-
-    samples = Samples(home, texts)
-    assert samples.is_due(3) and not samples.is_due(None)
-    await samples.add()
-    [sample] = Samples(home, texts).all
-    assert sample["round"] == 3
-    assert not samples.is_due(3)
-
-
 @pytest.mark.slow
-async def test_a_users_prompt_preempts_a_sample(texts: TextProcess) -> None:
-    save(Home(texts.home.path), round=3)
-    samples = Samples(Home(texts.home.path), texts)
-    sampling = asyncio.create_task(samples.add())
-    await asyncio.sleep(0)  # it has the first turn
-    for _ in range(2):
-        async with aclosing(texts.write("Once", 5, seed=1)) as answers:
-            assert [each async for each in answers][-1]["round"] == 3
-    await sampling
-    assert samples.all == []
+async def test_generation_is_streamed_and_cancelled_and_samples_are_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.setpriority", lambda *_: None)  # other tests would starve the process
+    home, before = Home(tmp_path), psutil.Process().children()
+    home.manifest.write_text(RUN.to_toml())
+    async with TestClient(TestServer(application(HomePage(home)))) as client:
+        origin = {"Origin": str(client.make_url("/").origin())}
+        response = await client.post("/text", data="Once", headers=origin)
+        assert response.status == 409 and "no checkpoint" in await response.text()
+    save(home, round=3)
+    async with aclosing(generate(home, "Once", "--tokens", "1000000", "--temperature", "0")) as output:
+        first, second = await anext(output), await anext(output)
+    assert first.startswith(b"Once") and second
+    assert set(psutil.Process().children()) <= set(before)
+    await Samples(home).update(3)
+    assert [sample["round"] for sample in Samples(home).all] == [3]
 
 
 def test_samples_of_the_first_rounds_stay_longest() -> None:

@@ -6,24 +6,27 @@
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import itertools
 import json
 import logging
 import re
+import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import IO, Protocol
+from typing import IO, Any
 
 import ijson
 import pyarrow
 from pyarrow import parquet
 
 from peer.errors import ConfigError
-from peer.lm.data.source import HEAD_BYTES, Content, File, Format, open_text, unreadable
+from peer.lm.data.source import Content, File, Format, unreadable
 from peer.lm.models.chat import Conversation, Messages
 
 logger = logging.getLogger(__name__)
@@ -44,28 +47,40 @@ class SourceUnavailable(Exception):
 
 @dataclass(frozen=True)
 class BadRow:
-    """An unusable row, with a reason such as "it is not JSON"."""
+    """An unusable row, with a reason such as "invalid JSON"."""
 
     reason: str
 
 
 Row = str | BadRow
 
-TOO_LONG = BadRow(f"it is longer than {MAX_ROW_BYTES >> 20} MB")
-NOT_UTF8 = BadRow("it is not UTF-8 text")
-NOT_TEXT = BadRow("it holds neither a string nor messages with a role and text content")
-NOT_JSON = BadRow("it is not JSON")
+TOO_LONG = BadRow(f"the row is longer than {MAX_ROW_BYTES >> 20} MB")
+NOT_UTF8 = BadRow("the row is not UTF-8 text")
+NOT_TEXT = BadRow("the field is neither a string nor messages with a role and text content")
+NOT_JSON = BadRow("invalid JSON")
 
 
-class Unit(Protocol):
-    """A part of a source that is read sequentially, independently of the others."""
+@dataclass(frozen=True)
+class Unit:
+    """A part of a source that is read sequentially, independently of the others.
 
-    @property
-    def name(self) -> str:
-        """A description for messages."""
+    Attributes:
+        name: A description for messages.
+        records: Yields the raw records in a deterministic order; raises one of `READ_ERRORS`, or `SourceUnavailable`.
+        parse: Converts a record to a row. It is not called for the records of other shards.
+    """
 
-    def rows(self, first: int, step: int) -> Iterator[tuple[int, Row]]:
-        """Yield (index, row) for ``rows[first::step]``; raises one of `READ_ERRORS`, or `SourceUnavailable`."""
+    name: str
+    records: Callable[[], Iterator[Any]]
+    parse: Callable[[Any], Row]
+
+    def rows(self, first: int = 0, step: int = 1) -> Iterator[tuple[int, Row]]:
+        """Yield (index, row) for ``rows[first::step]``."""
+        for index, record in itertools.islice(enumerate(self.records()), first, None, step):
+            try:
+                yield index, self.parse(record)
+            except UnicodeDecodeError:
+                yield index, NOT_UTF8
 
 
 def _replace_surrogates(text: str) -> str:
@@ -73,32 +88,38 @@ def _replace_surrogates(text: str) -> str:
     return text if text.isascii() or not _SURROGATE.search(text) else _SURROGATE.sub("\ufffd", text)
 
 
-MIXED_SOURCE = "data '{}' mixes conversations and plain text; give them as separate sources"
+class RowFilter:
+    """Selects the documents among the rows of a source.
 
-
-class BadRows:
-    """Counts the skipped rows of a source, and logs the 1st, 10th, 100th and so on."""
+    Attributes:
+        skipped: Number of skipped "rows" and "parts of files". The 1st, 10th, 100th, ... of each are logged.
+    """
 
     def __init__(self, source: str) -> None:
-        self.count = 0
+        self.skipped = Counter[str]()
         self._source = source
-        self._counts = {"rows": 0, "files": 0}
+        self._kinds: set[type] = set()
 
-    def add(self, unit: str, row: int, reason: str) -> None:
-        """Count one row, given its index in the unit."""
-        self._count("rows", f"row {row + 1} of {unit}: {reason}")
+    def documents(self, unit: Unit, first: int = 0, step: int = 1) -> Iterator[tuple[int, str]]:
+        """Like `Unit.rows`, but without bad and empty rows."""
+        for index, row in unit.rows(first, step):
+            if isinstance(row, BadRow):
+                self.skip("rows", f"row {index + 1} of {unit.name}: {row.reason}")
+            elif row:
+                self.check_kind(type(row))
+                yield index, row
 
-    def add_remainder(self, unit: str, row: int, reason: str) -> None:
-        """Count the unreadable remainder of a unit as one row."""
-        self._count("files", f"all of {unit} from row {row + 1} on: it is damaged ({reason}); download it again")
+    def check_kind(self, kind: type) -> None:
+        """Raise `ConfigError` if the source has had both `Conversation` and `str` documents."""
+        self._kinds.add(kind)
+        if len(self._kinds) > 1:
+            raise ConfigError(f"data '{self._source}' mixes conversations and plain text; use separate sources")
 
-    def _count(self, kind: str, message: str) -> None:
-        self.count += 1
-        self._counts[kind] += 1
-        count = self._counts[kind]
-        if count == 10 ** (len(str(count)) - 1):
-            so_far = f" ({count} {kind} so far)" if count > 1 else ""
-            logger.info(f"data '{self._source}': skipped {message}{so_far}")
+    def skip(self, what: str, description: str) -> None:
+        """Count a skipped item."""
+        self.skipped[what] += 1
+        if str(self.skipped[what]).rstrip("0") == "1":
+            logger.info(f"data '{self._source}': skipped {description} (skipped {what}: {self.skipped[what]})")
 
 
 # ------------------------------------------------------------------ the text of a record
@@ -135,10 +156,10 @@ class TextField:
         value = self._find(record)
         if value is None:
             names = f", but {_join_names(record)}" if isinstance(record, dict) and record else ""
-            return BadRow(f'it has no "{self.name or NAMES[0]}"{names}')
+            return BadRow(f'the row has no "{self.name or NAMES[0]}"{names}')
         if isinstance(value, list) and (messages := _messages(value)):
             if any(isinstance(each, dict) and any(map(each.get, _UNSUPPORTED)) for each in (record, *value)):
-                return BadRow("it has tools or separate reasoning, which are not supported")
+                return BadRow("tools and separate reasoning are not supported")
             try:
                 value = self.chat(messages)
             except ValueError as error:
@@ -182,115 +203,23 @@ def _messages(values: list[object]) -> list[dict[str, str]]:
     return messages
 
 
-# ------------------------------------------------------------------ lines and plain text
+# ------------------------------------------------------------------ records
 
 TEXT_CHUNK_BYTES = 1 << 16
-"""Maximum size of the documents into which streamed plain text is split."""
+"""Size of the documents into which streamed plain text is split."""
 
-_BOM = b"\xef\xbb\xbf"
+MAX_LEVELS = 1000
+"""Maximum nesting depth of a JSON array; ijson's memory use is quadratic in it."""
 
-
-@dataclass(frozen=True)
-class Lines:
-    """The JSON lines that start in a byte range; an ``end_byte`` of None is the end of the file."""
-
-    file: File
-    field: TextField
-    first_byte: int = 0
-    end_byte: int | None = None
-
-    @property
-    def name(self) -> str:
-        """The file name and offset."""
-        return _describe_range(self.file, self.first_byte)
-
-    def rows(self, first: int, step: int) -> Iterator[tuple[int, Row]]:
-        """See `Unit.rows`."""
-        with open_text(self.file) as raw:
-            position = _line_start(raw, self.first_byte)
-            number = 0
-            while (self.end_byte is None or position < self.end_byte) and (line := raw.readline(MAX_ROW_BYTES)):
-                length, whole = len(line), line.endswith(b"\n") or len(line) < MAX_ROW_BYTES
-                if not whole:
-                    length += _skip_line(raw)
-                if number >= first and (number - first) % step == 0:
-                    yield number, self._row(line if position else line.removeprefix(_BOM)) if whole else TOO_LONG
-                position += length
-                number += 1
-
-    def _row(self, line: bytes) -> Row:
-        if not line.strip():
-            return ""
-        try:
-            return self.field.read(json.loads(line.decode()))
-        except UnicodeDecodeError:
-            return NOT_UTF8
-        except (ValueError, RecursionError):
-            return NOT_JSON
+_BATCH_BYTES = 4 << 20
+_BATCH_ROWS = 1024
 
 
-@dataclass(frozen=True)
-class TextRanges:
-    """The plain text lines that start in a byte range, grouped into rows of up to `TEXT_CHUNK_BYTES`."""
-
-    file: File
-    first_byte: int = 0
-    end_byte: int | None = None
-
-    @property
-    def name(self) -> str:
-        """The file name and offset."""
-        return _describe_range(self.file, self.first_byte)
-
-    def rows(self, first: int, step: int) -> Iterator[tuple[int, Row]]:
-        """See `Unit.rows`."""
-        with open_text(self.file) as raw:
-            # where the next range begins, this one ends
-            end = None if self.end_byte is None else _line_start(raw, self.end_byte)
-            left = _line_start(raw, self.first_byte)
-            number, rest = 0, b""
-            while True:
-                wanted = TEXT_CHUNK_BYTES - len(rest)
-                chunk = rest + raw.read(wanted if end is None else max(0, min(wanted, end - left)))
-                left += len(chunk) - len(rest)
-                if not chunk:
-                    return
-                cut = len(chunk) if len(chunk) < TEXT_CHUNK_BYTES else _cut(chunk)
-                if number >= first and (number - first) % step == 0:
-                    yield number, _plain(chunk[:cut])
-                rest = chunk[cut:]
-                number += 1
-
-
-def _plain(chunk: bytes) -> Row:
-    text = chunk.removeprefix(_BOM).decode(errors="replace")
-    return text.replace("\r\n", "\n").replace("\r", "\n") if "\r" in text else text
-
-
-def _cut(chunk: bytes) -> int:
-    """Return where to cut a chunk: after its last line, else its last word, else between two characters."""
-    for gap in (b"\n", b" "):
-        if found := chunk.rfind(gap) + 1:
-            return found
-    cut = len(chunk)
-    while cut > len(chunk) - 4 and chunk[cut - 1] & 0b1100_0000 == 0b1000_0000:
-        cut -= 1
-    # A lead byte starts a character that may continue in the next chunk.
-    return cut - 1 if chunk[cut - 1] >= 0b1100_0000 else len(chunk)
-
-
-def _describe_range(file: File, first_byte: int) -> str:
-    return f"'{file.name}'" + (f" from byte {first_byte} on" if first_byte else "")
-
-
-def _line_start(raw: IO[bytes], byte: int) -> int:
-    """Seek to the first line that starts at or after an offset, and return its offset."""
-    if byte == 0:
-        if raw.seekable():
-            raw.seek(0)
-        return 0
-    raw.seek(byte - 1)
-    return byte - 1 + _skip_line(raw)
+def _seek_line(raw: IO[bytes], offset: int) -> int:
+    """Seek to the first line that starts at or after an offset, and return its position."""
+    if raw.seekable():
+        raw.seek(max(0, offset - 1))
+    return offset - 1 + _skip_line(raw) if offset else 0
 
 
 def _skip_line(raw: IO[bytes]) -> int:
@@ -303,88 +232,63 @@ def _skip_line(raw: IO[bytes]) -> int:
     return length
 
 
-# ------------------------------------------------------------------ CSV and JSON arrays
+def _lines(file: File, start: int, end: int | None) -> Iterator[bytes]:
+    """Yield the lines that start in a byte range, truncated to `MAX_ROW_BYTES` + 1."""
+    with file.open_decompressed() as raw:
+        position = _seek_line(raw, start)
+        while (end is None or position < end) and (line := raw.readline(MAX_ROW_BYTES + 1)):
+            position += len(line) if line.endswith(b"\n") else len(line) + _skip_line(raw)
+            yield line
 
 
-@dataclass(frozen=True)
-class Records:
-    """A whole CSV file or JSON array, which ``read`` parses sequentially."""
-
-    file: File
-    field: TextField
-    read: Callable[[IO[bytes]], Iterator[object]]
-
-    @property
-    def name(self) -> str:
-        """The file's name."""
-        return f"'{self.file.name}'"
-
-    def rows(self, first: int, step: int) -> Iterator[tuple[int, Row]]:
-        """See `Unit.rows`."""
-        with open_text(self.file) as raw:
-            if raw.peek(len(_BOM)).startswith(_BOM):  # type: ignore[attr-defined]  # all these files are buffered
-                raw.read(len(_BOM))
-            for number, record in itertools.islice(enumerate(self.read(raw)), first, None, step):
-                yield number, self.field.read(record)
+def _parse_line(field: TextField, line: bytes) -> Row:
+    if len(line) > MAX_ROW_BYTES:
+        return TOO_LONG
+    text = line.decode("utf-8-sig").strip()
+    try:
+        return text and field.read(json.loads(text))
+    except (ValueError, RecursionError):
+        return NOT_JSON
 
 
-def _csv_records(raw: IO[bytes]) -> Iterator[object]:
+def _text_chunks(file: File, start: int, end: int | None) -> Iterator[str]:
+    """Yield the lines that start in a byte range, in chunks that end after a line or a word if possible."""
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8-sig")("replace"), translate=True)
+    with file.open_decompressed() as raw:
+        stop = sys.maxsize if end is None else _seek_line(raw, end)
+        position, chunk = _seek_line(raw, start), b""
+        while chunk := chunk + raw.read(min(TEXT_CHUNK_BYTES, stop - position) - len(chunk)):
+            is_last = len(chunk) < TEXT_CHUNK_BYTES
+            cut = len(chunk) if is_last else chunk.rfind(b"\n") + 1 or chunk.rfind(b" ") + 1 or len(chunk)
+            yield decoder.decode(chunk[:cut], is_last)
+            position, chunk = position + cut, chunk[cut:]
+
+
+def _array_items(file: File, start: int) -> Iterator[object]:
+    with file.open_decompressed() as raw:
+        raw.read(start)
+        yield from ijson.items(raw, "item", use_float=True)
+
+
+def _csv_records(file: File) -> Iterator[object]:
     """Yield the rows below the header; None for a row with surplus cells, whose columns are ambiguous."""
     csv.field_size_limit(MAX_ROW_BYTES)
-    with io.TextIOWrapper(raw, "utf-8", errors="replace", newline="") as text:
+    with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="replace", newline="") as text:
         header = text.readline()
-        for row in csv.DictReader(
-            itertools.chain([header], text), delimiter=max(",;\t", key=header.count), strict=True
-        ):
+        delimiter = max(",;\t", key=header.count)
+        for row in csv.DictReader(itertools.chain([header], text), delimiter=delimiter, strict=True):
             yield None if None in row else row
 
 
-MAX_LEVELS = 1000
-"""Maximum nesting depth of a JSON array; ijson's memory use is quadratic in it."""
-
-
-# ------------------------------------------------------------------ Parquet
-
-_BATCH_BYTES = 4 << 20
-_BATCH_ROWS = 1024
-
-
-@dataclass(frozen=True)
-class RowGroups:
-    """One of `parts` equal ranges of a Parquet file's row groups. `footer` caches the file's metadata."""
-
-    file: File
-    field: TextField
-    part: int = 0
-    parts: int = 1
-    footer: parquet.FileMetaData | None = None
-
-    @property
-    def name(self) -> str:
-        """The file name and part."""
-        return f"'{self.file.name}'" + (f", part {self.part + 1} of {self.parts}" if self.part else "")
-
-    def rows(self, first: int, step: int) -> Iterator[tuple[int, Row]]:
-        """See `Unit.rows`; earlier row groups are not read."""
-        with self.file.open() as raw, parquet.ParquetFile(raw, metadata=self.footer, pre_buffer=False) as table:
-            number, groups = 0, table.num_row_groups
-            for group in range(groups * self.part // self.parts, groups * (self.part + 1) // self.parts):
-                metadata = table.metadata.row_group(group)
-                if number + metadata.num_rows <= first:
-                    number += metadata.num_rows
-                    continue
-                row_bytes = max(1, metadata.total_byte_size // max(1, metadata.num_rows))
-                size = max(1, min(_BATCH_ROWS, _BATCH_BYTES // row_bytes))
-                columns = [name for name in table.schema_arrow.names if name in self.field.columns()]
-                for batch in table.iter_batches(size, [group], columns, use_threads=False):
-                    start = first - number if number < first else (first - number) % step
-                    records = batch.to_struct_array()
-                    for at in range(start, batch.num_rows, step):
-                        try:
-                            yield number + at, self.field.read(records[at].as_py())
-                        except UnicodeDecodeError:
-                            yield number + at, NOT_UTF8
-                    number += batch.num_rows
+def _table_records(file: File, field: TextField, footer: Any, part: int, parts: int) -> Iterator[pyarrow.StructScalar]:
+    """Yield one of ``parts`` equal ranges of a Parquet file's row groups. A ``footer`` of None is read first."""
+    with file.open() as raw, parquet.ParquetFile(raw, metadata=footer, pre_buffer=False) as table:
+        columns = [name for name in table.schema_arrow.names if name in field.columns()]
+        for group in range(table.num_row_groups * part // parts, table.num_row_groups * (part + 1) // parts):
+            metadata = table.metadata.row_group(group)
+            rows = _BATCH_BYTES * metadata.num_rows // max(1, metadata.total_byte_size)
+            for batch in table.iter_batches(max(1, min(_BATCH_ROWS, rows)), [group], columns, use_threads=False):
+                yield from batch.to_struct_array()
 
 
 # ------------------------------------------------------------------ units
@@ -413,40 +317,40 @@ def units(files: Sequence[File], field: TextField) -> list[Unit]:
     has_text = False
     for file in files:
         try:
-            parts = _divide(file, field, range_bytes, read_footers)
-            has_text = has_text or _check_texts(parts)
+            if file.content.format is Format.PARQUET:
+                parts = list(_table_units(file, field, read_footer(file, field) if read_footers else None))
+                has_text = has_text or read_footer(file, field).num_rows > 0
+            else:
+                parts = list(_text_units(file, field, range_bytes))
+                has_text = has_text or any(map(_has_text, parts))
             found += parts
         except READ_ERRORS as error:
             raise unreadable(file.name, error) from error
     return found
 
 
-def _divide(file: File, field: TextField, range_bytes: int, read_footers: bool) -> list[Unit]:
-    match file.content.format:
-        case Format.PARQUET if not read_footers:
-            parts = max(1, file.size_bytes // TABLE_UNIT_BYTES)
-            return [RowGroups(file, field, part, parts) for part in range(parts)]
-        case Format.PARQUET:
-            footer = read_footer(file, field)
-            return [RowGroups(file, field, n, footer.num_row_groups, footer) for n in range(footer.num_row_groups)]
-        case Format.CSV:
-            return [Records(file, field, _csv_records)]
-        case Format.JSON:
-            with open_text(file) as raw:
-                head = raw.read(HEAD_BYTES)
-            if not head.removeprefix(_BOM).lstrip().startswith(b"["):
-                return [Lines(file, field, *each) for each in _ranges(file, range_bytes)]
-            if max(itertools.accumulate((byte in b"[{") - (byte in b"]}") for byte in head)) > MAX_LEVELS:
-                raise ConfigError(f"data '{file.name}' is JSON with more than {MAX_LEVELS} levels; give other data")
-            return [Records(file, field, partial(ijson.items, prefix="item", use_float=True))]
-        case Format.TOKENS:
-            raise ConfigError(f"'{file.name}' holds tokens; list token files separately, such as DIR/*.bin")
-    return [TextRanges(file, *each) for each in _ranges(file, range_bytes)]
+def _table_units(file: File, field: TextField, footer: parquet.FileMetaData | None) -> Iterator[Unit]:
+    parts = max(1, file.size_bytes // TABLE_UNIT_BYTES) if footer is None else footer.num_row_groups
+    for part in range(parts):
+        records = partial(_table_records, file, field, footer, part, parts)
+        yield Unit(f"'{file.name}', part {part + 1} of {parts}", records, lambda record: field.read(record.as_py()))
 
 
-def _ranges(file: File, range_bytes: int) -> list[tuple[int, int | None]]:
-    starts = range(1) if file.content.compression else range(0, file.size_bytes, range_bytes)
-    return [(start, end) for start, end in itertools.zip_longest(starts, starts[1:])]
+def _text_units(file: File, field: TextField, range_bytes: int) -> Iterator[Unit]:
+    format, name = file.content.format, f"'{file.name}'"
+    if format is Format.TOKENS:
+        raise ConfigError(f"{name} holds tokens; list token files separately, such as DIR/*.bin")
+    if format is Format.CSV:
+        yield Unit(name, partial(_csv_records, file), field.read)
+    elif format is Format.JSON and (head := file.head()).removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"["):
+        if max(itertools.accumulate((byte in b"[{") - (byte in b"]}") for byte in head)) > MAX_LEVELS:
+            raise ConfigError(f"data {name} is JSON with more than {MAX_LEVELS} levels; use other data")
+        yield Unit(name, partial(_array_items, file, head.index(b"[")), field.read)
+    else:
+        read, parse = (_lines, partial(_parse_line, field)) if format is Format.JSON else (_text_chunks, str)
+        starts = range(1) if file.content.compression else range(0, file.size_bytes, range_bytes)
+        for start, end in itertools.zip_longest(starts, starts[1:]):
+            yield Unit(f"{name} after byte {start}" if start else name, partial(read, file, start, end), parse)
 
 
 _TEXT_TYPES = ("string", "large_string", "dictionary", "struct", "list", "large_list")
@@ -460,28 +364,23 @@ def read_footer(file: File, field: TextField) -> parquet.FileMetaData:
     if not field.columns() & {*texts}:
         raise ConfigError(
             f"'{file.name}' has no text column \"{field.name or NAMES[0]}\", only {_join_names(texts) or 'none'}; "
-            f"name the column, such as SOURCE#{texts[0] if texts else 'body'}"
+            f"select a column, such as SOURCE#{texts[0] if texts else 'body'}"
         )
     return footer
 
 
-def _check_texts(found: Sequence[Unit]) -> bool:
-    """Return whether a file has text, or False if it is empty; raises `ConfigError` if its first rows are all bad."""
-    for unit in found:
-        if isinstance(unit, RowGroups):
-            if unit.footer is None:
-                read_footer(unit.file, unit.field)
-            return True
-        reasons = []
-        with suppress(*READ_ERRORS):  # reported when it is read
-            for _, row in itertools.islice(unit.rows(0, 1), _ROWS_TRIED):
-                if row and isinstance(row, str):
-                    return True
-                if isinstance(row, BadRow):
-                    reasons.append(row.reason)
-        if reasons:
-            raise ConfigError(
-                f"cannot use the first rows of {unit.name}: {reasons[-1]}; select the field as in SOURCE#body, or "
-                'convert the file to JSON Lines with one {"text": ...} or {"messages": [...]} per line'
-            )
+def _has_text(unit: Unit) -> bool:
+    """Return whether a unit has text, or False if it is empty; raises `ConfigError` if its first rows are all bad."""
+    reason = ""
+    with suppress(*READ_ERRORS):  # reported when it is read
+        for _, row in itertools.islice(unit.rows(), _ROWS_TRIED):
+            if isinstance(row, BadRow):
+                reason = row.reason
+            elif row:
+                return True
+    if reason:
+        raise ConfigError(
+            f"cannot use the first rows of {unit.name}: {reason}; select the field as in SOURCE#body, or convert the "
+            'file to JSON Lines with one {"text": ...} or {"messages": [...]} per line'
+        )
     return False

@@ -11,7 +11,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from functools import partial
 from typing import IO, Any
 from urllib.parse import quote
 
@@ -19,7 +19,7 @@ from pydantic import BaseModel, Field, ValidationError
 
 from peer.errors import ConfigError
 from peer.lm.data.formats import SourceUnavailable
-from peer.lm.data.source import Content, Format, HubDataset, content_by_name
+from peer.lm.data.source import File, Format, HubDataset, content_by_name
 from peer.lm.models.hub import REQUEST_TIMEOUT_S, network_errors, reason
 
 RATE_WINDOW_S = 300
@@ -66,7 +66,7 @@ class _Card(BaseModel):
 
 
 class _Entry(BaseModel):
-    rfilename: str
+    name: str = Field(alias="rfilename")
     size: int = Field(ge=0, le=1 << 40)
 
 
@@ -154,29 +154,11 @@ class HubClient:
 client = HubClient()
 
 
-@dataclass(frozen=True)
-class HubFile:
-    """A file of one commit of a dataset. Its name is the path of its URL."""
-
-    name: str
-    size_bytes: int
-
-    @property
-    def content(self) -> Content:
-        """The format according to the name, since inspecting thousands of files would take too long."""
-        return content_by_name(self.name) or Content(Format.TEXT)
-
-    def open(self) -> IO[bytes]:
-        """Open the file; reads raise `SourceUnavailable` while the hub is unreachable."""
-        # The Parquet reader requests whole column chunks, so reading ahead would only download unused columns.
-        return io.BufferedReader(_RangeReader(self), 1 if self.content.format is Format.PARQUET else _BLOCK_BYTES)
-
-
 class _RangeReader(io.RawIOBase):
     """Sends one range request per read."""
 
-    def __init__(self, file: HubFile) -> None:
-        self._file, self._position = file, 0
+    def __init__(self, path: str, size_bytes: int) -> None:
+        self._path, self._size_bytes, self._position = path, size_bytes, 0
 
     def readable(self) -> bool:
         return True
@@ -185,17 +167,22 @@ class _RangeReader(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._position = offset + (0, self._position, self._file.size_bytes)[whence]
+        self._position = offset + (0, self._position, self._size_bytes)[whence]
         return self._position
 
     def readinto(self, buffer: Any) -> int:
-        if span := range(self._position, min(self._position + len(buffer), self._file.size_bytes)):
-            buffer[: len(span)] = client.get(quote(self._file.name), span)
+        if span := range(self._position, min(self._position + len(buffer), self._size_bytes)):
+            buffer[: len(span)] = client.get(quote(self._path), span)
             self._position = span.stop
         return len(span)
 
 
-def hub_files(dataset: HubDataset) -> list[HubFile]:
+def _open_remote(path: str, size_bytes: int, format: Format) -> IO[bytes]:
+    # The Parquet reader requests whole column chunks, so reading ahead would only download unused columns.
+    return io.BufferedReader(_RangeReader(path, size_bytes), 1 if format is Format.PARQUET else _BLOCK_BYTES)
+
+
+def hub_files(dataset: HubDataset) -> list[File]:
     """Return the files of a dataset's training split, sorted by name, after checking that they can be downloaded.
 
     Raises:
@@ -203,14 +190,17 @@ def hub_files(dataset: HubDataset) -> list[HubFile]:
         SourceUnavailable: If the hub or its file servers are unreachable.
     """
     listing = client.listing(dataset)
-    sizes = {each.rfilename: each.size for each in listing.siblings if each.size and _is_data(each.rfilename)}
-    names = _training_split(_select_subset(dataset, listing.card or _Card()), sorted(sizes))
-    if not names:
+    data = {}
+    for entry in listing.siblings:
+        path, content = f"datasets/{dataset.name}/resolve/{listing.sha}/{entry.name}", content_by_name(entry.name)
+        if entry.size and content and content.format is not Format.TOKENS and not _METADATA.search(entry.name):
+            data[entry.name] = File(path, entry.size, content, partial(_open_remote, path, entry.size, content.format))
+    files = [data[name] for name in _training_split(_select_subset(dataset, listing.card or _Card()), sorted(data))]
+    if not files:
         raise ConfigError(
             f"dataset '{dataset}' has no Parquet, JSON, CSV or text files in the split 'train', and dataset "
-            "scripts are never run; give another dataset or subset"
+            "scripts are never run; use another dataset or subset"
         )
-    files = [HubFile(f"datasets/{dataset.name}/resolve/{listing.sha}/{name}", sizes[name]) for name in names]
     try:
         client.get(quote(files[0].name), range(1))
     except AccessDenied as error:
@@ -218,11 +208,6 @@ def hub_files(dataset: HubDataset) -> list[HubFile]:
             f"dataset '{dataset}' is gated ({error}); request access on its page, and log in with `hf auth login`"
         ) from error
     return files
-
-
-def _is_data(name: str) -> bool:
-    content = content_by_name(name)
-    return content is not None and content.format is not Format.TOKENS and not _METADATA.search(name)
 
 
 def _select_subset(dataset: HubDataset, card: _Card) -> _Subset:
@@ -249,7 +234,7 @@ def _training_split(subset: _Subset, names: Sequence[str]) -> list[str]:
     try:
         declared = ["^(" + "|".join(glob_translate(each.removeprefix("./")) for each in globs) + ")"] if globs else []
     except ValueError as error:
-        raise ConfigError(f"the dataset's card has an invalid file pattern ({error}); give other data") from error
+        raise ConfigError(f"the dataset's card has an invalid file pattern ({error}); use other data") from error
     for pattern in declared if subset.data_files else _TRAIN_NAMES:
         if found := [folder + name for name in inside if re.search(pattern, name)]:
             return found

@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from threading import Lock
 
 import numpy as np
 
 from peer.errors import Cancelled, ConfigError, Unreachable
 from peer.lm.data import huggingface, token_files
 from peer.lm.data import source as naming
-from peer.lm.data.formats import BadRows, SourceUnavailable, TextField, read_footer, units
-from peer.lm.data.sampler import Cursor, DataCursor, Ints, Sequences, Stream, Tokens, never
-from peer.lm.data.source import File, Format, LocalFile, Source, find_files
-from peer.lm.data.streaming import IDLE_TIMEOUT_S, Documents, Prefetcher, Window
-from peer.lm.models.chat import PADDING, UNLABELED, has_conversations, pack_array, token_ids
+from peer.lm.data.formats import SourceUnavailable, TextField, Unit, read_footer, units
+from peer.lm.data.sampler import Cursor, DataCursor, Ints, Sequences, Tokens, never
+from peer.lm.data.source import File, Format, Source, find_files, local_file
+from peer.lm.data.streaming import IDLE_TIMEOUT_S, Documents, Prefetcher
+from peer.lm.models.chat import PADDING, UNLABELED, Conversation, has_conversations, pack_array, token_ids
 from peer.lm.models.tokenizer import Tokenizer
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ class Part:
 
     name: str
     weight: float
-    stream: Stream
+    stream: Sequences | Prefetcher
     heldout: Callable[[int, int], Tokens]
 
 
@@ -64,7 +64,10 @@ class Mixture:
         return sum(part.stream.bad_rows for part in self._parts.values())
 
     def read(self, cursor: Cursor, count: int, given_up: Callable[[], bool] = never) -> tuple[Ints, Cursor]:
-        """See `peer.lm.data.sampler.Reader.read`."""
+        """Return the next windows, (count, sequence_length + 1) int64, and the cursor after them.
+
+        Raises `Cancelled` if ``given_up`` returns True during a wait, and `ConfigError` for unusable data.
+        """
         # Sources that are no longer in the mixture keep their positions, in case they are added again.
         places = {**dict.fromkeys(self._parts, DataCursor()), **cursor.places}
         owed = {**dict.fromkeys(self._parts, 0.0), **cursor.owed}
@@ -78,8 +81,7 @@ class Mixture:
                 if len(found) < len(numbers):  # unavailable: refund at most one sequence
                     owed[name] = min(1.0, owed[name] + len(numbers) - len(found))
             self._log_outages()
-        rows = [window for window in windows if window is not None]
-        return np.stack(rows) if rows else np.empty((0, 0), np.int64), Cursor(cursor.shard, places, owed)
+        return np.array(windows, np.int64), Cursor(cursor.shard, places, owed)
 
     def heldout(self, tokens: int, min_tokens: int) -> Tokens:
         """Return about ``tokens`` validation tokens by weight, and at least one window of ``min_tokens`` per source."""
@@ -114,7 +116,7 @@ class Mixture:
         return chosen
 
     def _wait_for_sources(self, given_up: Callable[[], bool]) -> list[str]:
-        """Return the sources that can be read, waiting for one if need be."""
+        """Return the available sources, blocking until there is at least one."""
         while not (available := [name for name, part in self._parts.items() if not part.stream.lost]):
             self._log_outages()
             if given_up():
@@ -133,7 +135,7 @@ class Mixture:
         self._outages = lost
 
 
-def single_source(stream: Stream) -> Mixture:
+def single_source(stream: Sequences) -> Mixture:
     """Wrap one stream as a reader with an empty validation set."""
     return Mixture([Part("data", 1.0, stream, lambda tokens, min_tokens: np.empty(0, np.uint16))])
 
@@ -150,10 +152,10 @@ _PREVIEW_TOKENS = 4096
 
 @dataclass(frozen=True)
 class SourceLoader:
-    """Opens sources with a run's settings, caching tokens in the folder ``cache`` unless it is None."""
+    """Opens sources as sequences of ``length`` tokens, which are cached in the folder ``cache`` unless it is None."""
 
     tokenizer: Tokenizer
-    sequence_length: int
+    length: int
     shards: int
     seed: int
     cache: Path | None
@@ -165,63 +167,73 @@ class SourceLoader:
     def read(self, name: str, max_tokens: int) -> Tokens:
         """Return a source's tokens without a validation split; only the first ``max_tokens`` of a large one."""
         source = Source.parse(name)
-        files = self._files(source)
-        if _are_tokens(files, source):
-            return token_files.first_tokens([file.path for file in files], self.tokenizer.vocabulary_size, max_tokens)
+        files = _local_files(source)
+        if paths := _token_paths(files):
+            return token_files.first_tokens(paths, self.tokenizer.vocabulary_size, max_tokens)
         if _are_small(files):
-            tokens = token_files.load_tokens(source.where, self.tokenizer, self.cache, self.field(source))
-            return pack_array(tokens, self.sequence_length)
-        return _LazyDocuments(self, source, BadRows(source.name), files).read(
-            lambda documents: documents.first(max_tokens)
-        )
+            tokens = token_files.load_tokens(source.where, self.tokenizer, self.cache, self._field(source))
+            return pack_array(tokens, self.length)
+        with _unreachable_if_lost(source):
+            return self._documents(source, files).first(max_tokens)
 
     def count_tokens(self, source: Source) -> int:
         """Return the number of training tokens in one source; see `estimate_tokens`."""
-        files, vocabulary = self._files(source), self.tokenizer.vocabulary_size
-        if _are_tokens(files, source):
-            return sum(map(len, token_files.load_token_file([file.path for file in files], vocabulary)[0]))
-        if _are_small(files):
-            return len(self._corpus(source).train)
+        files = _local_files(source)
+        if arrays := self._arrays(source, files):
+            return sum(map(len, arrays[0]))
         with _unreachable_if_lost(source):
-            streamed: Sequence[File] = huggingface.hub_files(source.dataset) if source.dataset else files
-            lazy = _LazyDocuments(self, source, BadRows(source.name), files)
-            bytes_per_token = 1.0 if vocabulary < 1000 else 4.5
-            if self.tokenizer.chat and (sample := lazy.documents().sample_conversations()):
-                row_bytes = sum(each.record_bytes for each in sample) / len(sample)
-                if streamed[0].content.format is Format.PARQUET:
-                    row_bytes = _text_bytes(streamed[0]) / max(1, read_footer(streamed[0], self.field(source)).num_rows)
-                packed = pack_array(np.concatenate(self.tokenizer.encode_several(sample)), self.sequence_length)
-                bytes_per_token = row_bytes * len(sample) / len(packed)
-        return round(math.fsum(map(_text_bytes, streamed)) / bytes_per_token)
+            files = huggingface.hub_files(source.dataset) if source.dataset else files
+            return round(math.fsum(map(_text_bytes, files)) / self._bytes_per_token(source, files))
 
-    def field(self, source: Source) -> TextField:
-        """Return the extractor for a source's records."""
+    def _bytes_per_token(self, source: Source, files: list[File]) -> float:
+        """Return a typical ratio for text. For conversations, measure it on a sample, including the padding."""
+        texts = itertools.islice(self._documents(source, files).all_texts(), 500) if self.tokenizer.chat else ()
+        if not (sample := [text for text in texts if isinstance(text, Conversation)]):
+            return 1.0 if self.tokenizer.vocabulary_size < 1000 else 4.5
+        row_bytes = sum(each.record_bytes for each in sample) / len(sample)
+        if files[0].content.format is Format.PARQUET:
+            row_bytes = _text_bytes(files[0]) / max(1, read_footer(files[0], self._field(source)).num_rows)
+        packed = pack_array(np.concatenate(self.tokenizer.encode_documents(sample)), self.length)
+        return row_bytes * len(sample) / len(packed)
+
+    def _field(self, source: Source) -> TextField:
         return TextField(source.column, self.tokenizer.chat_text)
 
-    def _corpus(self, source: Source) -> token_files.Corpus:
-        return token_files.load_corpus(
-            source.where, self.tokenizer, self.cache, self.field(source), self.sequence_length
-        )
+    def _arrays(self, source: Source, files: list[File]) -> tuple[list[Tokens], Tokens] | None:
+        """Return the training and validation tokens, or None if the source has to be streamed."""
+        if paths := _token_paths(files):
+            return token_files.load_token_file(paths, self.tokenizer.vocabulary_size)
+        if not _are_small(files):
+            return None
+        corpus = token_files.load_corpus(source.where, self.tokenizer, self.cache, self._field(source), self.length)
+        return [corpus.train], corpus.heldout
 
-    def _files(self, source: Source) -> list[LocalFile]:
-        """Return a source's files, none for a dataset of the hub; raises `ConfigError`."""
-        if source.dataset is not None:
-            return []
-        return [LocalFile(path) for path in find_files(source.where)]
+    def _documents(self, source: Source, files: list[File]) -> Documents:
+        def find_units() -> list[Unit]:
+            return units(huggingface.hub_files(source.dataset) if source.dataset else files, self._field(source))
+
+        return Documents(source.name, find_units, self.tokenizer, self.length, self.shards, self.seed)
 
     def _part(self, source: Source) -> Part:
-        files, vocabulary = self._files(source), None
-        if _are_tokens(files, source):
-            vocabulary = self.tokenizer.vocabulary_size
-            train, heldout = token_files.load_token_file([file.path for file in files], vocabulary)
-        elif _are_small(files):
-            found = self._corpus(source)
-            train, heldout = [found.train], found.heldout
-        else:
-            return self._streamed(source, files)
-        self._log_preview(source, train[0])
-        stream = Sequences(train, self.sequence_length, self.shards, self.seed, vocabulary)
-        return Part(naming.absolute(source.name), source.weight, stream, lambda tokens, min_tokens: heldout)
+        files, name = _local_files(source), naming.absolute(source.name)
+        if arrays := self._arrays(source, files):
+            train, validation = arrays
+            self._log_preview(source, train[0])
+            vocabulary = self.tokenizer.vocabulary_size if _token_paths(files) else None
+            stream = Sequences(train, self.length, self.shards, self.seed, vocabulary)
+            return Part(name, source.weight, stream, lambda tokens, min_tokens: validation)
+        documents = self._documents(source, files)
+        if files:
+            with _unreachable_if_lost(source):
+                self._log_preview(source, documents.first(_PREVIEW_TOKENS))
+
+        @_unreachable_if_lost(source)
+        def heldout(tokens: int, min_tokens: int) -> Tokens:
+            read = partial(documents.heldout, tokens, min_tokens)
+            cache = self.cache if source.dataset and source.dataset.commit else None
+            return token_files.cached_tokens(f"{name} {tokens} {min_tokens}", read, self.tokenizer, cache)
+
+        return Part(name, source.weight, Prefetcher(documents, math.inf if files else IDLE_TIMEOUT_S), heldout)
 
     def _log_preview(self, source: Source, tokens: Tokens) -> None:
         """Log the start of a source, so that the user can check what is trained on."""
@@ -231,60 +243,6 @@ class SourceLoader:
                 raise ConfigError(f"data '{source.name}' starts with only whitespace or bad rows; check its content")
             shown = "".join(each if each.isprintable() else "?" for each in words[:PREVIEW_CHARACTERS])
             logger.info("data '%s' begins: %s", source.name, shown)
-
-    def _streamed(self, source: Source, files: Sequence[File]) -> Part:
-        bad_rows = BadRows(source.name)
-        lazy = _LazyDocuments(self, source, bad_rows, files)
-        if source.dataset is None:
-            # Local files are validated immediately.
-            self._log_preview(source, lazy.read(lambda documents: documents.first(_PREVIEW_TOKENS)))
-        timeout_s = float("inf") if source.dataset is None else IDLE_TIMEOUT_S
-        stream = Prefetcher(source.name, lazy.windows, self.sequence_length, bad_rows, timeout_s)
-
-        def heldout(tokens: int, min_tokens: int) -> Tokens:
-            read = partial(lazy.read, lambda documents: documents.heldout(tokens, min_tokens))
-            if self.cache is None or source.dataset is None or not source.dataset.commit:
-                return read()
-            return token_files.cached_tokens(f"{source.name} {tokens} {min_tokens}", read, self.tokenizer, self.cache)
-
-        return Part(naming.absolute(source.name), source.weight, stream, heldout)
-
-
-@dataclass
-class _LazyDocuments:
-    """The `Documents` of local files or of a hub dataset, opened on first use."""
-
-    loader: SourceLoader
-    source: Source
-    bad_rows: BadRows
-    files: Sequence[File]
-    cached: Documents | None = None
-    lock: Lock = field(default_factory=Lock)
-
-    def documents(self) -> Documents:
-        """Return the documents; raises `ConfigError` and `SourceUnavailable`."""
-        with self.lock:  # training and validation start at the same time
-            if self.cached is None:
-                self.cached = self._open()
-            return self.cached
-
-    def windows(self, shard: int, place: DataCursor, stopped: Callable[[], bool]) -> Iterator[Window]:
-        """Yield windows as `Documents` does."""
-        return self.documents().windows(shard, place, stopped)
-
-    def read(self, select: Callable[[Documents], Tokens]) -> Tokens:
-        """Select tokens from the documents; raises `Unreachable` if the source is unavailable."""
-        with _unreachable_if_lost(self.source):
-            return select(self.documents())
-
-    def _open(self) -> Documents:
-        loader, source = self.loader, self.source
-        files = huggingface.hub_files(source.dataset) if source.dataset else self.files
-        found = units(files, loader.field(source))
-        if not found:
-            raise ConfigError(f"data '{source.name}' is empty; give other data")
-        length, shards, seed = loader.sequence_length, loader.shards, loader.seed
-        return Documents(source.name, found, loader.tokenizer, length, shards, seed, self.bad_rows)
 
 
 @contextmanager
@@ -327,12 +285,13 @@ def _text_bytes(file: File) -> float:
     return file.size_bytes * (1.6 if file.content.format is Format.PARQUET else 2.7 if file.content.compression else 1)
 
 
-def _are_tokens(files: Sequence[File], source: Source) -> bool:
-    """Return whether the files hold tokens; raises `ConfigError` for mixed or unreadable files."""
-    formats = {file.content.format for file in files}
-    if Format.TOKENS in formats and len(formats) > 1:
-        raise ConfigError(f"data '{source.name}' mixes token and text files; separate them, such as DIR/*.bin")
-    return Format.TOKENS in formats
+def _local_files(source: Source) -> list[File]:
+    return [] if source.dataset else [local_file(path) for path in find_files(source.where)]
+
+
+def _token_paths(files: Sequence[File]) -> list[Path]:
+    """Return the paths if all files hold tokens. The text reader refuses a mixture of tokens and text."""
+    return [Path(file.name) for file in files] if all(file.content.format is Format.TOKENS for file in files) else []
 
 
 def _are_small(files: Sequence[File]) -> bool:

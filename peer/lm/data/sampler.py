@@ -1,14 +1,11 @@
-"""Order in which a shard reads its windows: seeded, endless, and disjoint from other shards in every epoch.
-
-Also the interface between training and its data: `Reader`, and the `Stream` that it reads from.
-"""
+"""The order in which a shard reads its windows: seeded, endless, and disjoint from other shards in every epoch."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Protocol
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,6 +13,7 @@ from numpy.typing import NDArray
 from peer.errors import ConfigError
 
 Ints = NDArray[np.int64]
+T = TypeVar("T")
 
 _GROUPS, _ASSIGNMENT, _OFFSETS, _ORDER = range(4)
 """Tags that keep permutations with the same seed independent."""
@@ -105,48 +103,11 @@ def never() -> bool:
     return False
 
 
-class Reader(Protocol):
-    """A source of training batches."""
-
-    @property
-    def bad_rows(self) -> int:
-        """Number of rows skipped so far."""
-
-    def read(self, cursor: Cursor, count: int, given_up: Callable[[], bool] = never) -> tuple[Ints, Cursor]:
-        """Return the next windows, (count, sequence_length + 1) int64, and the cursor after them.
-
-        Raises `Cancelled` if ``given_up`` returns True during a wait, and `ConfigError` for unusable data.
-        """
-
-    def close(self) -> None:
-        """Release threads and files; idempotent."""
-
-
-class Stream(Protocol):
-    """One source's sequences."""
-
-    @property
-    def bad_rows(self) -> int:
-        """Number of rows skipped so far."""
-
-    @property
-    def lost(self) -> str:
-        """Why the source is currently unavailable; empty if it is available."""
-
-    def read(
-        self, shard: int, place: DataCursor, count: int, given_up: Callable[[], bool] = never
-    ) -> tuple[Ints, DataCursor]:
-        """Like `Reader.read`, but returns fewer windows if the source becomes unavailable."""
-
-    def close(self) -> None:
-        """Release threads and files; idempotent."""
-
-
 Tokens = NDArray[np.unsignedinteger[Any]]
 
 
 class Sequences:
-    """A `Stream` of shuffled windows of sequence_length + 1 tokens, which overlap by one token.
+    """Reads shuffled windows of sequence_length + 1 tokens, which overlap by one token.
 
     ``rows`` is one token array, or several that no window spans. `DataCursor.row` counts the windows read in the epoch.
     Raises `ConfigError` if there is no complete window, or an id reaches the optional ``vocabulary_size``.
@@ -167,58 +128,43 @@ class Sequences:
         self._length = sequence_length
         self._vocabulary_size = vocabulary_size
         counts = [max(0, len(row) - 1) // sequence_length for row in self._rows]
-        self._ends = np.cumsum(np.array(counts, np.int64))  # row → windows up to its end
+        self._firsts = np.cumsum([0, *counts])  # index of the first window of each row
         self._sampler = ShardSampler(sum(counts), shards, seed)
-        if not self.windows:
-            count = sum(len(row) for row in self._rows)
+        if not any(counts):
             raise ConfigError(
-                f"the training data has {count} tokens, and one sequence of {sequence_length} needs "
-                f"{sequence_length + 1}; give more text, or shorten the sequences"
+                f"the training data is shorter than one sequence of {sequence_length} tokens; use more text"
             )
-
-    @property
-    def windows(self) -> int:
-        """The total number of windows."""
-        return self._sampler.count
 
     def read(
         self, shard: int, place: DataCursor, count: int, given_up: Callable[[], bool] = never
     ) -> tuple[Ints, DataCursor]:
-        """See `Stream.read`. The result depends only on the arguments."""
-        epoch, row = place.epoch, place.row
-        parts = [np.empty(0, np.int64)]
-        self._sampler.order(shard, epoch)  # validates the shard even if count is 0
-        missing = count
-        while missing > 0:
+        """Return the next (count, sequence_length + 1) windows and the position after them, without ever waiting."""
+        epoch, row, indices = place.epoch, place.row, list[int]()
+        while len(indices) < count:
             order = self._sampler.order(shard, epoch)
-            part = order[row : row + missing]
-            parts.append(part)
-            missing -= len(part)
+            part = order[row : row + count - len(indices)]
+            indices.extend(part)
             row += len(part)
             if row >= len(order):
                 epoch, row = epoch + 1, 0
-        return self._windows(np.concatenate(parts)), DataCursor(epoch, 0, row)
+        windows = np.empty((count, self._length + 1), np.int64)
+        for window, index in zip(windows, indices, strict=True):
+            owner = np.searchsorted(self._firsts, index, side="right") - 1
+            start = (index - self._firsts[owner]) * self._length
+            window[:] = self._rows[owner][start : start + len(window)]
+        if self._vocabulary_size is not None:
+            check_ids(windows, "the training data", self._vocabulary_size)
+        return windows, DataCursor(epoch, 0, row)
 
     def close(self) -> None:
         """Do nothing; memory maps are released with the object."""
-
-    def _windows(self, numbers: Ints) -> Ints:
-        windows = np.empty((len(numbers), self._length + 1), np.int64)
-        owners = np.searchsorted(self._ends, numbers, side="right")
-        for owner in np.unique(owners):
-            mine = owners == owner
-            before = self._ends[owner - 1] if owner else 0
-            windows[mine] = _cut(self._rows[owner], (numbers[mine] - before) * self._length, self._length)
-        if self._vocabulary_size is not None:
-            check_ids(windows, "the training data", self._vocabulary_size)
-        return windows
 
 
 def check_ids(tokens: Tokens | Ints, where: str, vocabulary_size: int) -> None:
     """Raise `ConfigError`, naming ``where``, if an id is outside the vocabulary."""
     if tokens.size and tokens.max() >= vocabulary_size:
         raise ConfigError(
-            f"{where} holds the token {tokens.max()}, but the run's tokenizer has ids below {vocabulary_size}; "
+            f"{where} contains the token {tokens.max()}, but the run's tokenizer has ids below {vocabulary_size}; "
             "prepare the data with that tokenizer"
         )
 
@@ -231,14 +177,22 @@ def heldout_batches(tokens: Tokens, sequence_length: int, batch: int, limit: int
     windows = (len(tokens) - 1) // sequence_length
     if windows < 1:
         raise ConfigError(
-            f"{len(tokens)} tokens are held out, fewer than one sequence of {sequence_length} and the token after it; "
-            "give more text, or shorten the sequences"
+            f"the validation data is shorter than one sequence of {sequence_length} tokens; use more text"
         )
     chosen = max(0, min(windows, limit))
     starts = np.arange(chosen, dtype=np.int64) * windows // max(1, chosen) * sequence_length
-    return (_cut(tokens, starts[at : at + batch], sequence_length) for at in range(0, len(starts), batch))
+    index = starts[:, None] + np.arange(sequence_length + 1)
+    return (np.asarray(tokens[index[at : at + batch]], np.int64) for at in range(0, chosen, batch))
 
 
-def _cut(tokens: Tokens, starts: Ints, length: int) -> Ints:
-    index = starts[:, None] + np.arange(length + 1)  # (count, length + 1)
-    return np.asarray(tokens[index], np.int64)
+def batches_by_size(items: Iterable[T], size: Callable[[T], int], limit: int) -> Iterator[list[T]]:
+    """Group consecutive items up to a total size of ``limit``. A larger item forms its own batch."""
+    batch, total = list[T](), 0
+    for item in items:
+        if batch and total + size(item) > limit:
+            yield batch
+            batch, total = [], 0
+        batch.append(item)
+        total += size(item)
+    if batch:
+        yield batch

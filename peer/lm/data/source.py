@@ -9,13 +9,11 @@ import logging
 import math
 import os
 import re
-import shlex
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from functools import cached_property
 from pathlib import Path
-from typing import IO, Protocol
+from typing import IO
 
 from peer.errors import ConfigError
 from peer.lm.models.hub import HUB
@@ -84,7 +82,7 @@ class Source:
         column = _COLUMNED.fullmatch(name)
         where = column["rest"] if column else name
         if not where:
-            raise ConfigError("data is empty; give a text file, a folder, a glob, hf:OWNER/NAME, or moby-dick")
+            raise ConfigError("data is empty; specify a text file, a folder, a glob, hf:OWNER/NAME, or moby-dick")
         if where.startswith(HUB) and not _DATASET.fullmatch(where):
             raise ConfigError(
                 f"data '{where}' is not a valid hub dataset; use hf:OWNER/NAME[@COMMIT][:SUBSET], such as "
@@ -133,7 +131,7 @@ def parse(texts: Iterable[str]) -> tuple[Source, ...]:
     sources = tuple(map(Source.parse, texts))
     for source in sources:
         if sum(each.name == source.name for each in sources) > 1:
-            raise ConfigError(f"data '{source.name}' is named twice; name it once, with a weight: '{source.name}@2'")
+            raise ConfigError(f"data '{source.name}' is listed twice; list it once, with a weight: '{source.name}@2'")
     return sources
 
 
@@ -150,7 +148,7 @@ def _weight(written: str, text: str) -> float:
     except ValueError:
         weight = math.nan
     if not 0 < weight < 1e9:
-        raise ConfigError(f"data '{text}' has the weight {written}; give a number above 0, such as @0.5 or @2")
+        raise ConfigError(f"data '{text}' has the weight {written}; expected a number above 0, such as @0.5 or @2")
     return weight
 
 
@@ -180,17 +178,8 @@ _FORMATS = {
 _COMPRESSIONS = {".gz": "gzip", ".zst": "zstd"}
 _DOCUMENTATION = ("readme.md", "license.md", "changelog.md", "contributing.md")
 
-_CONVERSIONS = {
-    (".zip",): "extract it: unzip {}",
-    (".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst"): "extract it: tar -xf {}",
-    (".bz2",): "decompress it: bunzip2 -k {}",
-    (".xz",): "decompress it: unxz -k {}",
-    (".parquet.gz", ".parquet.zst", ".bin.gz", ".bin.zst", ".lz4"): "decompress it first",
-    (".pdf",): "convert it: pdftotext {}",
-    (".docx", ".epub", ".ipynb", ".odt", ".rtf"): "convert it: pandoc {0} -t plain -o {0}.txt",
-    (".arrow",): "convert it with Dataset.to_parquet of the datasets library",
-    (".npy",): "write the tokens to a .bin file with numpy's tofile",
-}
+_UNSUPPORTED = re.compile(r"\.(pdf|rtf|ipynb|arrow|tgz|tar|(tar|parquet|bin)\.(gz|zst))$", re.IGNORECASE)
+"""Formats that the check of a file's first bytes could miss."""
 
 
 @dataclass(frozen=True)
@@ -201,60 +190,39 @@ class Content:
     compression: str = ""
 
 
-class File(Protocol):
-    """A seekable local or remote file."""
-
-    @property
-    def name(self) -> str:
-        """The path."""
-
-    @property
-    def size_bytes(self) -> int:
-        """The size before decompression."""
-
-    @property
-    def content(self) -> Content:
-        """The format; raises `ConfigError` if the file is unsupported or unreadable."""
-
-    def open(self) -> IO[bytes]:
-        """Open the file without decompressing it."""
-
-
 @dataclass(frozen=True)
-class LocalFile:
-    """A `File` on this machine."""
+class File:
+    """A seekable local or remote file. `size_bytes` and `open` refer to its bytes before decompression."""
 
-    path: Path
+    name: str
+    size_bytes: int
+    content: Content
+    open: Callable[[], IO[bytes]]
 
-    @property
-    def name(self) -> str:
-        """The path."""
-        return str(self.path)
+    def open_decompressed(self) -> IO[bytes]:
+        """Open the file's decompressed content."""
+        if not self.content.compression:
+            return self.open()
+        import pyarrow  # unlike zstandard, it detects truncated files; imported late because the CLI parses sources
 
-    @property
-    def size_bytes(self) -> int:
-        """The size before decompression."""
-        return self.path.stat().st_size
+        stream = pyarrow.CompressedInputStream(pyarrow.PythonFile(self.open(), mode="r"), self.content.compression)
+        return io.BufferedReader(stream, 1 << 18)
 
-    @cached_property
-    def content(self) -> Content:
-        """The format according to the extension (default: text), checked against the first bytes."""
-        for extensions, advice in _CONVERSIONS.items():
-            if self.name.lower().endswith(extensions):
-                raise ConfigError(
-                    f"data '{self.name}' has an unsupported format; {advice.format(shlex.quote(self.name))}"
-                )
-        content = content_by_name(self.name) or Content(Format.TEXT, _COMPRESSIONS.get(self.path.suffix.lower(), ""))
-        try:
-            with _decompress(self.open(), content.compression) as raw:
-                _check_head(self.name, content.format, raw.read(HEAD_BYTES))
-        except OSError as error:
-            raise unreadable(self.name, error) from error
-        return content
+    def head(self) -> bytes:
+        """Return the first `HEAD_BYTES` of the decompressed content."""
+        with self.open_decompressed() as raw:
+            return raw.read(HEAD_BYTES)
 
-    def open(self) -> IO[bytes]:
-        """Open the file without decompressing it."""
-        return self.path.open("rb")
+
+def local_file(path: Path) -> File:
+    """Detect a file's format from its extension (default: text); raises `ConfigError` if its content differs."""
+    content = content_by_name(path.name) or Content(Format.TEXT, _COMPRESSIONS.get(path.suffix.lower(), ""))
+    try:
+        file = File(str(path), path.stat().st_size, content, lambda: path.open("rb"))
+        _check_head(file.name, content.format, file.head())
+    except OSError as error:
+        raise unreadable(str(path), error) from error
+    return file
 
 
 def content_by_name(name: str) -> Content | None:
@@ -272,26 +240,12 @@ def _check_head(name: str, format: Format, head: bytes) -> None:
     # A few corrupt bytes are tolerated. In another encoding, most non-ASCII characters fail to decode.
     is_text = head.count(0) <= len(head) / 100 and 2 * text.count("\ufffd") <= len(re.findall("[^\0-\x7f]", text))
     if format is Format.TOKENS and (head.startswith(b"PK\x03\x04") or (head and is_text)):
-        raise ConfigError(f"data '{name}' does not hold raw tokens; write them with numpy's tofile, or name text .txt")
-    if format not in (Format.TOKENS, Format.PARQUET) and not is_text:
+        raise ConfigError(f"data '{name}' does not hold raw tokens; use numpy's tofile for tokens, or .txt for text")
+    if _UNSUPPORTED.search(name) or (format not in (Format.TOKENS, Format.PARQUET) and not is_text):
         raise ConfigError(
-            f"data '{name}' is not UTF-8 text; convert it (with iconv, if it has another encoding), or correct its "
-            f"extension: {', '.join([*_FORMATS, *_COMPRESSIONS])}"
+            f"data '{name}' is neither UTF-8 text nor in a supported format ({', '.join(_FORMATS)}); extract or "
+            "convert it first, for example with tar, iconv, pdftotext or pandoc"
         )
-
-
-def open_text(file: File) -> IO[bytes]:
-    """Open a file's decompressed content."""
-    compression = file.content.compression
-    return _decompress(file.open(), compression)
-
-
-def _decompress(raw: IO[bytes], compression: str) -> IO[bytes]:
-    if not compression:
-        return raw
-    import pyarrow  # unlike zstandard, it detects truncated files; imported late because the CLI parses sources
-
-    return io.BufferedReader(pyarrow.CompressedInputStream(pyarrow.PythonFile(raw, mode="r"), compression), 1 << 18)
 
 
 def unreadable(name: str, error: Exception) -> ConfigError:
@@ -306,9 +260,9 @@ def find_files(source: str) -> list[Path]:
     if source == BUILT_IN:
         return [Path(__file__).with_name("assets") / "moby-dick.txt.gz"]
     if (named := Source(source, source)).pin:
-        raise ConfigError(f"the run trains on {named.label}; give the path of a copy with --data")
+        raise ConfigError(f"the run trains on {named.label}; pass the path of a copy with --data")
     if named.dataset:
-        raise ConfigError(f"data '{source}' is on the hub, but this command needs local text; give a file or moby-dick")
+        raise ConfigError(f"data '{source}' is on the hub, but this command needs local text; use a file or moby-dick")
     path = Path(source).expanduser()
     if path.is_dir():
         return _list_folder(path)
@@ -320,7 +274,7 @@ def find_files(source: str) -> list[Path]:
     matches = glob.glob(str(path.relative_to(folder)), root_dir=folder, recursive=True)
     found = sorted(folder / each for each in matches if (folder / each).is_file())
     if not found:
-        raise ConfigError(f"there is no data at '{source}'; give a text file, a folder, a glob, or moby-dick")
+        raise ConfigError(f"there is no data at '{source}'; specify a text file, a folder, a glob, or moby-dick")
     return found
 
 

@@ -11,7 +11,7 @@ import json
 import math
 import re
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -171,11 +171,6 @@ def check_tokenizer_fits(config: dict[str, Any], vocabulary_size: int, sequence_
         )
 
 
-def padding_ids(model: Any, vocabulary_size: int) -> list[int]:
-    """Return the ids that have an embedding in the model but no token in a tokenizer of this size."""
-    return list(range(vocabulary_size, getattr(model.config.get_text_config(), "vocab_size", 0)))
-
-
 def _transformers() -> Any:
     """Import transformers lazily; the import takes seconds and is not thread-safe."""
     with _IMPORTING:
@@ -223,8 +218,6 @@ def _without_dropout(settings: PretrainedConfig) -> None:
 
 
 _PLAIN = ("model.safetensors", "model.safetensors.index.json")
-_PICKLED = re.compile(r"(pytorch_model|model|consolidated|adapter_model).*\.(bin|pt|pth|ckpt|pkl)")
-_POINTER = b"version https://git-lfs"
 _OLD_BUFFERS = re.compile(r"\.(masked_bias|inv_freq|position_ids)$")
 """Tensors that older versions of transformers saved, and newer ones compute."""
 
@@ -235,7 +228,7 @@ def initial_weights(config: dict[str, Any], seed: int, folder: Path | None = Non
 
 
 def weights_hash_of_folder(folder: Path, config: dict[str, Any]) -> str:
-    """Return the hash that a run's manifest has for the weights in a folder; raises `ConfigError`."""
+    """Compute the `init_hash` of the weights in a folder; raises `ConfigError`."""
     return weights_hash(read_weights(folder, config))
 
 
@@ -256,26 +249,29 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
                 use_safetensors=True,
                 local_files_only=True,
                 trust_remote_code=False,
-                ignore_mismatched_sizes=True,  # reported by _compare
+                ignore_mismatched_sizes=True,  # reported below
                 output_loading_info=True,
             )
         except (OSError, SafetensorError, *CONFIG_ERRORS) as error:
             why = " ".join(str(error).split())[:300]
-            raise ConfigError(f"the weights in '{folder}' cannot be read: {why}; fetch them again") from error
+            raise ConfigError(f"'{folder}' cannot be read: {why}; download it again, or run git lfs pull") from error
     model: nn.Module
     model, report = found
-    _compare(folder, report)
     expected = dict(build_on_meta(config).named_parameters())
-    if untied := dict(model.named_parameters()).keys() - expected.keys():
-        raise ConfigError(
-            f"{_first_of(untied)} in '{folder}' is not the tensor that config.json ties it to; set tie_word_embeddings "
-            "to false there"
-        )
+    problems = [
+        *(f"'{name}' is {tuple(found)} instead of {tuple(shape)}" for name, found, shape in report["mismatched_keys"]),
+        *(f"'{name}' is missing" for name in report["missing_keys"]),
+        *(f"'{name}' is unexpected" for name in report["unexpected_keys"] if not _OLD_BUFFERS.search(name)),
+        *(f"'{name}' contradicts tie_word_embeddings" for name, _ in model.named_parameters() if name not in expected),
+        *report.get("error_msgs", ()),
+    ]
+    if problems:
+        raise ConfigError(f"in '{folder}', {min(problems)}; use the config.json that belongs to these weights")
     for name, weight in expected.items():
         model.get_parameter(name).requires_grad_(weight.requires_grad)  # loading resets requires_grad
     tensors: list[Tensor] = [*model.parameters(), *model.buffers()]
     for tensor in tensors:
-        tensor.data = tensor.data.clone()  # files that are mapped may change, or go away
+        tensor.data = tensor.data.clone()  # memory-mapped files may be modified or deleted
     for name, value in trained_parameters(model).items():
         if not bool(torch.isfinite(value).all()):
             raise ConfigError(f"'{name}' in '{folder}' is not finite; use another checkpoint")
@@ -284,59 +280,25 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
 
 def check_folder(folder: Path, config: dict[str, Any]) -> None:
     """Refuse unsafe or unsupported weight files before loading any."""
-    if not folder.is_dir():
-        raise ConfigError(
-            f"there is no folder '{folder}'; specify one with config.json and model.safetensors, or omit --init when "
-            "resuming or joining a run"
-        )
     if not any((folder / name).is_file() for name in _PLAIN):
-        pickled = sorted(path.name for path in folder.iterdir() if _PICKLED.fullmatch(path.name))
-        if pickled:
-            raise ConfigError(
-                f"'{pickled[0]}' in '{folder}' is pickled, and reading it could run code; use a copy in safetensors "
-                "format, as written by save_pretrained"
-            )
-        raise ConfigError(f"'{folder}' holds neither {_PLAIN[0]} nor {_PLAIN[1]}; give a folder that holds one")
+        raise ConfigError(
+            f"there is no {_PLAIN[0]} in '{folder}'; use a folder written by save_pretrained in safetensors format "
+            "(pickled weights are never loaded, because they can run code)"
+        )
     _check_index(folder / _PLAIN[1])
-    for path in folder.glob("*.safetensors"):
-        with path.open("rb") as file:
-            if file.read(len(_POINTER)) == _POINTER:
-                raise ConfigError(f"'{path}' is a Git LFS pointer; download the file: git lfs pull")
     if "quantization_config" in config:
-        raise ConfigError(f"the weights in '{folder}' are quantized; give them in float32, bfloat16 or float16")
+        raise ConfigError(f"the weights in '{folder}' are quantized; convert them to float32, bfloat16 or float16")
 
 
 def _check_index(index: Path) -> None:
     """Refuse a shard index that refers to other file types or folders."""
-    if not index.is_file():
-        return
     try:
         named = set(json.loads(index.read_bytes())["weight_map"].values())
     except (OSError, ValueError, LookupError, AttributeError, TypeError):
-        return  # transformers reports the invalid index
+        return  # there is no index, or transformers reports that it is invalid
     for name in sorted(map(str, named)):
         if Path(name).name != name or not name.endswith(".safetensors"):
             raise ConfigError(f"'{index}' names '{name}', not a safetensors file in its folder; fix the index")
-
-
-def _compare(folder: Path, report: dict[str, Any]) -> None:
-    """Refuse missing, unexpected and mismatched tensors."""
-    for name, found, expected in sorted(map(tuple, report["mismatched_keys"]), key=str):
-        raise ConfigError(
-            f"'{name}' in '{folder}' is {tuple(found)} and should be {tuple(expected)}; give the config.json that "
-            "belongs to these weights"
-        )
-    unexpected = [name for name in report["unexpected_keys"] if not _OLD_BUFFERS.search(name)]
-    for names, verdict in ((report["missing_keys"], "is missing in"), (unexpected, "is unexpected in")):
-        if names:
-            raise ConfigError(f"{_first_of(names)} {verdict} '{folder}'; use the config.json of these weights")
-    if report.get("error_msgs"):
-        raise ConfigError(f"the weights in '{folder}' cannot be read: {report['error_msgs'][0]}")
-
-
-def _first_of(names: Collection[str]) -> str:
-    more = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
-    return f"'{min(names)}'{more}"
 
 
 @contextmanager

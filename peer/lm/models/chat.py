@@ -10,12 +10,12 @@ of conversations and of plain text can be mixed. `split_windows` turns it into t
 from __future__ import annotations
 
 import itertools
+import json
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import date
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
@@ -35,8 +35,7 @@ IGNORE_INDEX = -100
 PADDING = np.array([UNLABELED], np.uint32)
 
 _MAX_DROPPED = 1000
-_TEMPLATE_DATE = date(2024, 7, 26)
-"""Replaces today's date in templates, so that the same command gives the same run id on any day."""
+_TEMPLATE_DATE = "26 Jul 2024"  # replaces today's date in Llama's templates, so that the run id does not change daily
 
 Ids = NDArray[Any]
 Messages = Sequence[Mapping[str, str]]
@@ -66,8 +65,10 @@ class ChatFormat:
         end: Follows the last answer.
         end_of_turn: The prefix of ``after_answer`` and ``end`` that the model generates; ends with a special token.
         generation_prompt: Follows the user's message at inference.
-        strip: Roles whose messages are stripped of surrounding whitespace.
+        strip: Roles whose messages are stripped of surrounding whitespace. "last" stands for the leading newlines
+            of the last answer.
         rewrites_reasoning: Whether the template edits <think> blocks, which therefore cannot be represented.
+        pipeline: JSON object with the entries of tokenizer.json that the model's class in transformers replaces.
     """
 
     loss: Literal["assistant", "all"] = "assistant"
@@ -81,18 +82,20 @@ class ChatFormat:
     generation_prompt: _Separator
     strip: tuple[str, ...] = ()
     rewrites_reasoning: bool = False
+    pipeline: str = "{}"
 
     def render(self, messages: Messages) -> Conversation:
         """Render a conversation; raises `ValueError` with the reason if this format cannot represent it."""
         roles = [each["role"] for each in messages]
         contents = [each["content"].strip() if each["role"] in self.strip else each["content"] for each in messages]
+        contents[-1] = contents[-1].lstrip("\n") if "last" in self.strip else contents[-1]
         text, spans = self.start, []
         if roles[0] == "system":
             if self.system is None:
                 raise ValueError("the model's chat format has no system prompt")
             text, roles = contents.pop(0).join(self.system), roles[1:]
         if not roles or roles != ["user", "assistant"] * (len(roles) // 2):
-            raise ValueError("its messages must alternate between user and assistant, and end with the assistant")
+            raise ValueError("messages must alternate between user and assistant, and end with the assistant")
         if self.rewrites_reasoning and any("</think>" in each for each in contents[1::2]):
             raise ValueError("the model's chat template rewrites <think> blocks")
         for at in range(0, len(contents), 2):
@@ -111,12 +114,12 @@ class ChatFormat:
         return self.start + (message.strip() if "user" in self.strip else message) + self.generation_prompt
 
 
-def extract_format(folder: Path, encode: Callable[[str], Ids]) -> ChatFormat | None:
+def extract_format(path: Path, make_encoder: Callable[[ChatFormat], Callable[[str], Ids]]) -> ChatFormat | None:
     """Run the chat template of a model folder, and return a format whose ids match ``apply_chat_template``.
 
     Args:
-        folder: A model that the local user has chosen; never files from a peer.
-        encode: The run's tokenizer.
+        path: The tokenizer.json of a model that the local user has chosen; never files from a peer.
+        make_encoder: Returns the run's tokenizer for a format.
 
     Returns:
         None, with a warning, if the template fails or cannot be represented. Plain text can still be trained on.
@@ -124,15 +127,18 @@ def extract_format(folder: Path, encode: Callable[[str], Ids]) -> ChatFormat | N
     from transformers import AutoTokenizer
 
     try:
-        reference: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
-        apply = partial(reference.apply_chat_template, strftime_now=_TEMPLATE_DATE.strftime, return_dict=False)
-        found = _probe(partial(apply, tokenize=False), reference.get_added_vocab())
+        reference: Any = AutoTokenizer.from_pretrained(path.parent, local_files_only=True, trust_remote_code=False)
+        apply = partial(reference.apply_chat_template, date_string=_TEMPLATE_DATE, return_dict=False)
+        stored, used = json.loads(path.read_bytes()), json.loads(reference.backend_tokenizer.to_str())
+        pipeline = json.dumps({key: used[key] for key in ("normalizer", "pre_tokenizer") if used[key] != stored[key]})
+        found = replace(_probe(partial(apply, tokenize=False), reference.get_added_vocab()), pipeline=pipeline)
+        encode = make_encoder(found)
         for count, system in itertools.product((2, 4, 8), (False, bool(found.system))):
             messages = _sample(count, system, 'Is {} < 9?\n\n  "Café" & more.')
             if token_ids(encode(found.render(messages))).tolist() != apply(messages):
                 raise ValueError("a test conversation has different token ids")
     except Exception as error:  # noqa: BLE001  (a template can raise anything)
-        logger.warning(f"the chat template in '{folder}' is not supported ({error}); use this model with plain text")
+        logger.warning(f"the chat template of '{path}' is not supported ({error}); use this model with plain text")
         return None
     return found
 
@@ -152,14 +158,14 @@ def _probe(apply: Callable[..., str], special_tokens: Iterable[str]) -> ChatForm
     def separators(count: int, system: bool = False) -> list[str]:
         parts = re.split(r"@@(\d)@@", apply(_sample(count, system), add_generation_prompt=count == 1))
         if parts[1::2] != [str(index) for index in range(count + system)]:
-            raise ValueError("it drops or reorders messages")
+            raise ValueError("the template drops or reorders messages")
         return parts[::2]
 
     start, before_answer, after_answer, before_last_answer, end = separators(4)
     closing = _common_prefix(after_answer, end)
     ends = [closing.index(token) + len(token) for token in special_tokens if token.strip() and token in closing]
     if not ends:
-        raise ValueError("it has no end-of-turn token")
+        raise ValueError("the template has no end-of-turn token")
     found = ChatFormat(
         start=start,
         before_answer=before_answer,
@@ -172,8 +178,9 @@ def _probe(apply: Callable[..., str], special_tokens: Iterable[str]) -> ChatForm
     with suppress(Exception):  # templates without a system role raise
         before, after, *_ = separators(4, system=True)
         found = replace(found, system=(before, after))
-    padded, reasoning = _sample(4, bool(found.system), "\n @@{}@@ \n"), _sample(4, content="<think>a</think>{}")
-    strip = sorted({each["role"] for each in padded if each["content"] not in apply(padded)})
+    padded, reasoning = _sample(4, bool(found.system), "\n\n\n @@{}@@ \n"), _sample(4, content="<think>a</think>{}")
+    edited = [each for each in padded if each["content"] not in apply(padded)]
+    strip = sorted({"last" if each is padded[-1] else each["role"] for each in edited})
     return replace(found, strip=tuple(strip), rewrites_reasoning=found.render(reasoning) != apply(reasoning))
 
 

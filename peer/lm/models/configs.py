@@ -1,14 +1,11 @@
-"""Models by name, and by a transformers config.json. Loads neither torch nor transformers until a file is resolved."""
+"""Model configurations, from presets or config.json files. Presets need neither torch nor transformers."""
 
 from __future__ import annotations
 
-import difflib
 import json
 import os
-import re
 from collections.abc import Mapping
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 from peer.errors import ConfigError
@@ -39,7 +36,7 @@ INIT_KEY = "peerloom_init"
 
 
 def _gpt2(layers: int, width: int, heads: int, positions: int, vocabulary: int) -> dict[str, Any]:
-    # Everything that shapes the model is spelled out: the defaults of transformers may change, a run must not.
+    # All values are explicit, so that a changed default in transformers does not affect a run.
     return {
         "model_type": "gpt2",
         "n_layer": layers,
@@ -96,13 +93,11 @@ def preset_names() -> tuple[str, ...]:
     return tuple(_PRESETS)
 
 
-def tokenizer_for(model: str, config: Mapping[str, Any] = MappingProxyType({}), base: Path | None = None) -> str:
-    """Return a preset's tokenizer, or the tokenizer.json next to a config file.
+def tokenizer_for(model: str, config: Mapping[str, Any], base: Path | None = None) -> str:
+    """Return the tokenizer.json next to a config file.
 
     The fallback is "gpt2", or "bytes" if the model's vocabulary is too small for that.
     """
-    if model in _PRESETS:
-        return "bytes" if _PRESETS[model]["vocab_size"] < GPT2_TOKENS else "gpt2"
     path = (base or Path()) / ("" if _is_text(model) else model)
     beside = (path if os.path.isdir(path) else path.parent) / "tokenizer.json"
     if os.path.isfile(beside):
@@ -127,10 +122,13 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
         if os.path.exists(path / "config.json"):  # unlike Path, it accepts any string
             path = path / "config.json"
         if not os.path.isfile(path):
-            raise _unknown(model)
+            raise ConfigError(
+                f"unknown model '{model}'; use a preset ({', '.join(_PRESETS)}), a transformers config.json or a "
+                "folder that contains one, or --init hf:OWNER/NAME for a model on the Hugging Face Hub"
+            )
         where, config = str(path), _read(path)
     _check(config, where)
-    return {key: _without_kernels(value) for key, value in config.items() if not _is_foreign(key)}
+    return {key: value for key, value in _without_kernels(config).items() if key not in _NOT_ARCHITECTURE}
 
 
 def preset_text(config: Mapping[str, Any]) -> str:
@@ -153,50 +151,10 @@ def _is_text(model: str) -> bool:
     return model.lstrip().startswith("{")
 
 
-def _is_foreign(key: str) -> bool:
-    return key in _NOT_ARCHITECTURE or key.endswith(_KERNELS)
-
-
 def _without_kernels(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     return {key: _without_kernels(inner) for key, inner in value.items() if not key.endswith(_KERNELS)}
-
-
-_OTHER_NAMES = {"gpt2": BASELINE, "gpt2-medium": "gpt-350m", "gpt-2": BASELINE}
-
-
-def _unknown(model: str) -> ConfigError:
-    path = Path(model)
-    if os.path.isdir(path):
-        return ConfigError(f"there is no config.json in '{model}'; {_advice(path)}")
-    if named := _ON_HUB.fullmatch(model):
-        return ConfigError(f"there is no '{model}' here; to load it from the hub, use: --init hf:{named[1]}")
-    if "/" in model or model.endswith(".json"):
-        return ConfigError(
-            f"no model config at '{model}'; give the path of a transformers config.json, or a preset's name"
-        )
-    near = _OTHER_NAMES.get(model) or difflib.get_close_matches(model.lower(), _PRESETS, n=1, cutoff=0.0)[0]
-    return ConfigError(
-        f"unknown model '{model}'; did you mean '{near}'? The presets are {', '.join(_PRESETS)}, and the path of a "
-        "transformers config.json works too"
-    )
-
-
-_ON_HUB = re.compile(r"(?!.*\.json$)(?:hf:|https?:/+huggingface\.co/)?([\w-][\w.-]*/[\w.-]+)", re.ASCII)
-
-
-def _advice(folder: Path) -> str:
-    """Return advice for a folder without a config.json."""
-    if (folder / "run.toml").exists():
-        return f"it is a peer's home; export its model with: peer export OUT --home {folder}"
-    if (folder / "adapter_config.json").exists():
-        return "it holds an adapter, which has to be merged into its model first (merge_and_unload of peft)"
-    if next(folder.glob("*.gguf"), None):
-        return "GGUF files cannot be trained; use the model in transformers format"
-    if below := sorted(folder.glob("*/config.json")):
-        return f"there is one in '{below[-1].parent}'"
-    return "give a folder that transformers has written"
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -212,7 +170,7 @@ def _parsed(raw: str | bytes, where: str) -> dict[str, Any]:
     try:
         config = json.loads(raw)
     except (ValueError, RecursionError) as error:  # invalid JSON or UTF-8, or nested too deeply
-        raise ConfigError(f"model config '{where}' is not JSON ({error}); give a transformers config.json") from error
+        raise ConfigError(f"model config '{where}' is not JSON ({error}); use a transformers config.json") from error
     if not isinstance(config, dict):
         raise ConfigError(f"model config '{where}' is too large or not a JSON object; use a transformers config.json")
     try:
@@ -223,39 +181,20 @@ def _parsed(raw: str | bytes, where: str) -> dict[str, Any]:
 
 
 def _check(config: dict[str, Any], path: str) -> None:
-    from transformers import CONFIG_MAPPING
     from transformers.models.auto import modeling_auto as auto
 
-    kind = config.get("model_type")
     if _asks_for_code(config):
         raise ConfigError(f"model config '{path}' requires custom code (auto_map), which is never run; remove auto_map")
-    if not isinstance(kind, str) or kind not in CONFIG_MAPPING:
-        near = difflib.get_close_matches(str(kind), list(CONFIG_MAPPING), n=1) if kind else []
-        hint = (
-            f"; did you mean '{near[0]}'?" if near else "; transformers' own types are accepted, such as gpt2 or llama"
+    kind, causal = str(config.get("model_type")), auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    encoders = auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES.keys() - auto.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES.keys()
+    if kind not in causal or kind in _BIDIRECTIONAL or (kind in encoders and config.get("is_decoder") is not True):
+        raise ConfigError(
+            f"model config '{path}' is of type '{kind}', not a causal language model that transformers supports; "
+            "upgrade transformers, or use a type such as llama"
         )
-        raise ConfigError(f"model config '{path}' has the unknown model_type {json.dumps(kind)}{hint}")
-    causal = auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-    encoder = (
-        kind in auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES and kind not in auto.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES
-    )
-    if kind not in causal or kind in _BIDIRECTIONAL or (encoder and config.get("is_decoder") is not True):
-        raise ConfigError(f"model config '{path}' is of type '{kind}', not a causal language model; try gpt2 or llama")
-    classes = config.get("architectures") or []
-    if not (isinstance(classes, list) and all(isinstance(each, str) for each in classes)):
-        raise ConfigError(f"model config '{path}' has an invalid architectures list; remove it")
-    if classes and not set(classes) & set(_strings(causal.values())):
-        raise ConfigError(f"model config '{path}' is for {', '.join(classes)}, not a causal language model")
 
 
 def _asks_for_code(value: Any) -> bool:
     if isinstance(value, dict):
         return "auto_map" in value or any(_asks_for_code(inner) for inner in value.values())
     return False
-
-
-def _strings(values: Any) -> list[str]:
-    """Flatten class names, which transformers gives one by one or in tuples."""
-    if isinstance(values, str):
-        return [values]
-    return [name for inner in values for name in _strings(inner)]

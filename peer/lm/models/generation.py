@@ -1,55 +1,23 @@
-"""Streaming text generation, at low priority so that it can run concurrently with training."""
+"""Streaming text generation."""
 
 from __future__ import annotations
 
+import itertools
 import logging
-import threading
-from collections.abc import Callable, Generator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Generator, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from transformers import TextIteratorStreamer
+from transformers import TopPLogitsWarper
 
-from peer.lm.models.causal_lm import padding_ids, quiet_transformers
+from peer.lm.models.causal_lm import quiet_transformers
 from peer.lm.models.tokenizer import Tokenizer
-from peer.system.cpu import LOWEST_NICE_LEVEL, lower_priority
 
 INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
 """The decoding of an incomplete UTF-8 sequence."""
 
 logger = logging.getLogger(__name__)
-
-
-class PieceStreamer(TextIteratorStreamer):
-    """Iterates over the generated text, one token at a time and in whole characters.
-
-    The streamer in transformers buffers punctuation until the next space, and drops the space after the prompt.
-    """
-
-    def __init__(self, tokenizer: Tokenizer) -> None:
-        unused: Any = None  # a tokenizer of transformers' own
-        super().__init__(unused)
-        self._decode = tokenizer.decode
-
-    def put(self, value: Tensor) -> None:
-        """Take the prompt's token ids, (1, length), then one new id at a time, (1,)."""
-        self.token_cache += value.flatten().tolist()
-        text = self._decode(self.token_cache, skip_special=True).rstrip(INCOMPLETE)
-        piece = text[self.print_len :]
-        self.print_len += len(piece)
-        if piece and not self.next_tokens_are_prompt:
-            self.on_finalized_text(piece)
-        self.next_tokens_are_prompt = False
-
-    def end(self) -> None:
-        """Expect another prompt; iteration continues until `close`."""
-        self.token_cache, self.print_len, self.next_tokens_are_prompt = [], 0, True
-
-    def close(self) -> None:
-        """End the iteration."""
-        self.on_finalized_text("", stream_end=True)
 
 
 def generate_text(
@@ -62,7 +30,7 @@ def generate_text(
     top_p: float = 1.0,
     seed: int = 0,
 ) -> Generator[str, None, None]:
-    """Yield the completion of a prompt until the end-of-text token, or until the generator is closed.
+    """Yield the completion of a prompt until the end-of-text token, in pieces of whole characters.
 
     Args:
         model: A causal language model.
@@ -80,58 +48,35 @@ def generate_text(
         stop_ids += tokenizer.encode(tokenizer.chat.end_of_turn)[-1:].tolist()
     ids = tokenizer.encode(prompt).tolist() or [tokenizer.end_of_text]
     if len(ids) >= context:
-        logger.info(
-            f"the prompt has {len(ids):,} tokens, but the context is {context:,}; using the last {context // 2:,}"
-        )
-    sampling: dict[str, Any] = {"do_sample": False}
-    if temperature > 0:
-        sampling = {"do_sample": True, "temperature": temperature, "top_p": top_p, "top_k": 0}
-    sampling["suppress_tokens"] = padding_ids(model, tokenizer.vocabulary_size) or None
-    streamer, closed = PieceStreamer(tokenizer), threading.Event()
-    network: Any = model.eval()
-
-    def write(ids: list[int], left: int) -> None:
-        while left > 0 and not closed.is_set():
-            seen = ids if len(ids) < context else ids[-(context // 2) :]
-            inputs = torch.tensor([seen], device=next(model.parameters()).device)
-            ids = network.generate(
-                inputs,
-                attention_mask=torch.ones_like(inputs),
-                max_new_tokens=min(left, context - len(seen)),
-                eos_token_id=stop_ids,
-                pad_token_id=tokenizer.end_of_text,
-                streamer=streamer,
-                stopping_criteria=[lambda *_, **__: closed.is_set()],
-                **sampling,
-            )[0].tolist()
-            left -= len(ids) - len(seen)
-            if ids[-1] in stop_ids:
-                break
-
-    def work() -> None:
-        try:
-            with quiet_transformers(), torch.random.fork_rng(devices=[]):
-                torch.default_generator.manual_seed(seed)
-                write(ids, tokens)
-        finally:
-            streamer.close()
-
-    return _pieces(streamer, work, closed)
+        logger.info(f"the prompt exceeds the context length of {context:,} tokens; using its last {context // 2:,}")
+        ids = ids[-(context // 2) :]
+    generator = torch.Generator().manual_seed(seed)
+    nucleus: Any = TopPLogitsWarper(top_p)
+    shown = len(tokenizer.decode(ids, skip_special=True).rstrip(INCOMPLETE))
+    for padded in itertools.islice(_next_logits(model, ids, context), tokens):
+        logits = padded[:, : tokenizer.vocabulary_size].cpu().double()
+        if temperature > 0:
+            token = int(nucleus(None, logits / temperature).softmax(-1).multinomial(1, generator=generator))
+        else:
+            token = int(logits.argmax())
+        if token in stop_ids:
+            return
+        ids.append(token)
+        if piece := tokenizer.decode(ids, skip_special=True).rstrip(INCOMPLETE)[shown:]:
+            shown += len(piece)
+            yield piece
 
 
-def _pieces(streamer: PieceStreamer, work: Callable[[], None], closed: threading.Event) -> Generator[str, None, None]:
-    """Run ``work`` in a thread and yield the streamer's text; set ``closed`` when the consumer stops."""
-    threads = torch.get_num_threads()
-    with ThreadPoolExecutor(1, "generating", _leave_cores_to_training, (threads,)) as executor:
-        working = executor.submit(work)
-        try:
-            yield from filter(None, streamer)
-            working.result()
-        finally:
-            closed.set()
-
-
-def _leave_cores_to_training(threads: int) -> None:
-    """Use half of the cores at the lowest priority, which takes about 6% of the CPU from training."""
-    torch.set_num_threads(max(1, threads // 2))
-    lower_priority(LOWEST_NICE_LEVEL)
+@torch.no_grad()
+def _next_logits(model: nn.Module, ids: list[int], context: int) -> Iterator[Tensor]:
+    """Yield the (1, vocabulary) logits of the token after ``ids``, to which the caller appends one id each time."""
+    start, cache, device = 0, dict[str, Any](), next(model.eval().parameters()).device
+    while True:
+        if len(ids) - start >= context:
+            start, cache = len(ids) - context // 2, {}
+        inputs = torch.tensor([ids[-1:] if cache else ids[start:]], device=device)
+        with quiet_transformers():
+            output = model(input_ids=inputs, use_cache=True, logits_to_keep=1, **cache)
+        # The name depends on the version of transformers.
+        cache = {name: value for name, value in output.items() if name in ("cache", "past_key_values")}
+        yield output.logits[:, -1]

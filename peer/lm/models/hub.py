@@ -50,7 +50,7 @@ def local_folder(folder: Path) -> Path:
 
     set_request_timeout()
     wanted = ["config.json", "*.safetensors", "*.safetensors.index.json", FILE, *COMPANIONS, *OLD_FILES]
-    logger.info("looking up %s on the Hugging Face hub; its files are downloaded once", name[1])
+    logger.info("looking up %s on the Hugging Face Hub; its files are downloaded once", name[1])
     try:
         # nothing pickled, no code, and no subfolders, which have the same model in other formats
         found = huggingface_hub.snapshot_download(
@@ -67,7 +67,7 @@ def local_folder(folder: Path) -> Path:
                 f"this machine cannot store model '{name[1]}' ({reason(error)}); set HF_HOME to a folder with space"
             ) from error
         raise Unreachable(
-            f"model '{name[1]}' cannot be downloaded from the hub: {reason(error)}; try again, or give a folder"
+            f"model '{name[1]}' cannot be downloaded from the hub: {reason(error)}; try again, or use a folder"
         ) from error
     return Path(found)
 

@@ -95,22 +95,21 @@ class Tokenizer:
         """Return a text's token ids, without adding special tokens. A `Conversation` yields ids with flags."""
         if isinstance(text, Conversation):
             return self._encode_conversation(text)
-        parts = [np.empty(0, self.dtype)]
-        pieces = _pieces(text)
-        while batch := list(itertools.islice(pieces, _PIECES)):
-            encodings = self._backend.encode_batch_fast(batch, add_special_tokens=False)
-            parts += [np.asarray(each.ids, self.dtype) for each in encodings]
-        return np.concatenate(parts)
+        return np.concatenate([np.empty(0, self.dtype), *self._encode_pieces(_pieces(text))])
 
-    def encode_several(self, texts: Sequence[str]) -> list[Ids]:
-        """Encode a batch of texts in parallel."""
-        if any(isinstance(text, Conversation) for text in texts):
+    def encode_documents(self, texts: Sequence[str]) -> list[Ids]:
+        """Encode documents in parallel, appending the end-of-text token unless they are conversations."""
+        if isinstance(texts[0], Conversation):
             return [self.encode(text) for text in texts]
-        cut = [list(_pieces(text)) for text in texts]
-        pieces = [piece for each in cut for piece in each]
-        encodings = iter(self._backend.encode_batch_fast(pieces, add_special_tokens=False))
-        empty = np.empty(0, self.dtype)
-        return [np.concatenate([empty, *(np.asarray(next(encodings).ids, self.dtype) for _ in each)]) for each in cut]
+        end = np.array([self.end_of_text], self.dtype)
+        pieces = [list(_pieces(text)) for text in texts]
+        encoded = self._encode_pieces(itertools.chain(*pieces))
+        return [np.concatenate([*itertools.islice(encoded, len(each)), end]) for each in pieces]
+
+    def _encode_pieces(self, pieces: Iterator[str]) -> Iterator[Ids]:
+        while batch := list(itertools.islice(pieces, _PIECES)):
+            for encoding in self._backend.encode_batch_fast(batch, add_special_tokens=False):
+                yield np.asarray(encoding.ids, self.dtype)
 
     def _encode_conversation(self, text: Conversation) -> Ids:
         (encoding,) = self._backend.encode_batch([text], add_special_tokens=False)  # unlike encode, releases the GIL
@@ -172,12 +171,13 @@ class Tokenizer:
             (folder / SETTINGS).write_bytes(_settings(self._end, bos_token=self._end))  # as GPT-2's
 
 
-def load_tokenizer(name: str, embeddings: int | None = None) -> Tokenizer:
+def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | None = None) -> Tokenizer:
     """Load a tokenizer; raises `ConfigError` if it is missing or invalid.
 
     Args:
         name: "bytes", "gpt2", or the path of a tokenizer.json or of its folder.
         embeddings: The model's vocabulary size. Special tokens beyond it, such as an added "[PAD]", are dropped.
+        chat: The run's chat format, for a tokenizer.json.
     """
     if name == "bytes":
         return Tokenizer(_byte_level(_bytes(), use_regex=False), END_OF_TEXT, name)
@@ -189,12 +189,12 @@ def load_tokenizer(name: str, embeddings: int | None = None) -> Tokenizer:
     path = path / FILE if os.path.isdir(path) else path
     if not os.path.isfile(path):  # unlike Path, it accepts any string
         if Path(name).name != FILE:
-            raise ConfigError(f"unknown tokenizer '{name}'; give bytes, gpt2, or the path of a tokenizer.json")
+            raise ConfigError(f"unknown tokenizer '{name}'; use bytes, gpt2, or the path of a tokenizer.json")
         raise ConfigError(
             f"there is no tokenizer at '{path}'; ask the run's organizer for its {FILE} and {SETTINGS}, and put them "
             "there"
         )
-    return _from_file(path, embeddings)
+    return _from_file(path, embeddings, chat)
 
 
 def fingerprints(folder: Path) -> set[str]:
@@ -243,19 +243,24 @@ def _read(path: Path) -> bytes:
         raise ConfigError(f"cannot read tokenizer '{path}': {error.strerror}") from error
 
 
-def _from_file(path: Path, embeddings: int | None) -> Tokenizer:
+def _from_file(path: Path, embeddings: int | None, chat: ChatFormat | None) -> Tokenizer:
     found = read_files(path)
     try:
-        backend = tokenizers.Tokenizer.from_buffer(_without_unused(found[FILE], embeddings))
+        settings = json.loads(found[FILE]) | json.loads(chat.pipeline if chat else "{}")
+        added = settings.get("added_tokens", [])
+        used = [token for token in added if not (embeddings and token["special"] and token["id"] >= embeddings)]
+        backend = tokenizers.Tokenizer.from_str(json.dumps(settings | {"added_tokens": used}))
     except Exception as error:  # tokenizers raises plain Exception
-        raise ConfigError(f"'{path}' is not a tokenizer ({error}); give a tokenizer.json") from error
+        raise ConfigError(f"'{path}' is not a tokenizer ({error}); use a tokenizer.json") from error
     backend.no_truncation()
     backend.no_padding()
     end = _declared_end(path.with_name(SETTINGS))
     known = [each for each in (end, *_ENDS) if each is not None and backend.token_to_id(each) is not None]
     if not known:
         raise ConfigError(f"tokenizer '{path}' has no end-of-text token; set eos_token in its tokenizer_config.json")
-    return Tokenizer(backend, known[0], files=_with_settings(found, known[0]))
+    loaded = Tokenizer(backend, known[0], files=_with_settings(found, known[0]))
+    loaded.chat = chat
+    return loaded
 
 
 def _with_settings(found: Mapping[str, bytes], end_of_text: str) -> dict[str, bytes]:
@@ -271,16 +276,6 @@ def _settings(end_of_text: str, **more: str) -> bytes:
         **more,
     }
     return f"{json.dumps(settings, indent=2)}\n".encode()
-
-
-def _without_unused(raw: bytes, embeddings: int | None) -> bytes:
-    """Return a tokenizer.json without the special tokens for which a model has no embeddings."""
-    if embeddings is None:
-        return raw
-    settings = json.loads(raw)
-    added = settings.get("added_tokens", [])
-    used = [token for token in added if token["id"] < embeddings or not token["special"]]
-    return raw if len(used) == len(added) else json.dumps(settings | {"added_tokens": used}).encode()
 
 
 def _declared_end(path: Path) -> str | None:

@@ -230,17 +230,16 @@ async function generate(event) {
   try {
     const response = await fetch("text", { method: "POST", body: box.value, signal: writing.signal });
     if (!response.ok) throw new Error(await response.text());
-    let rest = "";
+    const prompt = box.value;
+    let output = "";
     for (const reader = response.body.pipeThrough(new TextDecoderStream()).getReader(); ;) {
       const { value, done } = await reader.read();
       if (done) break;
-      const lines = (rest + value).split("\n");
-      rest = lines.pop();
-      for (const answer of lines.map((line) => JSON.parse(line))) {
-        if (answer.text) write(find("#writing"), "Generating.");
-        box.value += printable(answer.text ?? "");
-        problem = answer.error ?? "";
-      }
+      write(find("#writing"), "Generating.");
+      output += value;
+      // A completion repeats the prompt, whereas the answer of a chat model does not.
+      const repeats = output.startsWith(prompt) || prompt.startsWith(output);
+      box.value = prompt + printable(repeats ? output.slice(prompt.length) : `\n\n${output}`).trimEnd();
       box.scrollTop = box.scrollHeight;
     }
   } catch (error) {

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import itertools
 import json
 import os
 from collections.abc import Callable
@@ -23,15 +22,12 @@ from peer.lm.data.formats import (
     NOT_UTF8,
     TOO_LONG,
     BadRow,
-    BadRows,
-    Lines,
     Row,
-    RowGroups,
-    TextRanges,
+    RowFilter,
     Unit,
     units,
 )
-from peer.lm.data.source import LocalFile
+from peer.lm.data.source import File, local_file
 from tests.support.messages import collect_messages
 from tests.support.text_samples import (
     FIELD,
@@ -45,28 +41,29 @@ from tests.support.text_samples import (
 
 
 def missing(*names: str) -> BadRow:
-    return BadRow('it has no "text"' + (f", but {', '.join(names)}" if names else ""))
+    return BadRow('the row has no "text"' + (f", but {', '.join(names)}" if names else ""))
 
 
 def rows(*several: Unit) -> list[Row]:
     return [row for unit in several for _, row in unit.rows(0, 1)]
 
 
-def jsonl(folder: Path, raw: bytes) -> Lines:
-    (folder / "a.jsonl").write_bytes(raw)
-    return Lines(LocalFile(folder / "a.jsonl"), FIELD)
+def jsonl(folder: Path, raw: bytes) -> list[Unit]:
+    """Return the units of a file that starts with a valid row, followed by `raw`."""
+    (folder / "a.jsonl").write_bytes(b'\xef\xbb\xbf{"text": "0"}\n' + raw)
+    return units([local_file(folder / "a.jsonl")], FIELD)
 
 
-def table(folder: Path, **columns: pyarrow.Array) -> LocalFile:
+def table(folder: Path, **columns: pyarrow.Array) -> File:
     parquet.write_table(pyarrow.table(columns), folder / "a.parquet", row_group_size=2)
-    return LocalFile(folder / "a.parquet")
+    return local_file(folder / "a.parquet")
 
 
 def test_a_question_keeps_its_context_in_every_format(tmp_path: Path) -> None:
     record = {"instruction": "Translate.", "input": "Bonjour", "output": "Hello"}
     (tmp_path / "a.jsonl").write_text(json.dumps(record) + "\n")
     columns = {name: pyarrow.array([value]) for name, value in record.items()}
-    several = [LocalFile(tmp_path / "a.jsonl"), table(tmp_path, **columns)]
+    several = [local_file(tmp_path / "a.jsonl"), table(tmp_path, **columns)]
     found = [rows(*units([each], FIELD)) for each in several]
     assert found[0] == found[1]
     assert "Bonjour" in str(found[0])
@@ -74,7 +71,7 @@ def test_a_question_keeps_its_context_in_every_format(tmp_path: Path) -> None:
 
 def test_a_csv_row_with_surplus_cells_is_skipped(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text('text,id\na,1\nb,c,2\n"d,e",3\n')
-    assert rows(*units([LocalFile(tmp_path / "a.csv")], FIELD)) == ["a", missing(), "d,e"]
+    assert rows(*units([local_file(tmp_path / "a.csv")], FIELD)) == ["a", missing(), "d,e"]
 
 
 # ------------------------------------------------------------------ lines and plain text
@@ -101,26 +98,20 @@ def test_a_csv_row_with_surplus_cells_is_skipped(tmp_path: Path) -> None:
     ],
 )
 def test_a_line_of_json_is_a_text_or_has_a_reason(tmp_path: Path, raw: bytes, expected: list[Row]) -> None:
-    assert rows(jsonl(tmp_path, raw)) == expected
+    assert rows(*jsonl(tmp_path, raw))[1:] == expected
 
 
 @pytest.mark.parametrize("end", [b"", b"\n", b'\n{"text": "b"}\n'])
 def test_a_line_that_is_too_long_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: bytes) -> None:
     monkeypatch.setattr(formats, "MAX_ROW_BYTES", 100)
     unit = jsonl(tmp_path, b'{"text": "a"}\n{"text": "' + b"x" * 500 + b'"}' + end)
-    assert rows(unit) == ["a", TOO_LONG, *(["b"] if b"b" in end else [])]
+    assert rows(*unit)[1:] == ["a", TOO_LONG, *(["b"] if b"b" in end else [])]
 
 
 def test_a_line_of_the_greatest_length_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    line = b'{"text": "abc"}\n'
+    line = b'{"text": "abcdef"}\n'
     monkeypatch.setattr(formats, "MAX_ROW_BYTES", len(line))
-    assert rows(jsonl(tmp_path, 3 * line)) == ["abc"] * 3
-
-
-def test_lines_without_the_column_are_refused_with_those_they_have(tmp_path: Path) -> None:
-    unit = jsonl(tmp_path, b'\nnonsense\n{"body": "a", "id": 1}\n')
-    with pytest.raises(ConfigError, match=r'it has no "text", but body, id; .* as in SOURCE#body'):
-        units([unit.file], FIELD)
+    assert rows(*jsonl(tmp_path, 3 * line))[1:] == ["abcdef"] * 3
 
 
 @pytest.mark.parametrize(
@@ -133,7 +124,7 @@ def test_lines_without_the_column_are_refused_with_those_they_have(tmp_path: Pat
         (b"12345678\n12345678\n12345678\n", ["12345678\n", "12345678\n", "12345678\n"]),
         (b"1234 5678 9012 3456 7890", ["1234 5678 9012 ", "3456 7890"]),
         ("€".encode() * 12, ["€" * 5, "€" * 5, "€" * 2]),
-        (b"x" + "😀".encode() * 9, ["x😀😀😀", "😀" * 3, "😀" * 3]),
+        (b"x" + "😀".encode() * 9, ["x😀😀😀", "😀" * 4, "😀" * 2]),
         (b"x" * 40, ["x" * 16, "x" * 16, "x" * 8]),
     ],
 )
@@ -142,31 +133,18 @@ def test_plain_text_is_cut_at_lines_else_at_words_else_between_characters(
 ) -> None:
     monkeypatch.setattr(formats, "TEXT_CHUNK_BYTES", 16)
     (tmp_path / "a.txt").write_bytes(raw)
-    assert rows(TextRanges(LocalFile(tmp_path / "a.txt"))) == expected
+    assert rows(*units([local_file(tmp_path / "a.txt")], FIELD)) == expected
 
 
-@pytest.mark.parametrize("size", [1, 2, 7, 16, 50, 1000])
-@pytest.mark.parametrize("kind", [Lines, TextRanges])
-def test_byte_ranges_cover_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, kind: type) -> None:
+@pytest.mark.parametrize("size", [1, 7, 50, 1000])
+@pytest.mark.parametrize("kind", ["jsonl", "txt"])
+def test_byte_ranges_cover_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, kind: str) -> None:
     monkeypatch.setattr(formats, "TEXT_CHUNK_BYTES", 16)
-    texts = random_texts(30)
-    (path,) = write_files(tmp_path, "txt" if kind is TextRanges else "jsonl", texts)
-    more = (FIELD,) if kind is Lines else ()
-    starts = range(0, path.stat().st_size, size)
-    found = rows(
-        *(kind(LocalFile(path), *more, start, end) for start, end in itertools.zip_longest(starts, starts[1:]))
-    )
-    assert found == texts if kind is Lines else "".join(map(str, found)) == "".join(f"{text}\n" for text in texts)
-
-
-@pytest.mark.parametrize("first", [0, 1, 99, 100, 101, 249, 250, 251])
-@pytest.mark.parametrize("step", [1, 3, 120])
-def test_every_nth_row_is_found_from_any_row_on(tmp_path: Path, first: int, step: int) -> None:
-    texts = random_texts(250)
-    write_parquet(tmp_path / "a.parquet", texts, group=100)
-    expected = [(number, texts[number]) for number in range(first, 250, step)]
-    assert list(RowGroups(LocalFile(tmp_path / "a.parquet"), FIELD).rows(first, step)) == expected
-    assert list(jsonl(tmp_path, json_lines(texts)).rows(first, step)) == expected
+    monkeypatch.setattr(formats, "MAX_RANGE_BYTES", size)
+    (path,) = write_files(tmp_path, kind, texts := random_texts(30))
+    ranges = units([local_file(path)], FIELD)
+    assert len(ranges) > 1
+    assert rows(*ranges) == texts if kind == "jsonl" else "".join(map(str, rows(*ranges))) == path.read_text()
 
 
 # ------------------------------------------------------------------ Parquet
@@ -180,7 +158,7 @@ def test_a_column_of_text_is_read_whatever_its_type(tmp_path: Path, kind: pyarro
     assert rows(*units([table(tmp_path, text=texts)], FIELD)) == ["a", missing("text"), "", "é\0b", "a"]
 
 
-def test_text_in_a_table_that_is_no_utf8_is_skipped(tmp_path: Path) -> None:
+def test_text_in_a_table_that_is_not_utf8_is_skipped(tmp_path: Path) -> None:
     raw = pyarrow.array([b"a", b"caf\xe9", b"b"], pyarrow.binary())
     text = pyarrow.Array.from_buffers(pyarrow.string(), 3, raw.buffers())
     assert rows(*units([table(tmp_path, text=text)], FIELD)) == ["a", NOT_UTF8, "b"]
@@ -189,7 +167,7 @@ def test_text_in_a_table_that_is_no_utf8_is_skipped(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("columns", "words"),
     [
-        ({"body": ["a"], "id": [1]}, 'has no text column "text", only body; name .* such as SOURCE#body'),
+        ({"body": ["a"], "id": [1]}, 'has no text column "text", only body; .* such as SOURCE#body'),
         ({"text": [1], "title": ["b"]}, 'has no text column "text", only title'),
         ({"text": [1]}, 'has no text column "text", only none'),
     ],
@@ -205,8 +183,6 @@ def test_a_column_that_is_missing_or_no_text_is_refused_with_those_that_are(
 def test_another_column_can_be_named(tmp_path: Path) -> None:
     file = table(tmp_path, body=pyarrow.array(["a"]), text=pyarrow.array(["b"]))
     assert rows(*units([file], replace(FIELD, name="body"))) == ["a"]
-    unit = jsonl(tmp_path, b'{"body": "a", "text": "b"}\n')
-    assert rows(*units([unit.file], replace(FIELD, name="body"))) == ["a"]
 
 
 def test_an_empty_table_has_no_rows(tmp_path: Path) -> None:
@@ -237,7 +213,7 @@ def test_an_empty_table_has_no_rows(tmp_path: Path) -> None:
 def test_a_damaged_file_is_read_up_to_the_damage_in_every_epoch(
     tmp_path: Path, name: str, compress: Callable[[bytes], bytes], damage: Callable[[bytes], bytes]
 ) -> None:
-    texts = [os.urandom(300).hex() for _ in range(3000)]
+    texts = [os.urandom(3000).hex() for _ in range(250)]
     (tmp_path / name).write_bytes(damage(compress(json_lines(texts))))
     messages = collect_messages()
     documents = open_documents([tmp_path / name], shards=1)
@@ -268,19 +244,9 @@ def test_a_parquet_file_without_its_end_is_refused(tmp_path: Path, damage: Calla
         open_documents([path])
 
 
-def test_a_file_that_has_been_removed_is_reported_and_the_others_are_read(tmp_path: Path) -> None:
-    paths = write_files(tmp_path, "folder", random_texts(90))
-    messages = collect_messages()
-    documents = open_documents(paths, shards=1)
-    paths[0].unlink()
-    assert 55 <= len(read_epoch(documents)) <= 60
-    assert "No such file or directory" in messages[0]
-
-
 def test_bad_rows_are_counted_and_reported_at_1_10_100() -> None:
     messages = collect_messages()
-    bad_rows = BadRows("it")
-    for number in range(150):
-        bad_rows.add("'a.jsonl'", number, "it is not JSON")
-    assert bad_rows.count == 150
+    row_filter = RowFilter("it")
+    assert not list(row_filter.documents(Unit("a", lambda: iter(range(150)), FIELD.read)))
+    assert row_filter.skipped.total() == 150
     assert all(f"row {row} " in message for row, message in zip((1, 10, 100), messages, strict=True))

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
-import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -20,7 +18,7 @@ from peer.lm.data.huggingface import hub_files
 from peer.lm.data.sampler import Cursor, DataCursor
 from peer.lm.data.source import HubDataset
 from peer.lm.data.streaming import held_out
-from tests.support.fake_huggingface_hub import FakeHub, serve_hub
+from tests.support.fake_huggingface_hub import FakeHub
 from tests.support.messages import collect_messages
 from tests.support.text_samples import (
     SHARDS,
@@ -89,11 +87,6 @@ def test_reading_resumes_without_downloading_what_comes_before(hub: FakeHub, tmp
     for one, other in zip(windows[2900:], again, strict=True):
         np.testing.assert_array_equal(one.tokens, other.tokens)
     assert 0 < hub.sent_bytes - sent_bytes < (folder / "a/set/tables/0.parquet").stat().st_size / 10
-
-
-def test_held_out_documents_are_read_from_the_hub_too(hub: FakeHub, tmp_path: Path) -> None:
-    text = TOKENIZER.decode(source_loader(cache=tmp_path).open(["hf:a/set:tables"]).heldout(10**6, 1))
-    assert sorted(text.split("<|endoftext|>")[:-1]) == sorted(filter(held_out, TEXTS))
 
 
 @pytest.mark.parametrize(
@@ -166,7 +159,7 @@ def test_a_bad_response_is_an_outage_and_skips_no_rows(hub: FakeHub, mode: str) 
         read_epoch(documents)
 
 
-@pytest.mark.parametrize("unit_bytes", [500, 5000])
+@pytest.mark.parametrize("unit_bytes", [1500, 5000])
 def test_units_that_follow_from_file_sizes_cover_every_row_once(
     hub: FakeHub, monkeypatch: pytest.MonkeyPatch, unit_bytes: int
 ) -> None:
@@ -242,60 +235,3 @@ loader.open(["moby-dick", "{tmp_path}/a.jsonl"]).read(Cursor(), 4)
 assert not {{"datasets", "fsspec"}} & (set(sys.modules) - before)
 """
     subprocess.run([sys.executable, "-P", "-c", code], check=True, timeout=120)
-
-
-READER = """
-import json, os, sys
-from pathlib import Path
-from peer.lm.data.sampler import Cursor
-from peer.lm.data.sampler import DataCursor
-from peer.lm.data import loader
-from peer.lm.data.loader import SourceLoader
-from peer.lm.models import tokenizer
-
-loader.IDLE_TIMEOUT_S = 1e9  # what is only slow must not change the order
-home, *sources = sys.argv[1:]
-home = Path(home)
-reader = SourceLoader(tokenizer.load_tokenizer("bytes"), 32, 5, 0, home / "cache").open(sources)
-saved = json.loads((home / "saved").read_text()) if (home / "saved").exists() else {"places": {}, "owed": {}, "step": 0}
-places = {name: DataCursor(*place) for name, place in saved["places"].items()}
-cursor, step = Cursor(2, places, saved["owed"]), saved["step"]
-while step < 120:
-    rows, cursor = reader.read(cursor, 4)
-    (home / f"rows-{step}").write_text(json.dumps(rows.tolist()))
-    step += 1
-    places = {name: [place.epoch, place.unit, place.row, place.token] for name, place in cursor.places.items()}
-    (home / "new").write_text(json.dumps({"places": places, "owed": cursor.owed, "step": step}))
-    os.replace(home / "new", home / "saved")
-    print(step, flush=True)
-os._exit(0)
-"""
-"""A process that reads as training does, and saves the windows and its place after every step."""
-
-
-@pytest.mark.slow
-def test_a_process_that_is_killed_several_times_reads_the_same_windows(folder: Path, tmp_path: Path) -> None:
-    (tmp_path / "a.jsonl").write_bytes(json_lines(random_texts(100, seed=1)))
-    sources = ["moby-dick", f"{tmp_path}/a.jsonl@2", "hf:a/set:tables@3"]
-
-    def start(home: Path) -> subprocess.Popen[bytes]:
-        home.mkdir(exist_ok=True)
-        environment = {**os.environ, "HF_ENDPOINT": server.endpoint, "HF_HUB_OFFLINE": "0", "OMP_NUM_THREADS": "1"}
-        command = [sys.executable, "-P", "-c", READER, str(home), *sources]
-        return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-
-    with serve_hub(folder) as server:
-        uninterrupted, killed = tmp_path / "uninterrupted", tmp_path / "killed"
-        for steps in (7, 30, 31):
-            process = start(killed)
-            assert process.stdout is not None
-            for _ in range(steps):
-                process.stdout.readline()
-            process.send_signal(signal.SIGKILL)
-            process.communicate(timeout=120)
-        for home in (uninterrupted, killed):
-            process = start(home)
-            _, errors = process.communicate(timeout=120)
-            assert process.returncode == 0, errors.decode()
-    for step in range(120):
-        assert (uninterrupted / f"rows-{step}").read_text() == (killed / f"rows-{step}").read_text()

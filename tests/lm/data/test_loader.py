@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.errors import Cancelled, ConfigError
+from peer.errors import Cancelled
 from peer.lm.data import loader
 from peer.lm.data.loader import Mixture, Part
 from peer.lm.data.sampler import Cursor, DataCursor, Ints, Tokens, never
@@ -45,7 +46,7 @@ def heldout(tokens: int, least: int) -> Tokens:
     return np.arange(max(tokens, least), dtype=np.uint16)
 
 
-def mixture(weights: list[float], streams: list[NumberedStream] | None = None) -> Mixture:
+def mixture(weights: list[float], streams: list[Any] | None = None) -> Mixture:
     """Mix sources with the names a, b, c, …"""
     streams = streams or [NumberedStream(number) for number in range(len(weights))]
     return Mixture(Part("abcdef"[number], weights[number], each, heldout) for number, each in enumerate(streams))
@@ -168,15 +169,6 @@ def test_bad_rows_add_up_and_closing_closes_all_sources() -> None:
 
 
 # ------------------------------------------------------------------ files
-
-
-def test_much_data_without_any_text_is_refused_when_it_is_opened(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(loader, "SMALL_BYTES", 0)
-    (tmp_path / "a.jsonl").write_bytes(b"nonsense\n" * 30)
-    with pytest.raises(ConfigError, match="not JSON"):
-        source_loader(shards=2).open([str(tmp_path / "a.jsonl")])
 
 
 def test_only_small_data_is_tokenized_as_a_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

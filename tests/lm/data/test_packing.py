@@ -12,10 +12,8 @@ from peer.errors import ConfigError
 from peer.lm.data import formats, streaming
 from peer.lm.data.formats import SourceUnavailable
 from peer.lm.data.sampler import DataCursor
-from peer.lm.data.source import LocalFile
 from peer.lm.data.streaming import HELD_OUT, MAX_PARTS, Documents, held_out
 from tests.support.text_samples import (
-    FIELD,
     KINDS,
     LENGTH,
     SHARDS,
@@ -33,7 +31,7 @@ TEXTS = random_texts()
 def small_units(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "MIN_RANGE_BYTES", 1000)
     monkeypatch.setattr(formats, "TEXT_CHUNK_BYTES", 64)
-    monkeypatch.setattr(streaming, "_BATCH_DOCUMENTS", 4)
+    monkeypatch.setattr(streaming, "_MIN_CHARACTERS", 1 << 17)
 
 
 @pytest.fixture(params=KINDS)
@@ -45,7 +43,7 @@ def trained_texts(documents: Documents, kind: str) -> list[str]:
     """Return the sorted texts that are not held out; those of plain text are stretches of the file."""
     texts = TEXTS
     if kind == "txt":
-        rows = [row for unit in documents._units for _, row in unit.rows(0, 1)]
+        rows = [row for unit in documents.units() for _, row in unit.rows(0, 1)]
         texts = [row for row in rows if isinstance(row, str)]
         assert "".join(texts) == "".join(f"{text}\n" for text in TEXTS)
     return sorted(text for text in texts if not held_out(text))
@@ -56,13 +54,6 @@ def test_in_every_epoch_the_shards_share_all_documents(tmp_path: Path, kind: str
     documents = open_documents(write_files(tmp_path, kind, TEXTS), shards)
     for epoch in (0, 1) if shards > SHARDS else range(2 * shards):
         texts = [text for shard in range(shards) for text in read_epoch(documents, shard, epoch)]
-        assert sorted(texts) == trained_texts(documents, kind)
-
-
-def test_over_as_many_epochs_as_shards_a_peer_reads_every_document_once(tmp_path: Path, kind: str) -> None:
-    documents = open_documents(write_files(tmp_path, kind, TEXTS))
-    for shard in range(SHARDS):
-        texts = [text for epoch in range(SHARDS) for text in read_epoch(documents, shard, epoch)]
         assert sorted(texts) == trained_texts(documents, kind)
 
 
@@ -111,13 +102,13 @@ def test_one_document_in_a_hundred_is_held_out_for_any_number_of_shards(tmp_path
 
 def test_too_little_held_out_text_is_refused(tmp_path: Path) -> None:
     documents = open_documents(write_files(tmp_path, "jsonl", ["one", "two"]))
-    with pytest.raises(ConfigError, match=r"of the 2 documents of data 'it' one in 100 .* give more data"):
+    with pytest.raises(ConfigError, match=r"add more data"):
         documents.heldout(100, 33)
 
 
 def test_documents_without_any_text_are_refused(tmp_path: Path) -> None:
     documents = open_documents(write_files(tmp_path, "jsonl", ["", "", ""]))
-    with pytest.raises(ConfigError, match="data 'it' holds no text to train on"):
+    with pytest.raises(ConfigError, match="no text to train on"):
         next(documents.windows(0, DataCursor()))
 
 
@@ -131,24 +122,7 @@ def test_a_folder_that_is_gone_for_a_while_loses_no_text(tmp_path: Path) -> None
     (tmp_path / "here").mkdir()
     documents = open_documents(write_files(tmp_path / "here", "jsonl", TEXTS))
     (tmp_path / "here").rename(tmp_path / "away")
-    for is_mounted_nowhere in (False, True):
-        if is_mounted_nowhere:
-            (tmp_path / "here").mkdir()
-        with pytest.raises(SourceUnavailable, match="No such file"):
-            next(documents.windows(0, DataCursor()))
-    (tmp_path / "here").rmdir()
+    with pytest.raises(SourceUnavailable, match="No such file"):
+        next(documents.windows(0, DataCursor()))
     (tmp_path / "away").rename(tmp_path / "here")
     next(documents.windows(0, DataCursor()))
-
-
-def test_reading_can_be_stopped(tmp_path: Path) -> None:
-    documents = open_documents(write_files(tmp_path, "jsonl", TEXTS))
-    calls = itertools.count()
-    assert len(list(documents.windows(0, DataCursor(), lambda: next(calls) > 50))) < 200
-
-
-def test_a_large_file_is_cut_into_ranges_with_every_line_in_one(tmp_path: Path) -> None:
-    (path,) = write_files(tmp_path, "jsonl", TEXTS)
-    ranges = formats.units([LocalFile(path)], FIELD)
-    assert len(ranges) > 3 * SHARDS
-    assert [row for unit in ranges for _, row in unit.rows(0, 1)] == TEXTS

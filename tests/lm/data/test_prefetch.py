@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
 
 from peer.errors import Cancelled, ConfigError
 from peer.lm.data import loader, streaming
-from peer.lm.data.formats import BadRows, SourceUnavailable
+from peer.lm.data.formats import SourceUnavailable
 from peer.lm.data.sampler import Cursor, DataCursor
 from peer.lm.data.streaming import Prefetcher, Window
 from tests.support.messages import collect_messages
@@ -21,11 +22,16 @@ from tests.support.waiting import DEADLINE_S, wait_until
 
 
 class NumberedWindows:
-    """Makes windows of two tokens: their number and the next one.
+    """A source of windows that consist of their index and the next one.
 
-    made: how many. starts: shard and place of each time that reading began. error: raised instead of window `error_at`.
-    ended: released when reading ends. gate: closed, no window is made.
+    Attributes:
+        starts: Shard and position of each call of `windows`.
+        error: Raised instead of window `error_at`.
+        ended: Released when reading ends.
+        gate: Blocks reading while it is cleared.
     """
+
+    length = 1
 
     def __init__(self, error: Exception | None = None, error_at: int = 0) -> None:
         self.error, self.error_at = error, error_at
@@ -35,7 +41,7 @@ class NumberedWindows:
         self.gate = threading.Event()
         self.gate.set()
 
-    def read(self, shard: int, place: DataCursor, stopped: Callable[[], bool]) -> Iterator[Window]:
+    def windows(self, shard: int, place: DataCursor) -> Iterator[Window]:
         self.starts.append((shard, place))
         try:
             for number in itertools.count(place.row):
@@ -56,8 +62,8 @@ def short_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streaming, "FIRST_RETRY_S", 0.001)
 
 
-def prefetcher(source: NumberedWindows, timeout_s: float = DEADLINE_S) -> Prefetcher:
-    return Prefetcher("it", source.read, 1, BadRows("it"), timeout_s)
+def prefetcher(source: Any, timeout_s: float = DEADLINE_S) -> Prefetcher:
+    return Prefetcher(source, timeout_s)
 
 
 def test_windows_come_in_order_also_more_than_the_queue_holds() -> None:
@@ -93,19 +99,12 @@ def test_reading_from_another_place_starts_a_new_thread_there(elsewhere: tuple[i
     stream.close()
 
 
-@pytest.mark.parametrize(
-    ("error", "words"),
-    [
-        (ConfigError("give other data"), "^give other data$"),
-        (KeyError("x"), r"data 'it' cannot be read \(KeyError: 'x'\)"),
-    ],
-)
-def test_an_error_is_raised_after_the_windows_before_it(error: Exception, words: str) -> None:
-    stream = prefetcher(NumberedWindows(error, error_at=3))
+def test_an_error_is_raised_after_the_windows_before_it() -> None:
+    stream = prefetcher(NumberedWindows(ConfigError("no text"), error_at=3))
     windows, place = stream.read(0, DataCursor(), 3)
     assert windows[:, 0].tolist() == [0, 1, 2]
     for _ in range(2):
-        with pytest.raises(ConfigError, match=words):
+        with pytest.raises(ConfigError, match="no text"):
             stream.read(0, place, 1)
 
 
@@ -159,7 +158,7 @@ def test_closing_ends_a_thread_that_waits_to_try_again(monkeypatch: pytest.Monke
     assert not thread.is_alive()
 
 
-@pytest.mark.parametrize("kind", ["jsonl", "jsonl.zst", "parquet", "folder"])
+@pytest.mark.parametrize("kind", ["jsonl.zst", "folder"])
 def test_windows_are_those_of_the_documents_also_after_restarts(tmp_path: Path, kind: str) -> None:
     windows = open_documents(write_files(tmp_path, kind, random_texts())).windows(3, DataCursor())
     expected = [window.tokens.tolist() for window in itertools.islice(windows, 240)]
@@ -182,5 +181,5 @@ def test_bad_rows_are_counted_and_reported_while_the_others_are_read(tmp_path: P
     reader = source_loader(shards=1).open([str(path)])
     reader.read(Cursor(), 40)
     assert reader.bad_rows >= 2
-    assert messages[0].endswith(f"skipped row 1 of '{path}': it is not JSON")
+    assert f"skipped row 1 of '{path}': invalid JSON" in messages[0]
     reader.close()

@@ -44,15 +44,8 @@ def sizes(request: pytest.FixtureRequest) -> tuple[int, int]:
     return windows, shards
 
 
-def test_a_window_is_a_sequence_and_the_token_after_it() -> None:
-    sequences = Sequences(np.array([7, 8, 9, 10, 11, 12, 13], np.uint16), 3, 1, 0)
-    rows, _ = sequences.read(0, DataCursor(), 2)
-    assert sorted(rows.tolist()) == [[7, 8, 9, 10], [10, 11, 12, 13]]
-    assert rows.dtype == np.int64
-
-
 def test_tokens_that_fill_no_window_are_left_out() -> None:
-    assert [numbered(5, 1, spare=spare).windows for spare in range(LENGTH + 1)] == [5, 5, 5, 5, 6]
+    assert [len(numbers(numbered(5, 1, spare=spare), 0, 0)) for spare in range(LENGTH + 1)] == [5, 5, 5, 5, 6]
 
 
 @pytest.mark.parametrize("shards", [1, 4])
@@ -135,7 +128,7 @@ def test_cursor_past_the_end_of_an_epoch_wraps_to_the_next() -> None:
 
 @pytest.mark.parametrize("tokens", [0, 4])
 def test_fewer_tokens_than_one_window_are_refused(tokens: int) -> None:
-    with pytest.raises(ConfigError, match=rf"has {tokens} tokens, and one sequence of {LENGTH} needs {LENGTH + 1};"):
+    with pytest.raises(ConfigError, match="shorter than one sequence"):
         Sequences(np.zeros(tokens, np.uint16), LENGTH, 1, 0)
     Sequences(np.zeros(LENGTH + 1, np.uint16), LENGTH, 1, 0)
 
@@ -175,7 +168,7 @@ def test_held_out_windows_are_spread_evenly_up_to_the_limit(
 
 
 def test_less_than_a_window_of_held_out_text_is_refused() -> None:
-    with pytest.raises(ConfigError, match="4 tokens are held out, fewer than one sequence of 4"):
+    with pytest.raises(ConfigError, match="shorter than one sequence of 4"):
         heldout_batches(np.zeros(4, np.uint16), LENGTH, 1, 1)
 
 

@@ -41,14 +41,14 @@ def test_a_dataset_of_the_hub_has_a_name_and_may_have_a_subset() -> None:
 @pytest.mark.parametrize(
     ("texts", "words"),
     [
-        ([""], "data is empty; give"),
-        (["a@0"], "data 'a@0' has the weight 0; give a number above 0"),
+        ([""], "data is empty; specify"),
+        (["a@0"], "data 'a@0' has the weight 0; expected a number above 0"),
         (["a@-1"], "has the weight -1;"),
         (["a@1.2.3"], r"has the weight 1\.2\.3;"),
         (["a@1e400"], "has the weight 1e400;"),
         (["hf:thing"], "is not a valid hub dataset; use hf:OWNER/NAME"),
         (["hf:a/b:"], "is not a valid hub dataset"),
-        (["a", "b", "a@2"], "data 'a' is named twice; name it once, with a weight: 'a@2'"),
+        (["a", "b", "a@2"], "data 'a' is listed twice; list it once, with a weight: 'a@2'"),
     ],
 )
 def test_invalid_source_is_refused(texts: list[str], words: str) -> None:

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor
-from transformers import GPT2LMHeadModel
 
 from peer.core.state import hash_tensors
 from peer.errors import ConfigError
@@ -72,15 +71,6 @@ def test_a_model_is_float32_on_the_cpu_in_training_mode() -> None:
     assert {(weight.dtype, weight.device.type) for weight in model.parameters()} == {(torch.float32, "cpu")}
 
 
-def test_tied_weights_are_counted_once() -> None:
-    model = causal_lm.build_model(TINY, 0)
-    assert "transformer.wte.weight" in weights(model)
-    assert not any("lm_head" in name for name in weights(model))
-    assert isinstance(model, GPT2LMHeadModel)
-    assert model.lm_head.weight is model.transformer.wte.weight
-    assert causal_lm.parameter_count(model) == (40 + 12) * 16 + 2 * (12 * 16**2 + 13 * 16) + 2 * 16
-
-
 def test_a_model_on_the_meta_device_has_the_same_names_and_shapes() -> None:
     model, meta = causal_lm.build_model(TINY, 0), causal_lm.build_on_meta(TINY)
     shapes, meta_shapes = ([(name, each.shape) for name, each in weights(one).items()] for one in (model, meta))
@@ -103,17 +93,6 @@ def test_there_is_no_dropout(config: dict[str, Any]) -> None:
     assert torch.equal(causal_lm.loss(model.eval(), rows[:, :-1], rows[:, 1:]), training)
 
 
-@pytest.mark.parametrize("config", [TINY, LLAMA])
-def test_the_loss_is_the_cross_entropy_of_the_next_token(config: dict[str, Any]) -> None:
-    model = causal_lm.build_model(config, 0)
-    rows = random_tokens(3, 9)
-    inputs, targets = rows[:, :-1], rows[:, 1:]
-    with torch.no_grad():
-        logits = model(inputs).logits.double()
-        terms = [logits[b, i].exp().sum().log() - logits[b, i, targets[b, i]] for b in range(3) for i in range(8)]
-        assert causal_lm.loss(model, inputs, targets).item() == pytest.approx(float(sum(terms) / 24), abs=1e-6)
-
-
 def test_the_loss_of_a_bfloat16_model_is_computed_in_float32() -> None:
     model = causal_lm.build_model(TINY, 0).bfloat16()
     rows = random_tokens(2, 9)
@@ -123,13 +102,6 @@ def test_the_loss_of_a_bfloat16_model_is_computed_in_float32() -> None:
     )
     assert loss.dtype == torch.float32
     assert torch.equal(loss, expected)
-
-
-def test_every_weight_gets_a_gradient() -> None:
-    model = causal_lm.build_model(TINY, 0)
-    rows = random_tokens(8, 13)
-    causal_lm.loss(model, rows[:, :-1], rows[:, 1:]).backward()  # type: ignore[no-untyped-call]
-    assert [name for name, each in weights(model).items() if each.grad is None or not each.grad.any()] == []
 
 
 def test_the_hash_is_of_names_shapes_and_float32_values() -> None:

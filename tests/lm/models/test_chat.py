@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -51,7 +52,8 @@ FAMILIES = {  # condensed from the published templates, with the labeled text of
     "qwen3": (
         template(
             f"'<|im_start|>' + m.role + '\n' + ('{THINK}' if loop.last and m.role == 'assistant' else '')"
-            " + m.content.split('</think>')[-1] + '<|im_end|>\n'",
+            " + m.content.split('</think>')[-1].lstrip('\n' if loop.last and m.role == 'assistant' else '')"
+            " + '<|im_end|>\n'",
             "'<|im_start|>assistant\n'",
         ),
         "{}<|im_end|>",
@@ -60,7 +62,7 @@ FAMILIES = {  # condensed from the published templates, with the labeled text of
         template(
             "'<|start_header_id|>' + m.role + '<|end_header_id|>\n\n' + m.content|trim + '<|eot_id|>'",
             "'<|start_header_id|>assistant<|end_header_id|>\n\n'",
-            "bos_token",
+            "bos_token + (date_string or strftime_now('%d %b %Y'))",
         ),
         "{}<|eot_id|>",
     ),
@@ -129,7 +131,7 @@ def test_ids_match_the_template_and_only_answers_are_labeled(
     folder = tmp_path if family in FAMILIES else hub.local_folder(Path("hf:HuggingFaceTB/SmolLM2-135M-Instruct"))
     run = chat_run(folder, source) if family in FAMILIES else Manifest.from_folder(folder)
     tokenizer = Manifest.parse(run.to_toml()).load_tokenizer()
-    apply = AutoTokenizer.from_pretrained(folder).apply_chat_template
+    apply = partial(AutoTokenizer.from_pretrained(folder).apply_chat_template, date_string="26 Jul 2024")
     contents = [" Say 4.\n", "4", "Ünd 😀?", "😀 {x}\n\n  y", "4", "Say 4."]
     for system in ("", "Be brief. ") if family != "gemma" else ("",):
         for count in (2, 4, 6):
@@ -138,7 +140,22 @@ def test_ids_match_the_template_and_only_answers_are_labeled(
             assert token_ids(tokens).tolist() == apply(messages, return_dict=False)
             *earlier, last = map(label.format, contents[1:count:2])
             assert labeled(tokenizer, tokens) == "".join(earlier) + THINK * (family == "qwen3") + last
+    padded = turns(*["\n a  4 \n"] * 4)
+    assert token_ids(tokenizer.encode(tokenizer.chat_text(padded))).tolist() == apply(padded, return_dict=False)
     assert run.chat and run.chat.prompt(" Hi") == apply(turns(" Hi"), tokenize=False, add_generation_prompt=True)
+
+
+def test_ids_follow_a_tokenizer_class_that_deviates_from_its_file(tmp_path: Path) -> None:
+    chat_run(tmp_path)
+    changes: Any = {
+        "tokenizer": {"normalizer": {"type": "NFD"}},
+        "tokenizer_config": {"tokenizer_class": "GPT2Tokenizer"},
+    }
+    for name, change in changes.items():
+        path = tmp_path / f"{name}.json"
+        path.write_text(json.dumps({**json.loads(path.read_text()), **change}))
+    tokenizer = Manifest.parse(Manifest.from_folder(tmp_path).to_toml()).load_tokenizer()
+    assert tokenizer.encode("é").tolist() == AutoTokenizer.from_pretrained(tmp_path).encode("é")
 
 
 def test_loss_on_all_tokens_is_a_different_run_with_its_own_cache(run: Manifest, tmp_path: Path) -> None:

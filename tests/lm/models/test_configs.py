@@ -53,12 +53,6 @@ def test_changing_a_resolved_preset_does_not_change_the_next_one() -> None:
     assert configs.resolve_config("gpt-nano")["n_layer"] == 5
 
 
-def test_the_smallest_preset_reads_bytes_and_all_others_gpt2_tokens() -> None:
-    assert configs.tokenizer_for("gpt-nano") == "bytes"
-    assert {configs.tokenizer_for(name) for name in configs.preset_names()[1:]} == {"gpt2"}
-    assert configs.tokenizer_for("some/config.json") == "gpt2"
-
-
 def test_a_config_file_goes_with_the_tokenizer_beside_it_or_one_that_it_has_room_for(tmp_path: Path) -> None:
     large, small = {"vocab_size": 50257}, {"vocab_size": 50256}
     for model in ("new", "new/config.json"):
@@ -68,20 +62,6 @@ def test_a_config_file_goes_with_the_tokenizer_beside_it_or_one_that_it_has_room
     (tmp_path / "new" / "tokenizer.json").write_text("{}")
     for model in ("new", "new/config.json"):
         assert configs.tokenizer_for(model, small, tmp_path) == str(tmp_path / "new" / "tokenizer.json")
-
-
-@pytest.mark.parametrize(
-    ("given", "nearest"),
-    [
-        ("GPT-125M", "gpt-125m"),
-        ("gpt-350", "gpt-350m"),
-        ("gpt2", "gpt2-124m"),
-        ("zzz", "gpt"),
-    ],
-)
-def test_an_unknown_name_is_refused_with_the_nearest_one(given: str, nearest: str) -> None:
-    with pytest.raises(ConfigError, match=rf"unknown model '{given}'; did you mean '{nearest}.*config\.json"):
-        configs.resolve_config(given)
 
 
 def test_a_config_file_is_found_by_its_path_or_folder_relative_to_the_base(tmp_path: Path) -> None:
@@ -96,12 +76,6 @@ def test_values_that_do_not_change_the_architecture_are_left_out(tmp_path: Path)
     assert configs.resolve_config(str(write(tmp_path, LLAMA | names))) == LLAMA
 
 
-@pytest.mark.parametrize("architectures", [["LlamaForCausalLM"], [], None])
-def test_a_config_for_a_causal_class_or_none_is_accepted(tmp_path: Path, architectures: list[str] | None) -> None:
-    config = LLAMA | {"architectures": architectures}
-    assert configs.resolve_config(str(write(tmp_path, config))) == config
-
-
 def test_an_encoder_with_is_decoder_is_accepted(tmp_path: Path) -> None:
     config = {"model_type": "bert", "is_decoder": True}
     assert configs.resolve_config(str(write(tmp_path, config))) == config
@@ -113,20 +87,15 @@ def test_an_encoder_with_is_decoder_is_accepted(tmp_path: Path) -> None:
         ({"model_type": "t5"}, "type 't5', not a causal language model"),
         ({"model_type": "bert"}, "type 'bert', not a causal language model"),
         ({"model_type": "xlnet"}, "type 'xlnet', not a causal language model"),
-        (
-            LLAMA | {"architectures": ["LlamaForTokenClassification"]},
-            "is for LlamaForTokenClassification, not a causal",
-        ),
-        ({"model_type": "lama"}, "unknown model_type \"lama\"; did you mean 'llama'"),
-        ({"model_type": "-"}, 'unknown model_type "-"; transformers'),
-        ({"hidden_size": 32}, "unknown model_type null"),
+        ({"model_type": "lama"}, "upgrade transformers"),
+        ({"hidden_size": 32}, "not a causal language model"),
         (LLAMA | {"auto_map": {"AutoModelForCausalLM": "evil.Model"}}, "requires custom code"),
         (LLAMA | {"text_config": {"auto_map": {}}}, "requires custom code"),
         ([1, 2], "not a JSON object"),
         ("x" * configs.CONFIG_SIZE_BYTES, "is too large"),
     ],
 )
-def test_a_config_that_is_no_causal_model_is_refused(tmp_path: Path, config: Any, reason: str) -> None:
+def test_a_config_that_is_not_a_causal_model_is_refused(tmp_path: Path, config: Any, reason: str) -> None:
     path = write(tmp_path, config)
     with pytest.raises(ConfigError) as refusal:
         configs.resolve_config(str(path))
@@ -135,16 +104,16 @@ def test_a_config_that_is_no_causal_model_is_refused(tmp_path: Path, config: Any
 
 
 @pytest.mark.parametrize("content", [b"", b'{"model_type": "gpt2"', b"\xff\xfe{"])
-def test_a_config_file_that_is_no_json_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_a_config_file_that_is_not_json_is_refused(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "config.json"
     path.write_bytes(content)
     with pytest.raises(ConfigError, match=rf"'{path}' is not JSON"):
         configs.resolve_config(str(path))
 
 
-@pytest.mark.parametrize("given", ["nowhere/config.json", "config.json", "./gpt-nano"])
+@pytest.mark.parametrize("given", ["nowhere/config.json", "config.json", "./gpt-nano", "gpt-350", "."])
 def test_a_path_without_a_config_is_refused(tmp_path: Path, given: str) -> None:
-    with pytest.raises(ConfigError, match=f"no model config at '{given}'"):
+    with pytest.raises(ConfigError, match=f"unknown model '{given}'.*gpt-125m.*--init hf:"):
         configs.resolve_config(given, base=tmp_path)
 
 

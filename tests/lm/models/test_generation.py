@@ -1,20 +1,20 @@
-"""peer/lm/models/generation.py writes what transformers generates, in pieces of whole characters."""
+"""`generate_text` yields the same text as transformers, in pieces of whole characters."""
 
 from __future__ import annotations
 
-import threading
 from typing import Any
 
 import pytest
 import torch
 
 from peer.lm.models import causal_lm, configs
-from peer.lm.models.generation import PieceStreamer, generate_text
+from peer.lm.models.generation import generate_text
 from peer.lm.models.tokenizer import load_tokenizer
+from tests.support.architectures import LLAMA
 
-NANO = configs.resolve_config("gpt-nano")
+NANO = configs.resolve_config("gpt-nano") | {"n_layer": 1, "n_embd": 32, "n_positions": 48}
 BYTES = load_tokenizer("bytes")
-CONTEXT = 128
+CONTEXT = 48
 TEXT = "Ein Café, 漢字 und 👩‍🚀 … fin."
 
 
@@ -35,35 +35,21 @@ def model_that_repeats(token: int) -> torch.nn.Module:
     return model  # type: ignore[no-any-return]
 
 
-def stream(name: str, prompt: str, ids: list[int]) -> list[str]:
-    tokenizer = load_tokenizer(name)
-    streamer = PieceStreamer(tokenizer)
-    streamer.put(torch.tensor([tokenizer.encode(prompt).tolist()]))
-    for each in ids:
-        streamer.put(torch.tensor([each]))
-    streamer.close()
-    return [piece for piece in streamer if piece]
+def test_characters_are_streamed_when_complete(model: Any) -> None:
+    script = iter(f"{TEXT}👩".encode())
+    with model.lm_head.register_forward_hook(lambda *_: torch.eye(257)[next(script)].view(1, 1, -1)):
+        assert list(generate_text(model, BYTES, "Hm: ", CONTEXT, len(TEXT.encode()) + 3, temperature=0)) == list(TEXT)
 
 
-def test_characters_are_streamed_when_complete() -> None:
-    assert stream("bytes", "Hm: ", list(TEXT.encode())) == list(TEXT)
-
-
-def test_each_token_of_gpt2_comes_at_once_unless_it_ends_within_a_character() -> None:
-    ids = load_tokenizer("gpt2").encode(TEXT).tolist()
-    pieces = stream("gpt2", "Hm:", ids)
-    assert "".join(pieces) == TEXT
-    assert pieces[-2:] == [" fin", "."]
-
-
-def test_a_character_without_its_last_byte_is_left_out() -> None:
-    assert stream("bytes", "", list("ok 👩".encode())[:-1]) == ["o", "k", " "]
-
-
-def test_greedy_text_is_what_transformers_generates_without_streaming(model: Any) -> None:
-    ids = torch.tensor([list(b"Once upon a time")])
-    expected = model.eval().generate(ids, max_new_tokens=20, do_sample=False)[0, ids.shape[1] :]
-    assert write(model, "Once upon a time", temperature=0) == BYTES.decode(expected.tolist()).rstrip("\ufffd") != ""
+@pytest.mark.parametrize("kind", ["gpt2", "llama", "bloom", "mamba"])
+def test_greedy_and_sampled_text_match_transformers(kind: str) -> None:
+    config = {"model_type": kind, "vocab_size": 128, "max_position_embeddings": CONTEXT, "initializer_range": 0.5}
+    model: Any = causal_lm.build_model(LLAMA | config, 0).eval()
+    for temperature in (0, 0.7):
+        torch.manual_seed(5)
+        sampling = {"do_sample": True, "temperature": temperature, "top_p": 0.8, "top_k": 0} if temperature else {}
+        expected = model.generate(torch.tensor([list(b"Once")]), max_new_tokens=10, eos_token_id=256, **sampling)
+        assert write(model, "Once", 10, temperature=temperature, top_p=0.8, seed=5) == BYTES.decode(expected[0, 4:])
 
 
 def test_the_seed_decides_the_text_and_the_global_generator_stays_as_it_was(model: torch.nn.Module) -> None:
@@ -85,10 +71,3 @@ def test_generation_continues_past_the_context_length() -> None:
 def test_long_prompt_is_truncated_from_the_left(model: torch.nn.Module) -> None:
     prompt = "Call me Ishmael. Some years ago, never mind how long precisely. " * 4
     assert write(model, prompt, seed=3) == write(model, prompt[-CONTEXT // 2 :], seed=3)
-
-
-def test_closing_the_generator_ends_its_thread(model: torch.nn.Module) -> None:
-    pieces = generate_text(model, BYTES, "Once", CONTEXT, tokens=10**9, temperature=0)
-    assert next(pieces)
-    pieces.close()
-    assert not any(thread.name.startswith("generating") for thread in threading.enumerate())

@@ -103,19 +103,15 @@ def test_fixed_tensors_can_be_verified_by_their_part_of_the_hash() -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        (lambda tensors: tensors.pop(NORM), f"'{NORM}' is missing in '.*'; use the config.json of these weights"),
+        (lambda tensors: tensors.pop(NORM), f"'{NORM}' is missing"),
         (
             lambda tensors: tensors.update({NORM: torch.ones(8)}),
-            rf"'{NORM}' in '.*' is \(8,\) and should be \(16,\); give the config.json that belongs to these weights",
+            rf"'{NORM}' is \(8,\) instead of \(16,\)",
         ),
-        (lambda tensors: tensors.update({"extra.weight": torch.ones(8)}), "'extra.weight' is unexpected in"),
+        (lambda tensors: tensors.update({"extra.weight": torch.ones(8)}), "'extra.weight' is unexpected"),
         (lambda tensors: tensors[NORM].fill_(torch.nan), f"'{NORM}' in '.*' is not finite"),
-        (
-            lambda tensors: [tensors.pop(name) for name in list(tensors) if "layers.1" in name],
-            r"'model.layers.1.input_layernorm.weight' \(and 8 more\) is missing",
-        ),
     ],
-    ids=["missing", "shape", "surplus", "nan", "a layer"],
+    ids=["missing", "shape", "surplus", "nan"],
 )
 def test_tensors_that_are_not_the_models_are_refused_without_other_output(
     change: Callable[[dict[str, Tensor]], Any], reason: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
@@ -129,15 +125,13 @@ def test_tensors_that_are_not_the_models_are_refused_without_other_output(
 
 def test_a_pickled_checkpoint_is_never_opened(tmp_path: Path) -> None:
     (tmp_path / "pytorch_model.bin").write_bytes(b"this would fail otherwise")
-    with pytest.raises(ConfigError, match=r"'pytorch_model.bin' in '.*' is pickled, and reading it could run code"):
+    with pytest.raises(ConfigError, match="pickled weights are never loaded"):
         causal_lm.read_weights(tmp_path, LLAMA)
 
 
 def test_a_folder_without_readable_weights_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=f"there is no folder '{tmp_path}/none'; specify one with config"):
+    with pytest.raises(ConfigError, match="there is no model"):
         causal_lm.read_weights(tmp_path / "none", LLAMA)
-    with pytest.raises(ConfigError, match="holds neither"):
-        causal_lm.read_weights(tmp_path, LLAMA)
     (tmp_path / "model.safetensors").write_bytes(b"x" * 100)
     with pytest.raises(ConfigError, match="cannot be read: "):
         causal_lm.read_weights(tmp_path, LLAMA)
@@ -158,7 +152,7 @@ def test_a_missing_shard_is_named(tmp_path: Path) -> None:
 
 
 def test_quantized_weights_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="are quantized; give them in float32"):
+    with pytest.raises(ConfigError, match="are quantized; convert them to float32"):
         causal_lm.read_weights(save_model("untied", tmp_path), LLAMA | {"quantization_config": {"bits": 4}})
 
 

@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from benchmarks.step import PeakMemory, trace_pass
 from peer.lm.models import causal_lm
 from peer.lm.models.configs import resolve_config
 from peer.lm.models.loss import PLAIN_DECODERS, NextTokenLoss, fuse_rms_norms
-from peer.lm.placement import pass_bytes
 
 TOKENS = torch.randint(64, (3, 13), generator=torch.Generator().manual_seed(0))
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "num_attention_heads": 2, "head_dim": 8}
@@ -88,4 +88,5 @@ def test_compiled_attention_is_causal(small_chunks: None, monkeypatch: pytest.Mo
 @pytest.mark.slow
 @pytest.mark.parametrize("preset", ["gpt2-124m", "gpt-125m"])
 def test_a_pass_takes_less_memory_than_the_unchunked_logits_alone(preset: str) -> None:
-    assert 2e9 < pass_bytes(resolve_config(preset), 8, 1024, torch.bfloat16) < 4.5e9
+    trace_pass(resolve_config(preset), 8, 1024, torch.bfloat16, memory := PeakMemory())
+    assert 2e9 < memory.peak_bytes < 4.5e9

@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from transformers import AutoTokenizer
 
 from peer.errors import ConfigError
-from peer.lm.data.token_files import load_corpus
 from peer.lm.models import tokenizer
 from peer.lm.models.tokenizer import Tokenizer, last_gap
 
@@ -85,7 +84,7 @@ def test_half_a_character_decodes_to_the_replacement_character() -> None:
 def test_a_long_text_is_encoded_in_pieces_with_the_same_tokens(name: str, tmp_path: Path) -> None:
     load(name).save(tmp_path)
     whole = tokenizers.Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
-    text = load("bytes").decode(load_corpus(None, load("bytes"), None).train[:150_000])
+    text = " ".join(AWKWARD) * 2000
     np.testing.assert_array_equal(load(name).encode(text), whole.encode(text).ids)
 
 
@@ -114,14 +113,6 @@ def test_a_saved_tokenizer_loads_in_transformers_without_a_network(name: str, tm
     for text in AWKWARD:
         assert theirs(text).input_ids == load(name).encode(text).tolist()
         assert theirs.decode(theirs(text).input_ids) == text
-
-
-@pytest.mark.parametrize("inside", ["", "tokenizer.json"])
-def test_a_saved_tokenizer_is_loaded_from_its_folder_or_file(tmp_path: Path, inside: str) -> None:
-    load("gpt2").save(tmp_path)
-    again = tokenizer.load_tokenizer(str(tmp_path / inside))
-    assert again.end_of_text == 50256
-    assert [again.encode(text).tolist() for text in AWKWARD] == [load("gpt2").encode(text).tolist() for text in AWKWARD]
 
 
 def test_token_dtype_is_the_smallest_that_fits(tmp_path: Path) -> None:
@@ -165,7 +156,7 @@ def test_equal_tokenizers_have_the_same_fingerprint_and_others_another(tmp_path:
 
 @pytest.mark.parametrize("name", ["gpt3", "nowhere/words.json", ""])
 def test_an_unknown_tokenizer_is_refused(name: str) -> None:
-    with pytest.raises(ConfigError, match=rf"unknown tokenizer '{name}'; give bytes, gpt2, or the path"):
+    with pytest.raises(ConfigError, match=rf"unknown tokenizer '{name}'; use bytes, gpt2, or the path"):
         tokenizer.load_tokenizer(name)
 
 

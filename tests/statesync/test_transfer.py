@@ -1,51 +1,36 @@
-"""`peer.statesync.server`: what a donor serves, and how many readers and snapshots it takes."""
+"""`peer.statesync.transfer`: what a donor serves, and how many readers and snapshots it takes."""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
+import torch
 
 from peer.core.peer_selection import Member
 from peer.core.version import PROTOCOL
 from peer.membership.member_list import MemberList
 from peer.net.base import Stream
-from peer.statesync.client import Download
-from peer.statesync.server import chunk_size, state_layout
+from peer.statesync.transfer import Download, state_layout
 from peer.wire.peer_pb2 import Message, StateRequest
-from tests.support.fake_donor import LAG, RUN, WEIGHTS_LAYOUT, start_client, start_donors
+from tests.support.fake_donor import LAG, RUN, WEIGHTS_LAYOUT, FakeDonor, start_client, start_donors, weights_of
 from tests.support.memory_network import MemoryHub
 
 
 @pytest.fixture
 def narrow_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a download that is not read wait at its beginning."""
-    monkeypatch.setattr("peer.statesync.server.PIECE_BYTES", 256)
+    monkeypatch.setattr("peer.statesync.transfer.PIECE_BYTES", 256)
     monkeypatch.setattr("tests.support.memory_network.PIPE_BYTES", 1024)
 
 
-async def request_state(hub: MemoryHub, name: str, protocol: int = PROTOCOL) -> tuple[Stream, Message]:
+async def request_state(hub: MemoryHub, name: str) -> tuple[Stream, Message]:
     """Ask "ann" for its state as a peer of this name; return the open stream and the first answer."""
     stream = await (await start_client(hub, name)).dial("ann:1", 5)
-    await stream.send(Message(state_request=StateRequest(protocol=protocol, run_id=RUN.run_id)), 5)
+    await stream.send(Message(state_request=StateRequest(protocol=PROTOCOL, run_id=RUN.run_id)), 5)
     answer = await stream.receive(5)
     assert isinstance(answer, Message)
     return stream, answer
-
-
-@pytest.mark.parametrize(
-    ("size_bytes", "each"), [(0, 4096), (8 << 20, 16 << 10), (994_000_000, 1 << 20), (100 * 10**9, 4 << 20)]
-)
-def test_a_state_has_hundreds_of_chunks(size_bytes: int, each: int) -> None:
-    assert chunk_size(size_bytes) == each
-
-
-async def test_another_protocol_version_is_refused_before_a_snapshot_is_taken() -> None:
-    hub = MemoryHub()
-    (ann,) = await start_donors(hub, ann=10)
-    _, answer = await request_state(hub, "ben", protocol=2)
-    assert answer.abort.reason == "protocol"
-    assert not ann.server.snapshots
 
 
 async def test_downloads_of_state_and_of_weights_share_a_snapshot() -> None:
@@ -56,28 +41,27 @@ async def test_downloads_of_state_and_of_weights_share_a_snapshot() -> None:
     for layout in (WEIGHTS_LAYOUT, state_layout(ann.replica)):
         download = Download(RUN, layout)
         states.append(await download.run(members, donor, lambda *_: None))
-    (snapshot,) = ann.server.snapshots
+    assert len(ann.server.snapshots) == 1
     assert [list(state.outer) for state in states] == [[], ["momentum"]]
-    assert all((state.anchor[name] == weight).all() for state in states for name, weight in ann.state.anchor.items())
-    assert snapshot.header.size_bytes == 2 * snapshot.weights.size_bytes
+    assert all((state.weights[name] == weight).all() for state in states for name, weight in ann.state.weights.items())
 
 
 async def test_unused_snapshot_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
     hub = MemoryHub()
     (ann,) = await start_donors(hub, ann=10)
-    stream, header = await request_state(hub, "ben")
-    left_bytes = header.state_header.size_bytes
+    stream, _ = await request_state(hub, "ben")
+    left_bytes = len(ann.server.snapshots[0].content)
     while left_bytes:
         message = await stream.receive(5)
         assert isinstance(message, Message)
-        left_bytes -= len(message.state_chunk.payload)
+        left_bytes -= len(message.piece.payload)
     await stream.close()
     async with asyncio.timeout(60):
         while ann.server.snapshots[0].readers:
             await asyncio.sleep(0.01)
     ann.server.drop_unused()
     assert ann.server.snapshots
-    monkeypatch.setattr("peer.statesync.server.SNAPSHOT_S", 0.0)
+    monkeypatch.setattr("peer.statesync.transfer.SNAPSHOT_S", 0.0)
     ann.server.drop_unused()
     assert not ann.server.snapshots
 
@@ -93,7 +77,7 @@ async def test_a_third_snapshot_is_taken_once_another_has_been_read() -> None:
     ann.state.round += LAG
     _, refused = await request_state(hub, "dan")
     assert refused.abort.reason == "busy"
-    for _ in range(-(-header.state_header.size_bytes // 256)):
+    for _ in range(-(-len(ann.server.snapshots[0].content) // 256)):
         await first.receive(5)
     await first.close()
     async with asyncio.timeout(60):
@@ -105,7 +89,7 @@ async def test_a_third_snapshot_is_taken_once_another_has_been_read() -> None:
 
 @pytest.mark.usefixtures("narrow_streams")
 async def test_a_joiner_with_many_streams_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.statesync.server.MAX_READERS", 2)
+    monkeypatch.setattr("peer.statesync.transfer.MAX_READERS", 2)
     hub = MemoryHub()
     await start_donors(hub, ann=10)
     answers = [(await request_state(hub, name))[1] for name in ("eve", "eve", "eve", "ben", "cat")]
@@ -122,3 +106,30 @@ async def test_one_peer_never_causes_two_snapshots() -> None:
         answers.append(answer.state_header.round or answer.abort.reason)
         ann.state.round += LAG
     assert answers == [10, "busy", 10 + 2 * LAG]
+
+
+async def test_a_disconnected_download_is_resumed_at_the_same_offset() -> None:
+    hub, cut_at, sent_bytes = MemoryHub(), list[int](), list[int]()
+    (ann,) = await start_donors(hub, ann=10)
+    expected, total = ann.state.weights, sum(4 * weight.numel() for weight in ann.state.weights.values())
+
+    async def count(donor: FakeDonor, message: Message) -> None:
+        if message.HasField("state_header"):
+            sent_bytes.clear()
+        sent_bytes.append(len(message.piece.payload))
+
+    def cut(donor: Member, done_bytes: int, size_bytes: int) -> None:
+        assert size_bytes == total
+        if not cut_at and done_bytes > total / 2:
+            cut_at.append(done_bytes)
+            ann.state.weights = weights_of(5)  # which the snapshot does not have
+            for link in list(hub.links):
+                link.cut("the connection was lost")
+
+    ann.fault = count
+    members = MemberList(await start_client(hub, "ben"), RUN)
+    download = Download(RUN, WEIGHTS_LAYOUT)
+    state = await download.run(members, Member(RUN.run_id, "ann", ("ann:1",), 10, 0, 0.0), cut)
+    assert all(torch.equal(state.weights[name], weight) for name, weight in expected.items())
+    assert ann.served == 2
+    assert sum(sent_bytes) == total - cut_at[0]

@@ -1,0 +1,368 @@
+"""State transfer: a donor serves a snapshot of its state while it trains, and a joiner downloads it.
+
+A snapshot is one float32 buffer, copied under the weights lock: the weights, the outer momentum, and the small part of
+the inner optimizer's state. The model comes first, so a client that only needs weights reads a prefix of the snapshot.
+The anchor is not sent: in the middle of a round, it is the swarm's model minus a noisy local update, and much worse.
+
+TLS protects the bytes in transit. The joiner uses a state only after all of it has arrived and passed its checks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from math import inf, prod
+
+import torch
+from torch import Tensor
+
+from peer.core.state import State, describe_mismatch, hash_frozen, shapes_of
+from peer.core.version import PROTOCOL, check_protocol
+from peer.errors import ProtocolError, Refusal, Unreachable, refusal_from_peer
+from peer.membership.member_list import MemberList
+from peer.net.base import IncomingStream, Member, Stream, open_request, refuse
+from peer.replica.replica import Replica
+from peer.run import Run
+from peer.wire.peer_pb2 import Message, Piece, RunRequest, StateHeader, StateRequest, TensorEntry
+
+PIECE_BYTES = 16 * 1024
+"""Chunk size of a state transfer. Each chunk counts as progress, so slow connections do not time out."""
+
+IDLE_TIMEOUT_S = 20.0
+"""Send and receive timeout of one message."""
+
+SNAPSHOT_S = 120.0
+"""Maximum wait for a snapshot, and the time that an unused one is kept."""
+
+RECONNECT_S = 300.0
+"""Time that a snapshot is kept for a reader that lost its connection."""
+
+MAX_READERS, MAX_SNAPSHOTS = 8, 2
+"""Maximum number of concurrent downloads; further joiners are declined as busy."""
+
+CLEANUP_INTERVAL_S = 1.0
+
+MAX_TRIES, PAUSE_S = 3, 1.0
+"""Attempts without progress before a donor is abandoned, and the delay between them."""
+
+Progress = Callable[[Member, int, int], None]
+"""(donor, downloaded bytes, total bytes)"""
+
+FIRST_ROUND = 0.25
+"""Fraction of the first round during which the weights are still considered initial."""
+
+_STOPPING = Refusal("stopping", "this peer is leaving the swarm; try another peer")
+_BUSY = Refusal("busy", "this peer is at its download limit; try another peer or retry later")
+
+_WEIGHTS = ("weights/", "fixed/", "buffers/")
+
+
+def weights_layout(state: State) -> dict[str, tuple[int, ...]]:
+    """Return the first tensors of a snapshot, which make up the model, as name → shape; all are sent as float32."""
+    parts = {"weights": state.weights, "fixed": state.fixed, "buffers": state.buffers}
+    return {f"{part}/{name}": shape for part in parts for name, shape in shapes_of(parts[part]).items()}
+
+
+def state_layout(replica: Replica) -> dict[str, tuple[int, ...]]:
+    """Return all tensors of a snapshot in order. AdamW's moments are omitted: they are twice the model's size."""
+    momentum = {f"outer/momentum/{name}": shape for name, shape in shapes_of(replica.state.weights).items()}
+    inner = {f"inner/{slot}/{name}": shape for (slot, name), shape in replica.shared_slots.items()}
+    return weights_layout(replica.state) | momentum | inner
+
+
+def pack_state(replica: Replica) -> Tensor:
+    """Return the tensors of `state_layout` as one flat CPU tensor. The caller holds the weights lock."""
+    shared = replace(replica.state, inner=replica.inner_state)
+    layout = state_layout(replica)
+    values = torch.empty(sum(map(prod, layout.values())), dtype=torch.float32, device="cpu")
+    for name, view in _split(values, layout).items():
+        tensors, key = _locate_tensor(shared, name)
+        view.copy_(tensors[key].detach())
+    return values
+
+
+def unpack_state(values: Tensor, layout: dict[str, tuple[int, ...]]) -> State:
+    """Return a state whose tensors are views of the result of `pack_state`, and whose anchor is its weights."""
+    state = State({})
+    for name, view in _split(values, layout).items():
+        tensors, key = _locate_tensor(state, name)
+        tensors[key] = view
+    return replace(state, anchor=state.weights)
+
+
+def _split(values: Tensor, layout: dict[str, tuple[int, ...]]) -> dict[str, Tensor]:
+    parts = torch.split(values, [prod(shape) for shape in layout.values()])
+    return {name: part.view(layout[name]) for name, part in zip(layout, parts, strict=True)}
+
+
+def _locate_tensor(state: State, name: str) -> tuple[dict[str, Tensor], str]:
+    """Return the dictionary in a state to which a tensor of `state_layout` belongs, and its key there."""
+    part, _, rest = name.partition("/")
+    if name.startswith(_WEIGHTS):
+        return getattr(state, part), rest
+    slot, _, parameter = rest.partition("/")
+    return getattr(state, part).setdefault(slot, {}), parameter
+
+
+# ---------------------------------------------------------------- the donor
+
+
+def check_request(request: StateRequest | RunRequest, run_id: str) -> Refusal | None:
+    """Return a refusal if a request is for another protocol version or run."""
+    other_run = Refusal("run", f"this peer trains run {run_id}; contact a peer of your run")
+    return check_protocol(request.protocol) or (other_run if request.run_id != run_id else None)
+
+
+@dataclass(eq=False)
+class Snapshot:
+    """A copy of the state for downloads. Times are monotonic.
+
+    Attributes:
+        revision: `Replica.revision` at the time of the copy.
+        readers: One peer id per open stream.
+        disconnected_s: Peer id → time at which that reader was lost.
+    """
+
+    header: StateHeader
+    content: memoryview
+    last_read_s: float
+    revision: int
+    readers: list[str] = field(default_factory=list)
+    disconnected_s: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def in_use(self) -> bool:
+        """Whether the snapshot has readers, including disconnected ones that may resume."""
+        return bool(self.readers) or time.monotonic() - max(self.disconnected_s.values(), default=-inf) < RECONNECT_S
+
+    def reserve_for_reconnect(self, reader: str) -> None:
+        """Keep the snapshot for a reader that was disconnected; only the last `MAX_READERS` of them count."""
+        others = {other: at_s for other, at_s in self.disconnected_s.items() if other != reader}
+        self.disconnected_s = dict(islice(({reader: time.monotonic()} | others).items(), MAX_READERS))
+
+
+class StateServer:
+    """Serves this peer's state to joiners, which share at most `MAX_SNAPSHOTS` snapshots."""
+
+    def __init__(self, replica: Replica, members: MemberList) -> None:
+        self._run, self._replica, self._members = replica.run, replica, members
+        self.snapshots: list[Snapshot] = []
+        self._snapshot_lock = asyncio.Lock()
+        self._closed = False
+
+    async def serve(self, stream: IncomingStream, request: StateRequest) -> None:
+        """Send the header and the requested bytes; raises `Unreachable` if the joiner is lost."""
+        if refusal := check_request(request, self._run.run_id):
+            await refuse(stream, refusal)
+            return
+        async with self._snapshot_lock:
+            snapshot = await self._choose(request.snapshot_id, stream.peer_id)
+        if snapshot is None:
+            await refuse(stream, _BUSY)
+            return
+        try:
+            await self._send(stream, snapshot, request)
+            if not self._closed:
+                await stream.receive(IDLE_TIMEOUT_S)  # the end of the stream confirms that all has arrived
+        except BaseException:
+            snapshot.reserve_for_reconnect(stream.peer_id)
+            raise
+        finally:
+            snapshot.readers.remove(stream.peer_id)
+            snapshot.last_read_s = time.monotonic()
+
+    async def serve_summary(self, stream: Stream) -> None:
+        """Send the current summary of the state; raises `Unreachable` if the caller is lost."""
+        summary = self._replica.summary
+        if summary.round == 0 and self._replica.clock.fraction < FIRST_ROUND:
+            summary = replace(summary, weights="initial")
+        await stream.send(Message(summary=summary.to_wire()), IDLE_TIMEOUT_S)
+
+    async def run(self) -> None:
+        """Serve until cancelled, which ends the current downloads."""
+        self._closed = False
+        try:
+            while True:
+                await asyncio.sleep(CLEANUP_INTERVAL_S)
+                self.drop_unused()
+        finally:
+            self._closed = True
+            self.snapshots.clear()
+
+    def drop_unused(self) -> None:
+        """Free idle snapshots."""
+        if self._snapshot_lock.locked():  # one of them may be about to get a reader
+            return
+        now_s = time.monotonic()
+        self.snapshots = [each for each in self.snapshots if each.in_use or now_s - each.last_read_s < SNAPSHOT_S]
+
+    async def _send(self, stream: IncomingStream, snapshot: Snapshot, request: StateRequest) -> None:
+        """Send the requested part of a snapshot; ends early if this peer leaves, or the joiner loses its access."""
+        entries = [
+            each for each in snapshot.header.tensors if each.name.startswith(_WEIGHTS) or not request.weights_only
+        ]
+        message = Message(state_header=snapshot.header)
+        del message.state_header.tensors[len(entries) :]
+        await stream.send(message, IDLE_TIMEOUT_S)
+        begin = request.offset if request.snapshot_id == snapshot.header.snapshot_id else 0
+        content = snapshot.content[begin : sum(4 * prod(entry.shape) for entry in entries)]
+        for at in range(0, len(content), PIECE_BYTES):
+            if refusal := self._members.check_access(stream.peer_id) or (_STOPPING if self._closed else None):
+                await refuse(stream, refusal)
+                return
+            await stream.send(Message(piece=Piece(payload=bytes(content[at : at + PIECE_BYTES]))), IDLE_TIMEOUT_S)
+
+    async def _choose(self, wanted: str, reader: str) -> Snapshot | None:
+        """Return the snapshot for a reader; None if there are too many readers or snapshots.
+
+        A download that resumes the snapshot with the id `wanted` is always accepted, whereas a
+        new one frees the old snapshot. One peer never causes two snapshots.
+        """
+        for each in self.snapshots:
+            each.disconnected_s.pop(reader, None)
+        if known := next((each for each in self.snapshots if each.header.snapshot_id == wanted), None):
+            known.readers.append(reader)
+            return known
+        if len({other for each in self.snapshots for other in each.readers} - {reader}) >= MAX_READERS:
+            return None
+        newest = self.snapshots[-1] if self.snapshots else None
+        if newest is None or self._is_outdated(newest):
+            self.snapshots = [each for each in self.snapshots if each.in_use]  # before copying a new one
+            if len(self.snapshots) == MAX_SNAPSHOTS or any(reader in each.readers for each in self.snapshots):
+                return None
+            newest = await asyncio.to_thread(self._take_snapshot)
+            self.snapshots.append(newest)
+        newest.readers.append(reader)
+        return newest
+
+    def _is_outdated(self, snapshot: Snapshot) -> bool:
+        """Return whether a new download needs a newer snapshot; one in use may lag by some rounds, to save memory."""
+        lag = self._run.exchange.max_lag // 2 if snapshot.in_use else 0
+        return snapshot.revision != self._replica.revision or self._replica.clock.round - snapshot.header.round > lag
+
+    def _take_snapshot(self) -> Snapshot:
+        """Copy the state without the training thread, which may be busy with a long evaluation."""
+        with self._replica.lock.for_read():
+            values, layout = pack_state(self._replica), state_layout(self._replica)
+            state, revision = replace(self._replica.state), self._replica.revision
+        header = StateHeader(
+            snapshot_id=secrets.token_hex(16),
+            round=state.round,
+            generation=state.generation,
+            init_hash=state.init_hash,
+            tensors=[TensorEntry(name=name, shape=shape) for name, shape in layout.items()],
+            tokens=state.work,
+        )
+        return Snapshot(header, values.view(torch.uint8).numpy().data, time.monotonic(), revision)
+
+
+# ---------------------------------------------------------------- the joiner
+
+
+async def receive_pieces(stream: Stream, write: Callable[[bytes], object], max_bytes: int, piece_bytes: int) -> None:
+    """Pass pieces to `write` until the stream ends or `max_bytes` have arrived.
+
+    Raises:
+        ProtocolError: If the sender refuses or sends too much, or a piece other than the last is short. The latter
+            keeps it from trickling bytes forever.
+        Unreachable: If the connection is lost.
+    """
+    done_bytes = 0
+    while done_bytes < max_bytes and (message := await _receive(stream, IDLE_TIMEOUT_S)) is not None:
+        if not (payload := message.piece.payload) or done_bytes % piece_bytes:
+            raise ProtocolError("malformed", "the peer sent a short piece that was not the last one")
+        done_bytes += len(payload)
+        if done_bytes > max_bytes:
+            raise ProtocolError("oversized", f"the peer sent more than {max_bytes} bytes")
+        write(payload)
+
+
+async def _receive(stream: Stream, timeout_s: float) -> Message | None:
+    message = await stream.receive(timeout_s)
+    if message is not None and message.HasField("abort"):
+        refusal = refusal_from_peer(message.abort.reason, message.abort.detail)
+        raise ProtocolError(refusal.reason, refusal.detail)
+    return message
+
+
+class Download:
+    """Downloads a state into memory. An interrupted download resumes while its donor keeps the snapshot.
+
+    Args:
+        run: The run.
+        expected: Names and shapes of the tensors, from `state_layout` or `weights_layout`.
+
+    Attributes:
+        size_bytes: Size of the whole state.
+        donor: Peer id of the donor of an incomplete download; otherwise empty.
+        tokens: The work that the donor claims to have done itself.
+    """
+
+    def __init__(self, run: Run, expected: dict[str, tuple[int, ...]]) -> None:
+        self._run, self._expected = run, expected
+        self.size_bytes, self.tokens = sum(4 * prod(shape) for shape in expected.values()), 0
+        self.clear()
+
+    def clear(self) -> None:
+        """Discard an incomplete download."""
+        self.donor, self._header, self._content = "", StateHeader(), bytearray()
+
+    async def run(self, members: MemberList, donor: Member, progress: Progress) -> State:
+        """Download the remaining bytes, reconnecting if necessary; raises `Unreachable` or `ProtocolError`."""
+        tries, max_bytes, progress_s = 0, 0, time.monotonic()
+        while True:
+            try:
+                return await self._resume(members, donor, progress)
+            except Unreachable:
+                if len(self._content) > max_bytes:  # a restart does not count as progress
+                    tries, max_bytes, progress_s = 0, len(self._content), time.monotonic()
+                tries += 1
+                if tries == MAX_TRIES or time.monotonic() - progress_s >= IDLE_TIMEOUT_S:
+                    raise
+            await asyncio.sleep(PAUSE_S)
+
+    async def _resume(self, members: MemberList, donor: Member, progress: Progress) -> State:
+        def write(piece: bytes) -> None:
+            if len(piece) != min(PIECE_BYTES, self.size_bytes - len(self._content)):
+                raise ProtocolError("malformed", f"the donor sent a piece of {len(piece)} bytes")
+            self._content += piece
+            progress(donor, len(self._content), self.size_bytes)
+
+        weights_only = all(name.startswith(_WEIGHTS) for name in self._expected)
+        request = StateRequest(protocol=PROTOCOL, run_id=self._run.run_id, weights_only=weights_only)
+        if self.donor == donor.peer_id and self._header.generation == donor.summary.generation:
+            request.snapshot_id, request.offset = self._header.snapshot_id, len(self._content)
+        async with open_request(members.network, donor, Message(state_request=request), IDLE_TIMEOUT_S) as stream:
+            if (answer := await _receive(stream, SNAPSHOT_S)) is None:
+                raise Unreachable("the donor ended the stream early")
+            if not request.offset or answer.state_header.snapshot_id != request.snapshot_id:
+                self._check(answer.state_header)
+                self.donor, self._header, self._content = donor.peer_id, answer.state_header, bytearray()
+            await receive_pieces(stream, write, self.size_bytes - len(self._content), PIECE_BYTES)
+        if len(self._content) < self.size_bytes:
+            raise Unreachable("the donor ended the stream early")
+        header, content, self.tokens = self._header, self._content, self._header.tokens
+        self.clear()
+        return await asyncio.to_thread(self._unpack, header, torch.frombuffer(content, dtype=torch.float32))
+
+    def _check(self, header: StateHeader) -> None:
+        if self._run.init_hash not in ("", header.init_hash):
+            raise ProtocolError("init-hash", f"the donor started from weights {header.init_hash[:12]!a}, not the run's")
+        entries = {entry.name: tuple(entry.shape) for entry in header.tensors}
+        if mismatch := describe_mismatch(self._expected, entries):
+            raise ProtocolError("shapes", f"the donor's model has different shapes: {mismatch}")
+        if list(entries) != list(self._expected):
+            raise ProtocolError("malformed", "the donor's tensors are in a different order")
+
+    def _unpack(self, header: StateHeader, values: Tensor) -> State:
+        for name, tensor in _split(values, self._expected).items():
+            if (tensor.isnan() if name.startswith(("fixed/", "buffers/")) else ~tensor.isfinite()).any():
+                raise ProtocolError("non-finite", f"the donor's {name} is not finite")
+        state = unpack_state(values, self._expected)
+        if header.init_hash[64:] != hash_frozen(state):
+            raise ProtocolError("init-hash", "the donor's frozen parameters do not match the run")
+        return replace(state, round=header.round, init_hash=header.init_hash, generation=header.generation)
