@@ -1,7 +1,7 @@
-"""Settings of all tests: one torch thread a process, and how many examples hypothesis draws.
+"""Global test configuration: one torch thread per process, and the number of Hypothesis examples.
 
-Tests run beside each other's processes on few cores, where more threads only get in the way. No single example has a
-deadline: on a busy machine any of them may take a second.
+Tests run in parallel on few cores, where extra threads only add contention. Hypothesis deadlines are disabled because
+any example may take a second on a busy machine.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from tests.support.process_swarm import Processes, ProcessSwarm
 from tests.support.small_disk import small_disk as small_disk
 
 torch.set_num_threads(1)
-# of processes that tests start
+# for subprocesses started by tests
 os.environ["OMP_NUM_THREADS"] = "1"
-if "TWIN_LOG" not in os.environ:  # else they inherit the second device
+if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
     os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
 os.environ["HF_HUB_OFFLINE"] = "1"
 settings.register_profile("quick", deadline=None, max_examples=25)
@@ -33,7 +33,7 @@ settings.load_profile("quick")
 
 @pytest.fixture(autouse=True)
 def fresh_logger() -> Iterator[None]:
-    """Tests begin with the logger `peer` as it is before a command configures it."""
+    """Reset the `peer` logger to its unconfigured state for each test."""
     logger = logging.getLogger("peer")
     logger.handlers, logger.propagate = [], True
     logger.setLevel(logging.INFO)
@@ -53,19 +53,19 @@ LONGEST = (
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Start with the files that take longest; the others fill the gaps, so that all processes end at about once."""
+    """Run the slowest files first, so that all workers finish at about the same time."""
     items.sort(key=lambda item: not any(name in str(item.path) for name in LONGEST))
 
 
 @pytest.fixture
 def processes(tmp_path: Path) -> Iterator[Processes]:
-    """Background processes, none of which outlives the test."""
+    """Background processes that are killed at teardown."""
     with closing(Processes(tmp_path)) as processes:
         yield processes
 
 
 @pytest.fixture
 def swarm(tmp_path: Path) -> Iterator[ProcessSwarm]:
-    """Real daemons, none of which outlives the test."""
+    """Daemon processes that are killed at teardown."""
     with closing(ProcessSwarm(tmp_path)) as swarm:
         yield swarm

@@ -1,4 +1,4 @@
-"""One swarm in containers for all tests of a file, which are skipped where Docker cannot run."""
+"""A containerized swarm shared by the tests of a module, which are skipped if Docker is unavailable."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.compose.engine import engine, missing
 from tests.compose.swarm import Swarm, swarm
 
 
-@pytest.fixture(scope="module")  # not "session": the containers would train beside later tests
+@pytest.fixture(scope="module")  # not "session": the containers would keep training during later tests
 def containers() -> Iterator[Swarm]:
     why_not = missing() or image.missing()
     if why_not:

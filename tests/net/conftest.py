@@ -1,4 +1,4 @@
-"""DHT nodes that are closed when a test ends."""
+"""DHT nodes that are closed at teardown."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.net.discovery import StartNode
 
 @pytest.fixture
 async def start(tmp_path: Path) -> AsyncIterator[StartNode]:
-    """Start a node: start("name", bootstraps=[...]). The same name is the same home folder."""
+    """Start a node with `start("name", bootstraps=[...])`. Reusing a name reuses its home folder."""
     async with AsyncExitStack() as stack:
 
         async def start(name: str, port: int = 0, **options: Any) -> Dht:

@@ -33,12 +33,12 @@ ARCHITECTURES: dict[str, dict[str, Any]] = {
     "gpt_neox": COMMON,
     "mixtral": GROUPED | EXPERTS | {"num_local_experts": 4},
     "qwen3_moe": GROUPED | EXPERTS | {"num_experts": 4, "head_dim": 8, "decoder_sparse_step": 2},
-    # a persistent buffer, and experts in one of its two layers
+    # a persistent buffer, and experts in one of the two layers
     "deepseek_v3": COMMON
     | EXPERTS
     | {"n_routed_experts": 4, "first_k_dense_replace": 1, "n_group": 1, "topk_group": 1, "q_lora_rank": 8}
     | {"num_key_value_heads": 2, "kv_lora_rank": 8, "qk_rope_head_dim": 4, "qk_nope_head_dim": 4, "v_head_dim": 8},
-    # frozen positions
+    # frozen position embeddings
     "roformer": COMMON | {"is_decoder": True, "embedding_size": 16, "type_vocab_size": 2},
 }
-"""Model type → the rest of a config of some thousand parameters."""
+"""Maps each model type to the config values of a model with a few thousand parameters."""

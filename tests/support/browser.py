@@ -24,11 +24,11 @@ DESKTOP, PHONE = (1100, 800), (360, 740)
 
 @contextmanager
 def open_browser() -> Iterator[Chrome]:
-    """Start Chromium with an empty profile, and end it."""
+    """Start Chromium with an empty profile, and quit it on exit."""
     options = ChromeOptions()
     options.binary_location = shutil.which("chromium") or ""
     options.set_capability("goog:loggingPrefs", {"performance": "ALL"})
-    for flag in (*FLAGS, *(["--no-sandbox"] if os.geteuid() == 0 else [])):  # root can't start it otherwise
+    for flag in (*FLAGS, *(["--no-sandbox"] if os.geteuid() == 0 else [])):  # required when running as root
         options.add_argument(flag)
     browser = Chrome(options, Service(shutil.which("chromedriver")))
     try:
@@ -38,7 +38,7 @@ def open_browser() -> Iterator[Chrome]:
 
 
 def set_screen(browser: Chrome, size: tuple[int, int], dark: bool = False, scale: float = 1.0) -> None:
-    """Set the size of the screen in CSS pixels, how many real ones each has, and the colours that the person likes."""
+    """Set the viewport size in CSS pixels, the device pixel ratio, and the preferred color scheme."""
     screen = {"width": size[0], "height": size[1], "deviceScaleFactor": scale, "mobile": size == PHONE}
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
     scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
@@ -46,7 +46,7 @@ def set_screen(browser: Chrome, size: tuple[int, int], dark: bool = False, scale
 
 
 def requested_addresses(browser: Chrome) -> set[str]:
-    """Return the addresses that were asked for since the last call."""
+    """Return the URLs requested since the last call."""
     entries = browser.get_log("performance")  # type: ignore[no-untyped-call]
     messages = [json.loads(entry["message"])["message"] for entry in entries]
     return {each["params"]["request"]["url"] for each in messages if each["method"] == "Network.requestWillBeSent"}

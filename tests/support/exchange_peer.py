@@ -1,4 +1,4 @@
-"""A peer without a model: real exchanges of the deltas of two small tensors."""
+"""A peer without a model that runs real exchanges on two small tensors."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from tests.support.faulty_stream import FaultyNetwork
 from tests.support.manual_replica import ManualReplica
 
 SHAPES: dict[str, tuple[int, ...]] = {"w": (48, 32), "bias": (32,)}
-RUN = Run("test", rounds=1000, round_seconds=3600.0)  # so long that bandwidth never limits the exchanges
+RUN = Run("test", rounds=1000, round_seconds=3600.0)  # long enough that bandwidth never limits the exchanges
 DEADLINE_S = 100.0
 TICK_S = 0.05
 
 DIFFERENCE = 0.05
-"""Relative difference of two peers' weights; models of one run have the same initial weights."""
+"""Relative difference between two peers' weights; all models of a run share their initial weights."""
 
 
 class ExchangePeer:
-    """One peer that exchanges deltas. init_hash: hash of its initial weights."""
+    """A peer that exchanges deltas. `init_hash` is the hash of its initial weights."""
 
     def __init__(self, network: FaultyNetwork, folder: Path, run: Run = RUN, init_hash: str = "same") -> None:
         self.name, self.network = network.peer_id, network
@@ -57,7 +57,7 @@ class ExchangePeer:
             await self.averager.answer_inquiry(stream, message.inquiry)
 
     async def renew_records(self) -> None:
-        """Publish this peer's record and read the others', more often than a daemon does."""
+        """Publish this peer's record and read the other records, more often than a daemon does."""
         while True:
             await self.members.publish(self.state.round, 0)
             await self.members.refresh()
@@ -72,7 +72,7 @@ class ExchangePeer:
         return {name: weight.clone() for name, weight in self.state.weights.items()}
 
     def events(self, *kinds: str) -> list[Record]:
-        """Return the events of these kinds."""
+        """Return the events of the given kinds."""
         return [event for event in event_log.read(self._log) if event["event"] in kinds]
 
 
@@ -82,7 +82,7 @@ def _seeded(name: str) -> torch.Generator:
 
 @asynccontextmanager
 async def training(*peers: ExchangePeer, offering: Iterable[ExchangePeer] = ()) -> AsyncIterator[None]:
-    """Let peers train and know each other. offering: those that offer exchanges by themselves."""
+    """Start peers that train and know each other. Those in `offering` initiate exchanges automatically."""
     tasks = []
     for peer in peers:
         await peer.network.start(peer.serve)
@@ -102,7 +102,7 @@ async def training(*peers: ExchangePeer, offering: Iterable[ExchangePeer] = ()) 
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait until something is so."""
+    """Wait until a condition holds."""
     async with asyncio.timeout(DEADLINE_S):
         while not condition():
             await asyncio.sleep(TICK_S)

@@ -1,4 +1,4 @@
-"""Donors that serve a state without training, and the faults of their messages that tests need."""
+"""Donors that serve a state without training, and faults to inject into their messages."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def initial_weights(seed: int) -> Tensors:
 
 
 def weights_of(seed: int) -> Tensors:
-    """Return one peer's weights, as far from another one's as a peer's often are: a few hundredths of their size."""
+    """Return weights that differ from another peer's by a few percent of their norm, as is typical."""
     return {name: weight + 0.05 * initial_weights(1000 + seed)[name] for name, weight in initial_weights(0).items()}
 
 
@@ -46,7 +46,7 @@ WEIGHTS_LAYOUT = weights_layout(State(weights_of(0)))
 
 
 class FakeDonor:
-    """A peer that serves its state. served: number of downloads. fault: called before it sends a message."""
+    """A peer that serves its state. `served` counts downloads; `fault` is called before each message is sent."""
 
     def __init__(self, hub: MemoryHub, name: str, seed: int, round: int, run: Run = RUN) -> None:
         self.hub, self.name, self.run = hub, name, run
@@ -63,7 +63,7 @@ class FakeDonor:
         self.fault: Fault = no_fault
 
     def serve_run(self, run: Run) -> None:
-        """Serve the state as that of this run."""
+        """Serve the state under the given run."""
         self.replica.run = run
         self.server = StateServer(self.replica, self.members)
 
@@ -73,7 +73,7 @@ class FakeDonor:
         await self.publish(self.state.round)
 
     async def publish(self, round: int, age_s: float = 0.0, **claims: Any) -> None:
-        """Publish a record of this round, as if that had happened age_s ago."""
+        """Publish a record for the given round, backdated by `age_s`."""
         expires_s = time.time() + LIFE_S - age_s
         member = Member(self.run.run_id, self.name, self.network.addresses, round, 0, expires_s)
         await self.network.publish(member.with_summary(replace(self.replica.summary, round=round, **claims)))
@@ -103,7 +103,7 @@ class _FaultyStream(ForwardingStream):
 
 
 async def start_donors(hub: MemoryHub, run: Run = RUN, **rounds: int) -> list[FakeDonor]:
-    """Start donors with these names and rounds, and weights of their own."""
+    """Start donors with the given names and rounds, each with different weights."""
     donors = [FakeDonor(hub, name, seed, rounds[name], run) for seed, name in enumerate(rounds, start=1)]
     for donor in donors:
         await donor.start()
@@ -122,7 +122,7 @@ async def refuse_calls(stream: Stream) -> None:
 
 
 def is_state_of(state: State, donor: FakeDonor) -> bool:
-    """Return whether a downloaded state is the donor's, bit for bit."""
+    """Return whether a downloaded state is bitwise identical to the donor's."""
     theirs = donor.state
     return (
         state.round == theirs.round
@@ -136,15 +136,15 @@ def is_state_of(state: State, donor: FakeDonor) -> bool:
 # ---------------------------------------------------------------- faults
 
 Fault = Callable[[FakeDonor, Message], Awaitable[None]]
-"""Changes a message before it is sent, or never returns."""
+"""Modifies a message before it is sent, or blocks forever."""
 
 
 class EndOfStream(Exception):
-    """Raised by a fault to end the stream in order."""
+    """Raised by a fault to close the stream cleanly."""
 
 
 async def no_fault(donor: FakeDonor, message: Message) -> None:
-    """Let the message be sent as it is."""
+    """Pass the message through unchanged."""
 
 
 async def stall(donor: FakeDonor, message: Message) -> None:
@@ -154,7 +154,7 @@ async def stall(donor: FakeDonor, message: Message) -> None:
 
 
 def die_after(messages: int) -> Fault:
-    """Return a fault that kills the donor, as by kill -9, after so many messages."""
+    """Return a fault that kills the donor, like SIGKILL, after the given number of messages."""
     sent = itertools.count()
 
     async def fault(donor: FakeDonor, message: Message) -> None:

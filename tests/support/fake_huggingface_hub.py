@@ -1,6 +1,6 @@
-"""A stand-in for the Hugging Face hub: answers dataset listings and range requests from a folder.
+"""A fake Hugging Face Hub that serves dataset listings and range requests from a folder.
 
-FOLDER/OWNER/NAME/... are the files of the dataset OWNER/NAME.
+The files of the dataset OWNER/NAME are in FOLDER/OWNER/NAME/.
 """
 
 from __future__ import annotations
@@ -55,18 +55,18 @@ class FakeHub(ThreadingHTTPServer):
         return f"http://127.0.0.1:{self.server_port}"
 
     def set_mode(self, mode: str) -> None:
-        """Set the mode, also for requests that hang."""
+        """Set the mode, which also applies to hanging requests."""
         with self.mode_changed:
             self.mode = mode
             self.mode_changed.notify_all()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Print nothing when a client closes its connection."""
+        """Suppress the error output when a client disconnects."""
 
 
 @contextmanager
 def serve_hub(folder: Path) -> Iterator[FakeHub]:
-    """Serve a folder until the block ends."""
+    """Serve a folder for the duration of the context."""
     with FakeHub(folder) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True)
         thread.start()
@@ -80,7 +80,7 @@ def serve_hub(folder: Path) -> Iterator[FakeHub]:
 
 @pytest.fixture
 def fake_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeHub]:
-    """Serve the folder "hub" as the hub of this process and its children."""
+    """Serve the folder "hub" as the Hub for this process and its children."""
     from huggingface_hub import constants
 
     with serve_hub(tmp_path / "hub") as server:

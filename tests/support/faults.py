@@ -1,4 +1,4 @@
-"""A fault at one step of an exchange between two peers, while a third peer is there all the time."""
+"""Fault injection at one step of an exchange between two peers, with a third peer that stays available."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 from tests.support.memory_network import MemoryHub
 
 LOW_RANK = replace(RUN, exchange=replace(RUN.exchange, codec="rank4-int4"))
-"""Under this codec all three legs have frames."""
+"""A codec for which all three legs contain frames."""
 
 STEP_S = 0.05
 FROZEN_S = 3.0
-"""Longer than a peer waits for a silent partner in these tests."""
+"""Longer than the idle timeout used in these tests."""
 
 DEADLINE_S = 90.0
 ATTEMPTS = 3
-"""On a very busy machine an exchange over gRPC may fail before its step."""
+"""On a very busy machine, an exchange over gRPC may fail before it reaches the step."""
 
 PAIR = ("ann", "ben")
 
 
 @dataclass(frozen=True)
 class ProtocolStep:
-    """A phase of an exchange, and the event that is about to happen in it."""
+    """A phase of an exchange and the event that is about to occur in it."""
 
     phase: Phase
     event: Event
@@ -48,12 +48,12 @@ LOST_BEFORE = {
     ProtocolStep(Phase.IN_DOUBT, Event.DONE): Event.DONE,
     ProtocolStep(Phase.IN_DOUBT, Event.ABORT): Event.COMMIT_SENT,
 }
-"""The message that has to be lost first, so that the initiator asks for the outcome and gets this answer."""
+"""The message that must be dropped first, so that the initiator queries the outcome and receives this answer."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """What goes wrong. victim: "this" peer, which has reached the step, the "other" one, or "both"."""
+    """A fault. `victim` is "this" (the peer that reached the step), "other", or "both"."""
 
     kind: str
     victim: str = "both"
@@ -72,9 +72,9 @@ FAULTS = {
 
 
 class Scenario:
-    """Ann offers Ben an exchange, and a fault happens at one step of it. Cat is there all the time.
+    """Ann offers Ben an exchange, and a fault is injected at one of its steps. Cat stays available.
 
-    exchanges: one of each peer. survivors: those of the pair that were not killed. frozen: the one that was frozen.
+    `exchanges` has one entry per peer, `survivors` excludes killed peers, and `frozen` is the suspended peer.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class Scenario:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Start all peers, and return when the fault has happened."""
+        """Start all peers, and return once the fault has been injected."""
         for name, peer in self.peers.items():
             await peer.network.start(peer.serve)
             await peer.members.publish(0, 0)
@@ -106,7 +106,7 @@ class Scenario:
         raise AssertionError(f"{self._step} was never reached")
 
     async def _exchange(self) -> bool:
-        """Let Ann offer Ben an exchange; False if it ended before the step was reached."""
+        """Have Ann offer Ben an exchange; return False if it ended before reaching the step."""
         self._happened = self._prepared = False
         self._ack: Message | None = None
         self._endings = {name: len(self.peers[name].events("exchange", "skip")) for name in PAIR}
@@ -119,7 +119,7 @@ class Scenario:
         return True
 
     async def settle(self) -> None:
-        """Wait until the exchange has ended for the survivors; a frozen one goes on when its partner has given up."""
+        """Wait until the exchange ends for the survivors; a frozen peer resumes after its partner times out."""
         if self.frozen:
             await asyncio.sleep(FROZEN_S)
             while self.peers[_other(self.frozen)].averager._pending:
@@ -129,7 +129,7 @@ class Scenario:
             await asyncio.sleep(STEP_S)
 
     async def exchange_with_cat(self, *names: str) -> None:
-        """Let these peers offer exchanges until each has had one with Cat."""
+        """Have the given peers offer exchanges until each has completed one with Cat."""
         for name in names:
             self._run(name, self.peers[name].averager.run())
         while not all(self.peers[name].averager._stats.scores.last_exchange("cat") for name in names):
@@ -145,7 +145,7 @@ class Scenario:
         await asyncio.gather(*(peer.network.close() for peer in self.peers.values()))
 
     def has_delta(self, name: str) -> bool:
-        """Return whether a peer has the delta; checks that it has all of it or nothing, and has logged which."""
+        """Return whether a peer applied the delta, asserting that it did so atomically and logged the outcome."""
         peer, exchange, expected = self.peers[name], self.exchanges[name], self._weights[name]
         (ending,) = peer.events("exchange", "skip")[self._endings[name] :]
         applied: bool = ending["event"] == "exchange"
@@ -168,7 +168,7 @@ class Scenario:
     # ------------------------------------------------------------------ reaching the step
 
     async def _on_message(self, stream: FaultyStream, message: Message, sending: bool) -> Message | None:
-        """Inject the fault once the exchange is at the step; return the message that passes."""
+        """Inject the fault once the exchange reaches the step, and return the message to deliver."""
         open_exchanges = self.peers[stream.owner].averager._open
         exchange = next((each for each in open_exchanges if each.stream is stream or each.in_doubt), None)
         if self._happened or exchange is None or exchange.protocol is None:
@@ -189,8 +189,8 @@ class Scenario:
         return await self._inject(stream, message, sending) if self._step.event is Event.LOST else None
 
     def _prepare(self, name: str, phase: Phase, event: Event | None, sending: bool) -> bool:
-        """Bring about a step that exchanges do not reach by themselves; False if it is too early for that."""
-        if event is Event.ACK is self._step.event:  # it is valid as long as no newer one was received
+        """Force a step that exchanges do not normally reach; return False if it is too early."""
+        if event is Event.ACK is self._step.event:  # valid until a newer one is received
             return True
         if self._step in LOST_BEFORE:
             self._prepared = event is LOST_BEFORE[self._step]
@@ -212,7 +212,7 @@ class Scenario:
         return None
 
     def _break(self, name: str, sending: bool) -> bool:
-        """Let the fault happen to the peer at the step or to its partner; return whether the message still arrives."""
+        """Apply the fault to the peer at the step or to its partner; return whether the message is delivered."""
         victim = name if self._fault.victim == "this" else _other(name)
         network = self.peers[victim].network
         match self._fault.kind:
@@ -246,7 +246,7 @@ def _other(name: str) -> str:
 
 
 def _event(message: Message, sending: bool) -> Event | None:
-    """Return what a message means to the exchange on this side of the stream."""
+    """Return the protocol event that a message represents on this side of the stream."""
     body = message.WhichOneof("body") or ""
     if sending:
         return Event.COMMIT_SENT if body == "commit" else None
@@ -271,8 +271,8 @@ async def _run_scenario(scenario: Scenario, turn: asyncio.Lock) -> None:
 async def find_harm(
     folder: Path, steps: Iterable[ProtocolStep], faults: Iterable[Fault], network: type[FaultyNetwork]
 ) -> dict[str, str]:
-    """Let every fault happen at every step; return where a survivor was harmed, and how."""
-    turn = asyncio.Lock()  # scenarios reach their steps one after another, and go on from there together
+    """Inject every fault at every step, and return the cases in which a survivor failed, with the errors."""
+    turn = asyncio.Lock()  # scenarios reach their steps sequentially, then continue concurrently
     cases = {f"{fault} at {step}": (step, fault) for step in steps for fault in faults}
     scenarios = [Scenario(folder / name, step, fault, network) for name, (step, fault) in cases.items()]
     results = await asyncio.gather(*(_run_scenario(scenario, turn) for scenario in scenarios), return_exceptions=True)

@@ -1,4 +1,4 @@
-"""Streams whose messages pass a fault, and networks that have such streams, which can break or fall silent."""
+"""Streams with fault injection, and networks whose connections can be reset or drop messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.tcp_proxy import TcpProxy
 
 MessageFault = Callable[["FaultyStream", Message, bool], Awaitable[Message | None]]
-"""This side's stream, a message, and whether this side sends it → the message that passes; None for none."""
+"""Maps (stream, message, whether this side sends it) to the message to deliver, or None to drop it."""
 
 
 async def no_fault(stream: FaultyStream, message: Message, sending: bool) -> Message | None:
@@ -26,7 +26,7 @@ async def no_fault(stream: FaultyStream, message: Message, sending: bool) -> Mes
 
 
 def stuck(body: str, number: int = 0) -> MessageFault:
-    """Wait for ever at the message of this kind that has this number."""
+    """Block forever at the n-th message of the given kind."""
     numbers = count()
 
     async def wait(stream: FaultyStream, message: Message, sending: bool) -> Message:
@@ -38,10 +38,10 @@ def stuck(body: str, number: int = 0) -> MessageFault:
 
 
 class FaultyStream(ForwardingStream):
-    """One side of a stream. owner: the peer on this side.
+    """The end of a stream that belongs to the peer `owner`.
 
-    sent, received: the messages so far. muted: what this side sends is lost. deaf: it receives nothing any more.
-    postponed: messages that it receives before all others.
+    `sent` and `received` record the messages. `muted` drops outgoing messages and `deaf` drops incoming ones. Messages
+    in `postponed` are received before all others.
     """
 
     def __init__(self, stream: Stream, fault: MessageFault = no_fault, owner: str = "") -> None:
@@ -79,7 +79,7 @@ class FaultyStream(ForwardingStream):
 
 
 class FaultyNetwork(MemoryNetwork):
-    """A peer's network in memory. fault: of all streams from now on. freezer: holds the tasks that serve streams."""
+    """A peer's in-memory network. `fault` applies to all streams; `freezer` controls the tasks that serve them."""
 
     def __init__(self, hub: MemoryHub, peer_id: str, fault: MessageFault = no_fault) -> None:
         super().__init__(hub, peer_id)
@@ -98,14 +98,14 @@ class FaultyNetwork(MemoryNetwork):
             link.cut("the connection was reset")
 
     def silence(self, partner: FaultyNetwork) -> None:
-        """Lose what this peer sends to its partner on open connections."""
+        """Drop everything that this peer sends on open connections."""
         for stream in self._streams:
             stream.muted = True
         for stream in partner._streams:
             stream.deaf = True
 
     def vanish(self) -> None:
-        """Break all connections, and accept no more."""
+        """Break all connections and refuse new ones."""
         self._hub.kill(self.peer_id)
 
     def _faulty(self, stream: Stream) -> FaultyStream:
@@ -114,7 +114,7 @@ class FaultyNetwork(MemoryNetwork):
 
 
 class FaultyGrpcNetwork(FaultyNetwork):
-    """The same with streams over gRPC, through a TCP proxy in front of each peer; the hub only has the records."""
+    """A variant with gRPC streams through a TCP proxy in front of each peer; the hub only stores records."""
 
     def __init__(self, hub: MemoryHub, peer_id: str, fault: MessageFault = no_fault) -> None:
         super().__init__(hub, peer_id, fault)

@@ -1,4 +1,4 @@
-"""A stream that forwards everything to another one; `FaultyStream` adds faults."""
+"""A stream that delegates to another stream; `FaultyStream` adds faults."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Tasks of one peer that stop as after SIGSTOP, while the clock and other peers go on.
+"""Suspends one peer's tasks, like SIGSTOP, while the clock and the other peers keep running.
 
-What would have woken a task meanwhile, such as an answer or a deadline, reaches it once it goes on.
+Wake-ups that occur in the meantime, such as responses and timeouts, are delivered when the tasks resume.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ _CURRENT: ContextVar[Freezer | None] = ContextVar("freezer", default=None)
 
 
 class Freezer:
-    """Runs one peer's work, and all tasks that this work creates."""
+    """Runs one peer's coroutines and all tasks that they create."""
 
     def __init__(self) -> None:
         self._thawed = asyncio.Event()
         self._thawed.set()
 
     def freeze(self) -> None:
-        """Stop all work from now on."""
+        """Suspend all tasks."""
         self._thawed.clear()
 
     def thaw(self) -> None:
-        """Let the work go on."""
+        """Resume all tasks."""
         self._thawed.set()
 
     async def run(self, work: Awaitable[Any]) -> Any:
-        """Do a piece of this peer's work."""
+        """Run a coroutine as part of this peer."""
         _CURRENT.set(self)
         return await self._drive(work.__await__())
 
@@ -41,7 +41,7 @@ class Freezer:
             while not self._thawed.is_set():
                 try:
                     yield from self._thawed.wait().__await__()
-                except asyncio.CancelledError as cancelled:  # also by a deadline
+                except asyncio.CancelledError as cancelled:  # including by a timeout
                     error = cancelled
             try:
                 awaited = work.send(None) if error is None else work.throw(error)
@@ -50,14 +50,14 @@ class Freezer:
             error = None
             try:
                 yield awaited
-            except BaseException as raised:  # noqa: BLE001  whatever it is, it is meant for the work
+            except BaseException as raised:  # noqa: BLE001  every exception is forwarded to the coroutine
                 error = raised
 
 
 def create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-    """Create a task under the freezer of the task that creates it; for `loop.set_task_factory`."""
+    """Create a task that inherits the current task's freezer; for `loop.set_task_factory`."""
     freezer = _CURRENT.get()
     has_own = getattr(work, "cr_code", None) is Freezer.run.__code__  # it serves another peer's stream
     task = asyncio.Task(work if has_own or freezer is None else freezer.run(work), loop=loop, **options)
-    task.add_done_callback(lambda _: work.close())  # of a task that was cancelled before it began
+    task.add_done_callback(lambda _: work.close())  # the task was cancelled before it started
     return task

@@ -1,4 +1,4 @@
-"""A whole exchange in which one message is damaged, and the next one, which starts from its delta."""
+"""Fuzz target: an exchange with one corrupted message, followed by an exchange that starts from its result."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SPECS = ("none", "int8", "int4", "rank2", "rank2-int8", "rank2-int4")
 
 
 def model(seed: int) -> Tensors:
-    """Return a small model; two of them differ by a tenth."""
+    """Return a small model; any two differ by 10 %."""
     common, own = (torch.Generator().manual_seed(each) for each in (0, seed))
     return {n: torch.randn(s, generator=common) + 0.1 * torch.randn(s, generator=own) for n, s in SHAPES.items()}
 
@@ -31,7 +31,7 @@ def model(seed: int) -> Tensors:
 def hold(
     spec: str, warm_starts: WarmStarts, tamper: Callable[[Message], Message] = lambda message: message
 ) -> tuple[Initiator, Responder]:
-    """Run an exchange to its end, and raise errors of both sides. tamper: returns what arrives instead of a message."""
+    """Run an exchange to completion and raise either side's errors. `tamper` replaces each message in transit."""
     models, codec, sample = (model(1), model(2)), parse_codec(spec), WeightSample(SHAPES, b"")
     slices = tensor_slices(SHAPES, codec)
 
@@ -56,7 +56,7 @@ def hold(
 
 
 def exchange_twice(spec: str, number: int, seed: int) -> None:
-    """Run an exchange in which the message of this number is damaged; a side that has applied it can exchange again."""
+    """Run an exchange with the n-th message corrupted; a side that applied the delta must still be able to exchange."""
     numbers = count()
 
     def tamper(message: Message) -> Message:
@@ -64,7 +64,7 @@ def exchange_twice(spec: str, number: int, seed: int) -> None:
             return message
         if not message.HasField("frame"):
             return Message.FromString(damage(message.SerializeToString(), seed))
-        payload = message.frame.payload  # its length stays, or it would be refused at once
+        payload = message.frame.payload  # keep the length, or it would be refused immediately
         damaged = damage(payload, seed)[: len(payload)].ljust(len(payload), b"\x7f")
         return Message(frame=Frame(leg=message.frame.leg, payload=damaged))
 

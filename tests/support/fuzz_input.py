@@ -1,4 +1,4 @@
-"""Nearly valid input: bytes with defects, and messages in which some fields have other values."""
+"""Generators of nearly valid input: mutated bytes, and messages with mutated fields."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NASTY = (
     *(b"\x0b" * 200, b"\x1a\x00", b"[" * 200, b'{"a":' * 200, b"a." * 200, b"9" * 400, b"1e999", b"-1", b"NaN"),
     *(b'"', b"'''", b"\n", b"\\u0000", b"\xed\xa0\x80", "\N{FULLWIDTH DIGIT ONE}\N{RIGHT-TO-LEFT OVERRIDE}".encode()),
 )
-"""Endless varints, NaN and infinity in every width, unclosed groups and lists, and invalid text."""
+"""Unterminated varints, NaN and infinity in every width, unclosed groups and lists, and invalid text."""
 
 
 KINDS = ("cut", "drop", "flip", "repeat", "insert", "overwrite")
@@ -27,7 +27,7 @@ SEEDS = st.integers(0, 2**32 - 1)
 
 
 def damage(data: bytes, seed: int, pieces: Sequence[bytes] = NASTY) -> bytes:
-    """Return the data with up to four defects; none with seed 0."""
+    """Return the data with up to four mutations, or unchanged for seed 0."""
     draw = random.Random(seed)
     for _ in range(seed % 5):
         first = draw.randint(0, len(data))
@@ -52,7 +52,7 @@ def damage(data: bytes, seed: int, pieces: Sequence[bytes] = NASTY) -> bytes:
 
 
 def damaged(valid: Sequence[bytes]) -> st.SearchStrategy[bytes]:
-    """Draw one of some valid inputs, damaged, also by pieces of the others."""
+    """Draw one of the valid inputs and mutate it, possibly by splicing in parts of the others."""
     return st.builds(damage, st.sampled_from(valid), SEEDS, st.just((*NASTY, *valid)))
 
 
@@ -70,7 +70,7 @@ _DRAWN = {
 
 
 def worded(valid: Proto) -> st.SearchStrategy[Any]:
-    """Draw messages like this one, in which some fields have any value that their type allows."""
+    """Draw variants of a message in which some fields take arbitrary values of their type."""
     return _message(valid.DESCRIPTOR).map(lambda drawn: _replaced(valid, drawn))
 
 

@@ -1,4 +1,4 @@
-"""Every parser of network input, with nearly valid input for it and the errors with which it may refuse."""
+"""Fuzz targets for every parser of network input, with input strategies and expected exceptions."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ from tests.support.fuzz_input import SEEDS, damaged, worded
 from tests.support.fuzz_statesync import ANSWERS, REQUEST, ask_donor, download
 
 HANDFUL = 25
-"""Inputs that hypothesis draws at once, which takes a fraction of the time."""
+"""Number of inputs per Hypothesis draw; batching is much faster."""
 
 ME = Identity(b"me".ljust(32))
 
 
 @dataclass(frozen=True)
 class Parser:
-    """A function that reads network input. near: nearly valid input. cost: of one input, in times of most parsers'."""
+    """A parser of network input. `near` generates nearly valid input; `cost` is the relative time per input."""
 
     name: str
     near: st.SearchStrategy[Any]
@@ -58,7 +58,7 @@ class Parser:
 
 @dataclass
 class Tally:
-    """What became of a parser's inputs. slowest_s: CPU time for one of them."""
+    """Results of fuzzing a parser. `slowest_s` is the maximum CPU time per input."""
 
     refused: int = 0
     accepted: int = 0
@@ -66,7 +66,7 @@ class Tally:
     slowest: str = field(default="", repr=False)
 
     def take(self, parser: Parser, drawn: Any) -> None:
-        """Have one input read; raises any error that is no refusal."""
+        """Parse one input; unexpected exceptions propagate."""
         began_s = time.process_time()
         try:
             parser.read(drawn)
@@ -79,7 +79,7 @@ class Tally:
 
 
 def storm(parser: Parser, inputs: int, tally: Tally, start: int) -> None:
-    """Have a parser read this many inputs, others for each start; raises any error that is no refusal."""
+    """Run a parser on generated inputs, which differ for each start; unexpected exceptions propagate."""
 
     @seed(start)
     @settings(max_examples=-(-inputs // HANDFUL), deadline=None, database=None, suppress_health_check=list(HealthCheck))
@@ -155,7 +155,7 @@ MANIFESTS = (
 
 
 def signed(content: Message | bytes, domain: bytes = RECORD_DOMAIN) -> bytes:
-    """Return a record with a valid signature, whatever is in it."""
+    """Return a validly signed record with arbitrary content."""
     data = content if isinstance(content, bytes) else content.SerializeToString()
     record = wire.SignedRecord(record=data, public_key=ME.public_key, signature=ME.sign(domain + data))
     return record.SerializeToString()

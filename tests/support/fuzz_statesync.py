@@ -1,4 +1,4 @@
-"""A donor and a joiner of which one sends damaged messages, on a new network for every input."""
+"""Fuzz targets for state sync: a donor or joiner sends corrupted messages, on a new network per input."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ HEADER = StateHeader(
 )
 PIECE = Piece(payload=PAYLOAD)
 ANSWERS = st.tuples(worded(HEADER), st.just(PIECE)) | st.tuples(st.just(HEADER), worded(PIECE))
-"""What a donor sends: a damaged header and a valid piece, or the other way round."""
+"""A donor's messages: a corrupted header and a valid chunk, or vice versa."""
 
 
 @asynccontextmanager
 async def _network_with_donor(serve: Serve) -> AsyncIterator[MemoryNetwork]:
-    """Start a donor, and yield the joiner's network; raises errors of the donor."""
+    """Start a donor and yield the joiner's network; the donor's exceptions propagate."""
     hub, errors = MemoryHub(), list[Exception]()
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["exception"]))
     donor, joiner = MemoryNetwork(hub, "ann"), MemoryNetwork(hub, "eve")
@@ -55,7 +55,7 @@ async def _network_with_donor(serve: Serve) -> AsyncIterator[MemoryNetwork]:
 
 
 async def download(header: StateHeader, piece: Piece) -> None:
-    """Download the state from a donor that sends this."""
+    """Download the state from a donor that sends the given messages."""
 
     async def serve(stream: IncomingStream) -> None:
         await stream.receive(TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""A network for the daemons of one process: records on a `MemoryHub`, streams over gRPC with TLS."""
+"""A network for in-process daemons, with records on a `MemoryHub` and streams over gRPC with TLS."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.memory_network import MemoryHub, MemoryNetwork
 
 
 class GrpcNetwork(MemoryNetwork):
-    """One peer's network, whose streams prove its identity key."""
+    """One peer's network, whose streams are authenticated with its identity key."""
 
     def __init__(self, hub: MemoryHub, identity: Identity) -> None:
         super().__init__(hub, identity.peer_id)

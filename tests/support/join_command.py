@@ -13,7 +13,7 @@ from peer.storage.home import Home
 
 
 def start(name: str, arguments: str = "", error: Exception | None = None) -> tuple[Config, Manifest]:
-    """Do what `peer join` does before it creates the daemon, which then fails with the error, if any."""
+    """Run the startup of `peer join`, raising `error`, if given, where the daemon would be created."""
     flags = join.command.make_context("join", ["--home", os.path.abspath(name), *shlex.split(arguments)]).params
     config, _ = join.load_config(flags)
     home = Home(config.home)

@@ -30,7 +30,7 @@ TINY = {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 16}
 
 
 def tiny(lr: float = 1.0, momentum: float = 0.7, optimizer: str = "adamw", **changes: Any) -> Manifest:
-    """Return a run of four rounds of three steps; `lr` and `momentum` are those of the outer optimizer."""
+    """Return a run of four three-step rounds; `lr` and `momentum` configure the outer optimizer."""
     run = Manifest.preset("gpt-nano")
     data, inner = replace(run.data, sequence_length=16, batch=4), replace(run.inner, optimizer=optimizer, rank=3)
     run = replace(run, config=run.config | TINY, rounds=4, inner_steps=3, round_seconds=None, data=data, inner=inner)
@@ -48,7 +48,7 @@ def gradients(run: Manifest, dtype: torch.dtype = torch.float32, compiled: bool 
 
 
 class LocalPeer:
-    """Takes the place of the swarm for a trainer, by default one on random tokens."""
+    """Stands in for the swarm of a trainer, which by default trains on random tokens."""
 
     has_left, end = False, None
 
@@ -67,7 +67,7 @@ class LocalPeer:
         return self
 
     def load(self, state: State) -> None:
-        """Continue from a result of `capture`."""
+        """Resume from a result of `capture`."""
         self.replica.load_state(state)
         self.trainer.load_state_dict(state.extra["data"])
 
@@ -94,7 +94,7 @@ def delta_of_ones(weights: Tensors) -> ModelDelta:
 
 
 def limit_memory(model: nn.Module, max_sequences: int, error: Exception) -> None:
-    """Raise an error in the middle of every forward pass of a larger batch."""
+    """Raise an error midway through every forward pass whose batch exceeds the limit."""
 
     def forward(module: nn.Module, inputs: Any, output: torch.Tensor) -> None:
         if len(output) > max_sequences:

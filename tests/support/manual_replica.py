@@ -1,4 +1,4 @@
-"""A real replica of a few tensors, without a model, on a virtual clock that the test sets."""
+"""A real replica with a few tensors and no model, on a virtual clock controlled by the test."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ AGE_S = 86_400.0
 
 
 class ManualReplica(Replica):
-    """An active replica whose weights count as trained for a day. Its time is `now_s`."""
+    """An active replica whose weights count as trained for a day. Its clock reads `now_s`."""
 
     def __init__(self, run: Run, weights: Tensors, rounds: float = 0.0, init_hash: str = "same") -> None:
         self.now_s = 0.0

@@ -1,6 +1,6 @@
-"""A network inside one process and one event loop, whose peers can be killed and cut off from each other.
+"""An in-process network on a single event loop, whose peers can be killed and partitioned.
 
-Each peer has a `MemoryNetwork` on a common `MemoryHub`. Messages are sent as bytes, as over gRPC.
+Each peer has a `MemoryNetwork` on a shared `MemoryHub`. Messages are serialized, as with gRPC.
 """
 
 from __future__ import annotations
@@ -17,43 +17,43 @@ from peer.net.base import Member, Reachability, Serve, Stream
 from peer.wire.peer_pb2 import Message
 
 PIPE_BYTES = 4 << 20
-MAX_MESSAGE_BYTES = 4 << 20  # as over gRPC
+MAX_MESSAGE_BYTES = 4 << 20  # same as gRPC
 
 
 class MemoryHub:
-    """What the networks of one process share: records, open streams, and which peers can reach each other.
+    """State shared by the networks of one process: records, open streams, and connectivity.
 
-    now: the hub's time (Unix time), by which records expire.
+    `now` returns the hub's Unix time, which determines when records expire.
     """
 
     def __init__(self, now: Callable[[], float] = time.time) -> None:
         self.now = now
         self.records: dict[tuple[str, str], Member] = {}
         self.signed: dict[bytes, Member] = {}
-        """All records that were ever published: peers also pass on older ones than the last."""
+        """Every record ever published, since peers also forward outdated ones."""
 
         self.up: dict[str, MemoryNetwork] = {}
         self.links: set[_Link] = set()
         self.records_before_partition: dict[tuple[str, str], Member] = {}
         self.swarm_size = 0
-        """What all peers take for the size of their swarm; 0: the number of records."""
+        """Swarm size estimate of all peers; 0 means the number of records."""
 
         self.found_by: dict[str, set[str]] = {}
-        """Whose records a peer finds, if not all."""
+        """Restricts which records a peer can find."""
 
         self._groups: list[frozenset[str]] = []
 
     def kill(self, peer_id: str) -> None:
-        """End a peer as kill -9 does: its streams break, and its record stays until it expires."""
+        """Kill a peer like SIGKILL: its streams break, and its record remains until it expires."""
         network = self.up.pop(peer_id, None)
         if network is not None:
             network.die()
         self._break(lambda link: peer_id in link.peers)
 
     def partition(self, *groups: Iterable[str]) -> None:
-        """Cut each group off from all other peers, until the next call; without groups all are connected again.
+        """Isolate each group from all other peers until the next call; with no groups, heal the partition.
 
-        Records from beyond the cut are still found as they were before it, until they expire.
+        Records from across the partition remain visible in their last state until they expire.
         """
         self.records_before_partition = dict(self.records)
         self._groups = [frozenset(group) for group in groups]
@@ -95,7 +95,7 @@ class MemoryNetwork:
 
     @property
     def bootstraps(self) -> tuple[str, ...]:
-        """None: a hub needs no bootstraps."""
+        """Always None, since a hub needs no bootstrap nodes."""
         return ()
 
     @property
@@ -105,7 +105,7 @@ class MemoryNetwork:
 
     @property
     def is_isolated(self) -> bool:
-        """False: the hub is always there."""
+        """Always False, since the hub is always available."""
         return False
 
     def now(self) -> float:
@@ -113,7 +113,7 @@ class MemoryNetwork:
         return self._hub.now()
 
     async def publish(self, member: Member) -> bool:
-        """Store this peer's record; False if it is another peer's, has expired, or expires before the last one."""
+        """Store this peer's record; return False if it is another peer's, expired, or expires before the last."""
         key = (member.run_id, member.peer_id)
         known = self._hub.records.get(key)
         if member.peer_id != self._peer_id or not self._alive or member.expires_s <= self._hub.now():
@@ -125,7 +125,7 @@ class MemoryNetwork:
         return True
 
     async def withdraw(self, member: Member) -> None:
-        """Replace this peer's record by one without addresses."""
+        """Replace this peer's record with one that has no addresses."""
         known = self._hub.records.get((member.run_id, member.peer_id), member)
         if member.peer_id == self._peer_id and self._alive:
             gone = replace(known, addresses=(), expires_s=max(known.expires_s, member.expires_s) + 0.001)
@@ -142,7 +142,7 @@ class MemoryNetwork:
         return self._hub.signed.get(signed)
 
     async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
-        """Return the run's records that have not expired."""
+        """Return the run's unexpired records."""
         hub = self._hub
         found = [
             record if hub.connected(self._peer_id, peer_id) else hub.records_before_partition.get((run, peer_id))
@@ -171,7 +171,7 @@ class MemoryNetwork:
             await asyncio.wait(others)
 
     def die(self) -> None:
-        """Cancel all handlers, and accept no more streams."""
+        """Cancel all handlers and stop accepting streams."""
         self._serve = None
         for task in self._serving:
             task.cancel()
@@ -199,7 +199,7 @@ class MemoryNetwork:
 
 
 class _Link:
-    """A stream between two peers: two ends, and the reason why it broke, if it did."""
+    """A stream between two peers: its two ends and, if it broke, the reason."""
 
     def __init__(self, hub: MemoryHub, caller: str, callee: str) -> None:
         self.peers = (caller, callee)
@@ -222,21 +222,21 @@ class _Link:
         return self.dialled if end is self.accepted else self.accepted
 
     def ended(self) -> None:
-        """Wake up the other end, and forget the link when both have ended."""
+        """Wake the other end, and discard the stream once both ends are closed."""
         if self.dialled.over and self.accepted.over:
             self._hub.links.discard(self)
         self.changed.set()
 
 
 class _End:
-    """One end of a stream, a `peer.net.base.IncomingStream`. peer_id: of the other end."""
+    """One end of a stream, implementing `peer.net.base.IncomingStream`. `peer_id` identifies the remote end."""
 
     def __init__(self, link: _Link, peer_id: str) -> None:
         self.peer_id = peer_id
         self.is_relayed = False
         self.sent_bytes = 0
         self.received_bytes = 0
-        self.over = False  # sends and receives no more
+        self.over = False  # no longer sends or receives
         self.link = link
         self._inbox: deque[bytes] = deque()
         self._waiting_bytes = 0
@@ -257,7 +257,7 @@ class _End:
         self.link.changed.set()
 
     async def receive(self, timeout_s: float) -> Message | None:
-        """Return the next message, or None when the other side has ended and all its messages are read."""
+        """Return the next message, or None once the other side has closed and all messages are consumed."""
         await self._until(lambda: bool(self._inbox) or self.link.other(self).over, timeout_s, "sent")
         if not self._inbox:
             return None
@@ -268,13 +268,13 @@ class _End:
         return Message.FromString(data)
 
     async def close(self) -> None:
-        """End the stream if this side has opened it; otherwise it ends when its handler returns."""
+        """Close the stream if this side opened it; otherwise it closes when its handler returns."""
         self._closed = True
         if self is self.link.dialled:
             self.end()
 
     def end(self) -> None:
-        """Neither send nor receive any more; the other side can still read what was sent."""
+        """Stop sending and receiving; the other side can still read buffered messages."""
         self.over = True
         self.link.ended()
 

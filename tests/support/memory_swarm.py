@@ -22,30 +22,30 @@ from peer.swarm.node import Node
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.messages import collect_messages
 
-# The threads that train have the priority of the tests beside them; else they take minutes on a busy machine.
+# Training threads keep the priority of concurrent tests; otherwise they take minutes on a busy machine.
 daemon_module.lower_priority = lambda level=0: None  # type: ignore[attr-defined]
 
 T = TypeVar("T")
 DEVICE = os.environ.get("PEER_TEST_DEVICE", "cpu")
 DEADLINE_S = 180.0
 CORPUS = Path(__file__).with_name("chapter.txt")
-"""50 kB of text: every daemon reads its corpus anew, and a novel takes half a second."""
+"""50 kB of text, since every daemon loads its own corpus and a full novel takes half a second."""
 
 
 def tiny_run(**changes: Any) -> Manifest:
-    """Return a run that takes seconds: one layer, 16 wide, three inner steps a round."""
+    """Return a run that takes seconds: one layer of width 16, and three inner steps per round."""
     run = Manifest.preset("gpt-nano")
     run = replace(run, config=run.config | {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 32})
     run = replace(
         run, rounds=6, inner_steps=4, data=replace(run.data, corpus=(str(CORPUS),), sequence_length=32, batch=4)
     )
-    # its rounds are far shorter than the time for which a record is believed
+    # rounds are much shorter than the lifetime of a record
     run = replace(run, exchange=replace(run.exchange, max_lag=1000))
     return replace(run, **changes)
 
 
 class MemorySwarm:
-    """Daemons on one hub; each peer has a folder of its own."""
+    """Daemons on one hub, each with its own folder."""
 
     def __init__(self, folder: Path, run: Manifest, network: type[MemoryNetwork] = MemoryNetwork) -> None:
         self.folder, self.run, self.hub, self._network = folder, run, MemoryHub(), network
@@ -63,7 +63,7 @@ class MemorySwarm:
         home: Home | None = None,
         **settings: Any,
     ) -> asyncio.Task[Stop]:
-        """Start a daemon; the task returns how it ended."""
+        """Start a daemon in a task that returns its outcome."""
         home = home or Home(self.folder / name)
         home.create()
         config = Config(home=home.path, **{"device": DEVICE, **settings})
@@ -80,7 +80,7 @@ class MemorySwarm:
         await self.until(lambda: all(self.events(name, "exchange") for name in names))
 
     def node(self, name: str) -> Node:
-        """Return the internals of a daemon that has started."""
+        """Return the internals of a started daemon."""
         return self.daemons[name].swarm.node
 
     async def between_steps(self, name: str, job: Callable[[State], T]) -> T:
@@ -89,11 +89,11 @@ class MemorySwarm:
         return await asyncio.wait_for(replica.queue.run(lambda _: job(replica.state)), DEADLINE_S)
 
     def events(self, name: str, kind: str | None = None) -> list[Record]:
-        """Return what a peer has logged so far, of one kind or all."""
+        """Return a peer's logged events, optionally filtered by kind."""
         return [event for event in self._records[name] if kind in (None, event["event"])]
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Wait for a condition; raises the error of a daemon that fails meanwhile."""
+        """Wait for a condition, re-raising the error of any daemon that fails."""
         async with asyncio.timeout(DEADLINE_S):
             while not condition():
                 for life in self.lives.values():
@@ -102,18 +102,18 @@ class MemorySwarm:
                 await asyncio.sleep(0.02)
 
     async def train(self, rounds: int, *names: str) -> None:
-        """Wait until each peer has done so many more rounds."""
+        """Wait until each peer has completed the given number of additional rounds."""
         before = {name: len(self.events(name, "round")) for name in names}
         await self.until(lambda: all(len(self.events(name, "round")) >= before[name] + rounds for name in names))
 
     async def stop(self) -> dict[str, Stop]:
-        """Stop all daemons, and wait for their end."""
+        """Stop all daemons and wait for them to exit."""
         for daemon in self.daemons.values():
             daemon.stop()
         return await self.end()
 
     async def end(self) -> dict[str, Stop]:
-        """Wait for the end of all daemons; return how each ended."""
+        """Wait for all daemons to exit, and return their outcomes."""
         async with asyncio.timeout(DEADLINE_S):
             return {name: await life for name, life in self.lives.items() if not life.cancelled()}
 

@@ -1,4 +1,4 @@
-"""The messages that peerloom logs for its user, with the logger `peer`."""
+"""Captures the messages of the `peer` logger."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class _ListHandler(logging.Handler):
 
 
 def collect_messages() -> list[str]:
-    """Return a list to which every message is appended from now on, until the test ends."""
+    """Return a list that collects every message logged for the rest of the test."""
     handler = _ListHandler()
     logging.getLogger("peer").addHandler(handler)
     return handler.messages

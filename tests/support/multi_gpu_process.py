@@ -1,4 +1,4 @@
-"""One process of a team, as `test_multi_gpu.py` has torchrun start it: all together compute what one computes alone."""
+"""Launched by torchrun from `test_multi_gpu.py`; checks that several processes match a single process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from peer.lm.multi_gpu import LEADER, DataParallelGradients, WorkerGroup, Worker
 CPU = Backend(torch.device("cpu"))
 LENGTH, BATCH = 16, 7
 PAUSE_S = 20.0
-"""Longer than processes may wait for one another at the start."""
+"""Longer than the startup timeout of the process group."""
 
 ROFORMER = {
     "model_type": "roformer",
@@ -34,7 +34,7 @@ ROFORMER = {
     "intermediate_size": 32,
     "max_position_embeddings": 64,
 }
-"""Has frozen parameters."""
+"""A model with frozen parameters."""
 
 TASK = WorkerTask(ROFORMER, BATCH, LENGTH, "fp32", False)
 
@@ -57,7 +57,7 @@ def gradients_of_some_are_those_of_all_and_of_none_are_none(workers: WorkerGroup
 
 
 def lead(workers: WorkerGroup) -> None:
-    model = causal_lm.build_model(TASK.config, seed=3)  # not the seed that workers build theirs with
+    model = causal_lm.build_model(TASK.config, seed=3)  # differs from the workers' seed
     alone = GradientAccumulator(copy.deepcopy(model), CPU, BATCH, LENGTH)
     team = DataParallelGradients(workers, model, TASK, CPU)
     draw = np.random.default_rng(0)
@@ -76,21 +76,21 @@ def lead(workers: WorkerGroup) -> None:
         alone.zero_grad()
 
     same(BATCH)
-    same(1)  # less than one for each process
+    same(1)  # fewer than one per process
     same(BATCH, scale=1024.0)
     with torch.no_grad():
         for each in (team, alone):
             for parameter in causal_lm.trained_parameters(each.model).values():
                 parameter.mul_(1.5)
     same(BATCH)
-    with torch.no_grad():  # as with another peer's state, which has other frozen parameters
+    with torch.no_grad():  # like loading another peer's state with different frozen parameters
         for tensor in (*causal_lm.fixed_tensors(team.model).values(), *causal_lm.fixed_tensors(alone.model).values()):
             tensor.add_(0.5)
     team.begin()
     same(BATCH)
     team.abandon()
     assert team.accumulate(draw.integers(0, 256, (BATCH, LENGTH + 1))) is None
-    time.sleep(PAUSE_S)  # workers have long computed their share, and stand waiting
+    time.sleep(PAUSE_S)  # the workers have finished their share and are waiting
     team.begin()
     same(BATCH)
 

@@ -1,12 +1,12 @@
-"""An internet on one machine: public hosts, and hosts behind routers with NAT, in network namespaces.
+"""An emulated internet of public hosts and hosts behind NAT routers, built from network namespaces.
 
     ann 192.168.1.2 ── router 203.0.113.2 ──┐
                                        backbone ── 203.0.113.4 public host
     ben 192.168.1.2 ── router 203.0.113.3 ──┘
 
-Needs Linux, root, iproute2 and nftables. There is no way out of it, and several can be up at the same time. Its
-processes end with the process that started them, however that ends, and the namespaces end with them. Addresses are
-those reserved for documentation (RFC 5737, RFC 3849), and private ones behind routers.
+Needs Linux, root, iproute2 and nftables. Topologies are isolated, and several can run concurrently. Their
+processes and namespaces are removed when the parent process exits for any reason. Public addresses come from the
+documentation ranges (RFC 5737, RFC 3849); hosts behind routers have private addresses.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from typing import Any, Literal
 from tests.support.network_namespace import NetworkNamespace
 
 Nat = Literal["full-cone", "port-restricted", "symmetric"]
-"""Which packets from outside a router passes to the host behind it: all that go to a port from which the host has sent
-something; only answers from addresses to which it has; the same, and for each target the host gets another port.
+"""NAT types, by the inbound packets that they forward: any packet to a port that the host has sent from; only
+replies from addresses that it has contacted; or only such replies, with a different port for each destination.
 """
 
 IP = Literal[4, 6]
@@ -69,7 +69,7 @@ table inet filter {
 
 
 def missing_requirement() -> str:
-    """Return what this machine lacks for a `NatTopology`, and what to do about it; "" if nothing."""
+    """Return the missing prerequisite for a `NatTopology` and how to fix it, or "" if there is none."""
     if os.geteuid() != 0:
         return "network namespaces are missing: run as root"
     for tool, package in TOOLS.items():
@@ -84,7 +84,7 @@ def missing_requirement() -> str:
 
 
 class Node:
-    """A host or router: a network namespace, and the processes in it. address: the outside one."""
+    """A host or router: a network namespace and its processes. `address` is its external address."""
 
     def __init__(self) -> None:
         self.address = ""
@@ -95,18 +95,18 @@ class Node:
 
     @property
     def path(self) -> str:
-        """The namespace, as `ip` and `nsenter` take it."""
+        """The namespace, in the form that `ip` and `nsenter` accept."""
         return f"/proc/{os.getpid()}/fd/{self._namespace.descriptor}"
 
     def popen(self, command: Sequence[str | Path], **options: Any) -> subprocess.Popen[Any]:
-        """Start a command here, as `subprocess.Popen` would. It is killed when the thread that started it ends."""
+        """Start a command in the namespace, like `subprocess.Popen`. It is killed when the calling thread exits."""
         with self._namespace.entered():
             process = subprocess.Popen(["setpriv", "--pdeathsig", "KILL", "--", *command], **options)
         self._processes.append(process)
         return process
 
     def run(self, *commands: str, stdin: str = "") -> str:
-        """Run commands here, one after the other; return what they print. Raises `subprocess.CalledProcessError`."""
+        """Run commands in order in the namespace and return their output. Raises `subprocess.CalledProcessError`."""
         with self._namespace.entered():
             return "".join(
                 subprocess.run(command.split(), input=stdin, check=True, capture_output=True, text=True).stdout
@@ -114,14 +114,14 @@ class Node:
             )
 
     def carried_bytes(self, device: str = WAN) -> int:
-        """Return the bytes of all packets that a device has sent and received."""
+        """Return the total bytes sent and received on a network device."""
         with self._namespace.entered():
             table = Path("/proc/thread-self/net/dev").read_text()
         counters = table.partition(f"{device}:")[2].split()
         return int(counters[0]) + int(counters[8])
 
     def close(self) -> None:
-        """Kill the processes, and let the namespace go."""
+        """Kill the processes and release the namespace."""
         for process in self._processes:
             process.kill()
             process.wait(END_WITHIN_S)
@@ -129,7 +129,7 @@ class Node:
 
 
 class NatTopology:
-    """Hosts that see each other as on the internet, for a `with` statement. ip: the version that all of them have."""
+    """Context manager for hosts connected as on the internet. `ip` is the IP version of all hosts."""
 
     def __init__(self, ip: IP = 4) -> None:
         self._ip: IP = ip
@@ -146,9 +146,9 @@ class NatTopology:
             node.close()
 
     def host(self, behind: Nat | None = None, drops_inbound: bool = False) -> Node:
-        """Add a host with a public address, or one behind a router of its own, which needs IPv4.
+        """Add a host with a public address, or behind its own router (IPv4 only).
 
-        drops_inbound: its firewall passes only answers.
+        With `drops_inbound`, its firewall only admits replies.
         """
         host = self._node()
         if behind is None:
@@ -160,9 +160,9 @@ class NatTopology:
         return host
 
     def attach(self, node: Node, device: str = WAN, mbit: float | None = None) -> str:
-        """Connect a node with the internet, and return its address there.
+        """Connect a node to the backbone and return its public address.
 
-        The default route is over `WAN`. mbit: rate in each direction; None: unlimited.
+        The default route uses `WAN`. `mbit` limits the rate in each direction; None means unlimited.
         """
         self._attached += 1
         cidr, port = (_PUBLIC if device == WAN else _SECOND)[self._ip].format(self._attached), f"port{self._attached}"
@@ -208,7 +208,7 @@ class NatTopology:
 
 
 def start_miniupnpd(router: Node, folder: Path) -> None:
-    """Have a router forward ports on request, by UPnP and NAT-PMP. folder: for its configuration and log."""
+    """Enable UPnP and NAT-PMP port mapping on a router. `folder` holds the configuration and log."""
     configuration = folder / "miniupnpd.conf"
     configuration.write_text(_MINIUPNPD)
     router.run("nft -f -", stdin=_MINIUPNPD_RULES)
@@ -217,12 +217,12 @@ def start_miniupnpd(router: Node, folder: Path) -> None:
 
 
 def _forward(node: Node) -> None:
-    """Have a node pass packets on."""
+    """Enable IP forwarding on a node."""
     node.run("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1")
 
 
 def _nat_rules(nat: Nat) -> str:
-    """Return the rules of a router, for nft."""
+    """Return a router's nftables rules."""
     inbound = f'iifname "{WAN}" meta l4proto . th dport @used dnat to {HOST_ADDRESS}' if nat == "full-cone" else ""
     ports = "fully-random" if nat == "symmetric" else ""
     return f"""

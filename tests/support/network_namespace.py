@@ -1,4 +1,4 @@
-"""Unnamed network namespaces. Linux, and only as root."""
+"""Anonymous network namespaces. Requires Linux and root."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class NetworkNamespace:
-    """A new network, without devices that are up. It ends after `close` with the last process inside. Raises OSError.
+    """A new namespace with all devices down, freed after `close` once its last process exits. Raises OSError.
 
-    descriptor: an open file of this process, by which others can enter.
+    `descriptor` is a file descriptor through which other processes can enter it.
     """
 
     def __init__(self) -> None:
@@ -25,19 +25,19 @@ class NetworkNamespace:
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
-        """Have this thread be inside for a while, and for good what it starts meanwhile."""
+        """Move this thread into the namespace temporarily; anything started meanwhile stays in it."""
         with _restored():
             _call(_libc.setns, self.descriptor, _CLONE_NEWNET)
             yield
 
     def close(self) -> None:
-        """Let the namespace go."""
+        """Release the namespace."""
         os.close(self.descriptor)
 
 
 @contextlib.contextmanager
 def _restored() -> Iterator[None]:
-    """Return this thread to its present namespace at the end."""
+    """Restore this thread's current namespace on exit."""
     before = os.open(_CURRENT, os.O_RDONLY)
     try:
         yield

@@ -1,4 +1,4 @@
-"""`peer` commands as processes, a swarm of daemons among them, and what their homes and logs contain."""
+"""Runs `peer` commands and swarms of daemons as subprocesses, and inspects their homes and logs."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from peer.monitoring.events import Record
 
 PEER = Path(sys.executable).with_name("peer")
 DEADLINE_S = 600.0
-"""Deadline of every condition: a busy machine needs much of it, an idle one seconds."""
+"""Timeout for every condition; generous because of busy machines."""
 
 
 def run_peer(*arguments: str | Path, status: int = 0) -> subprocess.CompletedProcess[str]:
-    """Run a `peer` command to its end, and assert its exit status."""
+    """Run a `peer` command to completion and assert its exit status."""
     done = subprocess.run([PEER, *arguments], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == status, done.stdout + done.stderr
     return done
 
 
 class Processes:
-    """`peer` commands that run beside the test; each has a name, and its output is in FOLDER/NAME.log.
+    """Named `peer` commands that run in the background and write their output to FOLDER/NAME.log.
 
-    command: what is started in place of `peer`.
+    `command` is the program to run in place of `peer`.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -43,27 +43,27 @@ class Processes:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str, *arguments: str | Path) -> subprocess.Popen[bytes]:
-        """Run `peer ARGUMENTS` in a process group of its own."""
+        """Run `peer ARGUMENTS` in its own process group."""
         with self._log(name).open("ab") as log:
             command = [*self.command, *arguments]
             self.processes[name] = self.popen(name, command, stdout=log, stderr=log, process_group=0)
         return self.processes[name]
 
     def popen(self, name: str, command: Sequence[str | Path], **options: Any) -> subprocess.Popen[bytes]:
-        """Start the process of this name; on this machine's network."""
+        """Start the named process on this machine's network."""
         return subprocess.Popen(command, **options)
 
     def log(self, name: str) -> str:
-        """Return what a process printed so far."""
+        """Return a process's output so far."""
         return self._log(name).read_text() if self._log(name).exists() else ""
 
     def events(self, home: str, kind: str) -> list[Record]:
-        """Return the events of one kind that a home's log has so far."""
+        """Return the events of one kind from a home's log."""
         path = self.folder / home / "events.jsonl"
         return [event for event in event_log.read(path) if event["event"] == kind] if path.exists() else []
 
     def until(self, condition: Callable[[], object], deadline_s: float = DEADLINE_S) -> None:
-        """Wait for a condition; fail when a process does, or at the deadline."""
+        """Wait for a condition; fail if a process fails or the timeout expires."""
         end = time.monotonic() + deadline_s
         while not condition():
             failed = [name for name, process in self.processes.items() if process.poll() not in (None, 0, -9)]
@@ -73,18 +73,18 @@ class Processes:
             time.sleep(0.1)
 
     def stop(self, name: str, number: int = signal.SIGTERM, status: int = 0) -> None:
-        """Send a signal, and wait for the exit with this status."""
+        """Send a signal and wait for the process to exit with the given status."""
         self.processes[name].send_signal(number)
         assert self.processes[name].wait(DEADLINE_S) == status, self.log(name)[-1000:]
         del self.processes[name]
 
     def kill(self, name: str) -> None:
-        """End a process with SIGKILL."""
+        """Kill a process with SIGKILL."""
         self.processes[name].kill()
         self.processes[name].wait()
 
     def close(self) -> None:
-        """Kill all processes that are left."""
+        """Kill all remaining processes."""
         for name in self.processes:
             self.kill(name)
 
@@ -93,7 +93,7 @@ class Processes:
 
 
 class ProcessSwarm(Processes):
-    """A bootstrap node and daemons that train a tiny model; the home of each is FOLDER/NAME."""
+    """A bootstrap node and daemons that train a tiny model, with homes in FOLDER/NAME."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -102,7 +102,7 @@ class ProcessSwarm(Processes):
         config.write_text(json.dumps(Manifest.preset("gpt-nano").config | tiny))
         run = Manifest.preset(str(config))
         data = replace(run.data, sequence_length=64, batch=4)
-        # Rounds of some tenths of a second: in shorter ones peers diverge whenever one gets less of a core.
+        # Rounds take a few hundred ms; with shorter ones, peers diverge whenever one gets less CPU time.
         self.manifest = replace(
             run, name="swarm", tokenizer="bytes", rounds=100_000, inner_steps=64, round_seconds=None, data=data
         )
@@ -118,11 +118,11 @@ class ProcessSwarm(Processes):
         return self.start(name, "join", *where, "--device", "cpu", *arguments)
 
     def peer_id(self, name: str) -> str:
-        """Return the id of a daemon that has started to train."""
+        """Return the peer id of a daemon that has started training."""
         return str(self.events(name, "start")[0]["peer_id"])
 
     def wait_for_exchanges(self, *names: str, count: int = 1) -> None:
-        """Wait until each daemon has completed so many more exchanges."""
+        """Wait until each daemon has completed the given number of additional exchanges."""
         before = {name: len(self.events(name, "exchange")) for name in names}
         self.until(lambda: all(len(self.events(name, "exchange")) >= before[name] + count for name in names))
 
@@ -133,6 +133,6 @@ def children(pid: int) -> set[int]:
 
 
 def gone(pids: set[int]) -> bool:
-    """Tell whether processes have ended; zombies have."""
+    """Return whether the processes have exited; zombies count as exited."""
     running = psutil.process_iter(["status"])
     return pids.isdisjoint(each.pid for each in running if each.info["status"] != psutil.STATUS_ZOMBIE)

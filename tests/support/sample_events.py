@@ -1,4 +1,4 @@
-"""Sample events, and homes whose logs hold them."""
+"""Sample events, and homes whose logs contain them."""
 
 from __future__ import annotations
 
@@ -53,19 +53,19 @@ def stamp(second: int) -> str:
 
 
 def records(*logged: Event) -> list[Record]:
-    """Return the records of events that are a second apart."""
+    """Return log records for the events, one second apart."""
     return [{**events.record(event, 0.0), "time": stamp(second % 60)} for second, event in enumerate(logged)]
 
 
 def write_log(home: Home, *logged: Event) -> None:
-    """Leave the log of a daemon that has ended; its events are a second apart."""
+    """Write the log of a stopped daemon, with events one second apart."""
     with home.lock("9f3a", "12D3"), home.events.open("w") as file:
         file.writelines(json.dumps(record) + "\n" for record in records(*logged))
 
 
 @contextmanager
 def daemon(home: Home, *logged: Event) -> Iterator[EventLog]:
-    """Hold a home as a daemon does, with the log of these events."""
+    """Lock a home as a daemon does, and write the events to its log."""
     with home.lock("9f3a", "12D3"), closing(EventLog(home.events, now=lambda: time.time())) as log:
         for event in logged:
             log.write(event)

@@ -1,4 +1,4 @@
-"""Runs the commands and writes the files that a page of the documentation shows."""
+"""Runs the commands and writes the files shown on a documentation page."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEADLINE_S = 240.0
 
 @dataclass(frozen=True)
 class Step:
-    """A command to type, or a file to write."""
+    """A command to run or a file to write."""
 
     command: str = ""
     file: str = ""
@@ -40,7 +40,7 @@ def steps(page: str) -> Iterator[Step]:
 
 
 class Shell:
-    """Runs the steps in a folder; a peer that joins stays in the background."""
+    """Runs steps in a folder; peers that join keep running in the background."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -72,20 +72,20 @@ class Shell:
         return ended.stdout
 
     def stop_peers(self) -> None:
-        """Send every peer a Ctrl-C; each saves and exits with status 0."""
+        """Send Ctrl-C to every peer; each must save and exit with status 0."""
         for name, peer in self.peers.items():
             if peer.poll() is None:
                 peer.send_signal(signal.SIGINT)
             assert peer.wait(DEADLINE_S) == 0, self._log(name)
 
     def close(self) -> None:
-        """Kill all peers that are left."""
+        """Kill all remaining peers."""
         for peer in self.peers.values():
             peer.kill()
             peer.wait()
 
     def until(self, name: str, condition: Callable[[str], bool]) -> str:
-        """Wait for a condition of a peer's output, and return the output."""
+        """Wait until a peer's output satisfies a condition, and return the output."""
         end = time.monotonic() + DEADLINE_S
         while not condition(self._log(name)):
             assert self.peers[name].poll() in (None, 0) and time.monotonic() < end, self._log(name)
@@ -108,7 +108,7 @@ class Shell:
         return self.until(name, lambda log: bool(done.search(log)) or "stopped" in log)
 
     def _with_link(self, command: str) -> str:
-        """Replace the join link of the page by the one that the peer "ann" has printed."""
+        """Replace the page's join link with the one printed by the peer "ann"."""
         return LINK.sub(lambda _: LINK.findall(self._log("ann"))[0], command)
 
     def _path(self, name: str) -> Path:

@@ -1,4 +1,4 @@
-"""Calls `peer simulate` in this process or as one of its own, with a short text and a tiny model."""
+"""Runs `peer simulate` in-process or as a subprocess, with a short text and a tiny model."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def simulate(folder: Path, *arguments: str) -> Result:
 
 
 def start(folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
-    """Start the command as a process, its standard output and error in files."""
+    """Start the command as a subprocess, with stdout and stderr redirected to files."""
     with (folder / "out.txt").open("wb") as out, (folder / "err.txt").open("wb") as err:
         environment = {**os.environ, "OMP_NUM_THREADS": "1"}
         return subprocess.Popen([PEER, "simulate", *arguments], cwd=folder, env=environment, stdout=out, stderr=err)
 
 
 def until(condition: Callable[[], bool], process: subprocess.Popen[bytes] | None = None) -> None:
-    """Wait for a condition; fail if the process ends before."""
+    """Wait for a condition; fail if the process exits first."""
     end = time.monotonic() + DEADLINE_S
     while not condition():
         assert process is None or process.poll() is None, "the process ended before"
@@ -47,7 +47,7 @@ def until(condition: Callable[[], bool], process: subprocess.Popen[bytes] | None
 
 
 def files(folder: Path) -> dict[Path, tuple[bytes, int]]:
-    """Return path → content and time of every file in a folder."""
+    """Return the content and modification time of every file in a folder, by path."""
     return {path: (path.read_bytes(), path.stat().st_mtime_ns) for path in folder.rglob("*") if path.is_file()}
 
 
@@ -69,6 +69,6 @@ data = {{ sequence_length = {length} }}
 
 
 def write_grid(folder: Path, length: int, more: str = "") -> None:
-    """Write a grid of two runs. length: sequence length of the second one; more: further settings of it."""
+    """Write a grid of two runs. `length` and `more` are the second run's sequence length and extra settings."""
     (folder / "text.txt").write_text(TEXT)
     (folder / "grid.toml").write_text(GRID.format(length=length) + more)

@@ -1,4 +1,4 @@
-"""A model with everything that a language model lacks: convolutions, BatchNorm, and a frozen parameter."""
+"""A model with features that language models lack: convolutions, BatchNorm, and a frozen parameter."""
 
 from __future__ import annotations
 
@@ -16,6 +16,6 @@ def small_cnn(seed: int = 0) -> nn.Module:
 
 
 def batch_loss(model: nn.Module, step: int) -> Tensor:
-    """Return the loss of predicting the sign of an image's sum, on a batch that the step determines."""
+    """Return the loss for predicting the sign of an image's sum, on a batch determined by the step."""
     images = torch.randn(16, 2, 4, 4, generator=torch.Generator().manual_seed(step))
     return nn.functional.cross_entropy(model(images), (images.sum((1, 2, 3)) > 0).long())

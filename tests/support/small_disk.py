@@ -1,4 +1,4 @@
-"""Faults of disks: full, read-only, filling up during a write, and damaged."""
+"""Disk faults: full, read-only, full during a write, and corrupted."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class SmallDisk:
         self._ballast = path / "ballast"
 
     def fill(self) -> None:
-        """Use up all space."""
+        """Fill all free space."""
         with self._ballast.open("ab", buffering=0) as file:
             try:
                 while True:
@@ -28,12 +28,12 @@ class SmallDisk:
                 return
 
     def free(self) -> None:
-        """Free what `fill` has used up."""
+        """Free the space taken by `fill`."""
         self._ballast.unlink()
 
     @contextmanager
     def read_only(self) -> Iterator[None]:
-        """Refuse all writes, except to files that are open already."""
+        """Reject all writes, except to files that are already open."""
         _mount("--bind", self.path, self.path)
         try:
             _mount("-o", "remount,bind,ro", self.path)
@@ -48,7 +48,7 @@ def _mount(*arguments: str | Path) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
-    """Provide a disk of 3 MB; skips the test if it may not be mounted, which needs root."""
+    """Provide a 3 MB disk, or skip the test if it cannot be mounted (requires root)."""
     path = tmp_path / "small disk"
     path.mkdir()
     try:
@@ -63,7 +63,7 @@ def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
 
 @contextmanager
 def limit_file_size(size_bytes: int) -> Iterator[None]:
-    """Let this process write no file beyond a size, so that a write ends in the middle, as on a disk that fills up."""
+    """Limit this process's file size, so that a write fails partway as on a full disk."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes, hard))
     try:
@@ -73,7 +73,7 @@ def limit_file_size(size_bytes: int) -> Iterator[None]:
 
 
 def flip_bit(path: Path, at: int) -> None:
-    """Damage one byte of a file."""
+    """Corrupt one byte of a file."""
     content = bytearray(path.read_bytes())
     content[at] ^= 1
     path.write_bytes(content)

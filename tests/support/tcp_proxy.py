@@ -1,4 +1,4 @@
-"""A TCP proxy in front of a server, whose connections can be reset, or lose all data in one direction."""
+"""A TCP proxy whose connections can be reset, or drop all data in one direction."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from contextlib import suppress
 
 PIECE_BYTES = 64 * 1024
 RESET = struct.pack("ii", 1, 0)
-"""Value of SO_LINGER with which closing sends a reset, and discards unsent data."""
+"""SO_LINGER value that makes `close` send a reset and discard unsent data."""
 
 
 class TcpProxy:
     """Forwards each connection to the server at `port`.
 
-    passed_bytes: of all connections. last_byte: after so many bytes all connections are reset, once.
+    `passed_bytes` counts the bytes of all connections. When it reaches `last_byte`, they are reset once.
     """
 
     def __init__(self, port: int) -> None:
@@ -28,23 +28,23 @@ class TcpProxy:
         self._from_clients: set[asyncio.Task[None]] = set()
 
     async def open(self) -> int:
-        """Listen on any free port, and return it."""
+        """Listen on a free port and return it."""
         self._listening = await asyncio.start_server(self._connected, "127.0.0.1", 0)
         return int(self._listening.sockets[0].getsockname()[1])
 
     def reset(self) -> None:
         """Reset all open connections."""
         for writer in self._pipes.values():
-            with suppress(OSError):  # it may be closed
+            with suppress(OSError):  # it may already be closed
                 writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
             writer.transport.abort()
 
     def silence(self, clients: bool) -> None:
-        """Discard what the clients of all open connections send from now on, or what the server sends."""
+        """Start discarding the client's or the server's data on all open connections."""
         self._silent |= self._from_clients if clients else set(self._pipes) - self._from_clients
 
     def refuse(self) -> None:
-        """Accept no more connections."""
+        """Stop accepting connections."""
         if self._listening is not None:
             self._listening.close()
 
@@ -77,7 +77,7 @@ class TcpProxy:
                 if self.last_byte is not None and self.passed_bytes >= self.last_byte:
                     writer.write(piece[: len(piece) - (self.passed_bytes - self.last_byte)])
                     self.last_byte = None
-                    await asyncio.sleep(0)  # so that it is sent
+                    await asyncio.sleep(0)  # flush
                     self.reset()
                     return
                 writer.write(piece)

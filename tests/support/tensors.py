@@ -1,4 +1,4 @@
-"""Random tensors, and the three legs of an exchange for a single one."""
+"""Random tensors, and the three legs of an exchange for a single tensor."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def reader(x: Tensor) -> ReadTensor:
 def exchange(
     part: TensorSlice, codec: Codec, x_a: Tensor, x_b: Tensor, warm_starts: WarmStarts
 ) -> tuple[TensorDelta, TensorDelta]:
-    """Pass a tensor through all three legs; return the delta as the initiator and as the responder hold it."""
+    """Pass a tensor through all three legs, and return the initiator's and the responder's delta."""
     (start,) = initial_bases([part], warm_starts, 0)
     leg1 = encode_leg1(part, codec, reader(x_a), start)
     leg2, partial = encode_leg2(part, codec, reader(x_b), bytearray(leg1))

@@ -1,4 +1,4 @@
-"""Random documents, written as files of every format that peers can train on."""
+"""Random documents, written in every supported file format."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ KINDS = ("jsonl", "txt", "folder")
 
 
 def random_texts(count: int = 400, seed: int = 0) -> list[str]:
-    """Return texts of up to 80 characters, all different."""
+    """Return distinct texts of up to 80 characters."""
     draw = random.Random(seed)
     letters = "abcdefghij äöü€😀\n"
     return [f"{number}:" + "".join(draw.choices(letters, k=draw.randrange(80))) for number in range(count)]
@@ -39,7 +39,7 @@ def json_lines(texts: Sequence[str]) -> bytes:
 
 
 def compress(raw: bytes, name: str) -> bytes:
-    """Compress a file's content as the ending of its name says."""
+    """Compress a file's content according to its extension."""
     if name.endswith(".gz"):
         return gzip.compress(raw)
     return zstandard.compress(raw) if name.endswith(".zst") else raw

@@ -75,7 +75,7 @@ def simulate_gossip(world: World, rounds: int) -> AsyncGossip:
 
 
 class PlainPeer:
-    """Trains on the batches of some shards together, without `Replica` or `vmap`."""
+    """Trains on the combined batches of several shards, without `Replica` or `vmap`."""
 
     def __init__(self, experiment: Experiment, *shards: int) -> None:
         self.run = run = experiment.run

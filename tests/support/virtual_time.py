@@ -1,4 +1,4 @@
-"""A clock that jumps to the next timer whenever the event loop has nothing to do, so that waiting takes no time."""
+"""A virtual clock that jumps to the next timer whenever the event loop is idle."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 
 
 def use_virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replace the clock of the running event loop until the test ends; threads' work runs on the loop itself.
+    """Replace the running event loop's clock for the rest of the test, and run executor jobs on the loop.
 
-    Code that has kept `time.monotonic` itself, as a default value, still sees the real clock.
+    Code that holds its own reference to `time.monotonic`, e.g. as a default argument, still sees the real clock.
     """
     selector: Any = asyncio.get_running_loop()._selector  # type: ignore[attr-defined]
     select, now_s = selector.select, time.monotonic()

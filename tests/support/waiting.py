@@ -1,4 +1,4 @@
-"""Waits for what other threads do."""
+"""Polling for conditions set by other threads."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable
 
 DEADLINE_S = 60.0
-"""Longer than anything in these tests takes on a busy machine."""
+"""Generous timeout for busy machines."""
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
-    """Return once the condition holds; fail at the deadline."""
+    """Wait until the condition holds; fail on timeout."""
     end_s = time.monotonic() + DEADLINE_S
     while not condition():
         assert time.monotonic() < end_s, "the condition never held"

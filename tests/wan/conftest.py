@@ -1,4 +1,4 @@
-"""Fixtures that skip tests where the emulated network cannot run, with what to install."""
+"""Fixtures that skip tests if the emulated network is unavailable, naming the missing prerequisite."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Models and tokenizers are read without a network."""
+"""Fixtures that keep model and tokenizer tests offline."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture(autouse=True)
 def offline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let every connection fail."""
+    """Make every connection attempt fail."""
 
     def refuse(*_: Any) -> None:
         raise OSError("no network here")

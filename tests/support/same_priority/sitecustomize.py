@@ -1,6 +1,6 @@
-"""Loaded by every Python process that tests start: training keeps the priority of the tests beside it.
+"""Loaded by every Python subprocess of the tests to keep training at normal priority.
 
-A daemon lowers it, so that the owner of the machine does not notice; beside busy tests it would hardly get on.
+A daemon normally lowers its priority to keep the machine responsive, so concurrent tests would starve it.
 """
 
 import os

@@ -1,17 +1,17 @@
 # mypy: ignore-errors
-"""A second torch device, "twin", that computes on the CPU and is as strict as CUDA; built on torch's untyped internals.
+"""A torch device, "twin", that computes on the CPU but is as strict as CUDA; built on torch's untyped internals.
 
-It raises on tensors of two devices in one operation, on CPU generators and on .numpy(). `COUNTS` has, by line of the
-calling package: "sync" (the host would wait), "op", "up" and "down" (bytes copied), and "race" (two streams use a
-tensor, one writes, and no event or sync orders them). In the named packages "cuda" is read as "twin" on import, so
-their CUDA branches run, and `--device auto` finds it.
+It raises on operations that mix devices, on CPU generators and on .numpy(). `COUNTS` records, per calling line: "sync"
+(the host would block), "op", "up" and "down" (bytes copied), and "race" (unsynchronized access from two streams, at
+least one of which writes). In the named packages, "cuda" is rewritten to "twin" on import, so that their CUDA branches
+run and `--device auto` selects it.
 
-It cannot be uninstalled, so tests use it in child processes: `sitecustomize.py` installs it wherever this folder is on
-PYTHONPATH. These append their races, and "computed" at their first matrix product, to the file TWIN_LOG.
-`CARD.before_op` is called with the name of each operation, and may raise.
+It cannot be uninstalled, so tests use it in subprocesses: `sitecustomize.py` installs it whenever this folder is on
+PYTHONPATH. Subprocesses append their races, and "computed" at their first matrix product, to the file TWIN_LOG.
+`CARD.before_op` is called with the name of each operation and may raise.
 
-It shows nothing of speed, compilation, NCCL, real memory limits, pinned memory,
-reuse of freed memory across streams, or CUDA's kernels. Its rules are written from knowledge of CUDA.
+It does not model speed, compilation, NCCL, real memory limits, pinned memory, reuse of freed memory across streams, or
+CUDA kernels. Its rules are based on knowledge of CUDA, not on measurements.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def _caller() -> str:
 # ------------------------------------------------------------------ streams, as vector clocks
 
 _finished: Counter[Stream] = Counter()
-"""Stream → its operations that the host has waited for."""
+"""Maps each stream to the operations that the host has synchronized with."""
 
 
 class Event:
@@ -138,7 +138,7 @@ def stream(chosen):
 
 
 class TwinTensor(torch.Tensor):
-    """A tensor on the device; `numbers` is the CPU tensor behind it."""
+    """A tensor on the device, backed by the CPU tensor `numbers`."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl
 
@@ -185,7 +185,7 @@ def _to_host(value):
 
 
 def _run(op, *args, **kwargs):
-    """Check an operation as CUDA would, count it, and let the CPU compute it."""
+    """Validate an operation as CUDA would, count it, and run it on the CPU."""
     kind, schema = op.overloadpacket, op._schema.arguments
     CARD.before_op(kind.__name__)
     if kind in (aten.mm, aten.bmm, aten.addmm):
@@ -237,11 +237,11 @@ def _autocast(op, dtype, *args, **kwargs):
         return op(*tree_map(cast, args), **tree_map(cast, kwargs))
 
 
-# ------------------------------------------------------------------ installing
+# ------------------------------------------------------------------ installation
 
 
 class _Module(backend_registration._DummyBackendModule):
-    """torch.twin: what is needed of torch.cuda."""
+    """torch.twin: the required subset of torch.cuda."""
 
     Stream, Event, OutOfMemoryError = Stream, Event, torch.OutOfMemoryError
     stream, current_stream = staticmethod(stream), staticmethod(current_stream)
@@ -259,7 +259,7 @@ def _op(name):
 
 
 def install(*packages: str) -> torch.device:
-    """Make the device, once in a process. packages: whose "cuda" means this device; not imported yet."""
+    """Register the device, once per process. "cuda" refers to it in `packages`, which must not be imported yet."""
     backend_registration._setup_privateuseone_for_python_backend(NAME, _Module())
     ops, others = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
     _libraries.extend((ops, others))
