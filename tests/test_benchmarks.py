@@ -1,4 +1,4 @@
-"""The commands in benchmarks/ run, and their numbers are consistent; their times are not tested."""
+"""The benchmarks run and report consistent numbers; timings are not tested."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ COMMANDS = (
 )
 CODEC = "rank4-int8"
 OVERHEAD_BYTES = 2048 + 4 * MAX_SAMPLES
-"""Offer, answer, Commit, Done, the headers of frames, and the sample by which peers measure their divergence."""
+"""Offer, answer, Commit, Done, frame headers, and the sample used to estimate divergence."""
 
 
 def run(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -111,12 +111,12 @@ def die(folder: Path) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_a_check_that_kills_its_process_is_a_row_of_the_gpu_table(tmp_path: Path) -> None:
+def test_crashing_check_is_reported_as_a_row_of_the_gpu_table(tmp_path: Path) -> None:
     assert gpu.run_in_own_process(die, tmp_path / "check", 60.0)["result"] == "fail"
 
 
 @pytest.mark.slow
-def test_the_documented_memory_of_gpus_is_what_the_command_computes() -> None:
+def test_documented_gpu_memory_matches_the_benchmark() -> None:
     ended = run("memory")
     assert ended.returncode == 0, ended.stderr
     computed = [line.split() for line in ended.stdout.splitlines() if line.startswith("gpt-")]
@@ -139,7 +139,7 @@ def exchange() -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_an_exchange_keeps_to_the_budget_of_its_codec(exchange: dict[str, Any]) -> None:
+def test_exchange_respects_its_codec_budget(exchange: dict[str, Any]) -> None:
     shapes = {name: tuple(weight.shape) for name, weight in build_on_meta(resolve_config("gpt-10m")).named_parameters()}
     cut = tensor_slices(shapes, parse_codec(CODEC))
     budget = sum(sum(part.leg_bytes) * (1 if len(part.shape) > 1 else 0.25) for part in cut)
@@ -162,7 +162,7 @@ def test_an_unknown_codec_is_refused_in_one_sentence() -> None:
 
 
 @pytest.mark.slow
-def test_damaged_input_is_refused_or_accepted() -> None:
+def test_corrupted_input_is_refused_or_accepted() -> None:
     ended = run("fuzz", "--inputs", "500", "--only", "address", "--json")
     assert ended.returncode == 0, ended.stderr
     (row,) = json.loads(ended.stdout)["rows"]
@@ -172,7 +172,7 @@ def test_damaged_input_is_refused_or_accepted() -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(browser.MISSING), reason=f"{' and '.join(browser.MISSING)} missing")
-def test_the_cost_of_an_open_page_is_measured() -> None:
+def test_dashboard_overhead_is_measured() -> None:
     ended = run("train", "--page", "--quick", "--json")
     assert ended.returncode == 0, ended.stderr
     (row,) = json.loads(ended.stdout)["rows"]

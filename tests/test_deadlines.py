@@ -1,4 +1,4 @@
-"""Waits on other processes and machines end although those never answer."""
+"""Waits on unresponsive processes and machines time out."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_frozen_child_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert process.wait(60) == -signal.SIGKILL
 
 
-def test_a_silent_hub_is_a_network_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_hub_is_a_network_error(monkeypatch: pytest.MonkeyPatch) -> None:
     from huggingface_hub import HfApi, constants
 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)

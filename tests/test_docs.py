@@ -1,4 +1,4 @@
-"""The tables, names, numbers and examples in docs/ are those of the code."""
+"""The tables, names, numbers and examples in docs/ match the code."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from peer.simulation.results import Outcome
 from tests.support.markdown import ROOT, rows, section
 
 REASON_POSITIONS = {"Refusal": 0, "ProtocolError": 0, "mark_lost": 0, "connection_lost": 0, "abort": 0, "Skip": 2}
-"""Functions and classes that take a reason, and its place among their arguments."""
+"""Functions and classes that take a reason, and its argument position."""
 
 
 def names(text: str) -> set[str]:
-    """Return the words that are marked as code."""
+    """Return the inline code spans."""
     return set(re.findall(r"`([\w-]+)`", text))
 
 
@@ -42,7 +42,7 @@ def test_docstring_examples_run() -> None:
 # ---------------------------------------------------------------- protocol.md
 
 
-def test_the_state_table_is_the_one_that_runs() -> None:
+def test_documented_state_table_matches_the_code() -> None:
     printed = {(phase, event): after for phase, event, after in rows("protocol.md", "The state table")}
     assert printed == {(phase.value, event.value): after.value for (phase, event), after in TABLE.items()}
 
@@ -52,7 +52,7 @@ def test_the_loss_of_a_partner_is_documented_for_every_phase() -> None:
     assert printed == {phase.value: TABLE.get((phase, Event.LOST), phase).value for phase, _ in TABLE}
 
 
-def test_the_documented_reasons_are_those_that_the_code_gives() -> None:
+def test_documented_reasons_match_the_code() -> None:
     documented = {name for row in rows("protocol.md", "Reasons") for name in names(row[0])}
     given: set[str] = set()
     for path in (ROOT / "peer").rglob("*.py"):
@@ -65,7 +65,7 @@ def test_the_documented_reasons_are_those_that_the_code_gives() -> None:
 
 
 def reasons(call: ast.Call) -> Iterator[str]:
-    """Yield the constants that a call gives as a reason."""
+    """Yield the constants that a call passes as a reason."""
     name = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     position = REASON_POSITIONS.get(name, len(call.args))
     arguments = call.args[position : position + 1]
@@ -79,7 +79,7 @@ def reasons(call: ast.Call) -> Iterator[str]:
 # ---------------------------------------------------------------- security.md and scenarios.md
 
 
-def test_the_documented_limits_are_those_of_the_code() -> None:
+def test_documented_limits_match_the_code() -> None:
     limits = rows("security.md", "Resource limits")
     assert len(limits) > 10
     for what, most, constant in limits:
@@ -110,14 +110,14 @@ def test_every_algorithm_and_graph_of_the_simulator_is_documented() -> None:
     assert names(graphs) == set(get_args(Graph))
 
 
-def test_the_documented_outer_constants_are_those_of_the_code() -> None:
+def test_documented_outer_constants_match_the_code() -> None:
     constants = {row[0].strip("`"): row[2] for row in rows("lab.md", "Algorithms")}
     for name, momentum in (("diloco", "γ"), ("noloco", "μ")):
         outer = asdict(ALGORITHMS[name])
         assert constants[name] == f"η {outer['lr']:g}, {momentum} {outer['momentum']:g}"
 
 
-def test_the_links_and_the_grid_that_are_shown_can_be_read(tmp_path: Path) -> None:
+def test_documented_links_file_and_grid_can_be_parsed(tmp_path: Path) -> None:
     (tmp_path / "links.toml").write_text(example("lab.md", "Time", "[[peers]]"))
     assert [link.up_mbit for link in Links.load(tmp_path / "links.toml", 9).peers] == [20.0] * 7 + [1.0, 20.0]
     (tmp_path / "grid.toml").write_text(example("lab.md", "Grids", "[[run]]"))
@@ -125,6 +125,6 @@ def test_the_links_and_the_grid_that_are_shown_can_be_read(tmp_path: Path) -> No
     assert (grid.seeds, len(grid.experiments)) == ((0, 1, 2), 3 * (1 + 4))
 
 
-def test_the_documented_results_are_those_of_the_simulator() -> None:
+def test_documented_results_match_the_simulator() -> None:
     keys = {name for row in rows("lab.md", "Output") for name in names(row[0])}
     assert keys == {field.name for field in fields(Outcome)}

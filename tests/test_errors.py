@@ -1,4 +1,4 @@
-"""peer/errors.py makes a refusal that another peer sent safe to count, log and print."""
+"""`peer.errors` sanitizes refusals from other peers, so that they are safe to count, log and print."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ def test_a_valid_refusal_is_attributed_to_its_sender() -> None:
 
 
 @pytest.mark.parametrize("reason", ["", "Busy", "no reason", "\x1b[2J", "a" * 33, "0", '"}\n evil'])
-def test_a_reason_that_is_no_single_word_becomes_malformed(reason: str) -> None:
+def test_reason_that_is_not_a_single_word_becomes_malformed(reason: str) -> None:
     assert refusal_from_peer(reason, "").reason == "malformed"
 
 
-def test_a_detail_is_cut_and_has_no_control_characters() -> None:
+def test_detail_is_truncated_and_stripped_of_control_characters() -> None:
     detail = refusal_from_peer("busy", "\x1b]0;owned\x07 \x1b[2J \r\n two" + "x" * 1000).detail.split('"')[1]
     assert detail.startswith("?]0;owned? ?[2J ?? two")
     assert len(detail) == 256 and detail.isprintable()

@@ -1,4 +1,4 @@
-"""Every parser of network input reads or refuses nearly valid input in time; benchmarks/fuzz.py gives them more."""
+"""Every network parser accepts or refuses nearly valid input in bounded time; benchmarks/fuzz.py runs longer."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.fuzz_parsers import PARSERS, Parser, Tally, storm
 
 INPUTS = 200
 MAX_CPU_S = 5.0
-"""For one input, on a busy machine; valid ones take milliseconds."""
+"""Time limit per input on a busy machine; valid inputs take milliseconds."""
 
 
 @pytest.mark.parametrize("parser", PARSERS, ids=str)

@@ -1,4 +1,4 @@
-"""peer/identity.py keeps a key on disk, derives the peer id from it and signs, as RFC 8032 and 7468 say."""
+"""`peer.identity`: key storage, peer ids and signatures, following RFC 8032 and RFC 7468."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ SIGNATURE = bytes.fromhex(
 )
 
 
-def test_keys_and_signatures_are_those_of_rfc_8032() -> None:
+def test_keys_and_signatures_match_rfc_8032() -> None:
     identity = Identity(SEED)
     assert identity.public_key == PUBLIC
     assert identity.sign(b"\x72") == SIGNATURE
     assert verify(PUBLIC, b"\x72", SIGNATURE)
 
 
-def test_the_peer_id_is_the_start_of_the_keys_hash_in_base32() -> None:
+def test_peer_id_is_a_base32_prefix_of_the_key_hash() -> None:
     peer_id = peer_id_of(PUBLIC)
     assert len(peer_id) == 32
     assert peer_id == peer_id.lower()
@@ -88,7 +88,7 @@ def test_a_file_without_a_valid_key_is_refused_and_not_changed(tmp_path: Path, c
     assert path.read_bytes() == content
 
 
-def test_a_key_that_cannot_be_read_or_written_is_named(tmp_path: Path) -> None:
+def test_unreadable_or_unwritable_key_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "identity.key").mkdir()
     with pytest.raises(ConfigError, match=r"cannot read .*identity\.key"):
         Identity.load(tmp_path)

@@ -1,4 +1,4 @@
-"""The source tree keeps its rules: layers, a pure core, no code from data, complete packages, no stray words."""
+"""Source tree rules: layering, a pure core, no execution of data, complete packages, and no stray words."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ LAYERS = [
     "averaging",  # pairwise gossip averaging
     "membership",  # the live peers, and the access list
     "replica",  # one copy of the model
-    "run",  # what all peers agree on
+    "run",  # the run definition shared by all peers
     "monitoring",  # events, status, metrics
     "net",  # DHT and gRPC
-    "storage",  # what is on disk
+    "storage",  # on-disk state
     "optim",  # updates: tensors in, tensors out
     "core",  # the protocol, pure
     "identity",
@@ -42,7 +42,7 @@ LAYERS = [
     "wire",  # generated from proto/
     "errors",
 ]
-"""The packages and modules of peer/, top to bottom. Each may import itself and what stands below it."""
+"""The packages and modules of peer/, top to bottom. Each may import only itself and the entries below it."""
 
 CORE_MAY_IMPORT = {
     *("peer.core", "peer.errors", "peer.units", "peer.wire", "torch", "numpy", "pydantic", "__future__"),
@@ -63,7 +63,7 @@ def module(path: Path) -> str:
 
 @cache
 def imports(path: Path) -> set[str]:
-    """Return the full names of what a file imports, wherever in it."""
+    """Return the fully qualified names of all imports in a file, including nested ones."""
     package = module(path) if path.name == "__init__.py" else module(path).rpartition(".")[0]
     found: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text())):
@@ -82,7 +82,7 @@ def layer(name: str) -> str | None:
     return parts[1] if parts[0] == "peer" and len(parts) > 1 and parts[1] in LAYERS else None
 
 
-def test_the_layers_are_all_packages_and_modules_of_peer() -> None:
+def test_layers_cover_all_packages_and_modules_of_peer() -> None:
     names = {module(path).split(".")[1] for path in SOURCES if module(path) != "peer"}
     assert names | {"wire"} == set(LAYERS)
 
@@ -161,7 +161,7 @@ MUST_BE_FALSE = {"trust_remote_code", "allow_pickle", "shell"}
 
 
 def calls_that_run_data(source: str) -> list[str]:
-    """Return the calls and imports by which data from a file or the network could run as code."""
+    """Return the calls and imports that could execute data from a file or the network."""
     nodes = list(ast.walk(ast.parse(source)))
     calls = [node for node in nodes if isinstance(node, ast.Call)]
     modules = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
@@ -178,8 +178,8 @@ def calls_that_run_data(source: str) -> list[str]:
     ]
 
 
-def test_no_data_is_run_as_code() -> None:
-    """No unpickling, no evaluation, no shell, and no code that comes with a model."""
+def test_no_data_is_executed_as_code() -> None:
+    """No unpickling, eval, shell, or remote model code."""
     sources = [*SOURCES, *ROOT.glob("benchmarks/**/*.py"), *ROOT.glob("compose/**/*.py")]
     assert {path.name: found for path in sources if (found := calls_that_run_data(path.read_text()))} == {}
 
@@ -193,12 +193,12 @@ def test_no_data_is_run_as_code() -> None:
         "AutoConfig.from_pretrained(name, trust_remote_code=given)",
     ],
 )
-def test_a_line_that_would_run_data_as_code_is_found(line: str) -> None:
+def test_code_that_would_execute_data_is_detected(line: str) -> None:
     assert calls_that_run_data(line)
 
 
 def test_no_process_is_forked() -> None:
-    """A child that is forked beside threads may wait forever for a lock that one of them held."""
+    """A child forked from a multithreaded process can deadlock on a lock held by another thread."""
     for path in SOURCES:
         text = path.read_text()
         words = set(re.findall(r"\w+", text))

@@ -56,7 +56,7 @@ QUESTIONS = [
 
 
 def write_task(folder: Path, task: str, rows: list[dict[str, Any]]) -> None:
-    """Write a task, and its data beside it."""
+    """Write a task and its data file."""
     name = task.split()[1]
     data = folder / f"{name}.jsonl"
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -64,7 +64,7 @@ def write_task(folder: Path, task: str, rows: list[dict[str, Any]]) -> None:
 
 
 def harness(out: Path, tasks: Path) -> dict[str, dict[str, float]]:
-    """Run lm_eval and return task → metric → value."""
+    """Run lm_eval and return the metrics of each task."""
     environment = {
         **os.environ,
         "HF_HOME": str(tasks / "cache"),
@@ -89,7 +89,7 @@ def test_the_harness_computes_the_same_bits_and_answers(tmp_path: Path, name: st
     model = causal_lm.build_model(config, 1)
     with torch.no_grad():
         for weight in model.parameters():
-            weight.mul_(2)  # else all answers are almost equally likely
+            weight.mul_(2)  # otherwise all answers are almost equally likely
     write_hf_folder(dict(model.named_parameters()), config, ours, tmp_path / "out")
     text = "Call me Ishmael. Some years ago — never mind how long precisely — naïve 🐋; " * 40
     ids = ours.encode(text)
@@ -100,7 +100,7 @@ def test_the_harness_computes_the_same_bits_and_answers(tmp_path: Path, name: st
     write_task(tasks, ROLLING_TASK, [{"text": text}])
     write_task(tasks, CHOICE_TASK, QUESTIONS)
     results = harness(tmp_path / "out", tasks)
-    tokens = np.append(np.array([ours.end_of_text], ours.dtype), ours.encode(text))  # lm_eval begins with it, too
+    tokens = np.append(np.array([ours.end_of_text], ours.dtype), ours.encode(text))  # lm_eval also starts with it
     expected = evaluate(model, tokens, ours, LENGTH, CPU)
     assert expected.bytes == len(text.encode())
     assert results["peerloom_rolling"]["bits_per_byte,none"] == pytest.approx(expected.bits_per_byte, rel=1e-5)

@@ -31,7 +31,7 @@ def call(*arguments: str | Path, cwd: Path, **environment: str) -> str:
 
 
 def build(kind: str, source: Path, out: Path) -> Path:
-    """Build an sdist or a wheel with the setuptools that is installed, so without a network."""
+    """Build an sdist or a wheel offline, with the installed setuptools."""
     out.mkdir()
     code = f"import setuptools.build_meta as backend; print(backend.build_{kind}({str(out)!r}))"
     call(sys.executable, "-W", "ignore", "-c", code, cwd=source)
@@ -41,7 +41,7 @@ def build(kind: str, source: Path, out: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    # From a copy, since setuptools builds in place and would find there what an earlier build left.
+    # Build from a copy, since setuptools builds in place and would pick up stale artifacts.
     folder = tmp_path_factory.mktemp("sdist")
     leave = shutil.ignore_patterns(".*", "build", "dist", "*.egg-info", "__pycache__")
     shutil.copytree(ROOT, folder / "source", ignore=leave, symlinks=True)

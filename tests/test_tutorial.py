@@ -23,7 +23,7 @@ INSTALL = ['make swarm ARGS="--peers 2 --rounds 2"', "source .venv/bin/activate"
 
 
 @pytest.mark.slow
-def test_every_command_of_the_tutorial_works_in_its_order(tmp_path: Path) -> None:
+def test_tutorial_commands_work_in_order(tmp_path: Path) -> None:
     others = [step for step in steps(TUTORIAL.read_text()) if step.command not in INSTALL]
     assert len(others) > 15
     with closing(Shell(tmp_path)) as shell:
@@ -52,7 +52,7 @@ def test_the_install_command_starts_the_swarm_that_the_tutorial_describes() -> N
 @pytest.mark.slow
 def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
     runbook = (ROOT / "docs" / "operations.md").read_text().partition("## Runbook")[2].partition("\n## ")[0]
-    effects = {  # part of a command → what the volunteer's peer prints afterwards
+    effects = {  # maps part of a command to the volunteer's expected output
         "--rounds 3000": "ends at round 3000",
         "--lr 0.001": "learning rate 0.001",
         "rollback": ": the organizer has rolled the run back",

@@ -1,4 +1,4 @@
-"""peer/units.py parses rates and sizes, and refuses ambiguous ones with the right form."""
+"""`peer.units` parses rates and sizes, and refuses ambiguous ones with the expected format."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_malformed_number_is_refused(number: str) -> None:
         (parse_size, ["", "G", "Gb", "gb", "GiB", "Gbit"], NO_SIZE),
     ],
 )
-def test_an_ambiguous_unit_is_refused_with_the_right_form(
+def test_ambiguous_unit_error_shows_the_expected_format(
     parse: Callable[[str], float], units: list[str], sentence: str
 ) -> None:
     for unit in units:

@@ -1,4 +1,4 @@
-"""The stubs in peer/wire/ are those that protoc makes of proto/peer.proto, for every version pyproject.toml allows."""
+"""The stubs in peer/wire/ match protoc's output for proto/peer.proto, and support all versions in pyproject.toml."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def compiled(folder: Path) -> FileDescriptorProto:
     (file,) = FileDescriptorSet.FromString(out.read_bytes()).file
     for message in file.message_type:
         for field in (*message.field, *(field for nested in message.nested_type for field in nested.field)):
-            field.ClearField("json_name")  # protoc adds it to a set, and not to Python
+            field.ClearField("json_name")  # protoc adds it to descriptor sets only
     return file
 
 
@@ -60,7 +60,7 @@ def test_the_stubs_call_the_methods_of_the_contract() -> None:
     assert methods == stubs.count("_registered_method=True)") / 2  # of a stub, and of a function
 
 
-def test_the_stubs_accept_the_oldest_runtimes_that_are_allowed() -> None:
+def test_stubs_accept_the_oldest_supported_runtimes() -> None:
     requirements = str(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"])
     for name, file, made_for in (
         ("grpcio", "peer_pb2_grpc.py", r"GRPC_GENERATED_VERSION = '([\d.]+)'"),

@@ -1,4 +1,4 @@
-"""Exchanges of two peers in memory: offered, declined, and broken off at messages that are lost."""
+"""In-memory exchanges between two peers: completed, declined, and interrupted by lost messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def pair(folder: Path, offering: str = "ann") -> AsyncIterator[tuple[ExchangePeer, ExchangePeer]]:
-    """Ann and Ben, who train and know each other. offering: the names of those that offer exchanges by themselves."""
+    """Start Ann and Ben, who train and know each other. Those in `offering` initiate exchanges automatically."""
     hub = MemoryHub()
     ann, ben = (ExchangePeer(FaultyNetwork(hub, name), folder) for name in ("ann", "ben"))
     async with training(ann, ben, offering=[peer for peer in (ann, ben) if peer.name in offering]):
@@ -46,7 +46,7 @@ def total(*peers: ExchangePeer) -> torch.Tensor:
 
 
 def distance(*peers: ExchangePeer) -> float:
-    """Return the divergence of two peers' weights as the assessment of a swarm has it."""
+    """Return the divergence of two peers' weights, as the swarm evaluation computes it."""
     spread = WeightSpread()
     for peer in peers:
         spread.add(peer.state.weights)
@@ -55,7 +55,7 @@ def distance(*peers: ExchangePeer) -> float:
 
 
 def cut_once(body: str) -> MessageFault:
-    """Break the stream in place of the first message of a kind that this side sends."""
+    """Break the stream instead of sending the first message of the given kind."""
     left = [body]
 
     async def cut(stream: FaultyStream, message: Message, sending: bool) -> Message:
@@ -68,10 +68,10 @@ def cut_once(body: str) -> MessageFault:
     return cut
 
 
-# ------------------------------------------------------------------ exchanges that take place
+# ------------------------------------------------------------------ completed exchanges
 
 
-async def test_both_sides_add_the_same_delta_to_weights_and_anchor_and_the_mean_stays(tmp_path: Path) -> None:
+async def test_both_sides_apply_the_delta_to_weights_and_anchor_and_preserve_the_mean(tmp_path: Path) -> None:
     async with pair(tmp_path) as (ann, ben):
         mean, before = total(ann, ben), distance(ann, ben)
         await until(lambda: ann.averager.counts.exchanges == ben.averager.counts.exchanges == RUN.exchange.per_round)
@@ -115,7 +115,7 @@ async def test_exchanges_are_spread_over_the_round(tmp_path: Path) -> None:
         await until(lambda: ann.averager.counts.exchanges > RUN.exchange.per_round)
 
 
-async def test_offers_that_cross_end_in_exchanges_and_never_in_a_deadlock(tmp_path: Path) -> None:
+async def test_simultaneous_offers_do_not_deadlock(tmp_path: Path) -> None:
     async with pair(tmp_path, offering="ann ben") as (ann, ben):
         mean = total(ann, ben)
         for round in range(5):
@@ -130,7 +130,7 @@ def has_exchanges(peer: ExchangePeer, number: int) -> bool:
     return peer.averager.counts.exchanges >= number
 
 
-# ------------------------------------------------------------------ offers without an exchange
+# ------------------------------------------------------------------ declined offers
 
 
 async def test_a_declined_offer_is_counted_on_both_sides_with_its_reason(tmp_path: Path) -> None:
@@ -161,15 +161,15 @@ async def test_missing_partner_is_logged_with_the_reason(tmp_path: Path) -> None
     assert reasons == {"alone": "alone", "busy": "busy", "incompatible": "init-hash", "blocked": "unreachable"}
 
 
-async def test_a_peer_that_leaves_declines_offers(tmp_path: Path) -> None:
+async def test_leaving_peer_declines_offers(tmp_path: Path) -> None:
     async with pair(tmp_path) as (ann, ben):
         await ben.averager.close(0.1)
         await until(lambda: ann.events("skip"))
         assert ann.events("skip")[0]["reason"] == "stopping"
 
 
-async def test_a_peer_that_leaves_accepts_no_delta_that_it_would_not_add(tmp_path: Path) -> None:
-    """Its training ends after it has accepted the offer, and before the initiator sends anything else."""
+async def test_leaving_peer_accepts_no_delta_that_it_cannot_apply(tmp_path: Path) -> None:
+    """Its training stops after it accepts the offer, but before the initiator's next message."""
     left = asyncio.Event()
 
     async def wait(stream: FaultyStream, message: Message, sending: bool) -> Message:
@@ -192,10 +192,10 @@ async def test_a_peer_that_leaves_accepts_no_delta_that_it_would_not_add(tmp_pat
         assert ben.events("skip")[0]["reason"] == "stopping"
 
 
-# ------------------------------------------------------------------ exchanges that break off
+# ------------------------------------------------------------------ interrupted exchanges
 
 
-async def test_after_a_lost_done_the_initiator_asks_for_the_outcome_and_both_have_the_delta(tmp_path: Path) -> None:
+async def test_initiator_queries_the_outcome_after_a_lost_done_and_both_apply_the_delta(tmp_path: Path) -> None:
     async with pair(tmp_path) as (ann, ben):
         mean = total(ann, ben)
         ben.network.fault = cut_once("done")
@@ -206,7 +206,7 @@ async def test_after_a_lost_done_the_initiator_asks_for_the_outcome_and_both_hav
         await until(lambda: torch.allclose(total(ann, ben), mean, atol=1e-5))
 
 
-async def test_a_lost_done_of_a_peer_that_never_returns_stays_in_doubt(tmp_path: Path) -> None:
+async def test_lost_done_stays_in_doubt_if_the_partner_never_returns(tmp_path: Path) -> None:
     async with pair(tmp_path) as (ann, ben):
         before = ann.weights()
 
@@ -221,7 +221,7 @@ async def test_a_lost_done_of_a_peer_that_never_returns_stays_in_doubt(tmp_path:
         assert torch.equal(ann.state.weights["w"], before["w"])
 
 
-async def test_after_a_lost_answer_both_are_untouched_and_the_next_exchange_takes_place(tmp_path: Path) -> None:
+async def test_lost_answer_changes_neither_peer_and_the_next_exchange_succeeds(tmp_path: Path) -> None:
     async with pair(tmp_path, offering="") as (ann, ben):
         before = distance(ann, ben)
         ben.network.fault = cut_once("answer")
@@ -232,7 +232,7 @@ async def test_after_a_lost_answer_both_are_untouched_and_the_next_exchange_take
         assert ann.averager.counts.exchanges == 1
 
 
-async def test_the_bytes_of_a_broken_exchange_count_towards_the_budget_of_the_round(tmp_path: Path) -> None:
+async def test_failed_exchange_counts_toward_the_round_budget(tmp_path: Path) -> None:
     async with pair(tmp_path, offering="") as (ann, ben):
         ben.network.fault = cut_once("frame")
         await ann.offer_to("ben")
@@ -274,7 +274,7 @@ async def test_a_message_of_the_wrong_shape_or_length_is_refused_and_counted_on_
         assert distance(ann, ben) == before
 
 
-async def test_an_inquiry_ends_an_open_exchange_and_its_offer_cannot_be_replayed(tmp_path: Path) -> None:
+async def test_inquiry_aborts_an_open_exchange_and_its_offer_cannot_be_replayed(tmp_path: Path) -> None:
     offer = Offer(protocol=PROTOCOL, run_id=RUN.run_id, init_hash="same", peer_id="ann", exchange_id=bytes(16))
     offer.codec, offer.budget_bytes, offer.weight, offer.compute_ms = "rank-int4", 10_000, 0.5, 100
     async with pair(tmp_path, offering="") as (ann, ben):
@@ -295,7 +295,7 @@ async def test_an_inquiry_ends_an_open_exchange_and_its_offer_cannot_be_replayed
 
 
 @pytest.mark.parametrize("offering", ["ann", "ben"])
-async def test_own_non_finite_weights_are_not_held_against_the_partner(tmp_path: Path, offering: str) -> None:
+async def test_local_non_finite_weights_are_not_blamed_on_the_partner(tmp_path: Path, offering: str) -> None:
     async with pair(tmp_path, offering) as (ann, ben):
         ann.state.weights["w"].fill_(math.nan)
         await until(lambda: ann.events("skip") and ben.events("skip"))

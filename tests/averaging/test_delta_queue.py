@@ -1,4 +1,4 @@
-"""Deltas that are too large or do harm: refused or reverted, and counted against the partner."""
+"""Oversized and harmful deltas are refused or reverted, and counted against the partner."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def peers(folder: Path) -> tuple[ExchangePeer, ExchangePeer, list[ExchangePeer]]
 
 
 async def exchange(initiator: ExchangePeer, partner: str) -> None:
-    """Run one exchange, and wait until its delta is in the weights."""
+    """Run one exchange and wait until its delta is applied."""
     await initiator.offer_to(partner)
     await until(lambda: not initiator.averager._pending)
 
 
 async def is_checked(peer: ExchangePeer, partner: ExchangePeer, loss_after: float = 1.0) -> bool:
-    """Let the partner offer an exchange that moves the peer's loss from 1; return whether the peer measures that."""
+    """Have the partner offer an exchange that changes the peer's loss from 1; return whether the peer checks it."""
     losses = [[loss_after], [1.0]]
     peer.replica.guard = LossGuard(losses.pop)
     await exchange(partner, peer.name)
@@ -46,7 +46,7 @@ async def is_checked(peer: ExchangePeer, partner: ExchangePeer, loss_after: floa
     return not losses
 
 
-async def test_a_partner_with_another_model_is_refused_and_banned(tmp_path: Path) -> None:
+async def test_partner_with_a_different_model_is_refused_and_banned(tmp_path: Path) -> None:
     ann, eve, others = peers(tmp_path)
     async with training(ann, eve, *others):
         for name in HONEST:
@@ -66,7 +66,7 @@ async def test_a_partner_with_another_model_is_refused_and_banned(tmp_path: Path
         assert all(torch.equal(ann.state.weights[name], weight) for name, weight in before.items())
 
 
-async def test_a_delta_is_suspicious_if_it_is_larger_than_others_or_its_partner_has_done_harm(tmp_path: Path) -> None:
+async def test_delta_is_suspicious_if_it_is_an_outlier_or_its_partner_was_harmful(tmp_path: Path) -> None:
     ann, eve, others = peers(tmp_path)
     async with training(ann, eve, *others):
         suspicious = [await is_checked(ann, other) for other in others]
@@ -80,7 +80,7 @@ async def test_a_delta_is_suspicious_if_it_is_larger_than_others_or_its_partner_
     assert suspicious == [True, False, False, False, True, True, False]
 
 
-async def test_every_delta_of_a_distant_model_that_is_validated_on_other_data_is_suspicious(tmp_path: Path) -> None:
+async def test_every_delta_from_a_distant_model_with_different_validation_data_is_suspicious(tmp_path: Path) -> None:
     suspicious = list[bool]()
     ann, eve, _ = peers(tmp_path)
     ann.state.validation = Validation(2.0, 0, "run")
@@ -93,7 +93,7 @@ async def test_every_delta_of_a_distant_model_that_is_validated_on_other_data_is
     assert suspicious[1:] == [False, True]
 
 
-async def test_a_late_delta_does_not_change_the_final_model_that_is_served(tmp_path: Path) -> None:
+async def test_late_delta_does_not_change_the_served_final_model(tmp_path: Path) -> None:
     ann, eve, _ = peers(tmp_path)
     async with training(ann, eve):
         before, ann.replica.is_final = ann.weights(), True

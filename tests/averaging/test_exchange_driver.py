@@ -1,4 +1,4 @@
-"""The driver of one exchange over a stream in memory: slow and dead links, acknowledgements, and every way to end."""
+"""The exchange driver over an in-memory stream: slow and dead connections, acknowledgements, and termination."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ from tests.support.virtual_time import use_virtual_time
 Shapes = dict[str, tuple[int, ...]]
 
 SMALL: Shapes = {"w": (160, 128), "bias": (33,)}
-"""Under codec none 82 kB a leg: 21 of the smallest frames."""
+"""82 kB per leg with codec none, or 21 frames of the minimum size."""
 
 LARGE: Shapes = {f"w{number}": (512, 512) for number in range(4)}
-"""4 MiB a leg: several times what may be in flight."""
+"""4 MiB per leg, several times the in-flight limit."""
 
 HUGE: Shapes = {f"w{number}": (1024, 1024) for number in range(4)}
-"""16 MiB a leg: several times what may wait to be computed."""
+"""16 MiB per leg, several times the limit on unprocessed data."""
 
 DEADLINE_S = 100.0
 SLOWEST = 1.0
-"""Bits a second at which frames are as small as they get."""
+"""Rate in bit/s at which frames have the minimum size."""
 
 
 @pytest.fixture(autouse=True)
@@ -52,7 +52,7 @@ async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
     use_virtual_time(monkeypatch)
 
 
-# ------------------------------------------------------------------ links
+# ------------------------------------------------------------------ connections
 
 
 def slow(bits_per_s: float) -> MessageFault:
@@ -67,7 +67,7 @@ def slow(bits_per_s: float) -> MessageFault:
 
 
 def useless(replace: Callable[[Frame], Message]) -> MessageFault:
-    """Every frame that is sent becomes another message, ten times a second."""
+    """Replace every sent frame with another message, ten times per second."""
 
     async def send(stream: FaultyStream, message: Message, sending: bool) -> Message:
         if not sending or not message.HasField("frame"):
@@ -82,7 +82,7 @@ def useless(replace: Callable[[Frame], Message]) -> MessageFault:
 
 
 class Side:
-    """One peer of a pair: its weights, its end of the stream, and its exchange, which goes on."""
+    """One peer of a pair: its weights, its end of the stream, and its running exchange."""
 
     def __init__(
         self, network: FaultyNetwork, stream: Stream, protocol: Initiator | Responder, shapes: Shapes, **settings: float
@@ -119,7 +119,7 @@ async def pair(
     responder_silence_s: float | None = None,
     bits_per_s: float = SLOWEST,
 ) -> AsyncIterator[tuple[Side, Side]]:
-    """An initiator, and a responder that has accepted its offer. A fault is of the messages on its own side."""
+    """An initiator and a responder that has accepted its offer. Each fault applies to its own side's messages."""
     hub, parsed, sample = MemoryHub(), parse_codec(codec), WeightSample(shapes, b"")
     slices = tensor_slices(shapes, parsed)
     ranks = [parsed.rank or 0] * len(shapes) if parsed.low_rank else []
@@ -185,7 +185,7 @@ async def test_both_sides_end_with_the_same_delta(codec: str, bits_per_s: float)
         assert initiator.protocol.delta.norm() == responder.protocol.delta.norm() > 0
 
 
-async def test_frames_begin_small_and_grow_with_the_bytes_that_have_arrived() -> None:
+async def test_frames_start_small_and_grow_with_the_bytes_delivered() -> None:
     async with pair(shapes=LARGE, responder_fault=slow(16e6), bits_per_s=16e6) as (initiator, responder):
         await end(initiator, responder)
         sizes = initiator.frame_bytes
@@ -205,13 +205,13 @@ async def test_bytes_in_flight_are_limited_to_one_second_of_bandwidth() -> None:
         assert 0.5 * IN_FLIGHT_S * second_bytes < max_bytes <= limit_bytes
 
 
-async def test_little_is_in_flight_before_the_first_acknowledgement() -> None:
+async def test_few_bytes_are_in_flight_before_the_first_acknowledgement() -> None:
     async with pair(shapes=LARGE, responder_fault=stuck("frame"), bits_per_s=16e6) as (initiator, _):
         await asyncio.sleep(1)
         assert MIN_IN_FLIGHT_BYTES < initiator.in_flight_bytes <= MIN_IN_FLIGHT_BYTES + MIN_FRAME_BYTES
 
 
-async def test_arriving_frames_are_acknowledged_and_measure_the_link() -> None:
+async def test_received_frames_are_acknowledged_and_measure_bandwidth() -> None:
     bits_per_s = 8 * MIN_FRAME_BYTES / 0.1
     async with pair(responder_fault=slow(bits_per_s)) as (initiator, responder):
         await end(initiator, responder)
@@ -223,11 +223,11 @@ async def test_arriving_frames_are_acknowledged_and_measure_the_link() -> None:
         assert initiator.driver.throughput.bits_per_s == pytest.approx(bits_per_s, rel=0.5)
 
 
-# ------------------------------------------------------------------ slow partners, and silent ones
+# ------------------------------------------------------------------ slow and unresponsive partners
 
 
 async def test_slow_transfer_does_not_time_out() -> None:
-    """Each frame takes a third of the time after which silence would end the exchange."""
+    """Each frame takes a third of the idle timeout."""
     link = slow(100e3)
     async with pair(initiator_fault=link, responder_fault=link, idle_timeout_s=1.0) as (initiator, responder):
         await end(initiator, responder)
@@ -235,7 +235,7 @@ async def test_slow_transfer_does_not_time_out() -> None:
         assert initiator.ending == responder.ending == (Phase.APPLIED, "")
 
 
-async def test_a_first_exchange_over_a_much_slower_link_than_assumed_is_not_cut() -> None:
+async def test_first_exchange_survives_much_lower_bandwidth_than_assumed() -> None:
     link = slow(8 * 2**14 / 0.2)
     async with pair(initiator_fault=link, responder_fault=link, bits_per_s=10e6, idle_timeout_s=1.0) as sides:
         await end(*sides)
@@ -279,11 +279,11 @@ async def test_stalled_transfer_times_out(number: int) -> None:
     ],
     ids=["acknowledgements", "single bytes"],
 )
-async def test_messages_without_progress_count_as_silence(replace: Callable[[Frame], Message]) -> None:
+async def test_messages_without_progress_do_not_reset_the_idle_timeout(replace: Callable[[Frame], Message]) -> None:
     async with pair(initiator_fault=useless(replace), responder_silence_s=1.0) as (_, responder):
         await end(responder)
         assert responder.ending == (Phase.ABORTED, "silent")
-        assert 5 < len(responder.stream.received) < 15  # ended after a second, while they still arrived
+        assert 5 < len(responder.stream.received) < 15  # timed out after a second, while messages were still arriving
 
 
 async def test_exchange_has_a_maximum_duration(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -294,7 +294,7 @@ async def test_exchange_has_a_maximum_duration(monkeypatch: pytest.MonkeyPatch) 
         assert "silent" in (initiator.protocol.reason, responder.protocol.reason)
 
 
-# ------------------------------------------------------------------ other endings
+# ------------------------------------------------------------------ other outcomes
 
 
 async def test_without_done_the_initiator_is_in_doubt_and_the_responder_applies_the_delta() -> None:
@@ -305,7 +305,7 @@ async def test_without_done_the_initiator_is_in_doubt_and_the_responder_applies_
 
 
 async def test_responder_never_aborts_after_applying_the_delta() -> None:
-    """It is cancelled while Done waits to be sent."""
+    """The responder is cancelled while Done is waiting to be sent."""
     async with pair(responder_fault=stuck("done"), idle_timeout_s=5.0) as (initiator, responder):
         async with asyncio.timeout(DEADLINE_S):
             while responder.protocol.phase is not Phase.APPLIED:
@@ -318,7 +318,7 @@ async def test_responder_never_aborts_after_applying_the_delta() -> None:
 
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize("cancel", [False, True])
-async def test_a_side_that_leaves_tells_its_partner_why(first: int, cancel: bool) -> None:
+async def test_leaving_peer_sends_its_partner_the_reason(first: int, cancel: bool) -> None:
     link = slow(1e6)
     async with pair(initiator_fault=link, responder_fault=link) as sides:
         await first_frame(sides[1])
@@ -330,7 +330,7 @@ async def test_a_side_that_leaves_tells_its_partner_why(first: int, cancel: bool
         assert {side.ending for side in sides} == {(Phase.ABORTED, "stopping")}
 
 
-async def test_a_stream_that_breaks_ends_both() -> None:
+async def test_broken_stream_ends_the_exchange_on_both_sides() -> None:
     async with pair(responder_fault=slow(1e6)) as (initiator, responder):
         await first_frame(responder)
         responder.network.cut()
@@ -338,7 +338,7 @@ async def test_a_stream_that_breaks_ends_both() -> None:
         assert initiator.ending == responder.ending == (Phase.ABORTED, "lost")
 
 
-async def test_an_error_of_this_side_is_raised() -> None:
+async def test_local_error_is_raised() -> None:
     async with pair() as (_, responder):
         responder.state.weights.pop("w")
         with pytest.raises(KeyError):

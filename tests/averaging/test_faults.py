@@ -1,4 +1,4 @@
-"""Faults at every step of an exchange: both sides have the whole delta or nothing of it, and exchange with others."""
+"""Faults at every step of an exchange: the delta is applied atomically, and both peers keep exchanging."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ GRPC_STEPS = [
     ProtocolStep(Phase.COMMITTING, Event.DONE),
     ProtocolStep(Phase.IN_DOUBT, Event.DONE),
 ]
-"""Steps that differ on a real network too."""
+"""Steps that are also distinguishable on a real network."""
 
 PARTS = 5
 
@@ -54,7 +54,7 @@ async def short_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
         *(pytest.param(kind, FaultyGrpcNetwork, marks=pytest.mark.slow) for kind in FAULTS),
     ],
 )
-async def test_after_a_fault_at_any_step_both_sides_have_the_delta_or_neither_and_go_on(
+async def test_fault_at_any_step_is_atomic_and_peers_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, network: type[FaultyNetwork]
 ) -> None:
     if network is FaultyNetwork:
@@ -65,8 +65,8 @@ async def test_after_a_fault_at_any_step_both_sides_have_the_delta_or_neither_an
     assert not await find_harm(tmp_path, steps, FAULTS[kind], network)
 
 
-async def test_a_step_that_no_exchange_reaches_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """So a new row of the state table is tested, or `Scenario` has to say how it is reached."""
+async def test_unreachable_step_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ensures that a new row of the state table is either tested or given a trigger in `Scenario`."""
     use_virtual_time(monkeypatch)
     harm = await find_harm(tmp_path, [ProtocolStep(Phase.RESPONDING, Event.DONE)], FAULTS["reset"], FaultyNetwork)
     assert "responding, done was never reached" in str(harm)
@@ -100,7 +100,7 @@ async def test_a_peer_exchanges_with_others_while_it_waits_for_a_lost_partner(
 
 
 async def exchange_until(folder: Path, last_byte: int | None) -> tuple[int, bool]:
-    """Let two peers exchange over a connection that breaks at a byte; return the bytes, and whether it took place."""
+    """Exchange over a connection that breaks at a given byte; return the byte count and whether it completed."""
     folder.mkdir()
     hub = MemoryHub()
     networks = [FaultyGrpcNetwork(hub, name) for name in PAIR]
@@ -117,7 +117,7 @@ async def exchange_until(folder: Path, last_byte: int | None) -> tuple[int, bool
     return proxy.passed_bytes, bool(changes[0].any())
 
 
-async def test_wherever_a_connection_breaks_both_sides_have_the_delta_or_neither(tmp_path: Path) -> None:
+async def test_exchange_is_atomic_wherever_the_connection_breaks(tmp_path: Path) -> None:
     size_bytes, took_place = await exchange_until(tmp_path / "whole", None)
     assert took_place
     results = [await exchange_until(tmp_path / str(part), size_bytes * part // PARTS) for part in range(1, PARTS)]

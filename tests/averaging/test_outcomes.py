@@ -28,7 +28,7 @@ def logged(folder: Path) -> list[Record]:
     return list(event_log.read(folder / "events.jsonl"))
 
 
-def test_the_bytes_in_the_log_are_those_of_the_counts(tmp_path: Path, stats: ExchangeStats) -> None:
+def test_logged_bytes_match_the_counters(tmp_path: Path, stats: ExchangeStats) -> None:
     stats.done(EXCHANGE)
     stats.declined("ab", BUSY, 5, 7)
     stats.declined("ab", BUSY)

@@ -1,4 +1,4 @@
-"""How many exchanges a peer plans, how large they are, and when in a round they are due."""
+"""Exchange planning: the number of exchanges, their size, and their schedule within a round."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ def planner(
 
 
 def note_exchange(planner: Planner, bits_per_s: float, partner: str = "ben", idle_s: float = 0.0) -> None:
-    """Take note of an exchange that has measured this bandwidth."""
+    """Record an exchange that measured the given bandwidth."""
     throughput = ThroughputEstimator()
     throughput.measure = bits_per_s
     planner.link.add(partner, throughput, 0.02)
     planner.note_idle(idle_s)
 
 
-def test_before_the_first_exchange_the_bandwidth_is_assumed() -> None:
+def test_default_bandwidth_is_used_before_the_first_exchange() -> None:
     assert planner().plan.round_bytes == 2 * 0.5 * START_BITS_PER_S * 10.0 / 8
 
 
-def test_before_the_first_round_its_duration_is_assumed() -> None:
+def test_default_duration_is_used_before_the_first_round() -> None:
     planner = Planner(replica_at(**UNTIMED), BandwidthBudget(0.5))
     assert planner.plan.round_bytes == 2 * 0.5 * START_BITS_PER_S * ROUND_S / 8
 
@@ -62,7 +62,7 @@ def test_the_plan_follows_the_bandwidth_up_and_down() -> None:
     assert ours.plan.round_bytes == 2 * 0.5 * 0.1 * MBIT_PER_S * 10.0 / 8
 
 
-def test_a_limit_is_used_in_full_whatever_the_share() -> None:
+def test_explicit_limit_is_fully_used_regardless_of_the_share() -> None:
     for share in (0.1, 1.0):
         ours = planner(share=share, max_bits_per_s=MBIT_PER_S)
         note_exchange(ours, 100 * MBIT_PER_S)
@@ -89,7 +89,7 @@ def test_a_fixed_codec_determines_the_size_of_an_exchange(codec: str, whole: boo
         assert ours.codec_and_budget("slow") == ours.codec_and_budget("another") == (codec, expected)
 
 
-def test_a_low_rank_codec_without_a_rank_takes_what_the_link_affords() -> None:
+def test_low_rank_codec_without_a_rank_adapts_to_the_bandwidth() -> None:
     ours = planner("rank-int4")
     note_exchange(ours, 0.1 * MBIT_PER_S)
     assert ours.plan.budget_bytes == ours.plan.round_bytes / 4
@@ -103,7 +103,7 @@ def test_exchanges_with_a_slower_partner_are_smaller() -> None:
     assert ours.codec_and_budget("slow") == ("rank-int4", 2 * EXCHANGE_SHARE * 10.0 * 0.05 * MBIT_PER_S / 8)
 
 
-def test_exchanges_with_much_idle_time_become_fewer_and_more_again() -> None:
+def test_exchange_count_falls_with_idle_time_and_recovers() -> None:
     ours = planner(per_round=20)
     note_exchange(ours, MBIT_PER_S)
     assert ours.plan.exchanges == 20
@@ -116,7 +116,7 @@ def test_exchanges_with_much_idle_time_become_fewer_and_more_again() -> None:
     assert ours.plan.exchanges == 20
 
 
-def test_exchanges_that_stall_training_become_fewer() -> None:
+def test_exchanges_that_stall_training_become_less_frequent() -> None:
     ours = planner(per_round=20)
     ours.note_stall(0.0, 0)
     assert ours.plan.exchanges == 20
@@ -135,7 +135,7 @@ def test_an_exchange_without_a_measurement_changes_nothing() -> None:
     assert ours.link.bits_per_s_to("ben") == START_BITS_PER_S
 
 
-def test_exchanges_that_take_much_cpu_time_become_smaller() -> None:
+def test_cpu_intensive_exchanges_become_smaller() -> None:
     ours = planner("rank-int4")
     note_exchange(ours, 0.5 * MBIT_PER_S)
     before = ours.plan.budget_bytes
@@ -146,7 +146,7 @@ def test_exchanges_that_take_much_cpu_time_become_smaller() -> None:
     assert ours.plan.budget_bytes * ours.plan.exchanges == 10_000  # a second, a tenth of the round
 
 
-def test_a_peer_with_a_gpu_computes_for_half_of_a_round() -> None:
+def test_gpu_peer_may_spend_half_a_round_on_compression() -> None:
     replica = replica_at(exchange=ExchangeConfig(4, "rank-int4"))
     replica.device = torch.device("cuda")
     ours = Planner(replica, BandwidthBudget(0.5))
@@ -155,8 +155,8 @@ def test_a_peer_with_a_gpu_computes_for_half_of_a_round() -> None:
     assert "limited by CPU time" in ours.plan.why
 
 
-def test_every_codec_has_its_own_limit_of_cpu_time() -> None:
-    """So a peer that agrees to the poorer codec of a partner does not take over its budget."""
+def test_every_codec_has_its_own_cpu_time_limit() -> None:
+    """A peer that accepts a partner's coarser codec must not inherit that codec's budget."""
     ours = planner()
     low_rank = ours.allocations["rank-int4"]
     assert ours.max_bytes("int8") is None  # all or nothing
@@ -170,13 +170,13 @@ def test_every_codec_has_its_own_limit_of_cpu_time() -> None:
     assert planner("rank4-int4").max_bytes("rank4-int4") is None  # the run determines the size
 
 
-def test_a_codec_that_takes_less_cpu_time_is_tried_where_the_link_affords_it() -> None:
+def test_cheaper_codec_is_tried_when_bandwidth_allows() -> None:
     ours = planner()
     whole_bytes = ours.allocations["int8"].whole_bytes
     note_exchange(ours, 1000 * MBIT_PER_S)
     ours.note_cpu("rank-int4", 1e-3 * RELATIVE_CPU_COST["rank-int4"], whole_bytes)  # so int8 would take 1 ms
     assert ours.plan.codec == "none"
-    ours.note_cpu("none", 1e3, whole_bytes)  # much more than was estimated
+    ours.note_cpu("none", 1e3, whole_bytes)  # much more than estimated
     assert ours.plan.codec == "rank-int4"  # the estimate for int8 has risen too
     ours.note_cpu("int8", 1e-3, whole_bytes)
     assert ours.plan.codec == "int8"
@@ -186,7 +186,7 @@ def test_a_codec_that_takes_less_cpu_time_is_tried_where_the_link_affords_it() -
 
 
 def times_due(per_round: float, rounds: int, ticks: int = 100) -> list[float]:
-    """Return when, in rounds, exchanges that take no time are due."""
+    """Return the due times, in rounds, of instantaneous exchanges."""
     replica, found = replica_at(), []
     schedule = ExchangeSchedule(replica.clock)
     for tick in range(rounds * ticks):
@@ -213,7 +213,7 @@ def test_fractional_exchange_rate_skips_rounds(every: float) -> None:
     assert times_due(1 / every, int(5 * every)) == [number * every for number in range(5)]
 
 
-def test_a_run_without_exchanges_has_none() -> None:
+def test_no_exchanges_are_scheduled_when_disabled() -> None:
     assert times_due(0.0, 3) == []
 
 
@@ -230,7 +230,7 @@ def test_concurrent_exchanges_count_toward_the_schedule() -> None:
     assert [schedule.due(8, active) for active in range(6)] == [True] * 4 + [False] * 2
 
 
-def test_an_exchange_that_is_not_seen_active_counts_in_the_round_in_which_it_ends() -> None:
+def test_exchange_never_seen_active_counts_in_the_round_in_which_it_ends() -> None:
     replica = replica_at(0.9)
     schedule = ExchangeSchedule(replica.clock)
     schedule.done()
@@ -243,7 +243,7 @@ def test_an_exchange_that_is_not_seen_active_counts_in_the_round_in_which_it_end
     assert schedule.due(2, 0)
 
 
-def test_an_exchange_that_outlasts_its_round_takes_nothing_from_the_next() -> None:
+def test_exchange_that_outlasts_its_round_is_not_charged_to_the_next() -> None:
     replica, ends = replica_at(), list[int]()
     schedule = ExchangeSchedule(replica.clock)
     for tick in range(500):
@@ -279,10 +279,10 @@ def test_budget_overdraft_carries_over_to_later_rounds() -> None:
     schedule.spend(60)
     replica.move_to(9.0)
     schedule.spend(60)
-    assert not schedule.spent(100)  # unused bytes of earlier rounds are not saved, nor are used ones paid twice
+    assert not schedule.spent(100)  # unused budget does not accumulate, and used bytes are not charged twice
 
 
-def test_the_pause_after_a_rare_exchange_begins_when_it_ends() -> None:
+def test_interval_after_an_infrequent_exchange_starts_when_it_ends() -> None:
     replica = replica_at()
     schedule = ExchangeSchedule(replica.clock)
     replica.move_to(3.5)
@@ -304,7 +304,7 @@ def test_schedule_resets_after_a_rollback() -> None:
     assert schedule.due(1, 0)
 
 
-def test_times_follow_from_the_pace_of_training() -> None:
+def test_due_times_follow_the_training_pace() -> None:
     assert ExchangeSchedule(replica_at(**UNTIMED).clock).rounds_in(150.0) == 0
     schedule = ExchangeSchedule(replica_at(0.75, round_seconds=60.0).clock)
     assert (schedule.left_s, schedule.rounds_in(150.0)) == (15.0, 2)

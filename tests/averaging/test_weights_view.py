@@ -62,7 +62,7 @@ def test_training_waits_while_a_weight_is_read(state: State) -> None:
     assert not state.weights["w"].any()
 
 
-def test_the_norm_is_that_of_all_weights_and_computed_once_a_round(state: State) -> None:
+def test_norm_covers_all_weights_and_is_computed_once_per_round(state: State) -> None:
     view = WeightsView(state, WeightsLock())
     expected = float(torch.cat([weight.flatten().double() for weight in state.weights.values()]).norm())
     assert view.norm() == pytest.approx(expected, rel=1e-6)

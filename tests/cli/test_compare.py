@@ -1,4 +1,4 @@
-"""cli/compare.py simulates a grid into one table, and continues after failures, an interrupt and a kill."""
+"""`peer compare` simulates a grid into one table, and resumes after failures, an interrupt or a kill."""
 
 from __future__ import annotations
 

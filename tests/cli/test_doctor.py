@@ -1,4 +1,4 @@
-"""peer doctor: what each check finds on a good and on a bad machine, and one run in a real swarm."""
+"""`peer doctor`: each check on a healthy and a misconfigured machine, and one run against a real swarm."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ for name in ("SWARM", "BOOTSTRAP", "RUN", "CALL"):
 from peer.cli.main import main
 main()
 """
-"""The command for a busy machine."""
+"""The command, configured for a busy machine."""
 
 RUN = Manifest.preset("gpt-nano")
 ME, OTHER = (Identity(bytes([number]) * 32) for number in (1, 2))
@@ -64,7 +64,7 @@ def test_device_check_reports_missing_devices_and_unused_gpus(monkeypatch: pytes
 
 
 @pytest.mark.parametrize(("missing_bytes", "level"), [(0, "ok"), (1, "warning")])
-def test_a_home_needs_room_for_checkpoints_and_is_not_created(
+def test_home_check_requires_disk_space_and_creates_nothing(
     missing_bytes: int, level: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocks = 100 * DEFAULT_PARAMETERS
@@ -76,14 +76,14 @@ def test_a_home_needs_room_for_checkpoints_and_is_not_created(
     assert not home.path.parent.exists()
 
 
-def test_a_home_that_cannot_be_written_is_an_error(small_disk: SmallDisk, tmp_path: Path) -> None:
+def test_unwritable_home_is_an_error(small_disk: SmallDisk, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert check_disk(Home(tmp_path / "file")).level == "error"
     small_disk.fill()
     assert check_disk(Home(small_disk.path / "home")).level == "error"
 
 
-def test_without_a_swarm_the_machine_alone_is_checked(tmp_path: Path) -> None:
+def test_only_the_machine_is_checked_without_a_swarm(tmp_path: Path) -> None:
     def doctor(*arguments: str) -> Any:
         return CliRunner().invoke(command, [*arguments, "--home", str(tmp_path / "home")], catch_exceptions=False)
 
@@ -100,7 +100,7 @@ def test_without_a_swarm_the_machine_alone_is_checked(tmp_path: Path) -> None:
 
 
 class Isolated(MemoryNetwork):
-    """A network on which no bootstrap answers, and no other peer connects."""
+    """A network on which no bootstrap node responds and no other peer connects."""
 
     is_isolated = True
     reachability = Reachability("none", "no relay answers")
@@ -112,14 +112,14 @@ async def test_an_unreachable_dht_is_an_error(monkeypatch: pytest.MonkeyPatch) -
         await check_swarm(Isolated(MemoryHub(), "ann"), Config(), print)
 
 
-async def test_a_peer_that_others_cannot_dial_is_told_why() -> None:
+async def test_undialable_peer_gets_an_explanation() -> None:
     assert (await check_reachability(MemoryNetwork(MemoryHub(), "ann"))).level == "ok"
     found = await check_reachability(Isolated(MemoryHub(), "ann"), 7710)
     assert found.level == "warning"
     assert "no relay answers" in found.detail and "--port 7710" in found.detail
 
 
-def test_a_run_needs_others_and_a_closed_one_an_invitation(tmp_path: Path) -> None:
+def test_run_check_requires_other_peers_and_an_invitation_if_closed(tmp_path: Path) -> None:
     assert check_run(RUN, AmendmentStore(RUN), "", 3).level == "ok"
     assert check_run(RUN, AmendmentStore(RUN), "", 0).level == "warning"
     home = Home(tmp_path)

@@ -45,7 +45,7 @@ def home(tmp_path: Path) -> Home:
 
 
 def save(home: Home, round: int, manifest: Manifest = MANIFEST, loss: float = 3.0) -> State:
-    """Save a checkpoint with weights drawn from the round, and other anchors."""
+    """Save a checkpoint with weights seeded by the round, and different anchors."""
     model = causal_lm.build_model(manifest.config, seed=round)
     weights = {name: weight.detach() for name, weight in model.named_parameters()}
     anchor = {name: torch.zeros_like(weight) for name, weight in weights.items()}
@@ -93,7 +93,7 @@ def test_the_best_checkpoint_is_listed_and_exported(home: Home, tmp_path: Path) 
     assert all(torch.equal(weights[name], weight) for name, weight in best.weights.items())
 
 
-def test_a_damaged_checkpoint_is_skipped_with_a_warning(home: Home, tmp_path: Path) -> None:
+def test_corrupted_checkpoint_is_skipped_with_a_warning(home: Home, tmp_path: Path) -> None:
     save(home, round=1)
     save(home, round=2)
     entry = checkpoint.newest(home.path)
@@ -104,7 +104,7 @@ def test_a_damaged_checkpoint_is_skipped_with_a_warning(home: Home, tmp_path: Pa
     assert any(f"'{entry.path}' cannot be read" in message for message in messages)
 
 
-def test_a_home_without_a_peer_or_a_checkpoint_is_an_error_with_the_next_step(home: Home, tmp_path: Path) -> None:
+def test_missing_peer_or_checkpoint_is_an_actionable_error(home: Home, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=f"no peer has trained in home '{tmp_path}/none' yet; start one with: peer j"):
         export(tmp_path / "out", "--home", tmp_path / "none")
     with pytest.raises(ConfigError, match=f"there is no checkpoint in home '{home.path}' yet; wait until the peer has"):
@@ -138,7 +138,7 @@ def test_the_exported_manifest_defines_the_same_run_in_any_folder(tmp_path: Path
     assert (found.run_id, found.config) == (manifest.run_id, manifest.config)
 
 
-# ---------------------------------------------------------------- from the swarm, before a connection
+# ---------------------------------------------------------------- from the swarm, before connecting
 
 
 def test_contradictory_flags_are_refused(tmp_path: Path) -> None:
@@ -154,7 +154,7 @@ def test_a_closed_run_needs_the_home_of_an_invited_peer() -> None:
         swarm_weights(MANIFEST.sign(Identity.generate(), closed=True), 2, Config(), None)
 
 
-def test_without_a_bootstrap_or_a_run_the_error_says_what_to_give(home: Home, tmp_path: Path) -> None:
+def test_missing_bootstrap_or_run_is_an_actionable_error(home: Home, tmp_path: Path) -> None:
     out = tmp_path / "out"
     with pytest.raises(ConfigError, match="no bootstrap address is known; pass the address of a node or a peer"):
         export(out, "--swarm", "2", "--home", home.path)
@@ -162,7 +162,7 @@ def test_without_a_bootstrap_or_a_run_the_error_says_what_to_give(home: Home, tm
         export(out, "--swarm", "2", "--home", tmp_path / "none")
 
 
-def test_an_existing_file_is_refused_before_a_connection(home: Home, tmp_path: Path) -> None:
+def test_existing_file_is_refused_before_connecting(home: Home, tmp_path: Path) -> None:
     (tmp_path / "out").write_text("mine")
     with pytest.raises(ConfigError, match="already exists"):
         export(tmp_path / "out", "--swarm", "2", "--home", home.path, "--bootstrap", BOOTSTRAP)

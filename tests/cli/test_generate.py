@@ -1,4 +1,4 @@
-"""cli/generate.py prints a prompt and its completion by a home's latest checkpoint."""
+"""`peer generate` prints a prompt and its completion from a home's latest checkpoint."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def generate(*arguments: str | Path, stdin: str = "") -> str:
     return CliRunner().invoke(command, given, stdin, catch_exceptions=False, standalone_mode=False).stdout
 
 
-def test_the_text_of_the_newest_checkpoint_follows_the_prompt_while_a_daemon_has_the_home(home: Home) -> None:
+def test_latest_checkpoint_completes_the_prompt_while_a_daemon_is_running(home: Home) -> None:
     model = save(home)
     ids = torch.tensor([list(b"Once upon a time")])
     expected = model.eval().generate(ids, max_new_tokens=12, do_sample=False)[0].tolist()
@@ -61,7 +61,7 @@ def test_sampling_is_random_by_default_and_reproducible_with_a_seed(home: Home) 
     assert texts[0] != texts[1] and texts[2] == texts[3]
 
 
-def test_a_missing_model_is_an_error_that_says_what_to_do(home: Home, tmp_path: Path) -> None:
+def test_missing_model_is_an_actionable_error(home: Home, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"no checkpoint in home .* yet; wait until"):
         generate("Once", "--home", home.path)
     with pytest.raises(ConfigError, match=r"neither a peer's home nor a model's folder.*; check the path, or start"):

@@ -1,4 +1,4 @@
-"""The commands work on the home of a user's own training loop, whose run has no language model."""
+"""Commands work on the home of a custom training loop, whose run has no language model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""cli/main.py, join.py and bootstrap.py: imports, mistakes, exit status, a daemon's output, the bootstrap node."""
+"""cli/main.py, join.py and bootstrap.py: imports, usage errors, exit status, daemon output, the bootstrap node."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_openmp_spin_count_is_set_before_torch_is_imported() -> None:
     assert done.stdout == f"peer {__version__}\n1000\n"
 
 
-def test_an_interrupt_while_the_command_is_imported_ends_it_quietly() -> None:
+def test_interrupt_during_import_exits_quietly() -> None:
     script = (
         "import os, signal\n"
         "signal.signal(signal.SIGINT, signal.default_int_handler)  # also if these tests run in the background\n"
@@ -109,7 +109,7 @@ def test_the_reference_matches_the_current_help() -> None:
     assert (ROOT / "docs" / "cli.md").read_text() == reference(), "run: make docs"
 
 
-# ------------------------------------------------------------------ mistakes
+# ------------------------------------------------------------------ usage errors
 
 MISTAKES: list[tuple[Sequence[str], int, str]] = [
     (["jion"], 2, "No such command 'jion'"),
@@ -164,7 +164,7 @@ def test_peer_without_a_command_prints_help_and_fails(capsys: pytest.CaptureFixt
     ],
     ids=["configuration", "unreachable", "fault", "interrupt"],
 )
-def test_the_exit_status_follows_from_the_kind_of_error(
+def test_exit_status_depends_on_the_error_type(
     error: BaseException, status: int, message: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any) -> None:
@@ -185,7 +185,7 @@ def test_a_missing_temporary_folder_is_reported_with_advice(
     assert "set TMPDIR to another folder" in capsys.readouterr().err
 
 
-# ------------------------------------------------------------------ what a daemon prints
+# ------------------------------------------------------------------ daemon output
 
 PEER_ID = "ab12cd34" * 8
 
@@ -197,7 +197,7 @@ def test_an_event_is_printed_as_one_line(event: events.Event) -> None:
     assert len((describe(events.record(event, 0.0)) or "").splitlines()) == 1
 
 
-def test_repeated_failures_of_a_partner_are_printed_once_until_an_exchange_with_it() -> None:
+def test_repeated_partner_failures_are_printed_once_until_an_exchange_succeeds() -> None:
     out = io.StringIO()
     printer = Printer(out)
     failed = events.record(events.Skip(PEER_ID, "failed", "unreachable", "no answer"), 0.0)
@@ -230,7 +230,7 @@ def test_printing_to_a_closed_pipe_does_not_raise() -> None:
 
 @asynccontextmanager
 async def bootstrap(home: Path, *arguments: str) -> AsyncIterator[tuple[asyncio.subprocess.Process, str]]:
-    """Start a node; yield its process and its output until it was up."""
+    """Start a node, and yield its process and startup output."""
     process = await asyncio.create_subprocess_exec(
         PEER, "bootstrap", "--home", home, *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )

@@ -1,4 +1,4 @@
-"""cli/run.py creates runs and amends them, here without a connection to the swarm."""
+"""`peer run` creates and amends runs, tested here without a swarm."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def stored(file: str = "a.toml") -> AmendmentStore:
 
 
 def allowed(file: str = "a.toml") -> list[bool]:
-    """Return whether the organizer's peer, BEN and CAT may take part."""
+    """Return whether the organizer's peer, BEN and CAT may participate."""
     peers = (Identity.load(Path("home")).peer_id, BEN, CAT)
     return [stored(file).check(peer_id) is None for peer_id in peers]
 
@@ -142,7 +142,7 @@ def test_simultaneous_changes_of_the_access_list_are_all_kept() -> None:
     assert stored().current.access.peers == {BEN, CAT}
 
 
-def test_an_access_list_that_cannot_be_written_is_not_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_access_list_is_unchanged_if_it_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
     run("new", "a.toml", "--model", "gpt-nano")
 
     def full(path: Path, data: bytes) -> None:
@@ -157,7 +157,7 @@ def test_an_access_list_that_cannot_be_written_is_not_changed(monkeypatch: pytes
     assert allowed() == [True, True, True]
 
 
-def test_a_file_that_cannot_be_written_or_read_leaves_no_home(folder: Path) -> None:
+def test_file_error_leaves_no_home_behind(folder: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot write 'none/a.toml': No such file or directory"):
         run("new", "none/a.toml", "--model", "gpt-nano")
     with pytest.raises(ConfigError, match=r"cannot read 'none.toml'"):
@@ -192,7 +192,7 @@ def test_invalid_arguments_are_refused_with_advice(folder: Path, arguments: list
         run(*arguments)
 
 
-def test_a_changed_manifest_has_no_valid_signature(folder: Path) -> None:
+def test_modified_manifest_fails_signature_verification(folder: Path) -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     signed = (folder / "a.toml").read_text()
     (folder / "a.toml").write_text(signed.replace("rounds = ", "rounds = 1"))
@@ -204,7 +204,7 @@ def test_a_changed_manifest_has_no_valid_signature(folder: Path) -> None:
     assert Manifest.load(folder / "b.toml").run_id == Manifest.parse(signed).run_id
 
 
-def test_the_home_of_a_run_cannot_begin_another_one(folder: Path) -> None:
+def test_home_with_a_run_cannot_create_another(folder: Path) -> None:
     (folder / "home").mkdir()
     (folder / "home" / "run.toml").write_text('model = "gpt-nano"\n')
     with pytest.raises(ConfigError, match=r"belongs to run"):
@@ -253,7 +253,7 @@ def test_a_rollback_keeps_its_checkpoint_and_later_changes_start_from_its_round(
     assert (stored().current.last_round(10), stored().current.rollback) == (5, second.rollback)
 
 
-def test_a_refused_rollback_leaves_the_earlier_one() -> None:
+def test_refused_rollback_keeps_the_previous_rollback() -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     run("rollback", str(save_checkpoint(2)), "--run", "a.toml")
     before, damaged = stored().current, save_checkpoint(3) / checkpoint.WEIGHTS

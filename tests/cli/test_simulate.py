@@ -1,4 +1,4 @@
-"""cli/simulate.py runs one simulation: its options, files, table, JSON, and what Ctrl-C leaves."""
+"""`peer simulate`: options, result files, table and JSON output, and Ctrl-C handling."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_the_results_have_the_settings_and_every_measurement(base: Path, first: 
         assert (base / "first" / chart.file).read_bytes().startswith(b"\x89PNG")
 
 
-def test_the_same_seed_gives_the_same_numbers(base: Path, again: Result) -> None:
+def test_same_seed_gives_the_same_results(base: Path, again: Result) -> None:
     assert results.read(base / "again" / FILE).points == results.read(base / "first" / FILE).points
 
 
@@ -117,7 +117,7 @@ def test_a_second_interrupt_ends_the_simulation_within_the_round(base: Path, tmp
     assert results.read(tmp_path / "it" / FILE).outcome.rounds == 0
 
 
-def test_the_choices_and_defaults_are_those_of_the_simulator() -> None:
+def test_choices_and_defaults_match_the_simulator() -> None:
     assert ALGORITHMS.keys() == config.ALGORITHMS.keys()
     assert get_args(config.Graph) == GRAPHS
     defaults = {parameter.name: parameter.default for parameter in command.params}

@@ -1,4 +1,4 @@
-"""`peer status` and peer/monitoring/status.py show a running or stopped daemon from the events in its log."""
+"""`peer status` and `peer.monitoring.status` derive a running or stopped daemon's status from its event log."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def home(tmp_path: Path) -> Home:
 
 @pytest.fixture
 def utc(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Set the local time to UTC."""
+    """Set the local time zone to UTC."""
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "UTC")
         time.tzset()
@@ -58,14 +58,14 @@ def utc(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def noon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set the clock to the time at which the log begins."""
+    """Set the clock to the start of the log."""
     monkeypatch.setattr(time, "time", lambda: NOON)
 
 
 # ---------------------------------------------------------------- fold
 
 
-def test_the_divergence_is_the_median_of_the_exchanges_since_the_start() -> None:
+def test_divergence_is_the_median_over_exchanges_since_startup() -> None:
     before, first, second = (replace(EXCHANGE, divergence=value) for value in (9.0, 0.03, 0.04))
     assert fold(records(START, EXCHANGE)).divergence is None
     found = fold(records(START, before, START, first, EXCHANGE, second))
@@ -100,7 +100,7 @@ def test_declined_exchange_does_not_replace_the_last_failure() -> None:
     assert found.last_failure == Incident("silent", SILENT.detail, stamp(2), "ab")
 
 
-def test_a_new_start_resets_all_but_the_checkpoint() -> None:
+def test_restart_resets_everything_except_the_checkpoint() -> None:
     found = fold(records(START, EXCHANGE, SILENT, ROUND, SAVED, STOP))
     assert found.stopped == Incident("signal", "at round 4 of 200", stamp(5))
     assert (found.checkpoint_round, found.checkpoint_time, found.last_event) == (4, stamp(4), stamp(5))
@@ -109,7 +109,7 @@ def test_a_new_start_resets_all_but_the_checkpoint() -> None:
     assert again == replace(fresh, checkpoint_round=4, checkpoint_time=stamp(4))
 
 
-def test_an_error_before_training_leaves_the_round_as_it_was() -> None:
+def test_error_before_training_leaves_the_round_unchanged() -> None:
     found = fold(records(START, ROUND, STOP, events.Stop(0, "error", "port 7700 is in use; choose another")))
     assert found.round == 4
     assert found.stopped == Incident("error", "port 7700 is in use; choose another", stamp(3))
@@ -122,7 +122,7 @@ def test_logs_of_older_and_newer_versions_can_be_read() -> None:
     assert (found.round, found.loss) == (4, None)
 
 
-def test_an_exchange_without_a_measurement_keeps_the_last_one() -> None:
+def test_exchange_without_a_measurement_keeps_the_previous_value() -> None:
     found = fold(records(START, EXCHANGE, replace(EXCHANGE, rtt_s=None, up_bits_per_s=3e7)))
     assert (found.rtt_s, found.up_bits_per_s) == (0.1, 3e7)
 
@@ -130,7 +130,7 @@ def test_an_exchange_without_a_measurement_keeps_the_last_one() -> None:
 # ---------------------------------------------------------------- a home
 
 
-def test_a_home_without_a_daemon_is_an_error_with_the_next_step(home: Home) -> None:
+def test_home_without_a_daemon_is_an_actionable_error(home: Home) -> None:
     with pytest.raises(ConfigError, match=f"no daemon has run in home '{home.path}' yet; start one with: peer join"):
         read_status(home)
     assert not home.path.exists()
@@ -154,10 +154,10 @@ def test_a_paused_daemon_has_a_reason_and_a_time(home: Home) -> None:
         assert read_status(home).paused is None
 
 
-def test_a_daemon_that_is_paused_from_its_start_has_a_reason(home: Home) -> None:
+def test_daemon_that_starts_paused_reports_a_reason(home: Home) -> None:
     write_log(home, replace(START, pid=1), WAITING, STOP)
     with daemon(home) as log:
-        assert read_status(home).paused is None  # the pause was of the previous daemon
+        assert read_status(home).paused is None  # the pause belongs to the previous daemon
         log.write(WAITING)
         found = read_status(home)
         assert (found.started, found.paused and found.paused.reason) == ("", "hours")
@@ -213,7 +213,7 @@ def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:
 
 def test_the_command_shows_a_home_without_training(home: Home) -> None:
     with home.lock("9f3a", "12D3"):
-        pass  # as a daemon does that is killed while it starts
+        pass  # like a daemon that is killed during startup
     result = run(home)
     assert result.exit_code == 0
     assert "is stopped" in result.output

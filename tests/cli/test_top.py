@@ -1,4 +1,4 @@
-"""cli/top.py shows a peer and its swarm, fits the terminal, and leaves terminal and home as they were."""
+"""`peer top` shows a peer and its swarm, fits the terminal, and leaves the terminal and home unchanged."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def row(text: str, name: str) -> str:
 # ---------------------------------------------------------------- the screen
 
 
-def test_the_screen_has_the_status_and_a_curve_of_the_losses() -> None:
+def test_screen_shows_the_status_and_a_loss_curve() -> None:
     rounds = [replace(ROUND, round=number, loss=10.0 - number) for number in range(4, 8)]
     text = render(PLAN, *rounds, SILENT, width=120)
     assert "7 of 200, loss 3.0000" in text
@@ -129,7 +129,7 @@ def test_without_a_terminal_the_command_prints_the_screen_once(tmp_path: Path) -
 
 
 class Terminal:
-    """A pseudoterminal of 80 × 24 characters in which `peer top` runs. output: all that was read of it."""
+    """An 80 × 24 pseudoterminal running `peer top`. `output` holds everything read so far."""
 
     def __init__(self, home: Path) -> None:
         self.screen, self.inside = pty.openpty()
@@ -147,7 +147,7 @@ class Terminal:
         )
 
     def until(self, *words: str) -> None:
-        """Read until all these words have come since the last call."""
+        """Read until all the given words have appeared since the last call."""
         new, end_s = "", time.monotonic() + 60
         while not all(word in new for word in words):
             assert time.monotonic() < end_s, new
@@ -181,7 +181,7 @@ ENDINGS: dict[str, Callable[[Terminal], object]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ENDINGS)
-def test_the_command_refreshes_until_its_end_and_restores_the_terminal(how: str, tmp_path: Path) -> None:
+def test_command_refreshes_until_exit_and_restores_the_terminal(how: str, tmp_path: Path) -> None:
     home = Home(tmp_path)
     with home.lock("9f3a", ME), closing(Terminal(tmp_path)) as terminal:
         log = EventLog(home.events)

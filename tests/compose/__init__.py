@@ -1,1 +1,1 @@
-"""Tests of compose/: its scripts and files, and the whole swarm in containers on a Docker engine without internet."""
+"""Tests for compose/: its scripts and files, and the containerized swarm on an offline Docker engine."""

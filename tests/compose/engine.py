@@ -1,6 +1,6 @@
-"""A Docker engine in its own namespaces, so that its changes to network, mounts and processes end with it.
+"""A Docker engine in its own namespaces, so that its network, mounts and processes are removed with it.
 
-Linux, as root. Its network has no connection to the outside, so it cannot pull images.
+Requires Linux and root. It has no external connectivity, so it cannot pull images.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import psutil
 NEEDED = ("dockerd", "docker", "docker-compose", "mmdebstrap", "prometheus")
 INSTALL = "apt-get install --no-install-recommends docker.io docker-compose mmdebstrap prometheus"
 MEMORY_BYTES = 8 << 30
-"""Memory that must be free: for images, volumes, and daemons of 0.6 GB each."""
+"""Free memory required for images, volumes, and daemons of 0.6 GB each."""
 
 UP_WITHIN_S = 120.0
 
@@ -36,7 +36,7 @@ exec dockerd --config-file config.json --data-root "$PWD/data" --exec-root "$PWD
 
 
 def missing() -> str | None:
-    """Return why no engine can run here, or None."""
+    """Return the reason why an engine cannot run here, or None."""
     if not sys.platform.startswith("linux") or os.geteuid() != 0:
         return "the Docker engine of the tests needs Linux and root"
     absent = [name for name in NEEDED if shutil.which(name) is None]
@@ -48,14 +48,14 @@ def missing() -> str | None:
 
 
 class Engine:
-    """A running dockerd. folder: of all its files; its path is short, as it contains sockets."""
+    """A running dockerd. `folder` holds its files, and has a short path because it contains sockets."""
 
     def __init__(self, folder: Path, process: int) -> None:
         self.folder, self.process = folder, process
         self.environment = {**os.environ, "DOCKER_HOST": f"unix://{folder}/sock"}
 
     def docker(self, *arguments: str, **options: str) -> str:
-        """Run docker, or docker-compose when that is the first word; return what it prints."""
+        """Run docker, or docker-compose if that is the first argument, and return its output."""
         command = arguments if arguments[0] == "docker-compose" else ("docker", *arguments)
         return call(*command, environment=self.environment | options)
 
@@ -65,7 +65,7 @@ class Engine:
 
 
 def call(*command: str | Path, environment: dict[str, str] | None = None, cwd: Path | None = None) -> str:
-    """Run a command; return what it prints, and fail with it."""
+    """Run a command and return its output; fail if the command fails."""
     done = subprocess.run(command, env=environment, cwd=cwd, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, f"{command}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
     return done.stdout
@@ -73,7 +73,7 @@ def call(*command: str | Path, environment: dict[str, str] | None = None, cwd: P
 
 @contextlib.contextmanager
 def engine() -> Iterator[Engine]:
-    """Run an engine; remove its processes, files and control groups at the end."""
+    """Run an engine, and remove its processes, files and cgroups on exit."""
     folder = Path(tempfile.mkdtemp(prefix="peer-docker-", dir="/tmp"))
     (folder / "config.json").write_text(f'{{"deprecated-key-path": "{folder}/key.json"}}')
     spaces = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -94,7 +94,7 @@ def engine() -> Iterator[Engine]:
             os.kill(int(inner), signal.SIGTERM)
         with contextlib.suppress(subprocess.TimeoutExpired):
             outer.wait(30)
-        outer.kill()  # --kill-child and the end of the PID namespace kill all others
+        outer.kill()  # --kill-child and the PID namespace teardown kill the rest
         outer.wait()
         for group in sorted(Path("/sys/fs/cgroup").glob(f"**/{folder.name}"), reverse=True):
             _remove_group(group)

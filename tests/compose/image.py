@@ -1,4 +1,4 @@
-"""Build the image of compose.yaml without internet, from a base and wheels that are downloaded here first."""
+"""Build the image of compose.yaml offline, from a base image and wheels downloaded beforehand."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ ROOT = Path(__file__).parents[2]
 BASE = "peer-test-base"
 PORT = 8099
 SUITES = {"3.11": "bookworm", "3.13": "trixie"}
-"""Python version → Debian suite that has it; the wheels are for the Python that runs the tests."""
+"""Maps each Python version to a Debian suite that ships it; the wheels match the Python running the tests."""
 
-# Unpacked in memory: dpkg waits for the disk after every package, which takes four times as long as all else.
+# Unpack in memory: dpkg syncs after every package, which takes four times as long as everything else.
 BOOTSTRAP = """
 mount -t tmpfs -o size=2g base "$1"
 TMPDIR="$1" mmdebstrap --quiet --variant=minbase --include=python3,python3-venv,ca-certificates "$2" -
@@ -59,7 +59,7 @@ def _import_base(engine: Engine, folder: Path) -> None:
 
 
 def _fetch_wheels(wheels: Path) -> None:
-    """Download what the image installs, with the settings of pip on this machine."""
+    """Download the image's dependencies, using this machine's pip configuration."""
     pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--require-hashes", "--dest", str(wheels)]
     call(*pip, "--no-build-isolation", "-r", "compose/requirements.txt", cwd=ROOT)
     call(*pip, "-r", "compose/torch-cpu.txt", cwd=ROOT)

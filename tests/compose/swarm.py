@@ -19,12 +19,12 @@ from tests.compose.engine import Engine
 
 COMPOSE = image.ROOT / "compose"
 DEADLINE_S = 600.0
-SERVICES = ("bootstrap", "peer", "slow-peer", "prometheus")  # Grafana's image isn't here
+SERVICES = ("bootstrap", "peer", "slow-peer", "prometheus")  # the Grafana image is unavailable
 ASK = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1], timeout=30).read().decode())"
 
 
 class Swarm:
-    """Containers. over: compose file that overrides compose.yaml. run: manifest file."""
+    """The containers. `over` is a compose file that overrides compose.yaml; `run` is the manifest file."""
 
     def __init__(self, engine: Engine, over: Path, run: Path) -> None:
         self.docker, self._engine, self._over, self._run = engine.docker, engine, over, run
@@ -35,7 +35,7 @@ class Swarm:
         return self.docker("docker-compose", *files, "--profile", "watch", *words, RUN=str(self._run))
 
     def up(self, peers: int, *more: str, services: Sequence[str] = SERVICES) -> None:
-        """Start services. peers: number of peers beside the slow one."""
+        """Start services. `peers` is the number of peers in addition to the slow one."""
         self.compose("up", "--detach", "--no-build", f"--scale=peer={peers}", *more, *services)
 
     def containers(self, service: str) -> list[str]:
@@ -43,12 +43,12 @@ class Swarm:
         return self.docker("ps", "-q", "--filter", f"label=com.docker.compose.service={service}").split()
 
     def inspect(self, container: str) -> dict[str, Any]:
-        """Return what `docker inspect` prints of a container."""
+        """Return the output of `docker inspect` for a container."""
         (found,) = json.loads(self.docker("inspect", container))
         return dict(found)
 
     def address(self, container: str) -> str:
-        """Return the label `instance` of a container in Prometheus."""
+        """Return a container's `instance` label in Prometheus."""
         (network,) = self.inspect(container)["NetworkSettings"]["Networks"].values()
         return f"{network['IPAddress']}:9464"
 
@@ -61,7 +61,7 @@ class Swarm:
         return dict(json.loads(self.docker("exec", container, "peer", "status", "--json")))
 
     def ask(self, query: str) -> dict[str, float]:
-        """Return instance → value of a Prometheus query; without that label the key is ""."""
+        """Return the values of a Prometheus query by instance; the key is "" for series without that label."""
         url = f"http://127.0.0.1:9090/api/v1/query?{urlencode({'query': query})}"
         asking = self._engine.within(sys.executable, "-c", ASK, url)
         done = subprocess.run(asking, capture_output=True, text=True)
@@ -72,14 +72,14 @@ class Swarm:
         return {each["metric"].get("instance", ""): float(each["value"][1]) for each in answer["data"]["result"]}
 
     def until(self, condition: Callable[[], bool], pause_s: float = 0.5) -> None:
-        """Wait for a condition. pause_s: between two checks, which take processor time from the containers."""
+        """Wait for a condition, sleeping `pause_s` between checks to leave CPU time to the containers."""
         end = time.monotonic() + DEADLINE_S
         while not condition():
             assert time.monotonic() < end, self.compose("ps") + self.compose("logs", "--tail=30", "--no-color")
             time.sleep(pause_s)
 
     def since(self, query: str, before: dict[str, float], instances: set[str], more: float) -> bool:
-        """Return whether a value has grown by so much at each of these instances."""
+        """Return whether a value has increased by the given amount on each instance."""
         now = self.ask(query)
         return all(now.get(each, 0.0) >= before.get(each, 0.0) + more for each in instances)
 

@@ -17,7 +17,7 @@ PROGRAM = "/usr/bin/docker-init"  # needs no library
 
 
 def traces() -> dict[str, object]:
-    """Return what its namespaces do not keep from this machine."""
+    """Return the machine state that the engine's namespaces do not isolate."""
     folders = ("/etc/docker", "/run/docker", "/run/containerd", "/var/lib/docker")
     return {
         "mounts": sorted(Path("/proc/self/mounts").read_text().splitlines()),
@@ -50,4 +50,4 @@ def test_an_engine_leaves_nothing_behind() -> None:
         try:
             assert (process / "ns" / "net").readlink() != inside
         except OSError:
-            continue  # it ended meanwhile
+            continue  # it has already exited

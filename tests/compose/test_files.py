@@ -49,7 +49,7 @@ def test_every_mounted_file_exists() -> None:
             assert source in read("compose.yaml")["volumes"] or (COMPOSE / source).is_file(), volume
 
 
-def test_the_files_have_only_top_level_keys_that_compose_1_knows() -> None:
+def test_files_use_only_top_level_keys_supported_by_compose_v1() -> None:
     known = {"services", "volumes", "networks"}
     for name in ("compose.yaml", "cuda.yaml"):
         assert {key for key in read(name) if not key.startswith("x-")} <= known
@@ -59,7 +59,7 @@ def test_the_cuda_variant_changes_only_existing_services() -> None:
     assert set(read("cuda.yaml")["services"]) <= set(read("compose.yaml")["services"])
 
 
-def test_prometheus_scrapes_every_service_of_peers_at_its_port() -> None:
+def test_prometheus_scrapes_every_peer_service_on_its_port() -> None:
     every = read("compose.yaml")["services"]
     services = {name: each["command"] for name, each in every.items() if "join" in each.get("command", ())}
     scraped = {
@@ -81,5 +81,5 @@ def test_peers_are_started_with_valid_options() -> None:
         assert (given["max_upload"] is not None) == (name == "slow-peer")
 
 
-def test_the_run_is_a_manifest() -> None:
+def test_run_file_is_a_valid_manifest() -> None:
     assert Manifest.load(COMPOSE / "run.toml").model == "gpt-nano"

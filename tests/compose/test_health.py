@@ -1,4 +1,4 @@
-"""health.py tells daemons that train or wait from those that hang or have ended."""
+"""health.py distinguishes training or waiting daemons from hung or exited ones."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ STARTED = replace(START, pid=os.getpid())
 
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Home]:
-    """A home whose daemon runs."""
+    """A home with a running daemon."""
     home = Home(tmp_path)
     with home.lock("run", "peer"):
         yield home
 
 
 def log(home: Home, silent_s: float, *several: Event) -> None:
-    """Write events to the home's log, all of them so long before now."""
+    """Write events of the given age to the home's log."""
     records = [events.record(event, NOW_S - silent_s) for event in several]
     home.events.write_text("".join(f"{json.dumps(record)}\n" for record in records))
 
@@ -65,12 +65,12 @@ def test_a_peer_that_trains_or_waits_is_healthy(home: Home, silent_s: float, log
         (601, (STARTED, replace(ROUND, seconds=60.0)), "nothing for 601 seconds"),
     ],
 )
-def test_a_peer_that_hangs_is_unhealthy(home: Home, silent_s: float, logged: tuple[Event, ...], reason: str) -> None:
+def test_hung_peer_is_unhealthy(home: Home, silent_s: float, logged: tuple[Event, ...], reason: str) -> None:
     log(home, silent_s, *logged)
     assert reason in str(find_problem(home, NOW_S))
 
 
-def test_a_daemon_that_has_ended_is_unhealthy(home: Home, tmp_path: Path) -> None:
+def test_exited_daemon_is_unhealthy(home: Home, tmp_path: Path) -> None:
     with Home(tmp_path / "other").lock("run", "peer"):
         log(Home(tmp_path / "other"), 5, STARTED, ROUND)
     assert find_problem(Home(tmp_path / "other"), NOW_S) == "no daemon runs here"

@@ -16,7 +16,7 @@ def plain(name: str) -> str:
 
 
 def locked(name: str) -> dict[str, str]:
-    """Return package → version of a requirements file, which must contain nothing else."""
+    """Return the pinned versions in a requirements file, which must contain nothing else."""
     lines = (ROOT / "compose" / name).read_text().splitlines(keepends=True)
     text = "".join(line for line in lines if not line.startswith(("#", "--extra-index-url")))
     assert not PINNED.sub("", text)

@@ -24,7 +24,7 @@ Take = Callable[[str], tuple[subprocess.Popen[str], Path]]
 
 @pytest.fixture
 def take(tmp_path: Path) -> Iterator[Take]:
-    """Start slot.py as in a container of this name; return its process and the home that it got."""
+    """Start slot.py as in the named container, and return its process and assigned home."""
     started: list[subprocess.Popen[str]] = []
 
     def start(name: str) -> tuple[subprocess.Popen[str], Path]:
@@ -77,7 +77,7 @@ def test_at_file_argument_is_expanded(tmp_path: Path) -> None:
     assert done.stdout == "--bootstrap /dns/bootstrap/tcp/7700\n"
 
 
-def test_gpus_are_assigned_in_turn_and_a_freed_one_is_used_again(take: Take, tmp_path: Path) -> None:
+def test_gpus_are_assigned_round_robin_and_reused_when_freed(take: Take, tmp_path: Path) -> None:
     def gpu_of(process: subprocess.Popen[str]) -> str:
         return str(psutil.Process(process.pid).environ()["CUDA_VISIBLE_DEVICES"])
 

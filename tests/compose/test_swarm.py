@@ -1,4 +1,4 @@
-"""The swarm of compose.yaml in containers, measured by Prometheus. The tests change it one after another."""
+"""The containerized swarm of compose.yaml, observed through Prometheus. The tests share it and run in order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SLACK_BYTES = 64e3 + 1e6
 
 
 def instances(swarm: Swarm) -> dict[str, str]:
-    """Return container → Prometheus instance of all running peers."""
+    """Return the Prometheus instance of every running peer, by container."""
     return {each: swarm.address(each) for service in ("peer", "slow-peer") for each in swarm.containers(service)}
 
 
@@ -38,7 +38,7 @@ def test_peers_find_each_other_exchange_and_learn(containers: Swarm) -> None:
 
 def test_every_query_of_the_dashboard_has_a_result(containers: Swarm) -> None:
     dashboard = json.loads((COMPOSE / "grafana" / "swarm.json").read_text())
-    # These are empty without events of their kind.
+    # These are empty until a matching event occurs.
     optional = {"Alarms", "Codec", "Paused", "Declined and failed per minute", "State downloads per minute"}
     for panel in dashboard["panels"]:
         for target in panel["targets"]:
@@ -52,7 +52,7 @@ def test_peers_run_as_a_user_without_write_access_to_the_program(containers: Swa
         assert containers.docker("exec", each, "find", "/opt", "-writable", "-not", "-type", "l") == ""
 
 
-def test_the_slow_peer_keeps_its_upload_limit(containers: Swarm) -> None:
+def test_slow_peer_respects_its_upload_limit(containers: Swarm) -> None:
     (slow,) = containers.containers("slow-peer")
     where = f'{{instance="{containers.address(slow)}"}}'
     spent = f"8 * (peerloom_sent_bytes_total{where} - {SLACK_BYTES}) / (time() - process_start_time_seconds{where})"
@@ -73,15 +73,15 @@ def test_a_joiner_downloads_the_state(containers: Swarm) -> None:
     before = set(instances(containers))
     containers.up(3, "--no-recreate")
     new = {each: address for each, address in instances(containers).items() if each not in before}
-    assert len(new) == 2  # with the killed one, which returns
+    assert len(new) == 2  # including the killed peer, which restarts
     containers.until(lambda: containers.since(EXCHANGES, {}, set(new.values()), 1))
     how = [containers.status(each)["how"] for each in new]
     assert "caught-up" in how, how
 
 
-def test_recreated_containers_are_the_same_peers(containers: Swarm) -> None:
+def test_recreated_containers_keep_their_peer_identities(containers: Swarm) -> None:
     (slow,) = containers.containers("slow-peer")
-    containers.docker("stop", slow)  # or all would download the state from it, which takes minutes
+    containers.docker("stop", slow)  # otherwise all would download its state, which takes minutes
     old = containers.containers("peer")
     before = {containers.status(each)["peer_id"] for each in old}
     rounds = min(containers.ask("peerloom_round").values())
@@ -93,7 +93,7 @@ def test_recreated_containers_are_the_same_peers(containers: Swarm) -> None:
     assert {containers.status(each)["peer_id"] for each in new} == before
 
 
-def test_a_stopped_container_leaves_the_swarm_in_order(containers: Swarm) -> None:
+def test_stopped_container_leaves_the_swarm_gracefully(containers: Swarm) -> None:
     leaving = containers.containers("peer")[0]
     containers.docker("stop", leaving)
     state = containers.inspect(leaving)["State"]

@@ -1,4 +1,4 @@
-"""Estimates of bandwidth, against simulated links of known rate."""
+"""Bandwidth estimation, tested on simulated connections of known rate."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ MBIT_PER_S = 1e6
 
 @dataclass
 class Link:
-    """A link that carries bits_per_s one way, one frame after another; acknowledgements only have a delay.
+    """A connection that sends frames sequentially at `bits_per_s`; acknowledgements only incur latency.
 
-    ack_interval_s: shortest time between two acknowledgements. rtt_s: of both ways, without queues.
+    `ack_interval_s` is the minimum time between acknowledgements; `rtt_s` is the round-trip time without queueing.
     """
 
     bits_per_s: float
@@ -36,7 +36,7 @@ class Link:
     ack_interval_s: float = 0.05
 
     def acks(self, frames: int, begin_s: float = 0.0) -> Iterator[tuple[float, int]]:
-        """Yield the times and bytes of the acknowledgements of so many frames, all sent at once."""
+        """Yield the time and byte count of each acknowledgement for a burst of frames."""
         frame_s, ack_s, arrived = 8 * self.frame_bytes / self.bits_per_s, 0.0, 0
         while arrived < frames:
             ack_s = max((arrived + 1) * frame_s, ack_s + self.ack_interval_s)
@@ -65,7 +65,7 @@ def transfer(link: Link, frames: int) -> ThroughputEstimator:
 
 
 @given(links)
-def test_a_long_transfer_measures_its_link(link: Link) -> None:
+def test_long_transfer_measures_the_bandwidth(link: Link) -> None:
     frame_s = 8 * link.frame_bytes / link.bits_per_s
     throughput = transfer(link, link.frames_in(10 * (link.rtt_s + link.ack_interval_s + frame_s)) + 1)
     rate = throughput.measure if throughput.measure is not None else throughput.bound
@@ -90,7 +90,7 @@ def test_a_short_transfer_gives_a_bound_and_a_longer_one_a_measurement(link: Lin
         min_size=1,
         max_size=5,
     ),
-    st.lists(st.floats(0, 100), max_size=40),  # times of other messages of the partner
+    st.lists(st.floats(0, 100), max_size=40),  # times of the partner's other messages
 )
 def test_a_rate_is_never_overestimated(
     link: Link, transfers: list[tuple[int, float, list[float]]], others_s: list[float]
@@ -111,7 +111,7 @@ def test_a_rate_is_never_overestimated(
         assert rate is None or 0 < rate <= link.bits_per_s * 1.001
 
 
-def test_other_messages_of_the_partner_measure_nothing() -> None:
+def test_other_partner_messages_do_not_affect_the_estimate() -> None:
     throughput = ThroughputEstimator()
     throughput.record_send(0.0, 0, 0)
     for tick in range(1, 100):
@@ -129,7 +129,7 @@ def test_a_pause_with_nothing_in_flight_does_not_count() -> None:
     assert throughput.measure == 800_000
 
 
-def test_an_acknowledgement_at_once_does_not_divide_by_zero() -> None:
+def test_immediate_acknowledgement_does_not_divide_by_zero() -> None:
     throughput = ThroughputEstimator()
     throughput.record_send(5.0, 0, 0)
     throughput.record_ack(5.0, 100, 100)
@@ -137,8 +137,8 @@ def test_an_acknowledgement_at_once_does_not_divide_by_zero() -> None:
 
 
 @given(links, st.floats(0.1, 0.9), st.integers(8, 40))
-def test_a_link_that_waits_for_data_gives_a_bound_only(link: Link, share: float, frames: int) -> None:
-    """Frames are sent one at a time, at a share of the link's rate."""
+def test_unsaturated_connection_gives_only_a_lower_bound(link: Link, share: float, frames: int) -> None:
+    """Frames are sent one at a time, at a fraction of the bandwidth."""
     frame_s = 8 * link.frame_bytes / link.bits_per_s
     throughput = ThroughputEstimator(link.rtt_s + frame_s)
     sent_s = [number * frame_s / share for number in range(frames)]
@@ -157,17 +157,17 @@ def test_a_link_that_waits_for_data_gives_a_bound_only(link: Link, share: float,
     assert throughput.bound <= link.bits_per_s * 1.001
 
 
-def test_bytes_after_an_idle_time_measure_the_link_again() -> None:
+def test_measurement_restarts_after_an_idle_period() -> None:
     throughput = ThroughputEstimator(0.3)
     throughput.record_send(0.0, 0, 0)
     throughput.record_ack(0.5, 500, 1_000)
-    throughput.record_idle(500)  # fewer than the link carries in two round trips
+    throughput.record_idle(500)  # less than two round trips' worth of bytes
     throughput.record_send(1.0, 500, 1_000)  # 1000 bytes are sent, of which 500 are in flight
     throughput.record_idle(50_500)
     throughput.record_ack(2.0, 11_000, 51_000)
     assert throughput.measure is None  # not long enough
     throughput.record_ack(4.0, 31_000, 51_000)
-    assert throughput.measure == 8 * 10_000  # since the second beginning
+    assert throughput.measure == 8 * 10_000  # since the restart
     assert throughput.bound == 8 * 31_000 / 4
 
 
@@ -177,13 +177,13 @@ def throughput_of(measure: float | None = None, bound: float | None = None) -> T
     return throughput
 
 
-def test_a_link_has_the_assumed_rate_before_any_measurement() -> None:
+def test_default_rate_is_used_before_any_measurement() -> None:
     link = LinkEstimates()
     link.add("ben", ThroughputEstimator(), 0.02)
     assert link.bits_per_s == link.bits_per_s_to("ben") == START_BITS_PER_S
 
 
-def test_a_saturated_link_has_its_measured_rate() -> None:
+def test_saturated_connection_reports_its_measured_rate() -> None:
     link = LinkEstimates()
     link.add("ben", throughput_of(measure=20 * MBIT_PER_S), 0.02)
     link.add("ben", throughput_of(bound=15 * MBIT_PER_S), 0.02)
@@ -238,7 +238,7 @@ def test_the_published_rate_is_at_most_the_users_limit() -> None:
     assert link.seen_bits_per_s == MBIT_PER_S
 
 
-def test_the_round_trip_time_is_the_median_over_partners() -> None:
+def test_round_trip_time_is_the_median_over_partners() -> None:
     link = LinkEstimates()
     assert link.rtt_s == 0.0
     for name, rtt_s in (("near", 0.01), ("far", 0.3), ("between", 0.05), ("far", 0.2)):

@@ -1,4 +1,4 @@
-"""Clipping of deltas, against the stated bound on how far a partner can move a peer."""
+"""Delta clipping, tested against the documented bound on how far a partner can move a peer."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ TYPICAL = 5.0
 
 
 def delta(norm: float, vector: float = 0.1, bytes: int = 1000) -> DeltaNorms:
-    """Return the norms of a delta; vector: share of the vector in the norm."""
+    """Return the norms of a delta; `vector` is the vector's share of the norm."""
     return DeltaNorms({"matrix": norm * math.sqrt(1 - vector**2), "vector": norm * vector}, bytes)
 
 
 def clipper_after_exchanges(partners: int = 6, norm: float = TYPICAL) -> DeltaClipper:
-    """Return a clipper after one exchange with each of some honest partners."""
+    """Return a clipper after one exchange with each of several honest partners."""
     clipper = DeltaClipper(SIZES)
     for number in range(partners):
         assert clipper.clip(f"honest{number}", delta(norm), MODEL_NORM) == 1.0
@@ -31,7 +31,7 @@ def clipper_after_exchanges(partners: int = 6, norm: float = TYPICAL) -> DeltaCl
 
 
 @pytest.mark.parametrize("times", [0.0, 0.5, 1.0, 1.7, MAX_RATIO])
-def test_a_delta_about_as_large_as_the_others_is_applied_in_full(times: float) -> None:
+def test_typical_delta_is_applied_in_full(times: float) -> None:
     assert clipper_after_exchanges().clip("new", delta(times * TYPICAL), MODEL_NORM) == pytest.approx(1.0)
 
 
@@ -69,7 +69,7 @@ def test_a_delta_concentrated_in_one_small_tensor_is_refused() -> None:
     sent=st.lists(st.tuples(st.sampled_from("abc"), st.floats(0, 2 * MODEL_NORM), st.floats(0, 1)), max_size=30),
     honest=st.lists(st.floats(0.1, TYPICAL), min_size=4, max_size=20),
 )
-def test_three_dishonest_partners_among_seven_move_a_peer_by_no_more_than_is_stated(
+def test_three_dishonest_partners_of_seven_stay_within_the_documented_bound(
     sent: list[tuple[str, float, float]], honest: list[float]
 ) -> None:
     clipper = DeltaClipper(SIZES)
@@ -83,7 +83,7 @@ def test_three_dishonest_partners_among_seven_move_a_peer_by_no_more_than_is_sta
             assert factor * norm <= most * (1 + 1e-9)
 
 
-def test_the_first_deltas_are_scaled_down_to_a_share_of_the_model_and_not_refused() -> None:
+def test_first_deltas_are_clipped_relative_to_the_model_norm_and_not_refused() -> None:
     clipper = DeltaClipper(SIZES)
     for number in range(MIN_PARTNERS):
         factor = clipper.clip(f"peer{number}", delta(2 * MODEL_NORM), MODEL_NORM)
@@ -100,7 +100,7 @@ def test_two_peers_alone_converge_from_any_distance() -> None:
     assert exchanges < 10
 
 
-def test_a_returning_minority_follows_the_majority_and_not_the_other_way_round() -> None:
+def test_returning_minority_converges_to_the_majority() -> None:
     far = 20 * TYPICAL
     many, few = clipper_after_exchanges(), clipper_after_exchanges()
     refused = 0
@@ -118,17 +118,17 @@ def test_equal_partitions_converge_after_merging() -> None:
 
 
 def test_a_larger_delta_from_more_bytes_is_applied_in_full() -> None:
-    directions = 100  # directions of the difference, equally large; each takes a byte
+    directions = 100  # equally large directions of the difference, one byte each
     clipper = DeltaClipper(SIZES)
     for number in range(8):
         assert clipper.clip(f"slow{number}", delta(TYPICAL * math.sqrt(4 / directions), bytes=4), MODEL_NORM) == 1.0
     assert clipper.clip("fast", delta(TYPICAL, bytes=directions), MODEL_NORM) == pytest.approx(1.0)
     assert clipper.clip("slow", delta(TYPICAL * math.sqrt(4 / directions), bytes=4), MODEL_NORM) == 1.0
-    # with as few bytes as the slow ones its delta has to be as small
+    # with the slow peers' byte count, its delta must be equally small
     assert isinstance(clipper.clip("dishonest", delta(2 * TYPICAL, bytes=4), MODEL_NORM), Refusal)
 
 
-def test_only_the_last_partners_are_remembered() -> None:
+def test_only_recent_partners_are_remembered() -> None:
     clipper = DeltaClipper(SIZES)
     for number in range(10 * MAX_PARTNERS):
         clipper.clip(f"peer{number}", delta(Random(number).random()), MODEL_NORM)

@@ -1,4 +1,4 @@
-"""Compression of deltas, against linear algebra: singular values, projections and exact differences."""
+"""Delta compression, tested against singular values, projections and exact differences."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SPECS = ["none", "int8", "int4", "rank4", "rank4-int8", "rank4-int4"]
 def exchange_repeatedly(
     part: TensorSlice, codec: Codec, x_a: Tensor, x_b: Tensor, exchanges: int = 6
 ) -> tuple[TensorDelta, WarmStarts]:
-    """Exchange the same difference again and again; return the last delta, and the warm starts after it."""
+    """Exchange the same difference repeatedly, and return the last delta and the resulting warm starts."""
     warm_starts = initial_warm_starts("w")
     for _ in range(exchanges):
         delta, _ = exchange(part, codec, x_a, x_b, warm_starts)
@@ -48,7 +48,7 @@ def dense(delta: TensorDelta) -> Tensor:
 
 
 def pair(shape: tuple[int, ...], apart: float, seed: int = 0) -> tuple[Tensor, Tensor]:
-    """Two models whose difference is `apart` of their norm, with a spectrum that falls."""
+    """Two models whose difference has relative norm `apart` and a decaying spectrum."""
     g = torch.Generator().manual_seed(seed)
     x = torch.randn(shape, generator=g)
     d = torch.randn(shape, generator=g)
@@ -81,7 +81,7 @@ def test_both_sides_hold_the_same_delta(spec: str, shape: tuple[int, ...]) -> No
 
 
 @pytest.mark.parametrize("spec", SPECS)
-def test_the_two_sides_agree_when_one_runs_in_bfloat16_with_another_number_of_threads(spec: str) -> None:
+def test_both_sides_agree_across_dtypes_and_thread_counts(spec: str) -> None:
     codec = parse_codec(spec)
     (part,) = tensor_slices({"w": (96, 64)}, codec)
     x_a, x_b = pair((96, 64), 0.1)
@@ -125,7 +125,7 @@ def test_at_full_rank_the_delta_is_the_whole_difference(spec: str, tolerance: fl
 
 @pytest.mark.parametrize(("spec", "most"), [("rank200-int8", 0.06), ("rank200-int4", 0.42)])
 def test_rank_above_that_of_the_difference_is_harmless(spec: str, most: float) -> None:
-    """The other columns of P are noise alone, and not orthogonal once rounded: C is a projection all the same."""
+    """The extra columns of P are noise and lose orthogonality when rounded, but the delta is still a projection."""
     codec, shape, g = parse_codec(spec), (4096, 256), torch.Generator().manual_seed(0)
     (part,) = tensor_slices({"w": shape}, codec)
     x_a = torch.randn(shape, generator=g)
@@ -141,11 +141,11 @@ def test_rank_above_that_of_the_difference_is_harmless(spec: str, most: float) -
 
 @pytest.mark.parametrize(("spec", "rounding"), [("rank8", 0.0), ("rank8-int8", 0.03), ("rank8-int4", 0.35)])
 @pytest.mark.parametrize("apart", [1e-3, 0.3])
-def test_a_warm_start_captures_what_the_rank_promises(spec: str, rounding: float, apart: float) -> None:
+def test_warm_start_converges_to_the_best_low_rank_approximation(spec: str, rounding: float, apart: float) -> None:
     """Power iteration on a fixed difference converges to the best rank-8 approximation (Eckart–Young).
 
-    In few bits as closely as these allow, however near the models are: 4 bits leave a quarter of P and 11 % of Z, and
-    P̂ in 4 bits is off by 11 %, so P̂P̂ᵀ by √2 of that.
+    Quantization limits the accuracy regardless of the models' distance: 4 bits leave an error of 25 % in P and 11 % in
+    Z, and P̂ in 4 bits is off by 11 %, so P̂P̂ᵀ is off by √2 times that.
     """
     codec = parse_codec(spec)
     (part,) = tensor_slices({"w": (96, 64)}, codec)
@@ -160,7 +160,7 @@ def test_a_warm_start_captures_what_the_rank_promises(spec: str, rounding: float
 @pytest.mark.parametrize(("spec", "left_over"), [("none", 1e-3), ("int8", 0.012), ("int4", 0.13), ("rank4-int4", 0.13)])
 @pytest.mark.parametrize("apart", [1e-4, 1e-2, 1.0])
 def test_quantization_error_is_relative_to_the_model_difference(spec: str, left_over: float, apart: float) -> None:
-    """Whole tensors and vectors: what is left is the rounding of the difference, not that of the models."""
+    """For uncompressed tensors and vectors, the error scales with the difference, not with the weights."""
     codec = parse_codec(spec)
     (part,) = tensor_slices({"w": (4096,)}, codec)
     x_a, x_b = pair((4096,), apart)
@@ -186,7 +186,7 @@ def test_grid_scale_recovers_from_a_wrong_estimate(spec: str, left_over: float, 
     assert (dense(delta) - (x_a - x_b)).norm() < left_over * (x_a - x_b).norm()
 
 
-def test_a_tensor_that_is_zero_on_the_initiators_side_is_found_again() -> None:
+def test_tensor_that_is_zero_on_the_initiator_is_recovered() -> None:
     codec = parse_codec("int4")
     (part,) = tensor_slices({"w": (64,)}, codec)
     zero, other = torch.zeros(64), pair((64,), 0.1)[0] * 1e-3
@@ -205,7 +205,7 @@ def test_identical_models_exchange_nothing_and_keep_the_basis() -> None:
     assert updated_warm_starts(ModelDelta((delta,)), warm_starts)["w"].basis is warm_starts["w"].basis
 
 
-def test_a_tensor_is_sent_whole_where_that_takes_fewer_bytes() -> None:
+def test_tensor_is_sent_in_full_when_that_takes_fewer_bytes() -> None:
     codec = parse_codec("rank16-int8")
     parts = tensor_slices({"big": (768, 768), "small": (32, 16), "bias": (768,)}, codec)
     assert {part.name: part.rank for part in parts} == {"big": 16, "small": 0, "bias": 0}

@@ -1,4 +1,4 @@
-"""The estimated divergence of two models, against the exact one, and the alarm that follows from it."""
+"""The divergence estimate, tested against the exact value, and the divergence alarm."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def noise(seed: int, scale: float) -> Tensors:
 
 
 def model(seed: int) -> Tensors:
-    """Return small weights and gains around 1, which are few and have much of the norm."""
+    """Return small weights, and a few gains near 1 that account for much of the norm."""
     return {name: x + float(name == "gain") for name, x in noise(seed, 0.02).items()}
 
 
@@ -68,7 +68,7 @@ def test_the_estimate_is_unbiased_with_the_documented_standard_error(apart: floa
     assert np.std(ratios) == pytest.approx(0.5 * math.sqrt(2 / MAX_SAMPLES), rel=0.2)
 
 
-def test_equal_models_do_not_diverge_and_models_of_zeros_have_no_norm_to_divide_by() -> None:
+def test_equal_and_all_zero_models_have_no_divergence() -> None:
     assert estimate(model(1), model(1), b"") == 0
     zeros = {name: torch.zeros(shape) for name, shape in SHAPES.items()}
     assert estimate(zeros, zeros, b"") == 0
@@ -95,7 +95,7 @@ def test_sample_positions_match_a_reference_implementation() -> None:
     assert values(WeightSample(shapes, b"seed"), numbered).tolist() == expected
 
 
-def test_a_sample_of_another_length_or_with_values_that_are_not_finite_is_refused() -> None:
+def test_sample_with_wrong_length_or_non_finite_values_is_refused() -> None:
     sample = WeightSample(SHAPES, b"")
     good = values(sample, model(1)).tolist()
     assert sample.checked(good).tolist() == good
@@ -119,7 +119,7 @@ def test_before_the_first_measurement_there_is_no_median_and_no_alarm() -> None:
     assert monitor.warning is None
 
 
-def test_the_median_is_that_of_the_last_exchanges() -> None:
+def test_median_covers_the_most_recent_exchanges() -> None:
     assert monitor_after(9.0, *[0.01] * (WINDOW - 1), 0.03).median == 0.01
     assert monitor_after(0.01, 0.02, 5.0).median == 0.02
 

@@ -1,4 +1,4 @@
-"""The exchange protocol without sockets: its table, broken streams and rules, and the equality of both deltas."""
+"""The exchange protocol without I/O: state table, broken streams, protocol violations, and delta equality."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from peer.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Layout, Message,
 
 Shapes = dict[str, tuple[int, ...]]
 Tamper = Callable[[Message], list[Message]]
-"""A message that was sent → what arrives."""
+"""Maps a sent message to the message that is delivered."""
 
 SHAPES: Shapes = {"w": (96, 64), "bias": (40,), "v": (32, 96), "gain": (1,)}
 SAMPLE = WeightSample(SHAPES, b"exchange id")
@@ -130,7 +130,7 @@ def replace_first_frame(leg: int, replacement: Callable[[Frame], list[Message]])
 
 
 @pytest.mark.parametrize("spec", ["none", "rank1-int4"])
-def test_a_tensor_without_numbers_is_left_out(spec: str) -> None:
+def test_empty_tensor_is_skipped(spec: str) -> None:
     allocation = Allocation({"empty": (0, 4), "w": (8, 4)}, parse_codec(spec))
     ranks = allocation.ranks(initial_warm_starts(["empty", "w"]), {})
     assert [part.name for part in allocation.parts(ranks)] == ["w"]
@@ -209,7 +209,7 @@ def test_commit_is_not_sent_before_the_last_frame() -> None:
     assert pair.phases == (Phase.APPLIED, Phase.APPLIED)
 
 
-def test_a_slow_link_limits_what_is_computed_and_a_slow_partner_what_is_acknowledged() -> None:
+def test_backpressure_limits_computation_and_acknowledgements() -> None:
     pair = Pair("none", {f"w{number}": (512, 512) for number in range(32)})  # 32 MB
     initiator, responder = pair.initiator, pair.responder
     while initiator.has_work:
@@ -230,7 +230,7 @@ def test_a_slow_link_limits_what_is_computed_and_a_slow_partner_what_is_acknowle
     assert ack.ack.received_bytes == responder.received_bytes
 
 
-# ---------------------------------------------------------------- the table
+# ---------------------------------------------------------------- state table
 
 MESSAGES: dict[Event, Message] = {
     Event.LAYOUT: Message(layout=Layout(ranks=[1])),
@@ -271,12 +271,12 @@ def test_a_message_that_the_table_does_not_allow_is_an_error_and_aborts_the_exch
 
 
 @pytest.mark.parametrize("message", [Message(), Message(offer=Offer())], ids=["empty", "offer"])
-def test_a_message_that_has_no_place_in_an_exchange_is_refused(message: Message) -> None:
+def test_unrelated_message_type_is_refused(message: Message) -> None:
     with pytest.raises(ProtocolError, match="malformed"):
         exchange_in(Phase.RESPONDING).receive(message)
 
 
-def test_there_is_no_delta_before_the_end() -> None:
+def test_delta_is_unavailable_before_completion() -> None:
     for phase in Phase:
         if phase is not Phase.APPLIED:
             with pytest.raises(RuntimeError, match="no delta"):
@@ -292,7 +292,7 @@ def test_abort_is_in_doubt_only_after_commit() -> None:
     assert exchange.phase is Phase.IN_DOUBT
 
 
-# ---------------------------------------------------------------- a partner that breaks the rules
+# ---------------------------------------------------------------- protocol violations
 
 
 @pytest.mark.parametrize("sample", [[], [math.nan] * len(sampled(model(1)))], ids=["empty", "nan"])
@@ -323,7 +323,7 @@ def test_an_invalid_frame_aborts_the_exchange_with_the_reason(
 
 
 @pytest.mark.parametrize("leg", [1, 2, 3])
-def test_without_one_of_its_frames_no_leg_is_complete(leg: int) -> None:
+def test_leg_with_a_missing_frame_is_incomplete(leg: int) -> None:
     pair = Pair()
     with contextlib.suppress(ProtocolError):  # both sides may also wait for more
         pair.run(replace_first_frame(leg, lambda frame: []), max_bytes=100)
@@ -358,7 +358,7 @@ def test_a_frame_after_the_end_is_refused_and_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("received_bytes", [99, 101])
-def test_an_acknowledgement_of_more_than_was_sent_or_less_than_before_is_refused(received_bytes: int) -> None:
+def test_out_of_range_acknowledgement_is_refused(received_bytes: int) -> None:
     exchange = exchange_in(Phase.RESPONDING)
     exchange.sent_bytes = exchange.acked_bytes = 100
     exchange.receive(Message(ack=Ack(received_bytes=100)))
@@ -384,10 +384,8 @@ def test_a_peer_whose_own_weights_are_not_finite_aborts_with_that_reason() -> No
 
 @pytest.mark.parametrize("spec", ["rank2", "rank2-int8", "rank2-int4"])
 @pytest.mark.parametrize("std", [1e4, 3e38])
-def test_a_responder_that_reports_a_larger_difference_than_two_models_can_have_is_refused(
-    spec: str, std: float
-) -> None:
-    """The initiator would look for so large a difference in later exchanges, and find none."""
+def test_impossibly_large_reported_difference_is_refused(spec: str, std: float) -> None:
+    """Otherwise the initiator would expect a difference of that scale in later exchanges, and detect none."""
     pair, codec = Pair(spec, check_norm=lambda norm: check_norm(norm, model_norm=100.0)), parse_codec(spec)
     part = tensor_slices(SHAPES, codec)[0]
     first = encoded_bytes(codec.format, part.rows * part.rank)
@@ -405,9 +403,7 @@ def test_a_responder_that_reports_a_larger_difference_than_two_models_can_have_i
 
 
 @given(spec=st.sampled_from(SPECS), max_bytes=st.sampled_from([100, 2000, FRAME_BYTES]), last=st.integers(0, 40))
-def test_whenever_the_stream_breaks_both_sides_apply_the_delta_or_neither_does(
-    spec: str, max_bytes: int, last: int
-) -> None:
+def test_exchange_is_atomic_whenever_the_stream_breaks(spec: str, max_bytes: int, last: int) -> None:
     """The one exception is a lost Done, after which the initiator is in doubt."""
     pair, numbers = Pair(spec), count()
     pair.run(lambda message: [message] if next(numbers) < last else [], max_bytes)
@@ -419,7 +415,7 @@ def test_whenever_the_stream_breaks_both_sides_apply_the_delta_or_neither_does(
 
 
 @pytest.mark.parametrize(("lost", "end"), [("commit", Phase.ABORTED), ("done", Phase.APPLIED)])
-def test_a_lost_last_message_leaves_a_doubt_that_the_responders_answer_resolves(lost: str, end: Phase) -> None:
+def test_responder_resolves_the_doubt_after_a_lost_final_message(lost: str, end: Phase) -> None:
     pair = Pair()
     pair.run(lambda message: [] if message.HasField(lost) else [message])
     pair.lose_connection()

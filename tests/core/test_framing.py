@@ -1,4 +1,4 @@
-"""Frames of a leg, against the parts that were put in."""
+"""Splitting a leg into frames and reassembling its parts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from peer.core.framing import FrameReader, FrameWriter
 
 
 @given(sizes=st.lists(st.integers(0, 3000), min_size=1, max_size=8), cuts=st.lists(st.integers(1, 4000), max_size=20))
-def test_parts_survive_any_cutting_into_frames(sizes: list[int], cuts: list[int]) -> None:
+def test_parts_round_trip_for_any_frame_boundaries(sizes: list[int], cuts: list[int]) -> None:
     whole = bytes((7 * i + 3) % 256 for i in range(sum(sizes)))
     reader, offset = FrameReader(sizes), 0
     for size in [*cuts, *([1000] * 40)]:

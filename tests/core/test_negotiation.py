@@ -1,4 +1,4 @@
-"""Plans of exchanges, agreement on terms and checks of offers, against the stated limits and tables of cases."""
+"""Exchange plans, negotiation of terms, and offer validation, tested against the documented limits."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def gpt_125m() -> dict[str, tuple[int, ...]]:
 ALLOCATIONS = {spec: Allocation(gpt_125m(), codec) for spec, codec in codecs_of(AUTO).items()}
 COSTS = {spec: CodecCost(each.min_bytes, each.whole_bytes) for spec, each in ALLOCATIONS.items()}
 LIMITS = ResourceLimits(20 * MBIT_PER_S, waiting_s=1.0, round_s=120.0, share=0.5, stall_s=0.0, max_exchanges=8)
-"""Those of the preset gpt-125m on a link of 20 Mbit/s."""
+"""Conditions of the gpt-125m preset on a 20 Mbit/s connection."""
 
 magnitudes = st.floats(-3, 5).map(lambda exponent: 10**exponent)
 any_limits = st.builds(
@@ -71,7 +71,7 @@ any_limits = st.builds(
 
 @st.composite
 def any_costs(draw: st.DrawFn) -> Mapping[str, CodecCost]:
-    """Costs as a model of some size has them: full codecs all or nothing, low-rank ones from a little to a lot."""
+    """Costs for a model of arbitrary size: fixed for full codecs, and a range for low-rank codecs."""
     numbers = draw(st.integers(1000, 10**9))
     least = draw(st.integers(10, 2 * numbers))
     low = CodecCost(least, draw(st.integers(least, 2 * numbers)))
@@ -84,7 +84,7 @@ def plan_for(limits: ResourceLimits, codec: str = AUTO, costs: Mapping[str, Code
 
 
 def with_cpu_cost(s_per_byte: float) -> Mapping[str, CodecCost]:
-    """Return the costs where a byte of every codec is so much to compute."""
+    """Return costs with the same compute time per byte for every codec."""
     return {spec: replace(cost, cpu_s_per_byte=s_per_byte) for spec, cost in COSTS.items()}
 
 
@@ -98,8 +98,8 @@ def planned_bytes(planned: ExchangePlan, costs: Mapping[str, CodecCost]) -> floa
 
 
 @given(st.floats(1, 500), st.floats(0.1, 20))
-def test_a_round_uses_the_bandwidth_or_the_plan_blames_cpu_time(mbit_per_s: float, slowdown: float) -> None:
-    """At a slowdown of 1 the costs are about those of a server's core."""
+def test_round_uses_the_bandwidth_unless_limited_by_cpu_time(mbit_per_s: float, slowdown: float) -> None:
+    """A slowdown of 1 corresponds to roughly one server core."""
     ns_per_byte = {"none": 1.6, "int8": 5, "int4": 8, "rank-int4": 80}
     costs = {
         spec: replace(cost, cpu_s_per_byte=slowdown * 1e-9 * ns_per_byte[spec], cpu_share=CPU_SHARE_WITH_GPU)
@@ -137,18 +137,18 @@ def test_planned_exchanges_are_positive_and_at_most_the_target(
     assert MIN_FREQUENCY <= plan_exchanges(limits, AUTO, costs).exchanges <= limits.max_exchanges
 
 
-def test_a_run_that_wants_no_exchanges_has_none() -> None:
+def test_no_exchanges_are_planned_when_disabled() -> None:
     assert plan_for(replace(LIMITS, max_exchanges=0)).exchanges == 0
 
 
 @given(any_limits, any_costs())
-def test_the_budget_is_one_that_the_codec_can_use(limits: ResourceLimits, costs: Mapping[str, CodecCost]) -> None:
+def test_budget_is_usable_by_the_codec(limits: ResourceLimits, costs: Mapping[str, CodecCost]) -> None:
     planned = plan_exchanges(limits, AUTO, costs)
     assert costs[planned.codec].min_bytes <= planned.budget_bytes <= costs[planned.codec].whole_bytes
 
 
 @given(any_limits, st.floats(1, 1e4), any_costs())
-def test_with_more_bandwidth_exchanges_are_never_poorer_or_fewer(
+def test_more_bandwidth_never_reduces_exchange_size_or_count(
     limits: ResourceLimits, faster: float, costs: Mapping[str, CodecCost]
 ) -> None:
     slow = plan_exchanges(limits, AUTO, costs)
@@ -159,7 +159,7 @@ def test_with_more_bandwidth_exchanges_are_never_poorer_or_fewer(
 
 
 @given(any_limits, st.integers(1, 10**10))
-def test_a_fixed_budget_makes_exchanges_fewer_and_not_smaller(limits: ResourceLimits, budget: int) -> None:
+def test_fixed_budget_reduces_exchange_count_but_not_size(limits: ResourceLimits, budget: int) -> None:
     costs = {"rank4-int4": CodecCost(1, 10**10)}
     planned = plan_exchanges(replace(limits, budget_bytes=budget), "rank4-int4", costs)
     assert (planned.codec, planned.budget_bytes) == ("rank4-int4", budget)
@@ -171,12 +171,12 @@ def test_a_fixed_budget_makes_exchanges_fewer_and_not_smaller(limits: ResourceLi
 @pytest.mark.parametrize(
     ("bits_per_s", "codec", "exchanges", "megabytes"),
     [
-        (10 * GBIT_PER_S, "none", 8, 995.5),  # a data centre: all of the model, exact
+        (10 * GBIT_PER_S, "none", 8, 995.5),  # data centre: the full model, lossless
         (300 * MBIT_PER_S, "int8", 8, 377.4),
         (110 * MBIT_PER_S, "int4", 8, 190.8),
         (20 * MBIT_PER_S, "rank-int4", 8, 37.5),
         (1 * MBIT_PER_S, "rank-int4", 8, 1.875),
-        (50 * KBIT_PER_S, "rank-int4", 8, 0.09375),  # less than one direction of everything: some tensors
+        (50 * KBIT_PER_S, "rank-int4", 8, 0.09375),  # less than rank 1 for every tensor: a subset of tensors
         (10 * KBIT_PER_S, "rank-int4", 2, 0.05342),  # less than the largest: fewer exchanges
         (1 * KBIT_PER_S, "rank-int4", 15_000 / 53_420, 0.05342),  # one in several rounds
         (100.0, "rank-int4", MIN_FREQUENCY, 0.05342),
@@ -202,13 +202,13 @@ def test_the_plan_for_gpt_125m_at_each_bandwidth(
         (replace(LIMITS, bits_per_s=100.0), 0.0, "that is the minimum at any bandwidth"),
     ],
 )
-def test_the_plan_says_what_limits_it(limits: ResourceLimits, s_per_byte: float, why: str) -> None:
+def test_plan_reports_its_limiting_factor(limits: ResourceLimits, s_per_byte: float, why: str) -> None:
     planned = plan_for(limits, costs=with_cpu_cost(s_per_byte))
     assert reason(planned) == why
     assert (planned.exchanges < limits.max_exchanges) == (why != "that is the run's target")
 
 
-def test_the_plan_says_what_it_was_made_from() -> None:
+def test_plan_reports_its_inputs() -> None:
     assert plan_for(LIMITS).why == (
         "50% of 20 Mbit/s for a round of 120 s is 150.0 MB each way: "
         "8 exchanges, as that is the run's target, with 37.5 MB of the model (size limited by bandwidth)"
@@ -224,20 +224,18 @@ def test_the_plan_says_what_it_was_made_from() -> None:
         (9.0, 0.0, 4),
         (0.0, 0.075, 8),  # 0.005 × 120 s
         (0.0, 0.15, 4),
-        (9.0, 0.2, 3),  # whatever limits it more
+        (9.0, 0.2, 3),  # the tighter limit applies
         (1e4, 1e4, MIN_EXCHANGES),
     ],
 )
-def test_exchanges_that_take_long_or_delay_training_become_fewer_and_richer(
-    waiting_s: float, stall_s: float, exchanges: float
-) -> None:
+def test_slow_or_stalling_exchanges_become_fewer_and_larger(waiting_s: float, stall_s: float, exchanges: float) -> None:
     planned = plan_for(replace(LIMITS, waiting_s=waiting_s, stall_s=stall_s))
     assert planned.exchanges == pytest.approx(exchanges)
     assert planned.budget_bytes == pytest.approx(min(300e6 / exchanges, COSTS["rank-int4"].whole_bytes))
 
 
-def test_a_codec_that_takes_much_cpu_time_makes_exchanges_smaller() -> None:
-    """A tenth of 120 s, at a microsecond a byte, is 12 MB in eight exchanges."""
+def test_cpu_intensive_codec_makes_exchanges_smaller() -> None:
+    """A tenth of 120 s at 1 µs per byte is 12 MB, split over eight exchanges."""
     planned = plan_for(LIMITS, costs=with_cpu_cost(1e-6))
     assert (planned.exchanges, planned.budget_bytes) == (8, 1_500_000)
     assert planned.round_bytes == plan_for(LIMITS).round_bytes
@@ -251,15 +249,15 @@ def test_a_codec_that_takes_too_much_cpu_time_is_not_chosen() -> None:
     assert plan_for(limits, costs={**COSTS, "none": costly}).codec == "int8"
 
 
-def test_an_exchange_over_a_slower_link_keeps_to_the_limit_of_cpu_time() -> None:
+def test_exchange_with_a_slower_partner_respects_the_cpu_time_limit() -> None:
     costs = {**COSTS, "rank-int4": replace(COSTS["rank-int4"], cpu_s_per_byte=1e-6)}
     planned = plan_for(replace(LIMITS, bits_per_s=10 * GBIT_PER_S), costs=costs)
     assert planned.codec == "none"
     codec, budget = codec_within_budget(planned, costs, 10 * MBIT_PER_S, 120.0)
-    assert (codec, budget) == ("rank-int4", 1_500_000)  # 12 s at a microsecond a byte, in eight exchanges
+    assert (codec, budget) == ("rank-int4", 1_500_000)  # 12 s at 1 µs per byte, over eight exchanges
 
 
-def test_an_exchange_over_a_slower_link_takes_its_share_of_a_round() -> None:
+def test_exchange_with_a_slower_partner_takes_its_share_of_a_round() -> None:
     planned, cost = plan_for(replace(LIMITS, bits_per_s=20 * MBIT_PER_S)), COSTS["rank-int4"]
     assert codec_within_budget(planned, COSTS, 100 * MBIT_PER_S, 120.0) == (planned.codec, planned.budget_bytes)
     assert codec_within_budget(planned, COSTS, 4 * MBIT_PER_S, 120.0) == (
@@ -295,7 +293,7 @@ any_terms = st.builds(
 
 
 @given(any_terms, any_terms)
-def test_the_agreed_terms_are_the_lower_ones_of_both_sides(one: Terms, other: Terms) -> None:
+def test_agreed_terms_are_the_minimum_of_both_sides(one: Terms, other: Terms) -> None:
     agreed = agree_on_terms(one, other, LADDER)
     for side in (one, other):
         assert LADDER.index(agreed.codec) >= LADDER.index(side.codec)
@@ -335,7 +333,7 @@ def offer(**changes: Any) -> Offer:
 @pytest.mark.parametrize(
     "changes", [{"round": 7}, {"round": 13}, {"weight": 1e-6}, {"peer_id": "x" * 128}, {"compute_ms": 60_000}]
 )
-def test_a_good_offer_is_accepted(changes: dict[str, Any]) -> None:
+def test_valid_offer_is_accepted(changes: dict[str, Any]) -> None:
     assert check_offer(offer(**changes), MINE, busy=False, offering=False) is None
 
 
@@ -379,7 +377,7 @@ def test_an_offer_is_refused_with_its_reason(changes: dict[str, Any], reason: st
     ("initiator", "busy", "offering", "reason"),
     [
         ("aaa", True, False, "busy"),
-        ("aaa", False, True, ""),  # of two offers that cross, that of the smaller id is accepted
+        ("aaa", False, True, ""),  # of two simultaneous offers, the smaller id wins
         ("zzz", False, True, "collision"),
         ("zzz", True, True, "busy"),
     ],
@@ -412,7 +410,7 @@ def test_an_answer_is_accepted_or_gives_a_reason(changes: dict[str, Any], reason
 
 
 @pytest.mark.parametrize(("one", "other"), [("aaa", "bbb"), ("bbb", "aaa"), ("a", "aa"), ("Z", "a")])
-def test_of_two_offers_that_cross_exactly_one_is_accepted(one: str, other: str) -> None:
+def test_exactly_one_of_two_simultaneous_offers_is_accepted(one: str, other: str) -> None:
     def at(me: str, initiator: str) -> bool:
         mine = LocalState(MINE.run_id, MINE.init_hash, me, 10, 3, MINE.codecs)
         return check_offer(offer(peer_id=initiator), mine, busy=False, offering=True) is None
@@ -438,7 +436,7 @@ def test_a_delta_is_accepted_or_refused(norm: float, model_norm: float, reason: 
     assert refusal is None or refusal.detail
 
 
-def test_a_refusal_has_no_control_characters_of_the_partner() -> None:
+def test_refusal_strips_the_partners_control_characters() -> None:
     answer = Answer(accepted=True, codec="\x1b[2J\n", weight=0.5, budget_bytes=1000)
     refusal = check_answer(answer, MINE.codecs)
     assert refusal is not None and refusal.detail.isprintable()

@@ -1,4 +1,4 @@
-"""Peer sampling, size estimates and DHT keys, against simulated swarms."""
+"""Peer sampling, swarm size estimation and DHT keys, tested on simulated swarms."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Peer:
 
 
 class Swarm:
-    """Peers that refresh at the same times, and then exchange in random pairs. accomplices: names of liars."""
+    """Peers that refresh in lockstep and then exchange in random pairs. `accomplices` names the dishonest peers."""
 
     def __init__(self, name: str, size: int, accomplices: int = 0) -> None:
         self.random, self.now_s, self.joined = Random(name), NOW_S, 0
@@ -110,7 +110,7 @@ def test_sampling_stays_uniform_under_churn() -> None:
     assert 0.7 * mean < min(lasting) and max(lasting) < 1.4 * mean
 
 
-def test_dead_peers_are_forgotten_when_their_records_expire_and_new_ones_are_known_within_a_minute() -> None:
+def test_dead_peers_expire_and_new_peers_are_discovered_within_a_minute() -> None:
     swarm = Swarm("churn", 100)
     for _ in range(10):
         swarm.refresh()
@@ -141,13 +141,13 @@ def test_only_live_records_of_others_are_added(record: Member, is_added: bool) -
     assert sample.live(NOW_S) == ([record] if is_added else [])
 
 
-def test_a_peer_that_has_left_is_not_live_and_its_last_record_is_passed_on() -> None:
+def test_departed_peer_is_not_live_and_its_last_record_is_forwarded() -> None:
     sample, left = PeerSample("me", Random(0)), make_record("ben", NOW_S + 20, addresses=())
     sample.add([make_record("ben", NOW_S + 19), left], NOW_S)
     assert sample.live(NOW_S) == [] and sample.select(NOW_S) == [left]
 
 
-def test_the_newest_record_of_a_peer_counts() -> None:
+def test_newest_record_of_a_peer_wins() -> None:
     old, new = make_record("ben", NOW_S + 10), make_record("ben", NOW_S + 20)
     for records in ([old, new], [new, old]):
         sample = PeerSample("me", Random(0))
@@ -155,10 +155,10 @@ def test_the_newest_record_of_a_peer_counts() -> None:
         assert sample.live(NOW_S) == [new] and not sample.live(NOW_S + 20)
 
 
-# ---------------------------------------------------------------- liars
+# ---------------------------------------------------------------- dishonest peers
 
 
-def test_a_partner_fills_a_bounded_part_of_the_sample_and_replaces_nothing_that_others_brought() -> None:
+def test_partner_fills_a_bounded_part_of_the_sample_and_evicts_no_other_entries() -> None:
     sample = PeerSample("me", Random(0))
     honest = [make_record(f"honest {number}") for number in range(20)]
     sample.add(honest, NOW_S)
@@ -169,7 +169,7 @@ def test_a_partner_fills_a_bounded_part_of_the_sample_and_replaces_nothing_that_
     assert {record.peer_id for record in honest} < known and len(known) == 20 + MAX_PER_PARTNER
 
 
-def test_however_many_partners_lie_the_sample_is_bounded() -> None:
+def test_sample_is_bounded_for_any_number_of_dishonest_partners() -> None:
     sample = PeerSample("me", Random(0))
     for liar in range(100):
         sample.add([make_record(f"{liar} {each}") for each in range(50)], NOW_S, f"{liar}")
@@ -196,7 +196,7 @@ def test_a_joining_peer_knows_the_size_of_the_swarm_after_a_few_reads(peers: int
     assert 0.7 * peers <= swarm.size <= 1.3 * peers
 
 
-def test_a_peer_that_finds_nobody_is_alone() -> None:
+def test_peer_that_finds_no_records_estimates_a_size_of_one() -> None:
     swarm = SwarmSize()
     for _ in range(10):
         swarm.record_read([], 3, NOW_S)
@@ -217,7 +217,7 @@ def test_the_size_is_estimated_within_its_stated_error(peers: int) -> None:
 
 
 def test_false_records_count_for_no_more_peers_than_they_name() -> None:
-    """A tenth of all keys with ten times as many records: as many false peers as there are honest ones."""
+    """10 % of the keys hold ten times as many records, so false peers equal honest ones in number."""
     random, swarm, sizes = Random(0), SwarmSize(), list[float]()
     for _ in range(300):
         found = sum(80 if random.random() < 0.1 else 8 for _ in swarm.next_keys(random))
@@ -227,7 +227,7 @@ def test_false_records_count_for_no_more_peers_than_they_name() -> None:
 
 
 @pytest.mark.parametrize("size", [10, 90, 150])
-def test_all_peers_learn_how_many_they_are_when_the_swarm_grows_and_shrinks(size: int) -> None:
+def test_size_estimates_follow_a_growing_and_shrinking_swarm(size: int) -> None:
     swarm = Swarm("growth", 40)
     for gone, new in ((0, 0), (max(0, 40 - size), max(0, size - 40))):
         swarm.replace(gone, new)

@@ -1,4 +1,4 @@
-"""The choice of live members, donors and partners, against tables of cases and the stated rules."""
+"""Selection of live members, donors and partners, tested against the documented rules."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def at_rounds(*rounds: int) -> list[Member]:
     return [replace(ANNA, peer_id=f"peer{k}", round=round_) for k, round_ in enumerate(rounds)]
 
 
-def test_donors_with_little_bandwidth_are_ranked_max_lag_rounds_lower() -> None:
+def test_low_bandwidth_donors_are_ranked_max_lag_rounds_lower() -> None:
     rates = {"ann": 2e7, "ben": 1e6, "cat": 3e7, "dan": None}
     rounds = {"ann": 10, "ben": 12, "cat": 9, "dan": 8}
     members = [
@@ -65,11 +65,11 @@ def test_joiners_spread_over_donors_that_are_equally_advanced() -> None:
         ((5, 9, 7), [9, 7]),  # three rounds of the most advanced
         ((6, 9, 7), [9, 7, 6]),
         ((2**60, 5, 6), [6, 5]),  # one false claim among three
-        ((2**60, 5), [5]),  # of two, the one that claims less is believed
+        ((2**60, 5), [5]),  # with two peers, the lower claim is trusted
         ((9, 9, 9, 1, 2), [9, 9, 9]),
     ],
 )
-def test_weights_of_peers_a_few_rounds_apart_fit_into_one_average(rounds: tuple[int, ...], fit: list[int]) -> None:
+def test_peers_a_few_rounds_apart_can_be_averaged(rounds: tuple[int, ...], fit: list[int]) -> None:
     found = peers_near_median([*at_rounds(*rounds), replace(BEN, addresses=())], "me", 3)
     assert [member.round for member, _ in found] == sorted(rounds, reverse=True)
     assert [member.round for member, refusal in found if refusal is None] == fit
@@ -125,7 +125,7 @@ def test_busy_backoff_is_short_and_does_not_shorten_a_longer_one() -> None:
     assert scores.backoff("anna") == Backoff(1, NOW_S + 2)
 
 
-def test_a_delta_that_stays_resets_the_backoff() -> None:
+def test_accepted_delta_resets_the_backoff() -> None:
     scores = PeerScores()
     scores.record_failure("anna", NOW_S)
     scores.record_failure("anna", NOW_S)
@@ -136,7 +136,7 @@ def test_a_delta_that_stays_resets_the_backoff() -> None:
     assert scores.backoff("anna").until_s == NOW_S + 2
 
 
-def test_beyond_the_capacity_the_backoff_that_ends_first_is_dropped() -> None:
+def test_earliest_expiring_backoff_is_evicted_at_capacity() -> None:
     scores = PeerScores(capacity=3)
     for peer_id, now_s in (("anna", 30.0), ("ben", 10.0), ("carl", 20.0), ("dora", 40.0)):
         scores.record_failure(peer_id, now_s)
@@ -172,7 +172,7 @@ def test_without_an_eligible_peer_the_reason_is_given(members: list[Member], rea
     assert quoted in refusal.detail
 
 
-def test_when_all_are_resting_the_time_of_the_next_offer_is_given() -> None:
+def test_next_offer_time_is_returned_when_all_peers_are_in_backoff() -> None:
     scores = PeerScores()
     scores.record_failure("anna", NOW_S)
     scores.record_failure("anna", NOW_S)
@@ -259,7 +259,7 @@ def test_the_highest_random_number_chooses_the_last_eligible_peer() -> None:
     assert choose_partner([ANNA, BEN], "me", 5, 3, PeerScores(), NOW_S, Highest()) == BEN
 
 
-def test_the_peer_whose_last_exchange_was_longest_ago_comes_first() -> None:
+def test_least_recently_used_partner_is_chosen_first() -> None:
     members, scores = [replace(ANNA, peer_id=name) for name in ("ann", "ben", "cat")], PeerScores()
     order = []
     for seed in range(9):
@@ -269,11 +269,11 @@ def test_the_peer_whose_last_exchange_was_longest_ago_comes_first() -> None:
         order.append(member.peer_id)
     assert sorted(order[:3]) == ["ann", "ben", "cat"]
     assert order == order[:3] * 3
-    scores.record_failure(order[0], NOW_S)  # one that rests is passed over
+    scores.record_failure(order[0], NOW_S)  # a peer in backoff is skipped
     assert chosen(members, scores) == members[["ann", "ben", "cat"].index(order[1])]
 
 
-def test_beyond_the_capacity_the_oldest_exchange_is_dropped() -> None:
+def test_oldest_exchange_is_evicted_at_capacity() -> None:
     scores = PeerScores(capacity=3)
     for name in ("ann", "ben", "ann", "cat", "dan"):
         scores.record_exchange(name)

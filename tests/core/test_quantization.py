@@ -1,4 +1,4 @@
-"""Quantization in blocks and modulo a grid, against the definition and the errors that the docstring states."""
+"""Blockwise and modulo quantization, tested against their definitions and documented error bounds."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def estimate(theirs: Tensor, own: Tensor, step: float, bits: int) -> Tensor:
     return decode_difference(encode_remainders(theirs, steps, bits), own, steps, bits)
 
 
-# ---------------------------------------------------------------- in blocks
+# ---------------------------------------------------------------- blockwise quantization
 
 
 @pytest.mark.parametrize("format", list(Format))
@@ -53,7 +53,7 @@ def test_block_quantization_error_is_at_most_half_a_step(format: Format, count: 
 
 
 @pytest.mark.parametrize(("format", "error"), [(Format.INT8, 0.0066), (Format.INT4, 0.12)])
-def test_the_rounding_error_is_what_the_docstring_says(format: Format, error: float) -> None:
+def test_rounding_error_matches_the_docstring(format: Format, error: float) -> None:
     x = torch.randn(64 * 2000, generator=torch.Generator().manual_seed(1))
     rms = float((decode(bytearray(encode(x, format)), format, tuple(x.shape)) - x).norm() / x.norm())
     assert error / 1.3 < rms < error
@@ -61,13 +61,13 @@ def test_the_rounding_error_is_what_the_docstring_says(format: Format, error: fl
 
 @pytest.mark.parametrize("format", list(Format))
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])
-def test_numbers_that_are_not_finite_are_never_encoded(format: Format, bad: float) -> None:
+def test_non_finite_values_are_never_encoded(format: Format, bad: float) -> None:
     with pytest.raises(ProtocolError, match="non-finite"):
         encode(torch.tensor([1.0, bad]), format)
 
 
 @pytest.mark.parametrize("format", list(Format))
-def test_numbers_that_are_not_finite_are_never_decoded(format: Format) -> None:
+def test_non_finite_values_are_never_decoded(format: Format) -> None:
     raw = bytearray(encode(torch.ones(8), format))
     raw[0:4] = b"\xff\xff\xff\xff"
     if format is Format.FP32 or format is Format.BF16:
@@ -80,20 +80,20 @@ def test_numbers_that_are_not_finite_are_never_decoded(format: Format) -> None:
 
 @pytest.mark.parametrize("format", [Format.INT8, Format.INT4])
 @pytest.mark.parametrize("sign", [0x00, 0x80])
-def test_a_scale_with_which_numbers_would_overflow_is_never_decoded(format: Format, sign: int) -> None:
+def test_overflowing_scale_is_never_decoded(format: Format, sign: int) -> None:
     raw = bytearray(encode(torch.ones(64), format))
     raw[0:2] = bytes((0x7F, 0x7F | sign))  # 3.4e38
     with pytest.raises(ProtocolError, match="the partner sent numbers that are not finite"):
         decode(raw, format, (64,))
 
 
-# ---------------------------------------------------------------- modulo a grid
+# ---------------------------------------------------------------- modulo quantization
 
 
 @pytest.mark.parametrize("bits", [4, 8, 16])
 @given(apart=st.integers(-300, 300), place=st.integers(-(10**5), 10**5), count=st.integers(1, 40))
 def test_a_difference_of_whole_steps_is_exact_modulo_the_range(bits: int, apart: int, place: int, count: int) -> None:
-    """On the grid itself c is the difference in steps, wrapped into its range."""
+    """For values on the grid, c is the difference in steps, wrapped into its range."""
     own = torch.full((2, count), float(place))
     half = 2 ** (bits - 1)
     c = (apart + half) % (2 * half) - half
@@ -101,8 +101,8 @@ def test_a_difference_of_whole_steps_is_exact_modulo_the_range(bits: int, apart:
     torch.testing.assert_close(estimate(own + apart, own, 1.0, bits), torch.full((2, count), expected))
 
 
-def test_a_difference_far_below_the_step_is_right_on_average() -> None:
-    """The mean is over where the numbers lie between two grid points, before shrinkage."""
+def test_difference_far_below_the_step_is_unbiased() -> None:
+    """The mean is taken over positions between two grid points, before shrinkage."""
     own = 1000 * normal(1, COUNT)
     for apart in (0.1, 0.5, 0.9):
         found = estimate(own + apart, own, 1.0, 8)
@@ -132,7 +132,7 @@ def test_a_difference_that_wraps_around_is_at_most_half_the_range(bits: int) -> 
     assert float(estimate(own + d, own, 0.01, bits).abs().max()) <= 0.01 * 2 ** (bits - 1)
 
 
-def test_every_group_has_its_own_step_also_where_it_is_rounded_in_chunks() -> None:
+def test_every_group_has_its_own_step_even_when_rounded_in_chunks() -> None:
     own, d = 100 * normal(3, 600_000), normal(3, 600_000, seed=3)
     steps = torch.tensor([0.1, 0.01, 0.001])
     found = decode_difference(encode_remainders(own + d * steps[:, None], steps, 8), own, steps, 8)
@@ -142,7 +142,7 @@ def test_every_group_has_its_own_step_also_where_it_is_rounded_in_chunks() -> No
 
 @pytest.mark.parametrize("bits", [4, 8, 16])
 @pytest.mark.parametrize("count", [0, 1, 7, 8, 9])
-def test_remainders_take_as_many_bytes_as_their_bits_need(bits: int, count: int) -> None:
+def test_remainders_are_bit_packed(bits: int, count: int) -> None:
     own, steps = normal(1, count), torch.ones(1)
     sent = encode_remainders(own, steps, bits)
     assert len(sent) == packed_bytes(bits, count) == math.ceil(bits * count / 8)
@@ -152,6 +152,6 @@ def test_remainders_take_as_many_bytes_as_their_bits_need(bits: int, count: int)
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf")])
-def test_remainders_of_numbers_that_are_not_finite_are_never_encoded(bad: float) -> None:
+def test_remainders_of_non_finite_values_are_never_encoded(bad: float) -> None:
     with pytest.raises(ProtocolError, match="non-finite"):
         encode_remainders(torch.tensor([[1.0, bad]]), torch.ones(1), 4)

@@ -32,7 +32,7 @@ def at(round: int, loss: float, age_s: float = 200.0, dataset: str = "run", gene
 
 
 def view(own: StateSummary, *others: StateSummary, generation: int = 0) -> SwarmView:
-    """The first of the others has the peer id "0"."""
+    """The first other peer has the id "0"."""
     return SwarmView(own, {str(number): other for number, other in enumerate(others)}, generation, LIMITS)
 
 
@@ -102,12 +102,12 @@ NEW_MODELS = st.builds(model, st.sampled_from("ab"), st.integers(0, 15), st.inte
 
 
 @given(NEW_MODELS, NEW_MODELS)
-def test_by_claims_exactly_one_model_yields_unless_they_can_be_averaged(one: StateSummary, other: StateSummary) -> None:
+def test_by_claims_exactly_one_model_yields_unless_both_can_be_averaged(one: StateSummary, other: StateSummary) -> None:
     can_average = check_partner(one, other) is None and LIMITS.are_near(one.round, other.round)
     assert yields_to(one, other, False) + yields_to(other, one, False) == (not can_average)
 
 
-def test_a_false_claim_does_not_prolong_the_time_in_which_claims_decide() -> None:
+def test_false_claim_does_not_extend_the_period_in_which_claims_decide() -> None:
     decision = decide_replacement(view(model("b", 9, 100, 59.0), model("a", 0, 10**9, 0.0)), "0", None)
     assert (decision.action, decision.round, decision.age_s) == ("replace", NEW_ROUNDS, 59.0)
 
@@ -125,7 +125,7 @@ def test_a_minority_without_a_clearly_better_model_cannot_move_the_round(
     assert decision.action != "replace" or loss <= 2.0
 
 
-def test_a_healthy_swarm_averages_and_downloads_nothing_although_some_measurements_are_old() -> None:
+def test_healthy_swarm_downloads_nothing_despite_stale_measurements() -> None:
     swarm = [at(40, 2.0), at(42, 1.9), replace(at(20, 2.8), round=39), StateSummary(41, age_s=200.0)]
     for own in swarm:
         assert not find_donors(view(own, *swarm))
@@ -139,7 +139,7 @@ def test_a_clearly_worse_model_at_the_same_round_is_replaced_instead_of_averaged
 
 
 @pytest.mark.parametrize(("loss", "action"), [(1.6, "rejoin"), (3.0, "keep")])
-def test_after_the_other_side_had_time_to_give_way_only_similar_models_are_merged(loss: float, action: str) -> None:
+def test_only_similar_models_are_merged_after_the_grace_period(loss: float, action: str) -> None:
     policy, swarm, actions = ReplacementPolicy(10.0), view(at(25, 1.5), at(90, 1.8, dataset="other")), {}
     for now_s in range(11):
         if policy.find_donors(swarm, now_s):
@@ -172,7 +172,7 @@ def test_a_donor_that_stays_at_another_round_cannot_reset_a_peer_continuously() 
     assert not policy.find_donors(swarm, 1)
 
 
-def test_the_downloads_that_a_false_claim_causes_grow_with_the_logarithm_of_time() -> None:
+def test_downloads_caused_by_a_false_claim_grow_logarithmically_with_time() -> None:
     policy, swarm, times = ReplacementPolicy(10.0), view(at(40, 2.0), at(40, 0.1)), []
     for now_s in range(400):
         if policy.find_donors(swarm, now_s):
@@ -181,14 +181,14 @@ def test_the_downloads_that_a_false_claim_causes_grow_with_the_logarithm_of_time
     assert times == [0, 10, 30, 70, 150, 310]
 
 
-def test_repeated_failures_reach_further_back_and_rare_ones_do_not() -> None:
+def test_repeated_failures_roll_back_further_and_rare_ones_do_not() -> None:
     policy = RecoveryPolicy()
     firsts = [policy.record_failure(round)[:1] for round in (100, 200, 200, 190, 150, 205)]
     assert firsts == [("anchor",), ("anchor",), ("latest",), ("best",), ("donor",), ()]
 
 
 @given(LIES)
-def test_a_summary_survives_the_wire(summary: StateSummary) -> None:
+def test_summary_round_trips_through_serialization(summary: StateSummary) -> None:
     assert StateSummary.from_wire(Summary.FromString(summary.to_wire().SerializeToString())) == summary
 
 

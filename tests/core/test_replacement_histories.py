@@ -1,7 +1,7 @@
-"""Random histories of a swarm, decided by the daemon's own replacement, recovery and retention code.
+"""Random swarm histories, driven by the daemon's own replacement, recovery and retention code.
 
-A model is reduced to the work that went into it, which determines its loss, and a position that only averaging and
-replacement bring together. Network, training and disk are simulated; every decision is the real one.
+A model is reduced to its training work, which determines its loss, and a position that converges only through averaging
+and replacement. Network, training and disk are simulated; the decision logic is real.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Peer:
 
 
 class Histories(RuleBasedStateMachine):
-    """Up to five honest peers, and one liar."""
+    """Up to five honest peers and one dishonest peer."""
 
     policy = ReplacementPolicy
 
@@ -79,7 +79,7 @@ class Histories(RuleBasedStateMachine):
         self.peers: dict[str, Peer] = {}
         self.lie: tuple[StateSummary, Model] | None = None
 
-    # ------------------------------------------------------------------ what happens
+    # ------------------------------------------------------------------ rules
 
     @initialize(names=st.lists(NAMES, min_size=2, unique=True), rounds=st.integers(0, 30))
     def start(self, names: list[str], rounds: int) -> None:
@@ -160,7 +160,7 @@ class Histories(RuleBasedStateMachine):
             self.save(organizer, "regular")
             self.rollback = organizer.disk[0]
 
-    # ------------------------------------------------------------------ what must hold
+    # ------------------------------------------------------------------ invariants
 
     @invariant()
     def the_best_validated_model_is_on_an_honest_disk(self) -> None:
@@ -172,7 +172,7 @@ class Histories(RuleBasedStateMachine):
         assert all(peer.round <= 1.05 * self.now_s + 5 for peer in self.peers.values()), "impossible round"
 
     def teardown(self) -> None:
-        """Connect all peers: they end on one model, while the liar goes on lying."""
+        """Connect all peers, which must converge to one model while the dishonest peer keeps lying."""
         self.partition(set())
         for name in self.peers:
             self.join(name)
@@ -209,7 +209,7 @@ class Histories(RuleBasedStateMachine):
             self.follow(peer)
 
     def follow(self, peer: Peer, is_returning: bool = False) -> None:
-        """Do what `StateSync.poll` does."""
+        """Mirror `StateSync.poll`."""
         seen = {name: each for name, each in self.peers.items() if each.online and each.side == peer.side}
         peer.known_generation = max(each.known_generation for each in seen.values())
         if peer is next(iter(self.peers.values())) and peer.generation < self.generation:
@@ -221,7 +221,7 @@ class Histories(RuleBasedStateMachine):
         view = SwarmView(self.summary(peer), claims, peer.known_generation, LIMITS, best, is_returning)
         if not (donors := peer.policy.find_donors(view, self.now_s)):
             return
-        donor = min(donors, key=donors.__getitem__)  # the liar is asked first
+        donor = min(donors, key=donors.__getitem__)  # the dishonest peer is asked first
         claim, model = offers[donor]
         if peer.status == "trained":
             self.save(peer, "best", measure=True)
@@ -282,16 +282,18 @@ def run_histories(machine: type[Histories], count: int, derandomize: bool = True
 
 
 @pytest.mark.parametrize("count", [60, pytest.param(10_000, marks=pytest.mark.slow)])
-def test_no_history_loses_the_best_model_or_leaves_connected_peers_apart(count: int) -> None:
+def test_no_history_loses_the_best_model_or_leaves_connected_peers_diverged(count: int) -> None:
     run_histories(Histories, count, derandomize=count < 1000)
 
 
 class HighestRoundWins(ReplacementPolicy):
-    """The rule of version 0.1: a peer that is far behind the median of the others takes a state unmeasured."""
+    """The rule of version 0.1: a peer far behind the median adopts another state without validating it."""
 
     def find_donors(self, view: SwarmView, now_s: float) -> dict[str, int]:
         threshold = view.own.round + (view.limits.max_lag if view.own.weights == "trained" else 0)
-        honest = {name: other.round for name, other in view.others.items() if name != "eve"}  # it fails without a liar
+        honest = {
+            name: other.round for name, other in view.others.items() if name != "eve"
+        }  # it fails without an attacker
         is_behind = honest and median_low(honest.values()) > threshold
         return {name: -round for name, round in honest.items()} if is_behind else {}
 
@@ -306,7 +308,7 @@ class OldRule(Histories):
         """Version 0.1 had no rollback."""
 
     def weights_become_nan(self, name: str, anchor_too: bool) -> None:
-        """Nor any recovery."""
+        """Version 0.1 had no recovery."""
 
     def teardown(self) -> None:
         """Only the invariants are checked."""

@@ -1,4 +1,4 @@
-"""`peer.core.retention`: what survives when checkpoints are pruned after every save."""
+"""`peer.core.retention`: which checkpoints survive pruning after every save."""
 
 from __future__ import annotations
 

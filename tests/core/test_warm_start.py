@@ -1,4 +1,4 @@
-"""The choice of ranks from warm starts, against the best choice by sorting and against real exchanges."""
+"""Rank allocation from warm starts, tested against the optimal allocation and real exchanges."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def known(energy: list[float]) -> WarmStart:
 
 
 def budget(shapes: Shapes, spec: str) -> int:
-    """Return the bytes of all matrices at the codec's rank and a quarter of every vector; at least one direction."""
+    """Return the bytes for all matrices at the codec's rank plus a quarter of each vector; at least rank 1."""
     cut = tensor_slices(shapes, parse_codec(spec))
     least = [sum(tensor_slice(name, shape, parse_codec(spec), 1).leg_bytes) for name, shape in shapes.items()]
     return max(int(sum(sum(each.leg_bytes) * (1 if len(each.shape) > 1 else 0.25) for each in cut)), *least)
@@ -51,7 +51,7 @@ def test_the_first_exchange_gives_every_matrix_the_same_rank() -> None:
 
 
 @pytest.mark.parametrize("spec", ["none", "int4"])
-def test_a_full_codec_sends_all_tensors_whole_and_has_no_ranks(spec: str) -> None:
+def test_full_codec_sends_all_tensors_uncompressed_and_has_no_ranks(spec: str) -> None:
     shapes: Shapes = {"a": (96, 64), "bias": (64,)}
     allocation = Allocation(shapes, parse_codec(spec))
     ranks = allocation.ranks(initial_warm_starts(shapes), {})
@@ -60,7 +60,7 @@ def test_a_full_codec_sends_all_tensors_whole_and_has_no_ranks(spec: str) -> Non
 
 
 @given(st.data())
-def test_the_budget_is_kept_and_used_up(data: st.DataObject) -> None:
+def test_budget_is_respected_and_fully_used(data: st.DataObject) -> None:
     side, energies = st.integers(1, 90), st.lists(st.floats(0, 1e3), min_size=1, max_size=9)
     dimensions = data.draw(st.lists(st.lists(side, min_size=1, max_size=2), min_size=1, max_size=6))
     shapes: Shapes = {f"t{number}": tuple(each) for number, each in enumerate(dimensions)}
@@ -82,20 +82,20 @@ def test_the_budget_is_kept_and_used_up(data: st.DataObject) -> None:
 
 
 def test_directions_of_equal_size_are_chosen_by_their_expected_gain() -> None:
-    """As by sorting all of them: the best choice there is, where all take the same bytes."""
+    """The result matches sorting all directions, which is optimal when their sizes are equal."""
     draw = torch.Generator().manual_seed(3)
     shapes: Shapes = {f"w{number}": (96, 64) for number in range(6)}
     energies = {name: sorted((torch.rand(12, generator=draw) ** 4).tolist(), reverse=True) for name in shapes}
     sensitivity = {name: 0.1 + 3 * number for number, name in enumerate(shapes)}
     ranks = Allocation(shapes, parse_codec("rank4-int8")).ranks({n: known(e) for n, e in energies.items()}, sensitivity)
     worths = sorted(((sensitivity[n] * e, n) for n in shapes for e in energies[n]), reverse=True)[: 6 * 4]
-    assert sum(ranks) in (24, 23)  # the bytes of a direction grow by a few at times
+    assert sum(ranks) in (24, 23)  # the size of a direction can grow by a few bytes
     chosen = [sum(name == other for _, other in worths[: sum(ranks)]) for name in shapes]
     assert sum(abs(a - b) for a, b in zip(ranks, chosen, strict=True)) <= 1
     assert ranks != [4] * 6
 
 
-def test_a_tensor_gets_few_more_directions_than_are_known() -> None:
+def test_rank_grows_only_slightly_beyond_the_warm_start() -> None:
     shapes: Shapes = {"loud": (96, 64), "quiet": (96, 64)}
     warm_starts = {"loud": known([1e6] * 8), "quiet": known([1e-6] * 2)}
     ranks = Allocation(shapes, parse_codec("rank30-int4")).ranks(warm_starts, {})
@@ -109,7 +109,7 @@ def test_a_model_of_one_vector_can_be_exchanged() -> None:
     assert [part.name for part in allocation.parts([1])] == ["v"]
 
 
-def test_invalid_ranks_do_not_fill_the_memory() -> None:
+def test_invalid_ranks_do_not_exhaust_memory() -> None:
     allocation = Allocation({"w": (96, 64), "v": (96,)}, parse_codec("rank4-int4"))
     for number in range(1000):
         with pytest.raises(ProtocolError):
@@ -117,7 +117,7 @@ def test_invalid_ranks_do_not_fill_the_memory() -> None:
     assert len(allocation._slices) <= 64 + 1
 
 
-def test_bytes_go_where_the_difference_is() -> None:
+def test_bytes_are_allocated_to_the_tensors_that_differ() -> None:
     """Two matrices differ in eight directions, and two are equal."""
     draw = torch.Generator().manual_seed(0)
     shapes: Shapes = {f"w{number}": (96, 64) for number in range(4)}
@@ -145,10 +145,10 @@ def captured(basis: torch.Tensor | None, difference: torch.Tensor) -> float:
 
 
 def test_first_basis_follows_the_initiators_momentum() -> None:
-    """The best four directions are those of the difference's singular vectors."""
+    """The best four directions are the difference's leading singular vectors."""
     draw = torch.Generator().manual_seed(2)
     moved = torch.randn(96, 64, generator=draw) @ torch.diag(torch.arange(1.0, 65) ** -1)
-    difference = moved + 0.1 * torch.randn(96, 64, generator=draw)  # the partner has moved as well, but elsewhere
+    difference = moved + 0.1 * torch.randn(96, 64, generator=draw)  # the partner has also moved, in other directions
     part, starts = tensor_slice("w", (96, 64), parse_codec("rank4"), 4), initial_warm_starts("w")
     best = float(torch.linalg.svdvals(difference)[:4].square().sum() / difference.square().sum())
     (blind,) = initial_bases([part], starts, 0)
@@ -159,7 +159,7 @@ def test_first_basis_follows_the_initiators_momentum() -> None:
 
 @pytest.mark.parametrize("momentum", ["zero", "elsewhere"])
 def test_momentum_does_not_hide_a_known_difference(momentum: str) -> None:
-    """A peer that was away differs from others where nobody moves now."""
+    """A returning peer differs from the others in directions that no longer have momentum."""
     draw = torch.Generator().manual_seed(3)
     known = torch.linalg.qr(torch.randn(64, 2, generator=draw))[0]
     moved = torch.zeros(96, 64)
@@ -171,8 +171,8 @@ def test_momentum_does_not_hide_a_known_difference(momentum: str) -> None:
     assert captured(turned.basis, torch.randn(96, 2, generator=draw) @ known.T) > 0.99
 
 
-def test_a_tensor_that_was_skipped_for_long_is_exchanged_again() -> None:
-    """A matrix that is equal on both sides gets no rank; when it begins to differ, it gets one again."""
+def test_long_skipped_tensor_is_exchanged_again() -> None:
+    """A matrix that is equal on both sides gets rank 0, and a positive rank once it starts to differ."""
     draw = torch.Generator().manual_seed(1)
     shapes: Shapes = {"a": (96, 64), "b": (96, 64)}
     ours = {name: torch.randn(shape, generator=draw) for name, shape in shapes.items()}

@@ -1,4 +1,4 @@
-"""peer/daemon/config.py combines flags, config.toml and defaults, and computes when the hours of the day are open."""
+"""`peer.daemon.config` merges flags, config.toml and defaults, and evaluates the allowed training hours."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def load(home: Path, written: str = "", **flags: Any) -> Config:
     return Config.load({"home": str(home), **flags})
 
 
-def test_without_flags_and_file_the_defaults_hold(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_defaults_apply_without_flags_or_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     assert Config.load({}) == Config() == Config(home=tmp_path / ".peerloom")
 
@@ -47,7 +47,7 @@ json = true
 """
 
 
-def test_the_file_can_have_every_setting_but_the_home(tmp_path: Path) -> None:
+def test_file_supports_every_setting_except_the_home(tmp_path: Path) -> None:
     assert load(tmp_path, WRITTEN) == Config(
         home=tmp_path,
         model="gpt-nano",
@@ -74,7 +74,7 @@ def test_data_may_be_one_source_or_several(tmp_path: Path) -> None:
         load(tmp_path, "", data=("a@0",))
 
 
-def test_a_flag_replaces_the_value_of_the_file(tmp_path: Path) -> None:
+def test_flag_overrides_the_file(tmp_path: Path) -> None:
     flags = {"model": "gpt-10m", "bootstrap": (TWO,), "port": 0, "max_upload": "1Gbit", "share": 1, "json": False}
     expected = replace(
         load(tmp_path, WRITTEN), model="gpt-10m", bootstrap=(TWO,), port=0, max_upload=1e9, share=1.0, json=False
@@ -82,11 +82,11 @@ def test_a_flag_replaces_the_value_of_the_file(tmp_path: Path) -> None:
     assert load(tmp_path, WRITTEN, **flags) == expected
 
 
-def test_flags_that_are_not_given_keep_the_values_of_the_file(tmp_path: Path) -> None:
+def test_omitted_flags_keep_the_values_from_the_file(tmp_path: Path) -> None:
     assert load(tmp_path, WRITTEN, run=None, port=None, json=None, bootstrap=()) == load(tmp_path, WRITTEN)
 
 
-def test_file_and_flags_replace_the_defaults_of_a_command(tmp_path: Path) -> None:
+def test_file_and_flags_override_command_defaults(tmp_path: Path) -> None:
     defaults = {"home": tmp_path / "elsewhere", "port": 7700}
     assert Config.load({"port": None}, defaults) == Config(home=tmp_path / "elsewhere", port=7700)
     (tmp_path / "config.toml").write_text("port = 5")
@@ -103,7 +103,7 @@ def test_a_run_has_its_own_model_unless_one_is_given_with_it(tmp_path: Path) -> 
     assert load(tmp_path, 'run = "run.toml"', model="gpt-10m").model == "gpt-10m"
 
 
-def test_a_relative_path_in_the_file_starts_from_its_folder(tmp_path: Path) -> None:
+def test_relative_path_in_the_file_is_resolved_against_its_folder(tmp_path: Path) -> None:
     assert load(tmp_path, 'run = "run.toml"').run == tmp_path / "run.toml"
     assert load(tmp_path, run="run.toml").run == Path("run.toml")
 
@@ -118,7 +118,7 @@ def test_a_home_continues_its_run_unless_another_one_is_named(tmp_path: Path) ->
     assert Config.load({"home": str(tmp_path), "run": "other.toml"}).run == Path("other.toml")
 
 
-def test_an_address_in_two_spellings_is_one_bootstrap() -> None:
+def test_equivalent_bootstrap_addresses_are_deduplicated() -> None:
     found = Config.of({"bootstrap": (ONE, TWO, ONE.replace("/p2p/", "/ipfs/"), f" {ONE}\n")})
     assert found.bootstrap == (ONE, TWO)
 
@@ -147,7 +147,7 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("written", "flags", "sentence"), REFUSED)
-def test_a_wrong_setting_is_refused_with_what_to_give(
+def test_invalid_setting_is_refused_with_advice(
     written: str, flags: dict[str, Any], sentence: str, tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigError, match=sentence) as caught:
@@ -155,7 +155,7 @@ def test_a_wrong_setting_is_refused_with_what_to_give(
     assert "\n" not in str(caught.value)
 
 
-# ---------------------------------------------------------------- hours of the day
+# ---------------------------------------------------------------- training hours
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ def test_hours_are_parsed_and_formatted(text: str, windows: tuple[tuple[int, int
 @pytest.mark.parametrize(
     "text", ["", "22-7", "22:00", "25:00-07:00", "22:60-07:00", "22:00-24:01", "22:00-07:00,", "٢٢:00-07:00"]
 )
-def test_malformed_hours_are_refused_with_the_right_form(text: str) -> None:
+def test_malformed_hours_error_shows_the_expected_format(text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         DailyHours.parse(text)
     assert str(caught.value) == (f"'{text}' is not a time range; use 22:00-07:00, or several separated by commas")
@@ -186,7 +186,7 @@ windows = st.tuples(minutes, minutes).filter(lambda window: window[0] != window[
 
 
 @given(st.lists(windows, min_size=1, max_size=4))
-@example([(480, 600), (600, 720), (660, 780)])  # they touch and overlap
+@example([(480, 600), (600, 720), (660, 780)])  # adjacent and overlapping windows
 @example([(0, 720), (720, 0)])  # always open
 def test_hours_are_open_in_every_minute_of_their_windows(chosen: list[tuple[int, int]]) -> None:
     inside: set[int] = set()

@@ -20,7 +20,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.units import size
 
-# ---------------------------------------------------------------- held-out losses and divergence
+# ---------------------------------------------------------------- validation losses and divergence
 
 
 @given(seed=st.integers(0, 999), count=st.integers(1, 6), distance=st.sampled_from([0.0, 1e-4, 1e-2, 1.0]))
@@ -38,7 +38,7 @@ def test_weight_spread_has_the_mean_and_the_divergence_of_the_models(seed: int, 
     assert spread.divergence == pytest.approx(float(expected), rel=1e-3, abs=1e-7)
 
 
-def test_the_mean_loss_counts_every_token_once_also_in_a_short_last_batch() -> None:
+def test_mean_loss_weights_tokens_equally_with_a_short_last_batch() -> None:
     run = swarm_manifest("", 2)
     model = causal_lm.build_model(run.config, 1).eval()
     windows = np.random.default_rng(0).integers(0, 256, (5, 17))
@@ -128,11 +128,11 @@ def test_impossible_numbers_of_peers_and_rounds_are_refused() -> None:
         swarm_manifest("gpt-nano", 4, rounds=0)
 
 
-# ---------------------------------------------------------------- what is printed
+# ---------------------------------------------------------------- output
 
 
 @pytest.mark.parametrize(
     ("count", "text"), [(0, "0 B"), (999, "999 B"), (1000, "1.0 kB"), (2_345_678, "2.3 MB"), (5e12, "5000.0 GB")]
 )
-def test_bytes_have_a_unit(count: float, text: str) -> None:
+def test_byte_counts_are_printed_with_a_unit(count: float, text: str) -> None:
     assert size(count) == text

@@ -1,4 +1,4 @@
-"""What a daemon checks and stores before it starts: its run, the join link, and the limit of open files."""
+"""Daemon startup: the stored run, the join link, and the open file limit."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def config(tmp_path: Path) -> Path:
     return path
 
 
-def test_a_stored_run_needs_neither_its_config_file_nor_its_place(
+def test_stored_run_needs_neither_its_config_file_nor_its_original_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -67,7 +67,7 @@ def test_a_join_link_that_names_another_organizer_is_refused(tmp_path: Path) -> 
         _check_link(replace(link, organizer=Identity.generate().public_key.hex()), run, Home(tmp_path))
 
 
-def test_the_limit_of_open_files_is_raised() -> None:
+def test_open_file_limit_is_raised() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (256, hard))

@@ -1,4 +1,4 @@
-"""Timeouts of different modules that have to be in order: none of them is a setting."""
+"""Ordering constraints between the timeouts of different modules, none of which is configurable."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from peer.run import ExchangeConfig
 from peer.swarm import node
 
 
-def test_no_timeout_is_a_setting() -> None:
+def test_no_timeout_is_configurable() -> None:
     settings = {field.name for kind in (Config, ExchangeConfig) for field in fields(kind)}
     assert not {name for name in settings if "timeout" in name or name.endswith("_s")}
 
 
-def test_a_partner_acknowledges_frames_before_it_counts_as_silent() -> None:
+def test_frames_are_acknowledged_before_the_idle_timeout() -> None:
     assert exchange_driver.ACK_S < exchange_driver.FRAME_S < exchange_driver.IN_FLIGHT_S < averager.IDLE_TIMEOUT_S
 
 
 def test_the_outcome_is_queried_for_longer_than_the_partner_needs_to_notice_a_lost_stream() -> None:
     assert outcomes.QUERY_PAUSE_S < outcomes.MAX_QUERY_PAUSE_S < outcomes.QUERY_TIMEOUT_S
     assert base.DIAL_S + outcomes.ANSWER_S + averager.IDLE_TIMEOUT_S < outcomes.QUERY_TIMEOUT_S
-    assert LIFE_S <= outcomes.QUERY_TIMEOUT_S  # as long as other peers take it to live
+    assert LIFE_S <= outcomes.QUERY_TIMEOUT_S  # as long as other peers consider it alive
 
 
 def test_a_server_waits_longer_for_the_first_message_than_its_client_takes_to_send_it() -> None:
     assert outcomes.ANSWER_S < limits.FIRST_MESSAGE_TIMEOUT_S
 
 
-def test_a_record_outlives_lost_refreshes_and_pauses_after_failures_become_longer_than_that() -> None:
+def test_record_outlives_missed_refreshes_and_backoff_grows_beyond_its_lifetime() -> None:
     assert member_list.TICK_S <= SHORTEST_INTERVAL_S < LONGEST_INTERVAL_S < LIFE_S / 2
     assert peer_selection.BUSY_REST_S < peer_selection.FIRST_REST_S < LIFE_S < peer_selection.LONGEST_REST_S
 

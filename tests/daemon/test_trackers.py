@@ -1,4 +1,4 @@
-"""`peer.daemon.trackers`: TensorBoard and wandb get the rounds, and their errors do not reach training."""
+"""`peer.daemon.trackers`: rounds are logged to TensorBoard and wandb, whose errors do not affect training."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def round_event(number: int, loss: float = 2.5) -> Record:
     return events.record(replace(ROUND, round=number, loss=loss), 0.0)
 
 
-# ---------------------------------------------------------------- the thread of a logger
+# ---------------------------------------------------------------- the tracker thread
 
 
 def test_scalars_use_event_field_names_and_omit_nulls() -> None:
@@ -57,7 +57,7 @@ def test_a_failing_tracker_is_reported_once() -> None:
     assert messages == ["--log fake is disabled, training continues: RuntimeError: no room"]
 
 
-def test_a_tracker_that_hangs_delays_neither_training_nor_the_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_tracker_delays_neither_training_nor_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trackers, "CLOSE_TIMEOUT_S", 0.01)
     gate, rounds = threading.Event(), Future[list[int]]()
 
@@ -72,7 +72,7 @@ def test_a_tracker_that_hangs_delays_neither_training_nor_the_exit(monkeypatch: 
     assert rounds.result(60)[:3] == [0, 1, 2] and len(rounds.result()) <= trackers.QUEUE_EVENTS
 
 
-# ---------------------------------------------------------------- the real loggers
+# ---------------------------------------------------------------- real trackers
 
 
 def log_to(name: str, home: Path) -> AbstractContextManager[Listener]:
@@ -136,7 +136,7 @@ with trackers.event_listener(config, Manifest.preset("gpt-nano"), lambda record:
 
 
 def wandb_records(file: Path) -> tuple[list[dict[str, float]], dict[str, Any]]:
-    """Return the steps and the run that an offline run's file holds."""
+    """Return the steps and the run stored in an offline run's file."""
     from wandb.proto import wandb_internal_pb2
 
     history, run = list[dict[str, float]](), dict[str, Any]()
@@ -152,16 +152,16 @@ def wandb_records(file: Path) -> tuple[list[dict[str, float]], dict[str, Any]]:
 
 
 def leveldb_log(data: bytes) -> Iterator[bytes]:
-    """Yield the entries of a log as LevelDB writes it, after wandb's 7 bytes: blocks of 32 KiB, entries in pieces."""
+    """Yield the entries of a LevelDB log (fragments in 32 KiB blocks) that follows wandb's 7-byte header."""
     entry, place = b"", 7
     while place + 7 <= len(data):
         if (left := -place % 32768) and left < 7:
-            place += left  # no piece begins there
+            place += left  # no fragment starts there
             continue
         _, length, kind = struct.unpack_from("<IHB", data, place)
         entry += data[place + 7 : place + 7 + length]
         place += 7 + length
-        if kind in (1, 4):  # whole, or the last piece
+        if kind in (1, 4):  # a full entry or its last fragment
             yield entry
             entry = b""
 
@@ -176,7 +176,7 @@ def test_a_missing_package_is_reported_with_the_install_command(monkeypatch: pyt
         pass
 
 
-def test_a_folder_of_that_name_is_not_a_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_same_named_folder_is_not_a_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "wandb", raising=False)
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
     (tmp_path / "wandb").mkdir()

@@ -53,7 +53,7 @@ def fresh_device(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def trainer(optimizer: str, device: str = "auto", dtype: str = "auto", offloaded: bool = False) -> LocalPeer:
-    """Return a trainer of a tiny GPT-2 with AdamW, or else of a tiny Qwen3 with the settings of gpt-125m."""
+    """Return a trainer for a tiny GPT-2 with AdamW, or for a tiny Qwen3 with the gpt-125m settings."""
     run = tiny()
     if optimizer != "adamw":
         run = replace(run, config=QWEN3, inner=Manifest.preset("gpt-125m").with_optimizer(optimizer).inner)
@@ -68,7 +68,7 @@ def saved_state(swarm: MemorySwarm, peer: str, name: str) -> State:
     return checkpoint.read(checkpoint.select(swarm.folder / peer, name).path, swarm.run.run_id).state
 
 
-def test_the_device_refuses_what_cuda_refuses_and_finds_races(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_device_refuses_what_cuda_refuses_and_detects_races(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("TWIN_LOG", str(tmp_path / "log"))
     here, there = torch.ones(4), torch.ones(4, device="twin")
     for wrong in (lambda: there + here, lambda: torch.equal(here, there), there.numpy):
@@ -114,7 +114,7 @@ def test_an_offloaded_anchor_is_copied_once_for_all_slices_of_a_delta() -> None:
     assert len(parts) > 1 and COUNTS["down"].total() == anchor.nbytes and (anchor == 0.5).all()
 
 
-def test_a_gpu_without_kernels_is_not_used_and_the_right_build_is_named() -> None:
+def test_unsupported_gpu_is_skipped_and_the_right_build_is_suggested() -> None:
     def launch(name: str) -> None:
         if "empty" not in name:
             raise RuntimeError("CUDA error: no kernel image is available for execution on the device")
@@ -129,7 +129,7 @@ def test_a_gpu_without_kernels_is_not_used_and_the_right_build_is_named() -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["adamw", "lordo", "muon"])
 @pytest.mark.parametrize(("dtype", "offloaded"), [("fp32", True), ("bf16", False), ("fp16", True)])
-def test_training_resumes_on_the_device_with_the_losses_of_the_cpu(optimizer: str, dtype: str, offloaded: bool) -> None:
+def test_training_resumes_on_the_device_and_matches_cpu_losses(optimizer: str, dtype: str, offloaded: bool) -> None:
     here, there = trainer(optimizer, "cpu"), trainer(optimizer, "twin", dtype, offloaded)
     here.train(3)
     there.load(here.capture())
@@ -235,7 +235,7 @@ async def test_a_16_bit_base_on_the_device_trains_with_a_float32_base_on_the_cpu
 
 
 def run_command(line: str) -> str:
-    """Run `peer LINE` in this process, which has to use the device; return its output."""
+    """Run `peer LINE` in this process, check that it uses the device, and return its output."""
     COUNTS.clear()
     result = CliRunner().invoke(group, line.split(), catch_exceptions=False)
     assert result.exit_code == 0 and COUNTS["op"], result.output

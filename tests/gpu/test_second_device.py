@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture(autouse=True)
 def device_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Give child processes the device; they have to compute on it, without races between streams."""
+    """Install the device in subprocesses, which must compute on it without races between streams."""
     log = tmp_path / "twin.log"
     monkeypatch.setenv("PYTHONPATH", f"{ROOT / 'tests/support/second_device'}{os.pathsep}{ROOT}")
     monkeypatch.setenv("TWIN_LOG", str(log))

@@ -27,7 +27,7 @@ TEMPLATE = "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ mess
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A chat model as transformers saves it, with a padding token for which it has no embedding."""
+    """A chat model saved by transformers, whose padding token has no embedding."""
     folder = tmp_path / "chat"
     load_tokenizer("bytes").save(folder)
     tokenizer = AutoTokenizer.from_pretrained(folder)
@@ -53,7 +53,7 @@ def change_weights(folder: Path, **more: torch.Tensor) -> None:
 
 @pytest.fixture
 def on_hub(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The same model on the hub, whose client keeps files under their hashes, and links to them in a folder."""
+    """The same model in the Hub cache layout: files stored by hash, and a folder of symlinks to them."""
 
     def download(name: str, allow_patterns: list[str], ignore_patterns: list[str], revision: str | None) -> str:
         assert name == "some/chat" and ignore_patterns == ["*/*"]
@@ -94,7 +94,7 @@ def test_model_folder_round_trips_through_export(source: str, folder: Path, tmp_
     assert Manifest.load(tmp_path / "out" / "run.toml").run_id == run.run_id
 
 
-def test_a_model_that_the_hub_does_not_have_is_refused_and_an_unreachable_hub_is_told_apart(
+def test_missing_hub_model_is_distinguished_from_an_unreachable_hub(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     answer: Any = Mock(headers={})
@@ -155,7 +155,7 @@ def test_weights_without_their_tokenizer_are_refused(folder: Path) -> None:
         Manifest.from_weights(folder)
 
 
-def test_an_edited_copy_of_the_manifest_finds_the_tokenizer_beside_the_weights(folder: Path, tmp_path: Path) -> None:
+def test_edited_manifest_copy_finds_the_tokenizer_next_to_the_weights(folder: Path, tmp_path: Path) -> None:
     run = Manifest.from_weights(folder)
     copy = tmp_path / "elsewhere" / "copy.toml"
     copy.parent.mkdir()

@@ -66,7 +66,7 @@ def as_link(folder: Path) -> Path:
 
 
 def as_mac_folder(folder: Path) -> Path:
-    """Return a folder that was on a Mac, and is open in a notebook and under version control."""
+    """Return a folder with hidden files from macOS, notebooks and version control."""
     save("a.txt", TEXT.encode())(folder / "data")
     save("._a.txt", b"\0\5\x16\7" + bytes(100))(folder / "data")
     save("a-checkpoint.txt", TEXT.encode())(folder / "data" / ".ipynb_checkpoints")
@@ -130,7 +130,7 @@ def test_glob_works_under_a_folder_with_brackets(tmp_path: Path) -> None:
     assert text_of(read(tmp_path / "[books]" / "*.txt", tmp_path / "cache")) == f"{TEXT}<|endoftext|>"
 
 
-def test_the_beginning_of_the_text_is_shown(tmp_path: Path) -> None:
+def test_text_preview_is_shown(tmp_path: Path) -> None:
     messages = collect_messages()
     path = save("a.txt", TEXT.encode())(tmp_path)
     SourceLoader(TOKENIZER, 32, 2, 0, tmp_path).open([str(path)])
@@ -151,7 +151,7 @@ CHATS: dict[str, object] = {
 
 
 @pytest.mark.parametrize("form", CHATS)
-def test_a_chat_is_text_with_roles(form: str, tmp_path: Path) -> None:
+def test_chat_is_rendered_as_text_with_roles(form: str, tmp_path: Path) -> None:
     path = save("a.jsonl", json.dumps(CHATS[form]).encode())(tmp_path)
     assert text_of(read(path, tmp_path / "cache")) == f"user: Who? {TEXT}\n\nassistant: Mia.<|endoftext|>"
 

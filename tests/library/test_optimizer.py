@@ -1,4 +1,4 @@
-"""A single peer without outer momentum is plain torch training, so a plain loop is the oracle of `peer.Optimizer`."""
+"""`peer.Optimizer` against a plain torch loop, which a single peer without outer momentum must match."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_training_with_a_restart_equals_a_plain_loop(tmp_path: Path, make: Any, 
     assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=0)
 
 
-async def test_a_finished_run_restores_its_model_also_inside_a_running_event_loop(tmp_path: Path) -> None:
+async def test_finished_run_restores_its_model_even_inside_a_running_event_loop(tmp_path: Path) -> None:
     for seed in (0, 1):
         with open_swarm(tmp_path) as swarm:
             opt = peer.Optimizer(swarm, model := small_cnn(seed), optim.AdamW(model.parameters()))
@@ -190,7 +190,7 @@ def test_a_home_is_refused_for_another_run_or_model(tmp_path: Path) -> None:
 
 
 class Unusual(nn.Module):
-    """Has sparse gradients, extra state, and buffers that follow the weights, grow or are expanded."""
+    """A model with sparse gradients, extra state, and derived, growing and expanded buffers."""
 
     history: torch.Tensor
 
@@ -229,7 +229,7 @@ def test_an_unusual_model_with_two_optimizers_recovers_from_nan_and_is_saved_com
     assert opt.progress.revision and resumed().isfinite()
 
 
-def test_ctrl_c_while_leaving_does_not_skip_the_checkpoint(tmp_path: Path) -> None:
+def test_ctrl_c_during_shutdown_does_not_skip_the_checkpoint(tmp_path: Path) -> None:
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     with pytest.raises(KeyboardInterrupt), open_swarm(tmp_path) as swarm:  # noqa: PT012
         swarm.register_pause_hook(lambda: signal.raise_signal(signal.SIGINT))

@@ -1,4 +1,4 @@
-"""Several users of the library: on the in-memory network, and the examples as real processes."""
+"""Multi-peer tests of the library: on the in-memory network, and the examples as subprocesses."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class User:
         return sum(each["event"] == kind for each in self.records)
 
 
-async def test_a_joiner_gets_all_of_the_model_from_a_peer_that_takes_no_steps(tmp_path: Path) -> None:
+async def test_joiner_gets_the_full_model_from_an_idle_peer(tmp_path: Path) -> None:
     async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
         ann = await User().join(stack, hub := MemoryHub(), tmp_path / "ann", seed=1)
         await ann.train(20)
@@ -59,7 +59,7 @@ async def test_a_joiner_gets_all_of_the_model_from_a_peer_that_takes_no_steps(tm
 @pytest.mark.parametrize(
     ("lead", "measures"), [(0, False), (300, False), pytest.param(0, True, marks=pytest.mark.slow)]
 )
-async def test_peers_from_different_weights_end_on_one_model(tmp_path: Path, lead: int, measures: bool) -> None:
+async def test_peers_with_different_initial_weights_converge(tmp_path: Path, lead: int, measures: bool) -> None:
     (hub := MemoryHub()).partition(["ann"])
     async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
         ann, ben = [
@@ -75,7 +75,7 @@ async def test_peers_from_different_weights_end_on_one_model(tmp_path: Path, lea
     assert (one - other).norm() < 0.2 * one.norm()  # 1.4 for independent models
 
 
-def test_importing_the_library_changes_nothing_and_loads_no_language_model_code() -> None:
+def test_import_has_no_side_effects_and_loads_no_language_model_code() -> None:
     script = """
 import logging, os, signal, sys, threading, warnings
 def snapshot():
@@ -104,7 +104,7 @@ def final_figures(processes: Processes, pattern: str) -> list[float]:
 
 
 @pytest.mark.slow
-def test_three_peers_with_some_classes_each_learn_all_classes(processes: Processes, tmp_path: Path) -> None:
+def test_three_peers_with_class_subsets_learn_all_classes(processes: Processes, tmp_path: Path) -> None:
     link = start_first_peer(processes, "own_loop.py", "--classes", "0123456", "--rounds", "70")
     ben = (str(tmp_path / "ben"), "--link", link, "--classes", "3456789")
     processes.start("ben", *ben)
@@ -120,7 +120,7 @@ def test_three_peers_with_some_classes_each_learn_all_classes(processes: Process
 
 
 @pytest.mark.slow
-def test_two_transformers_trainers_end_on_one_model(processes: Processes, tmp_path: Path) -> None:
+def test_two_transformers_trainers_converge_to_one_model(processes: Processes, tmp_path: Path) -> None:
     link = start_first_peer(processes, "hf_trainer.py", CORPUS, "--rounds", "25")
     processes.start("ben", tmp_path / "ben", CORPUS, "--link", link)
     first, second = final_figures(processes, r"text: ([\d.]+)")

@@ -10,7 +10,7 @@ from peer.errors import ConfigError
 from peer.lm.device import DTYPES, choose_backend, choose_device, default_dtype
 
 
-def test_a_missing_device_is_refused_with_one_that_exists() -> None:
+def test_missing_device_error_suggests_an_available_one() -> None:
     assert choose_device("cpu") == torch.device("cpu")
     with pytest.raises(ConfigError, match=r"use --device (cpu|cuda|mps)"):
         choose_device("cuda:99")
@@ -27,8 +27,8 @@ def test_devices_that_cannot_train_together_are_refused(device: str) -> None:
         Config.of({"device": device})
 
 
-def test_the_default_dtype_is_the_fastest_of_the_gpu() -> None:
-    """Compute capabilities by NVIDIA's table: Pascal 6, Volta and Turing 7, Ampere 8, Hopper 9."""
+def test_default_dtype_is_the_fastest_for_the_gpu() -> None:
+    """Compute capabilities from NVIDIA's table: Pascal 6, Volta and Turing 7, Ampere 8, Hopper 9."""
     chips = {(6, 1): "fp32", (7, 0): "fp16", (7, 5): "fp16", (8, 0): "bf16", (8, 6): "bf16", (9, 0): "bf16"}
     assert {chip: default_dtype(chip) for chip in chips} == {chip: DTYPES[name] for chip, name in chips.items()}
     assert default_dtype(None) == torch.float32

@@ -1,4 +1,4 @@
-"""`peer.lm.evaluation` and `peer eval`: held-out loss, against transformers and torch alone."""
+"""`peer.lm.evaluation` and `peer eval`: validation loss, tested against plain transformers and torch."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def model() -> torch.nn.Module:
     made = causal_lm.build_model(RUN.config, 3)
     with torch.no_grad():
         for weight in made.parameters():
-            weight.mul_(1.5)  # as it is built, it gives all bytes nearly the same probability
+            weight.mul_(1.5)  # at initialization, all bytes are almost equally likely
     return made
 
 
@@ -57,7 +57,7 @@ def test_every_token_but_the_first_is_predicted_from_its_window() -> None:
             count += LENGTH
     assert found.tokens == count == (len(tokens) - 1) // LENGTH * LENGTH
     assert found.of == len(tokens)
-    assert found.bytes == count  # a token a byte
+    assert found.bytes == count  # one token per byte
     assert found.loss == pytest.approx(sum(nats) / count, rel=1e-6)
     assert found.perplexity == pytest.approx(math.exp(found.loss))
     assert found.bits_per_byte == pytest.approx(found.loss / math.log(2))
@@ -73,7 +73,7 @@ def test_bits_per_byte_count_the_bytes_of_the_predicted_tokens() -> None:
     assert found.bits_per_byte == pytest.approx(found.loss * found.tokens / math.log(2) / size)
 
 
-def test_a_long_text_is_sampled_in_evenly_spread_windows() -> None:
+def test_long_text_is_sampled_in_evenly_spaced_windows() -> None:
     tokens = np.concatenate([np.zeros(5000, BYTES.dtype), np.full(5000, 7, BYTES.dtype)])
     whole = evaluate(model(), tokens, BYTES, LENGTH, CPU)
     some = evaluate(model(), tokens, BYTES, LENGTH, CPU, max_tokens=10 * LENGTH + 5)
@@ -108,7 +108,7 @@ def home(tmp_path: Path) -> Home:
 
 @pytest.fixture
 def exported(tmp_path: Path) -> Path:
-    """The same model as `peer export` writes it."""
+    """The same model, as written by `peer export`."""
     write_hf_folder(model_weights(), RUN.config, BYTES, tmp_path / "exported", {"run.toml": RUN.to_portable_toml()})
     return tmp_path / "exported"
 
@@ -131,19 +131,19 @@ def test_a_home_and_its_exported_model_have_the_same_loss(home: Home, exported: 
     assert of_home["loss"] == of_exported["loss"]
 
 
-def test_the_commands_loss_is_that_of_transformers_alone(exported: Path, tmp_path: Path) -> None:
+def test_command_loss_matches_plain_transformers(exported: Path, tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_text(TEXT)
     theirs = AutoModelForCausalLM.from_pretrained(exported)
     ids = AutoTokenizer.from_pretrained(exported)(TEXT, return_tensors="pt").input_ids[0]
     windows = [ids[start : start + LENGTH + 1] for start in range(0, len(ids) - LENGTH, LENGTH)]
-    with torch.no_grad():  # transformers' loss is the mean over a sequence's tokens but the first
+    with torch.no_grad():  # transformers averages the loss over all tokens of a sequence except the first
         losses = [float(theirs(input_ids=each[None], labels=each[None]).loss) for each in windows]
     found = run_json(exported, "--data", str(tmp_path / "text.txt"))
     assert found["loss"] == pytest.approx(sum(losses) / len(losses), rel=1e-5)
     assert found["of_tokens"] == len(ids) + 1
 
 
-def test_a_folder_that_only_transformers_has_written_is_evaluated_too(exported: Path) -> None:
+def test_plain_transformers_folder_can_be_evaluated(exported: Path) -> None:
     expected = run_json(exported, "--tokens", "1000")
     (exported / "run.toml").unlink()
     assert run_json(exported, "--tokens", "1000") == expected | {"run_id": None}

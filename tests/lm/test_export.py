@@ -1,4 +1,4 @@
-"""peer/lm/export.py writes a complete folder, which transformers loads offline with the same logits, or nothing."""
+"""`peer.lm.export` atomically writes a folder that transformers loads offline with the same logits."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_an_exported_model_loads_offline_and_gives_the_same_logits(
         assert torch.equal(loaded(tokens).logits, model(tokens).logits)
 
 
-def test_the_folder_is_complete_readable_for_others_and_alone(
+def test_folder_is_complete_and_world_readable_with_no_leftovers(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     weights = {name: weight.clone() for name, weight in nano_weights().items()}
@@ -77,14 +77,14 @@ def test_the_folder_is_complete_readable_for_others_and_alone(
     assert (logging.is_progress_bar_enabled(), capfd.readouterr()) == (had_progress_bars, ("", ""))
 
 
-def test_a_model_ends_its_texts_with_the_token_that_it_was_trained_with(tmp_path: Path) -> None:
+def test_exported_model_uses_the_end_of_text_token_from_training(tmp_path: Path) -> None:
     model = causal_lm.build_model(LLAMA, 7)  # whose configuration has transformers' default, 2
     write_hf_folder(dict(model.named_parameters()), LLAMA, tokenizer.load_tokenizer("bytes"), tmp_path / "out")
     loaded = AutoModelForCausalLM.from_pretrained(tmp_path / "out")
     assert (loaded.config.eos_token_id, loaded.generation_config.eos_token_id) == (256, 256)
 
 
-def test_an_empty_folder_or_the_working_directory_is_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_export_into_an_empty_folder_or_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "here").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "here")
     write(tmp_path / "link")
@@ -95,7 +95,7 @@ def test_an_empty_folder_or_the_working_directory_is_filled(tmp_path: Path, monk
     assert sorted(os.listdir()) == sorted(os.listdir(tmp_path / "here"))
 
 
-def test_a_disk_that_fills_up_is_an_error_and_no_file_is_left(tmp_path: Path) -> None:
+def test_full_disk_is_an_error_and_leaves_no_files(tmp_path: Path) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, hard))  # the weights take 1 MB
     try:
@@ -116,7 +116,7 @@ def test_an_existing_file_or_folder_is_not_overwritten(tmp_path: Path, inside: b
     assert existing.read_text() == "mine"
 
 
-def test_weights_that_do_not_fit_or_are_not_finite_are_refused_by_name(tmp_path: Path) -> None:
+def test_mismatched_or_non_finite_weights_are_refused_by_name(tmp_path: Path) -> None:
     complete, norm = nano_weights(), "transformer.ln_f.bias"
     for weights, reason in [
         ({name: weight for name, weight in complete.items() if name != norm}, f"'{norm}' is missing"),

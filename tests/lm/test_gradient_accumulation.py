@@ -35,7 +35,7 @@ def torch_gradients() -> dict[str, Tensor]:
 
 
 def relative_error(accumulator: GradientAccumulator, scale: float = 1.0) -> float:
-    """Return the distance of gradients from torch's times a scale, relative to the norm of those."""
+    """Return the relative error of gradients with respect to torch's gradients times a scale."""
     oracle = {name: scale * grad for name, grad in torch_gradients().items()}
     found = {name: each.grad for name, each in accumulator.model.named_parameters()}
     assert all(grad is not None and grad.dtype == torch.float32 for grad in found.values())
@@ -48,15 +48,15 @@ def relative_error(accumulator: GradientAccumulator, scale: float = 1.0) -> floa
     [(torch.float32, 0.0, 1e-6), (torch.bfloat16, 1e-4, 2e-2), (torch.float16, 1e-5, 2e-3)],
     ids=["fp32", "bf16", "fp16"],
 )
-def test_gradients_are_right_to_the_precision_of_the_dtype(dtype: torch.dtype, least: float, most: float) -> None:
-    """bfloat16 has 8 bits of mantissa, float16 has 11; the lower bound shows that they are used at all."""
+def test_gradients_are_accurate_to_the_precision_of_the_dtype(dtype: torch.dtype, least: float, most: float) -> None:
+    """bfloat16 has 8 mantissa bits and float16 has 11; the lower bound verifies that the dtype is actually used."""
     accumulator = gradients(RUN, dtype)
     assert accumulator.accumulate(WINDOWS) is not None
     assert least <= relative_error(accumulator) <= most
     assert all(parameter.dtype == torch.float32 for parameter in accumulator.model.parameters())
 
 
-def test_share_and_scale_multiply_the_gradients_and_only_share_the_loss() -> None:
+def test_gradients_depend_on_share_and_scale_and_the_loss_only_on_share() -> None:
     accumulator = gradients(RUN)
     loss = accumulator.accumulate(WINDOWS, share=0.25, scale=16.0)
     assert loss is not None
@@ -81,7 +81,7 @@ def test_training_in_float16_takes_nearly_the_same_steps_as_in_float32() -> None
 def test_steps_whose_gradients_overflow_in_float16_are_skipped() -> None:
     peer = trainer(torch.float16)
     before = peer.copy_weights()
-    peer.trainer._scaler.update(2.0**40)  # far above what float16 holds
+    peer.trainer._scaler.update(2.0**40)  # far above the float16 range
     scales = []
     while all(torch.equal(before[name], weight) for name, weight in peer.copy_weights().items()):
         scales.append(peer.trainer._scaler.get_scale())
@@ -161,7 +161,7 @@ def test_the_micro_batch_grows_again_when_memory_is_released(monkeypatch: pytest
     assert accumulator.micro_batch == 4 and not accumulator.model.get_submodule("transformer").gradient_checkpointing
 
 
-def test_evaluation_that_is_out_of_memory_has_the_same_loss_in_smaller_batches() -> None:
+def test_evaluation_retries_with_smaller_batches_when_out_of_memory() -> None:
     peer = trainer(torch.float32).trainer
     expected = peer.gradients.loss(WINDOWS)
     limit_memory(peer.model, 1, torch.OutOfMemoryError())

@@ -1,4 +1,4 @@
-"""LoRA runs on tiny models, against plain peft."""
+"""LoRA runs on tiny models, tested against plain peft."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def invoke(line: str) -> str:
 
 
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-6), (torch.bfloat16, 1e-3)])
-def test_one_peer_has_the_losses_of_a_plain_peft_loop(
+def test_single_peer_matches_a_plain_peft_loop(
     dtype: torch.dtype, tolerance: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peer.lm.models.loss.CHUNK_LOGITS", 16 * 257)
@@ -142,7 +142,7 @@ async def test_peers_share_only_adapters_and_a_download_of_the_base_resumes(
 
 
 @pytest.mark.parametrize("guard", [False, True])
-async def test_a_delta_that_raises_the_loss_on_own_data_is_kept_unless_guarded(tmp_path: Path, guard: bool) -> None:
+async def test_delta_that_raises_the_local_loss_is_kept_unless_guarded(tmp_path: Path, guard: bool) -> None:
     lora_run(tiny())
     swarm = MemorySwarm(
         tmp_path, replace(tiny_run(rounds=10**6), exchange=Manifest.from_weights(BASE, rank=4).exchange)
@@ -169,7 +169,7 @@ def test_a_run_for_three_peers_is_three_times_as_long() -> None:
 
 
 @pytest.mark.parametrize(("planned", "override"), [(3, None), (9, 1)])
-async def test_training_waits_for_all_peers_unless_one_starts(planned: int, override: int | None) -> None:
+async def test_training_waits_for_all_peers_unless_overridden(planned: int, override: int | None) -> None:
     swarm = MemorySwarm(Path.cwd(), tiny_run(rounds=10**6, peers=planned))
     swarm.join("ann")
     swarm.join("ben")
@@ -197,7 +197,7 @@ def test_a_home_for_smollm2_stays_under_300_mb_for_a_month_even_while_saving() -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--lora 4"])
-def test_the_command_that_run_new_prints_starts_the_run(options: str) -> None:
+def test_command_printed_by_run_new_starts_the_run(options: str) -> None:
     lora_run(tiny())
     printed = invoke(f"run new ft.toml --init '{BASE}' --data {CORPUS} --tokens 2000 --home home {options}")
     assert str(Path.cwd()) not in Path("ft.toml").read_text()

@@ -1,4 +1,4 @@
-"""peer/lm/manifest.py reads, checks and writes manifests; the run id is the SHA-256 of all that defines a run."""
+"""`peer.lm.manifest` reads, validates and writes manifests; the run id is the SHA-256 of the run's definition."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_preset_is_a_complete_run_of_its_model(model: str) -> None:
 # ------------------------------------------------------------------ the run id
 
 
-def test_the_run_id_is_the_hash_of_all_values_but_the_models_name_and_the_signature() -> None:
+def test_run_id_hashes_all_values_except_the_model_name_and_signature() -> None:
     manifest = Manifest.preset("gpt-nano")
     assert manifest.run_id == hashlib.sha256(manifest.canonical().encode()).hexdigest()[:32]
     values = json.loads(manifest.canonical())
@@ -77,7 +77,7 @@ def test_the_order_and_notation_of_a_file_do_not_change_the_run() -> None:
     assert one.run_id == two.run_id
 
 
-def test_a_shorter_run_has_the_presets_warm_up_and_decay_in_proportion() -> None:
+def test_shorter_run_scales_warm_up_and_decay_proportionally() -> None:
     preset, short = Manifest.preset("gpt-10m"), Manifest.parse('model = "gpt-10m"\nrounds = 1')
     assert short.schedule == preset.schedule.stretched(1 / preset.rounds)
     assert short.schedule.decay_rounds == pytest.approx(preset.schedule.decay_rounds / preset.rounds)
@@ -110,7 +110,7 @@ def test_a_manifest_contains_the_config_of_its_model(tmp_path: Path) -> None:
         Manifest.parse('model = \'{"model_type": "bert"}\'')
 
 
-def test_the_run_id_is_that_of_older_versions(tmp_path: Path) -> None:
+def test_run_id_matches_older_versions(tmp_path: Path) -> None:
     """Otherwise peers of two versions, and existing homes, would belong to different runs."""
     path = write_config(tmp_path, configs.resolve_config("gpt-nano") | {"n_layer": 2, "odd": None})
     run = dataclasses.replace(Manifest.preset(str(path)), outer=OuterConfig(0.7, 0.65))
@@ -131,7 +131,7 @@ def test_a_tokenizer_file_is_identified_by_its_content(tmp_path: Path) -> None:
 # ------------------------------------------------------------------ files
 
 
-def test_missing_values_are_those_of_the_preset() -> None:
+def test_missing_values_default_to_the_preset() -> None:
     assert Manifest.parse(NANO) == Manifest.preset("gpt-nano")
     changed = Manifest.parse(NANO + "seed = 3\n[data]\nbatch = 4\n")
     preset = Manifest.preset("gpt-nano")
@@ -223,7 +223,7 @@ def test_a_manifest_needs_the_signature_of_its_organizer(tmp_path: Path) -> None
             Manifest.load(file)
 
 
-def test_a_config_beside_the_manifest_gets_the_preset_nearest_in_size(tmp_path: Path) -> None:
+def test_config_next_to_the_manifest_uses_the_preset_nearest_in_size(tmp_path: Path) -> None:
     write_config(tmp_path, llama())
     run = tmp_path / "run.toml"
     run.write_text('model = "config.json"\n')
@@ -254,7 +254,7 @@ def test_a_manifest_must_agree_with_the_given_inner_optimizer(written: str, aske
         Manifest.choose(run, "", asked)
 
 
-# ------------------------------------------------------------------ what is refused
+# ------------------------------------------------------------------ invalid manifests
 
 REFUSED = [
     ("", "no model is specified"),
@@ -284,7 +284,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("text", "sentence"), REFUSED, ids=[text[-40:] for text, _ in REFUSED])
-def test_a_wrong_manifest_is_refused_in_one_sentence(text: str, sentence: str, tmp_path: Path) -> None:
+def test_invalid_manifest_is_refused_in_one_sentence(text: str, sentence: str, tmp_path: Path) -> None:
     run = tmp_path / "run.toml"
     run.write_text(text)
     with pytest.raises(ConfigError, match=sentence) as caught:
@@ -318,7 +318,7 @@ DEEP = "[" * 700 + "1" + "]" * 700
     ("text", "words"),
     [
         (NANO + "name" + ".a" * 3000 + " = 1", "a key has more than 32 parts"),
-        (NANO + "a" + ".a" * 500_000 + " = 1", "a key has more than 32 parts"),  # hours of tomllib's time
+        (NANO + "a" + ".a" * 500_000 + " = 1", "a key has more than 32 parts"),  # would take tomllib hours to parse
         (NANO + "seed = 0x" + "f" * 5000, "a number has 20000 bits"),
         (NANO + 'tokenizer = "a\\u0000b"', "the character NUL"),
         (NANO + f'tokenizer = "{"a" * 5000}"', "unknown tokenizer"),
@@ -328,6 +328,6 @@ DEEP = "[" * 700 + "1" + "]" * 700
     ],
     ids=lambda value: value[:40],
 )
-def test_a_malicious_manifest_is_refused_at_once(text: str, words: str) -> None:
+def test_malicious_manifest_is_refused_immediately(text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         Manifest.parse(text)

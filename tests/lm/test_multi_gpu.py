@@ -1,4 +1,4 @@
-"""`peer.lm.multi_gpu`: several processes compute the gradients of one, and end together."""
+"""`peer.lm.multi_gpu`: several processes match the gradients of a single process, and exit together."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def torchrun(processes: int, *arguments: str) -> subprocess.CompletedProcess[str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [2, 3])
-def test_gradients_of_several_processes_are_those_of_one(processes: int) -> None:
+def test_multi_process_gradients_match_a_single_process(processes: int) -> None:
     ended = torchrun(processes)
     assert ended.returncode == 0, ended.stderr
     assert "the same as one" in ended.stdout
 
 
 @pytest.mark.slow
-def test_workers_end_with_a_leader_that_dies() -> None:
+def test_workers_exit_when_the_leader_dies() -> None:
     """torchrun waits for all of them."""
     ended = torchrun(2, "die")
     assert ended.returncode != 0
@@ -49,7 +49,7 @@ def test_worker_rank_is_read_from_the_environment(environment: dict[str, str], s
 
 
 @pytest.mark.slow
-def test_the_leader_gives_up_on_a_worker_that_hangs() -> None:
+def test_leader_times_out_on_a_hung_worker() -> None:
     ended = torchrun(2, "hang")
     assert ended.returncode != 0
     assert "Unreachable" in ended.stderr

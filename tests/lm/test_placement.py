@@ -60,7 +60,7 @@ def test_offloading_gives_bitwise_identical_weights(optimizer: Any, monkeypatch:
     run = tiny(optimizer=optimizer, lr=0.7)
     here = LocalPeer(run, Trainer(run, gradients(run), sequences(run)))
     here.train(7)
-    monkeypatch.setattr(placement, "PART", 1000)  # several parts, also of so small a model
+    monkeypatch.setattr(placement, "PART", 1000)  # several chunks, even for such a small model
     names = [name for name, shape in shapes_of(here.state.weights).items() if not is_hidden_matrix(name, shape)]
     moved = names if optimizer == "lordo" else list(here.state.weights)
     there = LocalPeer(
@@ -81,17 +81,17 @@ def test_offloading_gives_bitwise_identical_weights(optimizer: Any, monkeypatch:
 
 def test_offloaded_tensor_is_updated_through_a_device_copy() -> None:
     tensor = torch.arange(3.0)
-    with on_device(tensor, torch.device("cpu", 1)) as copied:  # torch has one processor, but takes this for another
+    with on_device(tensor, torch.device("cpu", 1)) as copied:  # a distinct device to torch
         copied.add_(1)
         assert tensor.tolist() == [0, 1, 2]
     assert tensor.tolist() == [1, 2, 3]
 
 
-# ---------------------------------------------------------------- how much memory it takes
+# ---------------------------------------------------------------- memory estimates
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-def test_the_size_of_the_inner_optimizers_state_is_that_of_its_tensors(optimizer: Any) -> None:
+def test_inner_optimizer_state_size_matches_its_tensors(optimizer: Any) -> None:
     run = tiny(optimizer=optimizer)
     replica = LocalPeer(run).train().replica
     sizes, counters = state_sizes(run.inner, shapes_of(replica.state.weights)), replica.inner_state["step"]

@@ -1,4 +1,4 @@
-"""`peer.lm.trainer`: inner steps, rounds and saved states, against plain PyTorch."""
+"""`peer.lm.trainer`: inner steps, rounds and saved states, tested against plain PyTorch."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tests.support.local_training import (
 
 
 def train_with_torch(run: Manifest, steps: int) -> tuple[nn.Module, list[float]]:
-    """Return a model that plain PyTorch has trained, and the losses."""
+    """Return a model trained with plain PyTorch, and its losses."""
     model = causal_lm.build_model(run.config, run.seed)
     optimizer = run.inner.build(dict(model.named_parameters()))
     cursor, data, losses = Cursor(), sequences(run), []
@@ -53,7 +53,7 @@ def train_with_torch(run: Manifest, steps: int) -> tuple[nn.Module, list[float]]
     return model, losses
 
 
-def test_one_peer_with_outer_lr_1_and_no_momentum_is_plain_training_bit_for_bit() -> None:
+def test_single_peer_with_outer_lr_1_and_no_momentum_is_bitwise_plain_training() -> None:
     run = tiny(lr=1.0, momentum=0.0)
     peer = LocalPeer(run).train(12)
     model, losses = train_with_torch(run, 12)
@@ -104,7 +104,7 @@ def test_a_delta_in_mid_round_changes_the_weights_but_not_the_outer_momentum() -
     ],
     ids=["cuda", "mps", "cpu", "python"],
 )
-def test_out_of_memory_halves_the_micro_batch_and_the_step_has_all_its_tokens(error: Exception) -> None:
+def test_out_of_memory_halves_the_micro_batch_without_dropping_tokens(error: Exception) -> None:
     plain, peer = LocalPeer(tiny()), LocalPeer(tiny())
     limit_memory(peer.trainer.model, 1, error)
     assert_equal(peer.train(3).state.weights, plain.train(3).state.weights, atol=1e-5)
@@ -122,7 +122,7 @@ def test_a_forward_pass_that_always_fails_is_an_error(error: Exception, raised: 
     assert_equal(peer.state.weights, peer.state.anchor)
 
 
-def test_another_shard_is_read_from_the_next_step_on() -> None:
+def test_shard_change_takes_effect_at_the_next_step() -> None:
     peer = LocalPeer(tiny()).train()
     peer.state.shard = 3
     assert peer.train().trainer.cursor == Cursor(3, {"data": DataCursor(row=4)}, {"data": 0.0})
@@ -170,7 +170,7 @@ def test_missed_rounds_are_replayed_with_momentum_only(missed: int) -> None:
 
 
 @pytest.mark.parametrize("error", [Unreachable("offline"), ConfigError("too short")])
-def test_only_an_unreachable_validation_set_is_read_again_and_the_last_batch_substitutes(error: Exception) -> None:
+def test_only_an_unreachable_validation_set_is_retried_and_the_last_batch_is_the_fallback(error: Exception) -> None:
     def read() -> Ints:
         if not is_online:
             raise error

@@ -1,4 +1,4 @@
-"""`WeightsAverager`: the mean of several peers' weights, against torch's mean of them."""
+"""`WeightsAverager`: the mean of several peers' weights, tested against `torch.mean`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ORGANIZED = replace(RUN, organizer="00" * 32)
 
 
 async def average(hub: MemoryHub, count: int, run: Manifest = RUN, rules: AccessRules | None = None) -> ModelSource:
-    """Average weights as a client that takes no part in the run."""
+    """Average weights as a client that does not participate in the run."""
     members = MemberList(await start_client(hub, "client"), run)
     members.amendments.current = Amendment(access=rules or AccessRules())
     return await WeightsAverager(run, members, WEIGHTS_LAYOUT, 0.0).average(count)
@@ -77,7 +77,7 @@ async def test_the_average_is_weighted_by_work(settings: dict[str, Any], speeds:
     assert_mean(await average(hub, 3, run), repeated)
 
 
-async def test_one_peers_weights_are_exported_to_the_bit() -> None:
+async def test_single_peer_is_exported_bitwise() -> None:
     hub = MemoryHub()
     (ann,) = await start_donors(hub, ann=1)
     found = await average(hub, 1)
@@ -85,14 +85,14 @@ async def test_one_peers_weights_are_exported_to_the_bit() -> None:
     assert found.divergence == 0.0
 
 
-async def test_only_the_wanted_number_of_peers_is_asked_the_most_advanced_first() -> None:
+async def test_only_the_requested_number_of_peers_is_asked_most_advanced_first() -> None:
     hub = MemoryHub()
     donors = await start_donors(hub, ann=7, ben=10, cat=9, dan=8)
     assert names(await average(hub, 2)) == ["ben", "cat"]
     assert [donor.served for donor in donors] == [0, 1, 1, 0]
 
 
-async def test_fewer_than_wanted_are_averaged_and_none_at_all_is_an_error() -> None:
+async def test_fewer_peers_than_requested_are_averaged_and_none_is_an_error() -> None:
     hub = MemoryHub()
     with pytest.raises(Unreachable, match=r"sent its weights \(none was found\); .* peer join --serve"):
         await average(hub, 1)
@@ -125,7 +125,7 @@ async def test_a_download_ends_when_the_client_is_blocked() -> None:
 # ---------------------------------------------------------------- peers that fail
 
 
-async def test_a_peer_that_dies_during_the_download_is_replaced_and_not_in_the_mean() -> None:
+async def test_peer_that_dies_during_the_download_is_replaced_and_excluded() -> None:
     hub = MemoryHub()
     ann, ben, cat = await start_donors(hub, ann=12, ben=10, cat=11)
     ann.fault = die_after(2)  # the header and a chunk
@@ -212,7 +212,7 @@ def serve_zeros(donor: FakeDonor) -> None:
 
 @pytest.mark.parametrize("round", [12, 7], ids=["first", "last"])
 @pytest.mark.parametrize("lie", [serve_another_origin, serve_opposite_weights, serve_huge_weights, serve_zeros])
-async def test_the_majority_decides_on_the_model_in_any_order(lie: Attack, round: int) -> None:
+async def test_majority_selects_the_model_in_any_order(lie: Attack, round: int) -> None:
     hub = MemoryHub()
     eve, *honest = await start_donors(hub, eve=round, ann=10, ben=9, cat=8)
     lie(eve)
@@ -232,7 +232,7 @@ async def test_tie_between_models_selects_the_first_with_a_warning() -> None:
     assert messages[-1].startswith("an equal number of peers sent a different model")
 
 
-async def test_if_all_peers_have_different_models_one_is_taken() -> None:
+async def test_one_model_is_selected_if_all_peers_differ() -> None:
     hub = MemoryHub()
     for seed, donor in enumerate(await start_donors(hub, ann=12, ben=11, cat=10, dan=9)):
         torch.manual_seed(seed)
@@ -241,7 +241,7 @@ async def test_if_all_peers_have_different_models_one_is_taken() -> None:
     assert names(found) == ["cat"]
 
 
-async def test_initial_weights_of_the_manifest_decide_on_the_model() -> None:
+async def test_manifest_initial_weights_select_the_model() -> None:
     hub, run = MemoryHub(), replace(RUN, init_hash="0" * 64)
     ann, _, _ = await start_donors(hub, run, ann=9, eve=10, eva=10)
     ann.state.init_hash = run.init_hash

@@ -33,7 +33,7 @@ def organized_run(closed: bool) -> Manifest:
 
 
 def new_list(run: Manifest, version: int, *peers: str, file: Path | None = None) -> AmendmentStore:
-    """Return a list as its organizer signs it. file: where it is kept."""
+    """Return an access list signed by its organizer. `file` is where it is stored."""
     access = AmendmentStore(run, file)
     access.sign(Amendment(version, AccessRules(frozenset(peers))), ORGANIZER)
     access.save()
@@ -48,14 +48,14 @@ def signed(run: Manifest, version: int, *peers: str, by: Identity = ORGANIZER, t
 
 
 async def publish(hub: MemoryHub, access: AmendmentStore) -> None:
-    """Pass a list on as an organizer that leaves at once."""
+    """Publish an access list as an organizer that disconnects immediately."""
     network = await start_client(hub, "organizer")
     assert await access.synchronize(network)
     await network.close()
 
 
 async def serve_list(hub: MemoryHub, name: str, run: Manifest, access: AmendmentStore) -> MemoryNetwork:
-    """Start a peer that does nothing but compare its list with others."""
+    """Start a peer that only synchronizes its access list."""
 
     async def serve(stream: IncomingStream) -> None:
         message = await stream.receive(ANSWER_TIMEOUT_S)
@@ -114,7 +114,7 @@ async def test_a_closed_run_accepts_a_peer_once_it_is_invited(tmp_path: Path) ->
     await swarm.stop()
 
 
-async def test_no_older_or_foreign_list_is_accepted_also_after_a_restart(tmp_path: Path) -> None:
+async def test_older_or_foreign_access_list_is_refused_even_after_a_restart(tmp_path: Path) -> None:
     run, other_run = organized_run(closed=False), organized_run(closed=True)
     new_list(run, 5, BEN, file=tmp_path / "list")
     older, newer = signed(run, 4), signed(run, 6, CAT)
@@ -142,12 +142,12 @@ def test_signed_terms_out_of_bounds_are_ignored(terms: bytes) -> None:
 
 
 @pytest.mark.parametrize("damage", [b"", b"\xff", b"x" * 100])
-def test_a_damaged_file_is_ignored(tmp_path: Path, damage: bytes) -> None:
+def test_corrupted_file_is_ignored(tmp_path: Path, damage: bytes) -> None:
     (tmp_path / "list").write_bytes(damage)
     assert AmendmentStore(organized_run(closed=True), tmp_path / "list").current == Amendment()
 
 
-async def test_a_daemon_follows_a_list_that_a_command_has_changed_in_its_home(tmp_path: Path) -> None:
+async def test_daemon_picks_up_an_access_list_changed_in_its_home(tmp_path: Path) -> None:
     run, network = organized_run(closed=True), await start_client(MemoryHub(), "ann")
     of_daemon = AmendmentStore(run, tmp_path / "list")
     assert not await of_daemon.refresh(network) and of_daemon.check(ANN) is not None
@@ -189,7 +189,7 @@ async def test_a_malformed_answer_is_ignored(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.usefixtures("frequent_refresh")
-async def test_a_change_that_one_peer_knows_reaches_all(tmp_path: Path) -> None:
+async def test_change_propagates_from_one_peer_to_all(tmp_path: Path) -> None:
     run, hub = organized_run(closed=False), MemoryHub()
     lists = [new_list(run, 1) for _ in range(20)]
     told: list[AmendmentStore] = []
@@ -210,7 +210,7 @@ async def test_a_change_that_one_peer_knows_reaches_all(tmp_path: Path) -> None:
     ("closed", "listed", "reason"),
     [(False, False, ""), (False, True, "blocked"), (True, False, "uninvited"), (True, True, "")],
 )
-def test_a_list_invites_to_a_closed_run_and_blocks_in_an_open_one(closed: bool, listed: bool, reason: str) -> None:
+def test_access_list_invites_to_a_closed_run_and_blocks_in_an_open_one(closed: bool, listed: bool, reason: str) -> None:
     refusal = AccessRules(frozenset({ANN} if listed else {BEN})).check(ANN, closed)
     assert ("" if refusal is None else refusal.reason) == reason
     assert refusal is None or f"peer run invite {ANN}" in refusal.detail

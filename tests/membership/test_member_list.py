@@ -1,4 +1,4 @@
-"""`peer.membership.member_list`: when records are published and read, and the file for other processes."""
+"""`peer.membership.member_list`: when records are published and read, and the file shared with other processes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class CountingNetwork(MemoryNetwork):
         return await super().members(run_id, everyone)
 
 
-async def test_claims_are_published_with_the_record_and_their_changes_cause_no_extra_one(
+async def test_claims_are_published_with_the_record_without_extra_publications(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(member_list, "TICK_S", 0.001)
@@ -65,7 +65,7 @@ async def test_claims_are_published_with_the_record_and_their_changes_cause_no_e
     assert hub.records[RUN.run_id, "ann"].claims == published[-1]
 
 
-async def test_the_file_has_the_live_peers_by_this_machines_clock(tmp_path: Path) -> None:
+async def test_file_lists_live_peers_in_local_clock_time(tmp_path: Path) -> None:
     behind_s, file = 3600.0, tmp_path / "swarm.json"
     hub = MemoryHub(now=lambda: time.time() - behind_s)
     ann = MemberList(await start_client(hub, "ann"), RUN, file=file)

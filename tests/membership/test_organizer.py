@@ -21,7 +21,7 @@ from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 @pytest.mark.parametrize("kind", ["cosine", "wsd", "constant"])
 @pytest.mark.parametrize("present", [1, 10, 50, 80])
-def test_an_early_finish_is_linear_from_the_present_rate_also_during_another_one(kind: Kind, present: int) -> None:
+def test_early_finish_decays_linearly_from_the_current_rate_even_if_repeated(kind: Kind, present: int) -> None:
     run, old = tiny_run(rounds=100, schedule=ScheduleConfig(kind, 20, 30, 0.1)), Amendment()
     for start, length in ((present, 8), (present + 4, 10)):
         new, rate = with_finish(old, run, start, length), amended_lr_factor(run.schedule, 100, old, start)
@@ -33,7 +33,7 @@ def test_an_early_finish_is_linear_from_the_present_rate_also_during_another_one
         old = new
 
 
-def test_no_single_member_sets_the_present_round(tmp_path: Path) -> None:
+def test_no_single_member_determines_the_current_round(tmp_path: Path) -> None:
     def present(*rounds: int) -> int:
         members = [Member("run", str(index), ("host:1",), round, 0, 0.0) for index, round in enumerate(rounds)]
         return present_round(Home(tmp_path), tiny_run(), Amendment(), members, strict=True)

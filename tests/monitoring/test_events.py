@@ -1,4 +1,4 @@
-"""`peer.monitoring.event_log`: what is written is read back, and docs/events.md shows what the classes declare."""
+"""`peer.monitoring.event_log`: events round-trip through the log, and docs/events.md matches the event classes."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def documented(kind: type[Event]) -> str:
-    """Print an event's fields as docs/events.md should."""
+    """Format an event's fields as they must appear in docs/events.md."""
     first, _, rest = inspect.cleandoc(kind.__doc__ or "").partition("\n")
     texts = {name: " ".join(text.split()) for name, text in re.findall(r"^(\w+): (.*(?:\n .*)*)", rest, re.M)}
     types = typing.get_type_hints(kind)
@@ -86,7 +86,7 @@ def test_an_event_is_one_line_of_json(path: Path) -> None:
     )
 
 
-def test_a_number_that_is_not_finite_is_written_as_null(path: Path) -> None:
+def test_non_finite_number_is_written_as_null(path: Path) -> None:
     log = EventLog(path)
     log.write(events.Round(1, 2, math.nan, 0.1, 3, 1.0, 1.0, 1, 1, 1, 1, 1, 1, None, 0.0, 8, 1, 0.0, 0))
     log.close()
@@ -139,7 +139,7 @@ def test_a_start_that_itself_causes_a_rotation_is_not_written_twice(path: Path) 
 # ---------------------------------------------------------------- disks and kills
 
 
-def test_the_last_alarm_of_each_kind_is_written_once_the_disk_takes_it(path: Path) -> None:
+def test_last_alarm_of_each_kind_is_written_once_the_disk_recovers(path: Path) -> None:
     path.symlink_to("/dev/full")
     log = EventLog(path)
     alarms = [events.Alarm(what, on, "") for what, on in [("saving", True), ("divergence", True), ("saving", False)]]
@@ -155,7 +155,7 @@ def test_the_last_alarm_of_each_kind_is_written_once_the_disk_takes_it(path: Pat
     assert {entry["what"]: entry["on"] for entry in written[:2]} == {"saving": False, "divergence": True}
 
 
-def test_a_line_that_could_only_be_written_in_part_is_removed(path: Path) -> None:
+def test_partially_written_line_is_removed(path: Path) -> None:
     log = EventLog(path)
     log.write(SKIP)
     size_bytes = path.stat().st_size
@@ -181,7 +181,7 @@ def test_truncated_line_is_skipped_and_logging_continues(cut: int) -> None:
         again = EventLog(path)
         again.write(checkpoint(2))
         again.close()
-        # A line that lost nothing but its end of line is whole once it has one.
+        # A line that lacks only its newline becomes valid once one is appended.
         assert rounds(event_log.read(path)) == ([0, 1, 2] if cut == 1 else [0, 2])
 
 
@@ -191,7 +191,7 @@ def test_invalid_line_is_skipped(path: Path, line: str) -> None:
     assert rounds(event_log.read(path)) == [7]
 
 
-def test_many_threads_write_whole_lines_in_the_order_of_their_echo(path: Path) -> None:
+def test_concurrent_threads_write_whole_lines_in_echo_order(path: Path) -> None:
     echoed = list[Record]()
     log = EventLog(path, on_record=echoed.append)
 
@@ -209,12 +209,12 @@ def test_many_threads_write_whole_lines_in_the_order_of_their_echo(path: Path) -
     assert list(event_log.read(path)) == echoed
 
 
-# ---------------------------------------------------------------- following
+# ---------------------------------------------------------------- tailing
 
 
 @given(batches=st.lists(st.integers(0, 12), max_size=30))
 def test_a_tail_sees_every_event_once_through_rotations(batches: list[int]) -> None:
-    # A file holds 10 events or more, and a batch is at most 12, so that no more than 3 files pass between two looks.
+    # A file holds at least 10 events and a batch at most 12, so at most 3 files rotate between two reads.
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "events.jsonl"
         log, tail, count = EventLog(path, limit_bytes=1200), Tail(path), 0
@@ -226,7 +226,7 @@ def test_a_tail_sees_every_event_once_through_rotations(batches: list[int]) -> N
         log.close()
 
 
-def test_a_tail_that_missed_whole_files_continues_with_those_that_are_left(path: Path) -> None:
+def test_tail_that_missed_whole_files_continues_with_the_remaining_ones(path: Path) -> None:
     log, tail = EventLog(path, limit_bytes=1000), Tail(path)
     log.write(checkpoint(0))
     assert rounds(tail.new()) == [0]

@@ -1,4 +1,4 @@
-"""`peer.monitoring.prometheus`: what Prometheus' own parser reads after some events, and docs/metrics.md."""
+"""`peer.monitoring.prometheus`: metrics as read by the Prometheus parser, and docs/metrics.md."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def parse(text: bytes) -> dict[str, float]:
 
 
 def scrape_after(*several: Event) -> dict[str, float]:
-    """Return what is scraped after some events."""
+    """Return the scraped samples after the given events."""
     collector = StatusCollector()
     for event in several:
         collector.update(events.record(event, 1_769_860_800.0))
@@ -63,7 +63,7 @@ def test_the_documentation_lists_all_metrics_and_no_others() -> None:
     assert scraped == documented
 
 
-def test_before_the_first_event_only_counters_are_there() -> None:
+def test_only_counters_exist_before_the_first_event() -> None:
     found = scrape_after()
     assert not any(found[key] for key in found if not key.endswith("_created"))
     assert "peerloom_loss_nats" not in found and "peerloom_round" not in found
@@ -145,13 +145,13 @@ def test_scrapes_see_counters_grow_while_events_are_logged() -> None:
         ("[::1]:9464", ("::1", 9464)),
     ],
 )
-def test_the_address_is_a_port_or_a_host_and_a_port(tmp_path: Path, text: str, address: tuple[str, int]) -> None:
+def test_address_is_a_port_or_host_and_port(tmp_path: Path, text: str, address: tuple[str, int]) -> None:
     (tmp_path / "config.toml").write_text(f'metrics = "{text}"\n')
     assert Config.load({"home": str(tmp_path)}).metrics == address
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0", ":9464", "70000", "²"])
-def test_another_address_is_refused_with_the_right_form(tmp_path: Path, text: str) -> None:
+def test_invalid_address_error_shows_the_expected_format(tmp_path: Path, text: str) -> None:
     with pytest.raises(ConfigError, match=r"metrics: .* is not a listening address; use a port such as 9464"):
         Config.load({"home": str(tmp_path), "metrics": text})
 

@@ -1,4 +1,4 @@
-"""DHT nodes and member records for tests, and waiting until the nodes find the records."""
+"""DHT nodes and member records for tests, and utilities that wait for discovery."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def local(node: Dht | Network) -> list[str]:
 
 
 async def wait_until(condition: Callable[[], bool | Awaitable[bool]]) -> None:
-    """Wait until a function, plain or async, returns true; raises TimeoutError after two minutes."""
+    """Wait until a sync or async function returns true; raises TimeoutError after two minutes."""
     async with asyncio.timeout(120):
         while True:
             holds = condition()

@@ -1,4 +1,4 @@
-"""Streams for tests: handlers, a gRPC transport of this peer, and plain gRPC calls with any certificate."""
+"""Stream utilities for tests: handlers, a gRPC transport, and raw gRPC calls with arbitrary certificates."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from peer.net.grpc_transport import METHOD, SERVICE, GrpcTransport, client_crede
 from peer.wire.peer_pb2 import Inquiry, Message
 
 S = 60.0
-"""Timeout for whatever is expected to succeed."""
+"""Timeout for operations that are expected to succeed."""
 
 METHOD_PATH = f"/{SERVICE}/{METHOD}"
 HELLO = Message(inquiry=Inquiry(exchange_id=b"hello"))
 
 
 async def echo(stream: Stream) -> None:
-    """Send each message back."""
+    """Echo each message."""
     while (message := await stream.receive(S)) is not None:
         await stream.send(message, S)
 
 
 async def end_at_once(stream: Stream) -> None:
-    """Return, which ends the stream."""
+    """Return immediately, which closes the stream."""
 
 
 async def ask(stream: Stream, message: Message = HELLO) -> Message | None:
@@ -50,7 +50,7 @@ async def transport(serve: Serve = end_at_once, **options: Any) -> AsyncIterator
 
 @asynccontextmanager
 async def plain_call(address: str, certificate: Certificate | None = None) -> AsyncIterator[Any]:
-    """Open a stream with gRPC alone; messages are bytes. Without a certificate a valid one is issued."""
+    """Open a raw gRPC stream of bytes. If no certificate is given, a valid one is issued."""
     certificate = certificate or issue_certificate(Identity.generate())
     public_key, host, port = parse_peer(address)
     credentials = client_credentials(certificate, public_key)

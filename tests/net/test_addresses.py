@@ -1,4 +1,4 @@
-"""`peer.net.addresses`: valid addresses are parsed and formatted back, others refused with the right form."""
+"""`peer.net.addresses`: valid addresses round-trip, and invalid ones are refused with the expected format."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HOSTS = st.ip_addresses().map(str) | st.sampled_from(["a", "a-1.example.org", "l
 
 
 @given(HOSTS, st.integers(1, 65535))
-def test_formatted_addresses_are_parsed_back(host: str, port: int) -> None:
+def test_addresses_round_trip(host: str, port: int) -> None:
     assert parse_address(format_address(host, port)) == (host, port)
     multiaddr = parse_multiaddr(f"{format_transport(host, port)}/p2p/{ED}")
     assert (multiaddr.host, multiaddr.port) == (host, port)

@@ -1,4 +1,4 @@
-"""The contract of `peer.net.base.Network`, for the network in memory and, on loopback, the one for the internet."""
+"""The contract of `peer.net.base.Network`, tested on the in-memory network and on the real one over loopback."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ ORGANIZER = Identity(bytes(32))
 
 
 class Swarm:
-    """Started networks that know each other. hub: of networks in memory; None: networks for the internet.
+    """Started networks that know each other. `hub` is None for real networks.
 
-    serve: handles the streams that any of them accepts.
+    `serve` handles the streams accepted by any of them.
     """
 
     def __init__(self, folder: Path, hub: MemoryHub | None) -> None:
@@ -55,7 +55,7 @@ class Swarm:
 
     @asynccontextmanager
     async def dial(self, caller: Network, callee: Network, serve: Serve = echo) -> AsyncIterator[Stream]:
-        """Open a stream that is served by a handler; close it at the end."""
+        """Open a stream served by a handler, and close it on exit."""
         self.serve = serve
         stream = await caller.dial(callee.addresses[0], S)
         try:
@@ -65,7 +65,7 @@ class Swarm:
 
     @asynccontextmanager
     async def connect(self, caller: Network, callee: Network) -> AsyncIterator[tuple[Stream, IncomingStream]]:
-        """Open a stream, and give the test both sides of it."""
+        """Open a stream and yield both of its ends."""
         accepted: asyncio.Queue[IncomingStream] = asyncio.Queue()
         ended = asyncio.Event()
 
@@ -166,7 +166,7 @@ async def test_a_peer_cannot_publish_or_withdraw_the_record_of_another(pair: Pai
 # ---------------------------------------------------------------- streams
 
 
-async def test_messages_go_both_ways_and_are_counted(swarm: Swarm, pair: Pair) -> None:
+async def test_messages_flow_in_both_directions_and_are_counted(swarm: Swarm, pair: Pair) -> None:
     a, b = pair
     large = frame(1, 1 << 20)
     async with swarm.connect(a, b) as (outbound, incoming):
@@ -180,7 +180,7 @@ async def test_messages_go_both_ways_and_are_counted(swarm: Swarm, pair: Pair) -
         assert incoming.sent_bytes == outbound.received_bytes == large.ByteSize() + frame(2).ByteSize()
 
 
-async def test_order_is_kept_while_both_sides_send(swarm: Swarm, pair: Pair) -> None:
+async def test_order_is_preserved_while_both_sides_send(swarm: Swarm, pair: Pair) -> None:
     async with swarm.dial(*pair) as stream:
 
         async def send() -> None:
@@ -192,7 +192,7 @@ async def test_order_is_kept_while_both_sides_send(swarm: Swarm, pair: Pair) -> 
         await sending
 
 
-async def test_streams_do_not_mix(swarm: Swarm, pair: Pair) -> None:
+async def test_streams_are_independent(swarm: Swarm, pair: Pair) -> None:
     async def check(number: int) -> None:
         async with swarm.dial(*pair) as stream:
             assert await ask(stream, frame(number, 10_000)) == frame(number, 10_000)
@@ -200,7 +200,7 @@ async def test_streams_do_not_mix(swarm: Swarm, pair: Pair) -> None:
     await asyncio.gather(*(check(number) for number in range(24)))
 
 
-async def test_a_receiver_that_does_not_read_slows_the_sender_down(swarm: Swarm, pair: Pair) -> None:
+async def test_idle_receiver_applies_backpressure(swarm: Swarm, pair: Pair) -> None:
     async with swarm.connect(*pair) as (outbound, incoming):
         sent: list[Message] = []
 
@@ -270,7 +270,7 @@ async def test_a_callee_whose_handler_fails_is_unreachable(swarm: Swarm, pair: P
             await ask(stream)
 
 
-async def test_a_network_that_closes_is_unreachable_for_its_callers(swarm: Swarm, pair: Pair) -> None:
+async def test_closed_network_is_unreachable(swarm: Swarm, pair: Pair) -> None:
     a, c = pair[0], await swarm.join()
     async with swarm.connect(a, c) as (outbound, _):
         waiting = asyncio.create_task(outbound.receive(S))
@@ -285,9 +285,7 @@ async def test_a_network_that_closes_is_unreachable_for_its_callers(swarm: Swarm
         await a.dial(c.addresses[0], S)
 
 
-async def test_a_network_that_closes_ends_its_own_streams_and_closes_again(
-    swarm: Swarm, pair: Pair, run_id: str
-) -> None:
+async def test_network_close_ends_its_streams_and_is_idempotent(swarm: Swarm, pair: Pair, run_id: str) -> None:
     b, c = pair[1], await swarm.join()
     async with swarm.connect(c, b) as (outbound, incoming):
         waiting = asyncio.create_task(incoming.receive(S))
@@ -329,7 +327,7 @@ async def test_an_invalid_address_is_unreachable(pair: Pair) -> None:
         await pair[0].dial("unix:/tmp/socket", S)
 
 
-async def test_a_closed_stream_refuses_use_and_closes_again(swarm: Swarm, pair: Pair) -> None:
+async def test_closed_stream_refuses_use_and_close_is_idempotent(swarm: Swarm, pair: Pair) -> None:
     async with swarm.dial(*pair) as stream:
         await stream.send(HELLO, S)
         await asyncio.gather(stream.close(), stream.close())
@@ -339,7 +337,7 @@ async def test_a_closed_stream_refuses_use_and_closes_again(swarm: Swarm, pair: 
             await stream.receive(S)
 
 
-async def test_a_message_that_is_too_large_is_refused_before_it_is_sent(swarm: Swarm, pair: Pair) -> None:
+async def test_oversized_message_is_refused_before_sending(swarm: Swarm, pair: Pair) -> None:
     async with swarm.dial(*pair) as stream:
         with pytest.raises(ValueError, match="larger than"):
             await stream.send(frame(1, 4 << 20), S)

@@ -31,7 +31,7 @@ from tests.net.discovery import ME, OTHER, StartNode, find_each_other, local, re
 
 
 def node_of(dht: Dht) -> HivemindNode:
-    """Return the node of a DHT whose p2pd runs."""
+    """Return the node of a DHT whose p2pd is running."""
     assert dht._node is not None
     return dht._node
 
@@ -46,12 +46,12 @@ def count_neighbours(dht: Dht) -> int:
 
 
 def is_replaced(dht: Dht, pid: int) -> bool:
-    """Return whether p2pd runs in another process than before."""
+    """Return whether p2pd has been restarted."""
     return dht._node is not None and dht._node.pid != pid
 
 
 def is_running(pid: int) -> bool:
-    """Return whether a process exists and has not ended; an ended one exists until its parent asks for it."""
+    """Return whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
@@ -68,7 +68,7 @@ async def reserve(start: StartNode, name: str) -> tuple[int, list[str]]:
 # ---------------------------------------------------------------- stored values
 
 
-def test_a_full_node_refuses_new_values_and_renews_those_it_has() -> None:
+def test_full_node_refuses_new_values_and_renews_existing_ones() -> None:
     storage = import_hivemind("dht.storage").DHTLocalStorage()
     limit_storage(storage, max_values=5, max_per_key=3)
     soon_s = time.time() + 60
@@ -97,7 +97,7 @@ async def request_store(
     subkey: str = OTHER.peer_id,
     packed: bytes | None = None,
 ) -> bool:
-    """Ask a node to store a value, without this side's checks; return whether it did. packed: value in msgpack."""
+    """Ask a node to store a value without local validation; return whether it did. `packed` is msgpack data."""
     hivemind, _ = hivemind_node.load_hivemind()
     answer = await node_of(sender)._dht.protocol.call_store(
         node_of(receiver)._p2p.peer_id,
@@ -136,7 +136,7 @@ async def test_a_node_stores_only_valid_records(start: StartNode) -> None:
 
 
 def put_into_storage(dht: Dht, member: Member, signed: bytes) -> None:
-    """Put a value under a member's key into a node's storage, without any check."""
+    """Insert a value under a member's key into a node's storage, bypassing validation."""
     hivemind, _ = hivemind_node.load_hivemind()
     key, value = (
         hivemind.DHTID.generate(f"run/{key_of(member.peer_id, member.swarm_size)}"),
@@ -164,11 +164,11 @@ async def test_false_expiry_does_not_hide_records(start: StartNode) -> None:
     storage = node_of(dishonest)._dht.protocol.storage
     nothing = import_hivemind("dht.storage").DictionaryDHTValue()
     storage.get = lambda key: import_hivemind("utils.timed_storage").ValueWithExpiration(nothing, math.inf)
-    for _ in range(8):  # which of the two answers first is chance
+    for _ in range(8):  # either node may answer first
         assert await reader.members("run") == [true]
 
 
-async def test_a_node_with_an_invalid_id_is_left_out(start: StartNode) -> None:
+async def test_node_with_an_invalid_id_is_ignored(start: StartNode) -> None:
     honest, dishonest = await start("honest"), await start("dishonest")
     node_of(dishonest)._dht.protocol.node_info.node_id = b"\xff" * 21
     assert not await node_of(honest).connect(parse_multiaddr(local(dishonest)[0]), 10.0)
@@ -186,13 +186,13 @@ async def test_a_request_for_too_many_keys_is_refused(start: StartNode) -> None:
         await stub.rpc_find(request, timeout=10.0)
 
 
-async def test_many_new_nodes_do_not_make_a_node_search_all_its_values_each_time(start: StartNode) -> None:
+async def test_burst_of_new_nodes_does_not_trigger_repeated_storage_scans(start: StartNode) -> None:
     protocol, searches = node_of(await start("full"))._dht.protocol, 0
 
     def search_slowly() -> list[Any]:
         nonlocal searches
         searches += 1
-        time.sleep(2 * hivemind_node.HANDOVER_S)  # so the next search is due in 10 s
+        time.sleep(2 * hivemind_node.HANDOVER_S)  # so the next scan is due in 10 s
         return []
 
     storage = protocol.storage
@@ -217,7 +217,7 @@ async def test_an_old_record_cannot_undo_a_withdrawal(start: StartNode) -> None:
     assert [member.addresses for member in await receiver.members("run")] == [()]
 
 
-async def test_in_a_small_swarm_records_that_one_node_lacks_are_found_at_another(start: StartNode) -> None:
+async def test_in_a_small_swarm_missing_records_are_found_on_another_node(start: StartNode) -> None:
     a = await start("a")
     b = await start("b", bootstraps=local(a))
     for node, identity in ((a, ME), (b, OTHER)):
@@ -237,7 +237,7 @@ async def test_a_large_swarm_is_read_as_a_random_sample_and_its_size_estimated(s
     assert 0 < len(sample) <= KEYS_PER_READ * MAX_PER_KEY
     assert {member.peer_id for member in await a.members("run", everyone=True)} == {each.peer_id for each in identities}
     found = set[str]()
-    while len(found) < 290:  # every key has its turn
+    while len(found) < 290:  # every key is read in turn
         found |= {member.peer_id for member in await a.members("run")}
     assert 200 < a.swarm_size("run").size < 400
 
@@ -277,14 +277,14 @@ async def test_a_node_does_not_count_as_its_own_bootstrap(start: StartNode) -> N
     assert not a.is_isolated
 
 
-async def test_remembered_addresses_that_are_invalid_are_ignored(start: StartNode, tmp_path: Path) -> None:
+async def test_invalid_cached_addresses_are_ignored(start: StartNode, tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / KNOWN_FILE).write_bytes(b"nonsense\n\xff\xfe\n/ip4/127.0.0.1/tcp/1/p2p/Qm" + b"1" * 44)
     a = await start("a")
     assert not a.is_isolated
 
 
-async def test_two_swarms_become_one_as_soon_as_any_node_knows_both(start: StartNode) -> None:
+async def test_two_swarms_merge_as_soon_as_any_node_knows_both(start: StartNode) -> None:
     a, b = await start("a"), await start("b")
     c, d = await start("c", bootstraps=local(a)), await start("d", bootstraps=local(b))
     await wait_until(lambda: find_each_other([a, c]))
@@ -294,7 +294,7 @@ async def test_two_swarms_become_one_as_soon_as_any_node_knows_both(start: Start
 
 
 @pytest.mark.slow
-async def test_a_bootstrap_that_returns_with_a_swarm_of_its_own_is_found(start: StartNode) -> None:
+async def test_bootstrap_that_returns_with_its_own_swarm_is_found(start: StartNode) -> None:
     port, missing = await reserve(start, "b")
     a = await start("a")
     c = await start("c", bootstraps=[*local(a), *missing], retry_s=0.2)
@@ -333,7 +333,7 @@ async def test_two_halves_without_a_bootstrap_find_each_other_after_a_partition(
 
 
 @pytest.mark.slow
-async def test_eight_nodes_that_start_at_once_form_one_swarm(start: StartNode) -> None:
+async def test_eight_nodes_started_concurrently_form_one_swarm(start: StartNode) -> None:
     reserved = [await reserve(start, name) for name in ("0", "1")]
     ports = [port for port, _ in reserved] + [0] * 6
     bootstraps = [text for _, addresses in reserved for text in addresses]
@@ -382,7 +382,7 @@ async def test_a_hung_p2pd_is_replaced(start: StartNode, monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-async def test_hung_neighbours_are_forgotten_and_not_passed_on(
+async def test_hung_neighbours_are_forgotten_and_not_advertised(
     start: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peer.net.dht_time.REFRESH_S", 1.0)
@@ -414,10 +414,10 @@ async def test_closing_leaves_no_process_and_no_socket(
     assert not await a.publish(sign_record(record(ME), ME))
 
 
-async def test_a_node_starts_although_temporary_files_have_long_paths(
+async def test_node_starts_with_a_long_temporary_directory_path(
     start: StartNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = tmp_path / ("long" * 20)  # the path of a socket may have 107 bytes, on a Mac 103
+    folder = tmp_path / ("long" * 20)  # socket paths are limited to 107 bytes, or 103 on macOS
     folder.mkdir()
     monkeypatch.setattr("tempfile.tempdir", str(folder))
     assert (await start("a")).multiaddrs
@@ -458,7 +458,7 @@ asyncio.run(main())
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM], ids=["kill", "term"])
-async def test_p2pd_ends_when_its_daemon_is_killed(tmp_path: Path, how: signal.Signals) -> None:
+async def test_p2pd_exits_when_its_daemon_is_killed(tmp_path: Path, how: signal.Signals) -> None:
     daemon = subprocess.Popen([sys.executable, "-c", DAEMON, tmp_path], stdout=subprocess.PIPE, text=True)
     assert daemon.stdout is not None
     with daemon, daemon.stdout:

@@ -1,4 +1,4 @@
-"""`peer.net.dht_time`: nodes agree on a time, and find each other, although their machines' clocks differ."""
+"""`peer.net.dht_time`: nodes agree on the time and find each other despite clock skew."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ TRUE_S = 1_800_000_000.0
 
 
 class NodeClock:
-    """A node's clock, whose monotonic time the test sets. ahead_s: of the machine's clock. draw: the random number."""
+    """A node's clock with manual monotonic time. `ahead_s` is the system clock's skew; `draw` the random number."""
 
     def __init__(self, ahead_s: float = 0.0, draw: float = 0.0) -> None:
         self.passed_s = 0.0
         self.clock = DhtClock(lambda: TRUE_S + ahead_s, lambda: 50.0 + self.passed_s, lambda: draw)
 
     def update(self, *neighbours_s: float) -> float:
-        """Record by how much the neighbours' clocks are ahead; return by how much this one is then."""
+        """Record the neighbours' clock offsets, and return this clock's resulting offset."""
         for number, ahead_s in enumerate(neighbours_s):
             self.clock.record_time(str(number), TRUE_S + self.passed_s + ahead_s)
         self.clock.update()
@@ -37,14 +37,14 @@ class NodeClock:
         (0, [math.nan, math.inf, 0, 1e300, 0], 0),
         (0, [-DAY_S, 0], 0),
         (0, [-60, 60, 60, -60], 0),
-        (-1.5, [0, 0], -1.5),  # too small a difference for a change
+        (-1.5, [0, 0], -1.5),  # below the adjustment threshold
     ],
 )
 def test_the_time_is_the_median_of_all_clocks(own_s: float, neighbours_s: list[float], agreed_s: float) -> None:
     assert NodeClock(own_s).update(*neighbours_s) == pytest.approx(agreed_s, abs=1e-3)
 
 
-def test_of_two_nodes_that_differ_one_adopts_the_others_time_by_chance() -> None:
+def test_one_of_two_skewed_nodes_adopts_the_other_time_at_random() -> None:
     assert NodeClock(draw=0.4).update(DAY_S) == DAY_S
     node = NodeClock(draw=0.6)
     assert node.update(DAY_S) == 0.0
@@ -54,7 +54,7 @@ def test_of_two_nodes_that_differ_one_adopts_the_others_time_by_chance() -> None
 
 
 @pytest.mark.parametrize("step_s", [DAY_S, -2.0])
-def test_setting_the_machines_clock_does_not_change_the_time(step_s: float) -> None:
+def test_setting_the_system_clock_does_not_change_the_time(step_s: float) -> None:
     machine_s = iter([TRUE_S, TRUE_S + step_s])
     clock = DhtClock(lambda: next(machine_s), lambda: 50.0)
     assert [clock.now(), clock.now()] == [TRUE_S, TRUE_S]
@@ -72,13 +72,13 @@ def test_some_neighbours_are_asked_for_their_time_at_intervals() -> None:
     assert len(node.clock.due_neighbours(many)) == MAX_TIME_SOURCES
 
 
-def test_a_clock_replaces_the_machines_only_where_it_is_used() -> None:
+def test_clock_overrides_the_system_clock_only_where_it_is_used() -> None:
     with NodeClock(DAY_S).clock.use():
         assert dht_time() == TRUE_S + DAY_S
     assert abs(dht_time() - time.time()) < 60
 
 
-def test_a_warning_says_how_far_off_the_machines_clock_is() -> None:
+def test_warning_reports_the_clock_skew() -> None:
     assert clock_warning(TRUE_S + 2, TRUE_S) is None
     assert "behind the other peers' by 0:01:00;" in str(clock_warning(TRUE_S - 60, TRUE_S))
     assert "ahead of the other peers' by 1 day, 0:00:00;" in str(clock_warning(TRUE_S + DAY_S, TRUE_S))
@@ -91,7 +91,7 @@ def machine_clock(ahead_s: float) -> DhtClock:
     return DhtClock(lambda: time.time() + ahead_s)
 
 
-async def test_nodes_find_each_other_although_their_clocks_are_wrong(start: StartNode) -> None:
+async def test_nodes_find_each_other_despite_clock_skew(start: StartNode) -> None:
     first = await start("first")
     clocks = [machine_clock(ahead_s) for ahead_s in (2.0, -60.0, 60.0, -DAY_S, DAY_S)]
     nodes = [await start(str(at), bootstraps=local(first), clock=clock) for at, clock in enumerate(clocks)]

@@ -38,7 +38,7 @@ async def test_a_malformed_message_is_a_protocol_error() -> None:
         assert await call.read() == HELLO.SerializeToString()
 
 
-async def test_a_message_that_is_too_large_is_not_accepted() -> None:
+async def test_oversized_message_is_refused() -> None:
     errors: asyncio.Queue[Exception] = asyncio.Queue()
 
     async def serve(stream: Stream) -> None:
@@ -53,7 +53,7 @@ async def test_a_message_that_is_too_large_is_not_accepted() -> None:
             await call.read()
 
 
-async def test_a_cancelled_send_leaves_the_messages_whole_and_in_order() -> None:
+async def test_cancelled_send_keeps_messages_intact_and_in_order() -> None:
     received: list[int] = []
 
     async def serve(stream: Stream) -> None:
@@ -82,7 +82,7 @@ async def test_a_cancelled_send_leaves_the_messages_whole_and_in_order() -> None
 
 
 async def test_client_disconnect_is_distinguished_from_a_clean_close() -> None:
-    """In one of about fifty cases grpc reports the end of the messages before the failure, so 100 are tried."""
+    """In about 2 % of cases grpc reports the end of the stream before the failure, so this runs 100 times."""
     received: asyncio.Queue[Message | str | None] = asyncio.Queue()
 
     async def serve(stream: Stream) -> None:
@@ -115,11 +115,11 @@ async def test_unresponsive_server_times_out() -> None:
         ended.set()
 
 
-async def test_a_handler_that_fails_is_reported_and_ends_only_its_stream() -> None:
+async def test_failing_handler_is_reported_and_ends_only_its_stream() -> None:
     reported = asyncio.Event()
 
     def report(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if isinstance(context["exception"], ZeroDivisionError):  # grpc may report what is left of other tests
+        if isinstance(context["exception"], ZeroDivisionError):  # grpc may report leftovers from other tests
             reported.set()
 
     asyncio.get_running_loop().set_exception_handler(report)
@@ -180,7 +180,7 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-async def test_a_killed_server_is_unreachable_at_once() -> None:
+async def test_killed_server_is_immediately_unreachable() -> None:
     process = subprocess.Popen([sys.executable, "-c", SERVER], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     with process, process.stdout:
@@ -224,7 +224,7 @@ except ConfigError as error:
 
 
 @pytest.mark.slow
-async def test_for_a_port_that_is_taken_grpc_prints_nothing() -> None:
+async def test_grpc_prints_nothing_for_a_port_in_use() -> None:
     async with transport() as rpc:
         command = [sys.executable, "-c", SECOND, str(rpc.port)]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
@@ -247,7 +247,7 @@ async def test_a_full_server_refuses_streams_until_one_closes(monkeypatch: pytes
             await stream.close()
 
 
-async def test_idle_connections_do_not_use_up_the_files_of_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connections_do_not_exhaust_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_transport, "_max_connections", lambda: 4)
     async with transport(echo) as rpc, asyncio.timeout(S):
         connections = [await asyncio.open_connection("127.0.0.1", rpc.port) for _ in range(5)]

@@ -1,4 +1,4 @@
-"""`peer.net.hivemind_node` loads hivemind's DHT alone: in new interpreters, because imports cannot be undone."""
+"""`peer.net.hivemind_node` imports only hivemind's DHT. Uses subprocesses because imports cannot be undone."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 
 def run(code: str) -> str:
-    """Return what a new interpreter prints, in which a warning is an error; anything on stderr fails."""
+    """Return the output of a new interpreter with warnings as errors; fail on any stderr output."""
     done = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=120)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout
@@ -37,7 +37,7 @@ print({"torch", "transformers", "numpy", "hivemind"} & set(sys.modules))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hivemind", ["before", "after"])
-def test_networks_in_threads_and_the_host_program_do_not_disturb_each_other(hivemind: str) -> None:
+def test_networks_in_threads_do_not_interfere_with_the_host_program(hivemind: str) -> None:
     command = [sys.executable, "-m", "tests.net.host_program", hivemind]
     done = subprocess.run(
         command, cwd=Path(__file__).parents[2], start_new_session=True, capture_output=True, text=True, timeout=180

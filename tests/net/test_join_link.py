@@ -1,4 +1,4 @@
-"""peer/net/addresses.py encodes and decodes join links, also those that a chat program has changed."""
+"""`peer.net.addresses` encodes and decodes join links, including those mangled by chat programs."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ LINK = JoinLink(RUN_ID, ORGANIZER, (NEAR,))
 
 @pytest.mark.parametrize("organizer", ["", ORGANIZER])
 @pytest.mark.parametrize("bootstraps", [(), (NEAR,), (FAR, SIX, NEAR)], ids=len)
-def test_a_decoded_link_is_the_encoded_one(organizer: str, bootstraps: tuple[str, ...]) -> None:
+def test_join_link_round_trips(organizer: str, bootstraps: tuple[str, ...]) -> None:
     link = JoinLink(RUN_ID, organizer, bootstraps)
     assert JoinLink.parse(str(link)) == link
 
 
-def test_a_link_is_short_and_has_only_letters_and_digits() -> None:
+def test_join_link_is_short_and_alphanumeric() -> None:
     assert len(str(LINK)) < 200 and len(str(JoinLink(RUN_ID, "", (NEAR,)))) < 160
     assert str(LINK).removeprefix(PREFIX).isalnum()
 
 
-def test_a_link_holds_the_first_different_bootstraps() -> None:
+def test_join_link_holds_the_first_distinct_bootstraps() -> None:
     others = [NEAR.replace("7700", str(port)) for port in range(1, 9)]
     assert JoinLink.to(RUN_ID, "", [NEAR, NEAR, *others]).bootstraps == (NEAR, *others)[:MAX_BOOTSTRAPS]
 

@@ -1,4 +1,4 @@
-"""Peers on one local network find each other without any address. The networks are namespaces without a way out."""
+"""Peers on the same LAN discover each other without any address, tested in isolated network namespaces."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ DEADLINE_S = 240.0
 CLONE_NEWNET = 0x40000000
 
 
-# ---------------------------------------------------------------- what is accepted
+# ---------------------------------------------------------------- announcement validation
 
 
 def properties(peer: str = f"{KEY}@192.168.7.5:7700", node: str = f"/ip4/192.168.7.5/tcp/7701/p2p/{NODE}") -> Any:
     return {b"peer": peer.encode(), b"node": node.encode()}
 
 
-def test_an_announcement_is_read_as_it_was_written() -> None:
+def test_announcement_round_trips() -> None:
     found = Announcement.parse(properties())
     assert found is not None
     assert found == Announcement(f"{KEY}@192.168.7.5:7700", Multiaddr("ip4", "192.168.7.5", 7701, NODE))
@@ -71,42 +71,42 @@ def test_an_announcement_is_read_as_it_was_written() -> None:
         properties(node=f"/ip6/::1/tcp/7701/p2p/{NODE}"),
     ],
 )
-def test_what_is_malformed_or_not_on_a_private_network_is_refused(wrong: dict[bytes, bytes | None]) -> None:
+def test_malformed_or_non_private_announcement_is_refused(wrong: dict[bytes, bytes | None]) -> None:
     assert Announcement.parse(wrong) is None
 
 
-def test_this_machines_addresses_are_known_as_its_own() -> None:
+def test_local_addresses_are_recognized() -> None:
     assert is_own_address("127.0.0.1")
     assert not is_own_address("203.0.113.5")
     assert not is_own_address("localhost"), "names are not resolved"
 
 
-# ---------------------------------------------------------------- discovery, in a namespace of its own
+# ---------------------------------------------------------------- discovery in an isolated namespace
 
 
 @pytest.fixture
 def namespaces() -> None:
-    """Skip a test where network namespaces cannot be made."""
+    """Skip the test if network namespaces cannot be created."""
     tools = all(map(shutil.which, ("ip", "unshare", "nsenter")))
     if not tools or os.geteuid() or subprocess.run(["unshare", "--net", "true"], capture_output=True).returncode:
         pytest.skip("network namespaces need root, iproute2 and util-linux")
 
 
 def configure(*orders: str) -> None:
-    """Give `ip` orders to the network namespace of this thread."""
+    """Run `ip` commands in this thread's network namespace."""
     subprocess.run(["ip", "-batch", "-"], input="\n".join(orders).encode(), check=True, capture_output=True)
 
 
 def use_address(address: str) -> None:
-    """Give the host of this thread another address, as a new network does."""
+    """Change the address of this thread's host, as when it joins a new network."""
     configure("addr flush dev lan0", f"addr add {address}/24 dev lan0", "route add default dev lan0")
 
 
 def on_a_host(address: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Run work in an event loop on a host with one address, and no other host around. Raises what it raises."""
+    """Run a coroutine on an isolated host with one address; exceptions propagate."""
 
     def run() -> None:
-        assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0  # this thread alone
+        assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0  # affects only this thread
         configure("link set lo up", "link add lan0 type veth peer name lan1", "link set lan0 up", "link set lan1 up")
         use_address(address)
         asyncio.run(asyncio.wait_for(work(), DEADLINE_S))
@@ -167,7 +167,7 @@ def test_peers_that_move_to_another_network_find_each_other_there(
 
 
 @pytest.mark.slow
-def test_a_flood_of_announcements_is_remembered_only_in_part(namespaces: None) -> None:
+def test_announcement_flood_uses_bounded_memory(namespaces: None) -> None:
     keys = [f"{number:064x}" for number in range(1, MAX_LAN_PEERS + 20)]
 
     async def work() -> None:
@@ -221,7 +221,7 @@ async def test_a_peer_on_the_local_network_is_dialled_there(tmp_path: Path) -> N
         one._lan = LanDiscovery(announcement(KEY, 7700), one._dht.join)
         one._lan._peers["other"] = other._transport.address()
         await (await one.dial(f"{key}@127.0.0.1:1/{KEY}", 20.0)).close()
-        one._lan._peers["other"] = f"{key}@127.0.0.1:1"  # a false announcement
+        one._lan._peers["other"] = f"{key}@127.0.0.1:1"  # a forged announcement
         await (await one.dial(other._transport.address(), 20.0)).close()
     finally:
         await one.close()
@@ -236,11 +236,11 @@ peer.net.network.LAN_SEARCH_S = {DEADLINE_S}
 from peer.cli.main import main
 main()
 """
-"""A peer that does not start alone, however slow this machine is."""
+"""A peer that never starts alone, even on a slow machine."""
 
 
 class Lan:
-    """Two hosts with a cable between them, on which daemons run. The namespaces end with the processes in them."""
+    """Two directly connected hosts that run daemons. The namespaces are freed when their processes exit."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -301,7 +301,7 @@ def lan(namespaces: None, tmp_path: Path) -> Iterator[Lan]:
 
 
 @pytest.mark.slow
-def test_two_machines_of_a_household_train_together_without_any_address(lan: Lan) -> None:
+def test_two_machines_on_a_lan_train_together_without_any_address(lan: Lan) -> None:
     model, run = lan.folder / "tiny.json", lan.folder / "run.toml"
     tiny = {"n_layer": 1, "n_embd": 32, "n_head": 2, "n_positions": 64}
     model.write_text(json.dumps(Manifest.preset("gpt-nano").config | tiny))

@@ -1,4 +1,4 @@
-"""`peer.net.limits`: the token bucket against its closed form, limits on streams, and transports with a rate limit."""
+"""`peer.net.limits`: the token bucket against its closed form, stream limits, and rate-limited transports."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SIZES = st.integers(1, 5000)
 
 @given(RATES, BURSTS, st.lists(st.tuples(PAUSES_S, SIZES), max_size=30))
 def test_token_bucket_enforces_rate_and_burst(rate: float, burst: int, frames: list[tuple[float, int]]) -> None:
-    """Every earlier frame begins an interval, and the one that allows the least decides."""
+    """Each earlier frame starts an interval, and the most restrictive interval applies."""
     bucket, now_s = TokenBucket(rate, burst), 0.0
     taken: list[tuple[float, int]] = []
     for pause_s, size_bytes in frames:
@@ -50,10 +50,10 @@ def test_token_bucket_enforces_rate_and_burst(rate: float, burst: int, frames: l
 
 
 @given(RATES, BURSTS, st.lists(st.tuples(PAUSES_S, SIZES, st.none() | st.floats(0, 0.99)), max_size=30))
-def test_cancelled_frames_never_let_more_than_rate_and_burst_pass(
+def test_cancelled_frames_never_exceed_rate_and_burst(
     rate: float, burst: int, frames: list[tuple[float, int, float | None]]
 ) -> None:
-    """A frame has a pause before it, a size, and maybe a share of its wait after which it is cancelled."""
+    """Each frame has a preceding pause, a size, and optionally the fraction of its wait after which it is cancelled."""
     bucket, now_s = TokenBucket(rate, burst), 0.0
     passed: list[tuple[float, int]] = []
     cancelled: list[tuple[float, int]] = []
@@ -72,8 +72,8 @@ def test_cancelled_frames_never_let_more_than_rate_and_burst_pass(
         assert total_bytes <= (rate / 8 * passed_s + burst) * (1 + 1e-9) + 1e-3
 
 
-def test_tokens_that_are_given_back_are_there_for_the_next_frame() -> None:
-    bucket = TokenBucket(8000.0, 500)  # 1000 bytes a second
+def test_refunded_tokens_are_available_to_the_next_frame() -> None:
+    bucket = TokenBucket(8000.0, 500)  # 1000 bytes per second
     assert bucket.take(1500, 0.0) == 1.0
     bucket.refund(1500)
     assert bucket.take(500, 0.0) == 0.0
@@ -82,18 +82,18 @@ def test_tokens_that_are_given_back_are_there_for_the_next_frame() -> None:
     assert bucket.take(600, 0.0) == pytest.approx(0.1), "never more than the burst"
 
 
-def test_a_clock_that_goes_back_adds_no_tokens() -> None:
+def test_clock_going_backward_adds_no_tokens() -> None:
     bucket = TokenBucket(8000.0, 500)
     assert bucket.take(500, 10.0) == 0.0
     assert bucket.take(100, 5.0) == 0.1
     assert bucket.take(100, 10.0) == 0.2
 
 
-# ---------------------------------------------------------------- streams of each peer
+# ---------------------------------------------------------------- per-peer stream limits
 
 
 def limiter_with(peers: int) -> ConnectionLimiter:
-    """Return a limiter with some peers, "0" and so on, that each hold as many streams as one may."""
+    """Return a limiter with peers "0", "1", …, each holding the maximum number of streams."""
     limiter = ConnectionLimiter()
     for number in range(peers):
         for _ in range(MAX_STREAMS_PER_PEER):
@@ -102,7 +102,7 @@ def limiter_with(peers: int) -> ConnectionLimiter:
 
 
 def open_and_close(limiter: ConnectionLimiter, peer_id: str, count: int, now_s: float) -> int:
-    """Open streams, each closed at once; return how many were admitted."""
+    """Open and immediately close streams; return how many were admitted."""
     admitted = 0
     for _ in range(count):
         if limiter.enter(peer_id, now_s) is None:
@@ -172,7 +172,7 @@ HUGE = Message(inquiry=Inquiry(exchange_id=bytes(4_000_000)))
 
 
 class Receiver:
-    """Counts the bytes that arrive on all streams. excess_bytes: by how many they were ever ahead of `RATE`."""
+    """Counts the bytes received on all streams. `excess_bytes` is the maximum by which they exceeded `RATE`."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
@@ -210,7 +210,7 @@ async def test_outbound_and_incoming_streams_share_a_limit(limit: str) -> None:
     assert limits.sent_bytes + limits.received_bytes == receiver.size_bytes == total_bytes
 
 
-async def test_a_slow_receiver_slows_its_sender_down() -> None:
+async def test_slow_receiver_applies_backpressure() -> None:
     receiver = Receiver()
     async with (
         transport(receiver.receive_all, limits=RateLimits(max_download=RATE)) as receiving,
@@ -223,7 +223,7 @@ async def test_a_slow_receiver_slows_its_sender_down() -> None:
         await stream.close()
 
 
-async def test_a_limit_on_uploads_leaves_downloads_alone() -> None:
+async def test_upload_limit_does_not_affect_downloads() -> None:
     limits, closed = RateLimits(max_upload=1000.0), asyncio.get_running_loop().create_future()
     assert not limits.limits_download
     async with asyncio.timeout(S):
@@ -231,8 +231,8 @@ async def test_a_limit_on_uploads_leaves_downloads_alone() -> None:
     assert limits.received_bytes == 10**9
 
 
-async def test_waiting_for_the_limit_does_not_count_as_the_partners_silence() -> None:
-    """The limit takes 3 s for the second message, more than the partner's timeout."""
+async def test_rate_limiting_does_not_trigger_the_idle_timeout() -> None:
+    """The rate limit delays the second message by 3 s, longer than the partner's timeout."""
 
     async def check(limits: RateLimits) -> None:
         async with transport(limits=limits) as limited:
@@ -260,7 +260,7 @@ async def test_a_cancelled_send_does_not_delay_the_next() -> None:
         await second.close()
 
 
-async def test_a_cancelled_receive_that_waits_for_the_limit_loses_no_message() -> None:
+async def test_cancelled_rate_limited_receive_loses_no_message() -> None:
     limits = RateLimits(max_download=8e3)  # a second message has to wait for a minute
     async with transport(echo) as partner, transport(limits=limits) as limited:
         stream = await limited.dial(partner.address(), S)
@@ -276,7 +276,7 @@ async def test_a_cancelled_receive_that_waits_for_the_limit_loses_no_message() -
         await stream.close()
 
 
-async def test_closing_ends_the_wait_for_the_limit() -> None:
+async def test_close_interrupts_a_rate_limit_wait() -> None:
     limits = RateLimits(max_upload=8e3)
     async with transport() as partner, transport(limits=limits) as limited:
         stream = await limited.dial(partner.address(), S)

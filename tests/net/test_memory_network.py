@@ -1,4 +1,4 @@
-"""`tests.support.memory_network` beyond the contract of a network: peers are killed, and the swarm is divided."""
+"""`tests.support.memory_network` features beyond the network contract: killed peers and partitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`peer.net.network`: the addresses that a peer announces, its ports, and a second daemon with the same identity."""
+"""`peer.net.network`: announced addresses, ports, and detection of duplicate identities."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
 
 def find_free_ports() -> int:
-    """Return a port that is free at the moment, as is the next one."""
+    """Return the first of two consecutive free ports."""
     while True:
         with socket.socket() as first, socket.socket() as second, suppress(OSError):
             first.bind(("", 0))
@@ -71,7 +71,7 @@ async def test_the_announced_address_is_used(start: StartNetwork) -> None:
     assert multiaddr.startswith("/dns/peer.example.org/tcp/7701/p2p/12D3KooW")
 
 
-async def test_an_announced_host_has_the_ports_of_this_machine(start: StartNetwork) -> None:
+async def test_announced_host_uses_the_local_ports(start: StartNetwork) -> None:
     port = find_free_ports()
     a = await start("a", announce="2001:db8::5", port=port)
     assert [location_of(address) for address in a.addresses] == [f"[2001:db8::5]:{port}"]
@@ -89,7 +89,7 @@ async def test_a_restarted_peer_has_the_same_addresses(start: StartNetwork) -> N
     assert (a.addresses, a.bootstraps) == before
 
 
-async def test_a_restarted_peer_replaces_a_port_that_is_taken_meanwhile(start: StartNetwork) -> None:
+async def test_restarted_peer_replaces_a_port_that_is_now_in_use(start: StartNetwork) -> None:
     a = await start("a")
     [address], bootstraps = a.addresses, a.bootstraps
     await a.close()
@@ -102,7 +102,7 @@ async def test_a_restarted_peer_replaces_a_port_that_is_taken_meanwhile(start: S
 
 
 @pytest.mark.parametrize("offset", [0, 1], ids=["streams", "dht"])
-async def test_a_port_that_is_taken_is_named_and_the_other_one_freed(tmp_path: Path, offset: int) -> None:
+async def test_port_in_use_is_reported_and_the_other_is_released(tmp_path: Path, offset: int) -> None:
     port = find_free_ports()
     with socket.socket() as taken:
         taken.bind(("", port + offset))
@@ -121,7 +121,7 @@ def test_highest_port_number_is_refused(tmp_path: Path) -> None:
         make(tmp_path, port=65535)
 
 
-async def test_streams_have_the_rate_limits(start: StartNetwork) -> None:
+async def test_streams_are_rate_limited(start: StartNetwork) -> None:
     limits = RateLimits()
     a = await start("a", limits=limits)
     stream = await a.dial(a.addresses[0], S)
@@ -133,7 +133,7 @@ async def test_streams_have_the_rate_limits(start: StartNetwork) -> None:
 # ---------------------------------------------------------------- two daemons with one identity
 
 
-async def test_a_copied_home_is_refused_while_the_first_one_is_used(start: StartNetwork, tmp_path: Path) -> None:
+async def test_copied_home_is_refused_while_the_original_is_in_use(start: StartNetwork, tmp_path: Path) -> None:
     bootstraps = (await start("bootstrap")).bootstraps[:1]
     first = await start("first", bootstraps=bootstraps)
     assert await first.publish(record_of(first))
@@ -148,7 +148,7 @@ async def test_a_copied_home_is_refused_while_the_first_one_is_used(start: Start
 
 
 @pytest.mark.slow
-async def test_of_two_copies_that_start_at_once_one_is_refused(start: StartNetwork, tmp_path: Path) -> None:
+async def test_one_of_two_copies_started_concurrently_is_refused(start: StartNetwork, tmp_path: Path) -> None:
     bootstraps = (await start("bootstrap")).bootstraps[:1]
     Identity.load(tmp_path / "one")
     shutil.copytree(tmp_path / "one", tmp_path / "other")
@@ -161,7 +161,7 @@ async def test_of_two_copies_that_start_at_once_one_is_refused(start: StartNetwo
 
 
 @pytest.mark.slow
-async def test_a_restarted_peer_is_not_taken_for_a_second_one(start: StartNetwork) -> None:
+async def test_restarted_peer_is_not_mistaken_for_a_duplicate(start: StartNetwork) -> None:
     bootstraps = (await start("bootstrap")).bootstraps[:1]
     for _ in range(2):
         peer = await start("peer", bootstraps=bootstraps)

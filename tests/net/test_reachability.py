@@ -1,4 +1,4 @@
-"""`peer.net.reachability`: what a peer concludes when others have dialled it."""
+"""`peer.net.reachability`: how a peer infers its reachability from dial-backs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ HERE, LIE = "203.0.113.5", "198.51.100.9"
 
 
 class Observers:
-    """Stands in for `NatTraversal`: each observer gives its answer; None if it gives none."""
+    """Stands in for `NatTraversal`, with a fixed answer per observer; None means no answer."""
 
     def __init__(self, answers: list[tuple[str, bool] | None]) -> None:
         self.answers = answers
@@ -33,7 +33,7 @@ class Observers:
         ([None, (HERE, True), None], HERE, True),
         ([(HERE, True), (HERE, True), None], HERE, True),
         ([(LIE, True), (HERE, True), (HERE, True)], HERE, True),
-        ([(LIE, True), (HERE, False), (HERE, False)], HERE, False),  # a firewall, and one that lies
+        ([(LIE, True), (HERE, False), (HERE, False)], HERE, False),  # a firewall and a dishonest observer
         ([(HERE, True), (HERE, False)], HERE, True),  # one of them may have lost packets
         ([(HERE, True), (HERE, False), (HERE, False)], HERE, False),
         ([(LIE, True), (HERE, True)], LIE, False),
@@ -41,7 +41,7 @@ class Observers:
         ([None, None], "", False),
     ],
 )
-async def test_no_single_peer_decides_at_which_address_others_can_dial_this_one(
+async def test_no_single_observer_determines_the_dialable_address(
     answers: list[tuple[str, bool] | None], host: str, is_reachable: bool
 ) -> None:
     traversal: Any = Observers(answers)

@@ -1,4 +1,4 @@
-"""`peer.net.relay` and `peer.net.nat_traversal` over gRPC on loopback: peers that connect with the help of a third."""
+"""`peer.net.relay` and `peer.net.nat_traversal` over gRPC on loopback: peers that connect through a third peer."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def node(bits_per_s: float = 1e10) -> AsyncIterator[Node]:
 
 @asynccontextmanager
 async def registered(peer: Node, at: Node) -> AsyncIterator[str]:
-    """Register a peer at a relay, and give the address by which others reach it there."""
+    """Register a peer with a relay, and yield its relayed address."""
     ready = asyncio.Future[None]()
     staying = asyncio.create_task(peer.traversal.register(at.address, ready))
     await asyncio.wait_for(ready, S)
@@ -66,7 +66,7 @@ async def registered(peer: Node, at: Node) -> AsyncIterator[str]:
 
 @pytest.fixture(autouse=True)
 def short_punch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On loopback each side's port is open, so hole punching would always succeed: tests choose the route."""
+    """On loopback all ports are open and hole punching would always succeed, so tests choose the route."""
     monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", 0.0)
 
 
@@ -106,7 +106,7 @@ async def test_hole_punching_bypasses_the_relay(
         await stream.close()
 
 
-async def test_a_connection_with_another_token_is_not_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_with_the_wrong_token_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nat_traversal, "PUNCH_TIMEOUT_S", 1.0)
     first, second = nat_traversal.shared_socket("127.0.0.1"), nat_traversal.shared_socket("127.0.0.1")
     ports = first.getsockname()[1], second.getsockname()[1]
@@ -119,7 +119,7 @@ async def test_a_connection_with_another_token_is_not_taken(monkeypatch: pytest.
     assert await asyncio.gather(*(side.run() for side in sides)) == [None, None]
 
 
-async def test_a_connection_that_arrives_as_a_hole_punch_is_cancelled_is_closed(
+async def test_connection_arriving_during_hole_punch_cancellation_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     arrived, other = socket.socketpair()
@@ -128,7 +128,7 @@ async def test_a_connection_that_arrives_as_a_hole_punch_is_cancelled_is_closed(
     async def accept(_: socket.socket) -> tuple[socket.socket, None]:
         if running.cancelling():
             await asyncio.Event().wait()
-        running.cancel()  # so the task for this connection never begins
+        running.cancel()  # so this connection's task never starts
         return arrived, None
 
     monkeypatch.setattr(asyncio.get_running_loop(), "sock_accept", accept)
@@ -137,12 +137,12 @@ async def test_a_connection_that_arrives_as_a_hole_punch_is_cancelled_is_closed(
     assert arrived.fileno() == -1
 
 
-async def test_a_dial_back_says_whether_the_port_of_the_caller_answers() -> None:
+async def test_dial_back_reports_whether_the_callers_port_is_reachable() -> None:
     async with node() as observer, node() as ann, node() as other:
         found = await ann.traversal.dial_back(observer.address, ann.transport.port)
         assert (found.reachable, found.detail) == (True, "")
         assert found.seen.startswith("127.0.0.1:")
-        found = await ann.traversal.dial_back(observer.address, other.transport.port)  # another key answers there
+        found = await ann.traversal.dial_back(observer.address, other.transport.port)  # a different key answers there
         assert not found.reachable
         assert found.detail
 
@@ -169,7 +169,7 @@ async def test_relay_refuses_invalid_requests(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize(
     "seen", ["", "nobody", "198.51.100.1:x", "192.168.0.1:22", "[::1]:22", "localhost:22", "0.0.0.0:22", "[::]:22"]
 )
-async def test_a_relay_on_the_internet_cannot_send_a_peer_to_its_own_network(seen: str) -> None:
+async def test_public_relay_cannot_redirect_a_peer_to_its_private_network(seen: str) -> None:
     async with grpc.aio.insecure_channel("203.0.113.5:1") as channel:
         connection = RelayConnection(channel, "203.0.113.5", 0)
         connection.check("198.51.100.1:22")
@@ -177,7 +177,7 @@ async def test_a_relay_on_the_internet_cannot_send_a_peer_to_its_own_network(see
             connection.check(seen)
 
 
-async def test_a_relay_in_the_local_network_cannot_send_a_peer_to_services_of_its_own_machine() -> None:
+async def test_lan_relay_cannot_redirect_a_peer_to_its_local_services() -> None:
     async with grpc.aio.insecure_channel("192.168.0.1:1") as channel:
         connection = RelayConnection(channel, "192.168.0.1", 0)
         connection.check("192.168.0.7:22")
@@ -186,7 +186,7 @@ async def test_a_relay_in_the_local_network_cannot_send_a_peer_to_services_of_it
                 connection.check(seen)
 
 
-async def test_one_peer_cannot_take_all_calls_of_a_relay(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_peer_cannot_exhaust_the_calls_of_a_relay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "MAX_CALLS_PER_PEER", 3)
     async with node() as hub, node() as ann, node() as ben:
         connections = [await ann.traversal._open(hub.address) for _ in range(4)]

@@ -36,7 +36,7 @@ OWNER, CALLEE, THIEF = (Identity(name.ljust(32)) for name in (b"owner", b"callee
 
 @dataclass
 class Callee:
-    """A transport that answers each message with itself. callers: the peer ids that have opened a stream."""
+    """An echo transport. `callers` holds the ids of the peers that have opened a stream."""
 
     rpc: GrpcTransport
     callers: list[str]
@@ -55,25 +55,25 @@ async def callee() -> AsyncIterator[Callee]:
     await callee.rpc.close()
 
 
-async def test_a_server_with_another_key_is_refused(callee: Callee) -> None:
+async def test_server_with_the_wrong_key_is_refused(callee: Callee) -> None:
     async with transport() as rpc:
         with pytest.raises(Unreachable, match=rf"a different host answers at 127\.0\.0\.1:{callee.rpc.port}"):
             await rpc.dial(with_key(OWNER.public_key, f"127.0.0.1:{callee.rpc.port}"), S)
     assert callee.callers == []
 
 
-# ---------------------------------------------------------------- certificates in the name of another peer
+# ---------------------------------------------------------------- certificates that impersonate another peer
 
 
 def wrong_signature() -> Certificate:
-    """Return a leaf that names the owner's key, above it in the chain, but is signed by the thief."""
+    """Return a leaf that names the owner's key as its issuer but is signed by the attacker."""
     thief = Identity(b"thief".ljust(32))
     thief.public_key = OWNER.public_key
     return issue_certificate(thief)
 
 
 def wrong_name() -> Certificate:
-    """Return the same leaf below the thief's key, certified under the owner's name. TLS itself accepts this chain."""
+    """Return the same leaf under the attacker's key, certified with the owner's name. TLS itself accepts this chain."""
     forged = wrong_signature()
     key = Ed25519PublicKey.from_public_bytes(THIEF.public_key)
     builder = _builder(key, _name(OWNER.public_key), _name(SHARED_ISSUER.public_key))
@@ -95,7 +95,7 @@ async def test_a_forged_certificate_is_refused(callee: Callee, forge: Callable[[
     assert callee.callers == [THIEF.peer_id]
 
 
-def test_the_signer_of_a_leaf_is_known_only_if_its_signature_is_right() -> None:
+def test_leaf_signer_is_known_only_if_the_signature_is_valid() -> None:
     certificate = issue_certificate(OWNER)
     assert signer_of(certificate.leaf) == OWNER.public_key
     for leaf in (wrong_signature().leaf, b"", certificate.key):
@@ -109,7 +109,7 @@ def test_the_signer_of_a_leaf_is_known_only_if_its_signature_is_right() -> None:
     [
         (b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x01"),  # an unknown version
         (b"\x55\x04\x03\x0c", b"\x55\x04\x03\x03"),  # a name that is a bit string
-        (b"\x55\x04\x03\x0c", b"\x55\x04\x06\x0c"),  # a country of 64 letters
+        (b"\x55\x04\x03\x0c", b"\x55\x04\x06\x0c"),  # a 64-letter country code
     ],
 )
 def test_an_invalid_certificate_is_refused_without_a_warning(valid: bytes, invalid: bytes) -> None:
@@ -142,7 +142,7 @@ SETTINGS_ACCEPTED = http2_frame(SETTINGS, ACK, 0, b"")
 
 
 def open_stream(port: int, certificate: Certificate, version: ssl.TLSVersion, folder: Path, until: bytes) -> bytes:
-    """Open a stream with OpenSSL; return the answer up to the bytes `until`, or to its end."""
+    """Open a stream with OpenSSL, and return the response up to `until` or EOF."""
     (folder / "chain.pem").write_bytes(certificate.chain)
     (folder / "key.pem").write_bytes(certificate.key)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -166,7 +166,7 @@ def open_stream(port: int, certificate: Certificate, version: ssl.TLSVersion, fo
 
 
 def with_private_key_of(other: Certificate, certificate: Certificate) -> Certificate:
-    """Return a certificate with another one's private key, whose file names the right public key to satisfy OpenSSL."""
+    """Return a certificate with a mismatched private key, whose file names the right public key to satisfy OpenSSL."""
     own, wrong = (load_pem_private_key(each.key, None) for each in (certificate, other))
     own_public, wrong_public = (
         key.public_key().public_bytes(Encoding.X962, PublicFormat.UncompressedPoint) for key in (own, wrong)
@@ -189,7 +189,7 @@ async def test_a_certificate_without_its_private_key_is_refused(callee: Callee, 
         assert callee.callers == callers
 
 
-async def test_an_older_tls_is_refused(callee: Callee, tmp_path: Path) -> None:
+async def test_older_tls_version_is_refused(callee: Callee, tmp_path: Path) -> None:
     reason, certificate = b"TLS 1.3", issue_certificate(OWNER)
     answer = await asyncio.to_thread(
         open_stream, callee.rpc.port, certificate, ssl.TLSVersion.TLSv1_2, tmp_path, reason

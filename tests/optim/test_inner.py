@@ -1,4 +1,4 @@
-"""The learning rate's schedule against closed forms."""
+"""The learning rate schedule, tested against closed forms."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CONSTANT = ScheduleConfig("constant", 4, 0, 0.1)
         (CONSTANT, 99.0, 1.0),
     ],
 )
-def test_the_factor_has_its_closed_form(schedule: ScheduleConfig, progress: float, expected: float) -> None:
+def test_factor_matches_its_closed_form(schedule: ScheduleConfig, progress: float, expected: float) -> None:
     assert lr_factor(schedule, 36, progress) == pytest.approx(expected, abs=1e-12)
 
 
@@ -47,7 +47,7 @@ def test_without_a_warm_up_the_first_step_has_the_full_rate(kind: Kind) -> None:
     floor=st.floats(0, 1),
     at=st.floats(0, 1.2),
 )
-def test_the_factor_rises_to_1_then_falls_to_the_floor_without_a_jump(
+def test_factor_rises_to_1_then_decays_continuously_to_the_floor(
     kind: Kind, rounds: int, shares: tuple[float, float], floor: float, at: float
 ) -> None:
     warmup, decay = shares[0] * rounds + 0.01, shares[1] * rounds + 0.001

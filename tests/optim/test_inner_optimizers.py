@@ -55,7 +55,7 @@ def torch_optimizers(weights: Tensors, momentum: float) -> list[torch.optim.Opti
     others = [weight for name, weight in weights.items() if name not in HIDDEN]
     matrices = [weight for weight in others if weight.dim() > 1]
     vectors = [weight for weight in others if weight.dim() <= 1]
-    # fused, since torch's two ways round differently on some processors
+    # fused, since fused and unfused kernels round differently on some CPUs
     adam = {"lr": 0.01, "betas": (0.9, 0.95), "eps": 1e-8, "fused": True}
     return [
         torch.optim.Muon([weights[name] for name in HIDDEN], 0.01, 0.1, momentum, adjust_lr_fn="match_rms_adamw"),
@@ -177,7 +177,7 @@ def sensitivity(optimizer: torch.optim.Optimizer, weights: Tensors) -> dict[str,
     return replica.sensitivity
 
 
-def test_sensitivity_of_a_hidden_matrix_is_that_under_adamw() -> None:
+def test_sensitivity_of_a_hidden_matrix_matches_adamw() -> None:
     ours, theirs = parameters(), parameters()
     mine, adam = INNER.build(ours), replace(INNER, optimizer="adamw").build(theirs)
     for step in range(50):
@@ -194,7 +194,7 @@ def test_sensitivity_of_a_hidden_matrix_is_that_under_adamw() -> None:
 def test_sensitivity_is_the_root_of_the_mean_squared_gradient(name: str) -> None:
     weights = {"h.0.w.weight": torch.ones(24, 48), "bias": torch.ones(48)}
     optimizer = InnerConfig(optimizer=name, lr=1e-3, beta2=0.9, rank=24).build(weights)
-    assert len(set(sensitivity(optimizer, weights).values())) <= 1  # before the first step all are alike
+    assert len(set(sensitivity(optimizer, weights).values())) <= 1  # all are equal before the first step
     draw = torch.Generator().manual_seed(0)
     for _ in range(200):
         for scale, weight in zip((0.1, 3.0), weights.values(), strict=True):

@@ -1,4 +1,4 @@
-"""LoRDO against the printed equations, singular vectors and torch's AdamW, and its state in a download."""
+"""LoRDO, tested against its equations, singular vectors and torch's AdamW, and the transfer of its state."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def take_step(weight: Tensor, gradient: Tensor, state: dict[str, Tensor], inner:
 
 
 def span_distance(one: Tensor, other: Tensor) -> float:
-    """Return the norm of the difference of the projections on two bases; 0 if they span the same."""
+    """Return the norm of the difference between the projections onto two bases; 0 if their spans are equal."""
     return float((one @ one.mT - other @ other.mT).norm())
 
 
@@ -77,7 +77,7 @@ def close(one: Tensor, other: Tensor, tolerance: float = 1e-12) -> bool:
 
 @pytest.mark.parametrize("omega", [0.1, 0.5, 1.0])
 @pytest.mark.parametrize("tall", [False, True])
-def test_a_step_is_that_of_the_docstring(omega: float, tall: bool) -> None:
+def test_step_matches_the_docstring_equations(omega: float, tall: bool) -> None:
     inner = replace(INNER, omega=omega, epsilon=1e-3)
     basis = orthonormal(P, R)
     state, stored = initial_state(basis), noise(Q, P) if tall else noise(P, Q)
@@ -92,12 +92,12 @@ def test_a_step_is_that_of_the_docstring(omega: float, tall: bool) -> None:
         full = rest / ((rest**2).sum(0) / (P - R)).sqrt().add(1e-3)
         expected = (1 - 0.01 * 0.1) * expected - 0.01 * (basis @ psi + (1 / omega - 1) * full)
         take_step(weight, gradient, state, inner)
-    assert close(as_wide(stored), expected)  # a tall weight is changed where it lies
+    assert close(as_wide(stored), expected)  # a tall weight is updated in place
     assert close(state["exp_avg"], u)
     assert close(state["exp_avg_sq"], v)
 
 
-def test_rounding_errors_outside_of_the_basis_are_left_out() -> None:
+def test_rounding_errors_outside_the_basis_are_discarded() -> None:
     basis = orthonormal(P, R).float()
     gradient = basis @ noise(R, Q).float()
     alone, both = torch.zeros(P, Q), torch.zeros(P, Q)
@@ -107,7 +107,7 @@ def test_rounding_errors_outside_of_the_basis_are_left_out() -> None:
 
 
 @pytest.mark.parametrize("omega", [0.3, 1.0])
-def test_at_full_rank_it_is_adamw(omega: float) -> None:
+def test_full_rank_matches_adamw(omega: float) -> None:
     weight, theirs = noise(P, Q), nn.Parameter(noise(P, Q))
     state = initial_state(torch.eye(P, dtype=torch.float64))
     adam = torch.optim.AdamW([theirs], lr=0.01, betas=(0.9, 0.95), eps=1e-8, weight_decay=0.1)
@@ -128,7 +128,7 @@ def test_at_full_rank_it_is_adamw(omega: float) -> None:
         ((8, 768), 16, 8),
     ],
 )
-def test_the_rank_is_a_twelfth_of_the_shorter_side_or_the_one_asked_for_and_fits(
+def test_rank_defaults_to_a_twelfth_of_the_shorter_side_and_is_clamped(
     shape: tuple[int, int], preferred: int, rank: int
 ) -> None:
     assert low_rank_state(shape, preferred)["basis"] == (min(shape), rank)
@@ -137,7 +137,7 @@ def test_the_rank_is_a_twelfth_of_the_shorter_side_or_the_one_asked_for_and_fits
 # ---------------------------------------------------------------- the basis
 
 
-def test_a_new_basis_is_that_of_the_docstring() -> None:
+def test_basis_update_matches_the_docstring_equations() -> None:
     delta, old = noise(P, Q, seed=4), orthonormal(P, R, seed=3)
     expected = torch.linalg.qr(delta @ delta.mT @ old)[0]
     assert span_distance(next_basis(delta, old), expected) < 1e-6
@@ -152,18 +152,18 @@ def test_basis_converges_to_the_leading_singular_vectors() -> None:
         basis = next_basis(delta, basis)
         gaps.append(span_distance(basis, left[:, :R]))
     assert gaps[-1] < 1e-6
-    # squared singular values, a quarter from one to the next, so each step divides what is wrong by about 4
+    # successive squared singular values fall by 4×, so each step reduces the error by about 4×
     assert all(later < earlier / 3 for earlier, later in pairwise(gaps[2:7]))
 
 
 @pytest.mark.parametrize("scale", [1.0, 1e-12, 1e12])
-def test_a_new_basis_is_orthonormal_whatever_the_size_of_the_update(scale: float) -> None:
+def test_new_basis_is_orthonormal_at_any_update_scale(scale: float) -> None:
     basis = next_basis((noise(P, Q, seed=4) * scale).float(), orthonormal(P, R).float())
     assert torch.allclose(basis.mT @ basis, torch.eye(R), atol=1e-5)
 
 
 @pytest.mark.parametrize("tall", [False, True])
-def test_directions_that_the_update_leaves_open_are_those_of_the_old_basis(tall: bool) -> None:
+def test_undetermined_directions_come_from_the_old_basis(tall: bool) -> None:
     direction, old = orthonormal(P, 1, seed=5), orthonormal(P, R, seed=7)
     delta = direction @ noise(1, Q, seed=6)  # of rank 1
     basis = next_basis(delta.mT.contiguous().mT if tall else delta, old)
@@ -172,7 +172,7 @@ def test_directions_that_the_update_leaves_open_are_those_of_the_old_basis(tall:
 
 
 @pytest.mark.parametrize("value", [0.0, math.nan, math.inf])
-def test_an_update_that_is_zero_or_not_finite_leaves_the_basis_as_it_is(value: float) -> None:
+def test_zero_or_non_finite_update_leaves_the_basis_unchanged(value: float) -> None:
     old = orthonormal(P, R)
     assert torch.equal(next_basis(torch.full((P, Q), value).double(), old), old)
 
@@ -194,7 +194,7 @@ def after(steps: int) -> dict[str, Tensor]:
 
 
 @pytest.mark.parametrize("steps", [1, 2, 30])
-def test_a_rotation_is_ldadams_rule(steps: int) -> None:
+def test_rotation_matches_ldadam(steps: int) -> None:
     state, new = after(steps), orthonormal(P, R, seed=9)
     turn = new.mT @ state["basis"]
     mean, square = state["exp_avg"] / (1 - 0.9**steps), state["exp_avg_sq"] / (1 - 0.95**steps)
@@ -231,7 +231,7 @@ def test_only_the_full_rank_term_leaves_the_span_of_the_first_basis(omega: float
     assert int(torch.linalg.matrix_rank(weight.detach(), rtol=1e-3)) == rank
 
 
-# ---------------------------------------------------------------- what is low-rank
+# ---------------------------------------------------------------- selection of low-rank parameters
 
 LLAMA = {
     "model_type": "llama",
@@ -295,7 +295,7 @@ def test_new_bases_come_from_the_local_update_without_deltas() -> None:
 # ---------------------------------------------------------------- in a swarm
 
 
-async def test_a_joiner_gets_the_low_rank_state_and_none_of_adamws(tmp_path: Path) -> None:
+async def test_joiner_gets_the_low_rank_state_but_no_adamw_state(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, low_rank(tiny_run(rounds=4000), rank=4))
     swarm.join("ann")
     await swarm.until(lambda: len(swarm.events("ann", "round")) >= 2)

@@ -1,4 +1,4 @@
-"""The outer step and exchanges between such steps, against torch's Nesterov SGD and the printed equations."""
+"""The outer step with interleaved exchanges, tested against torch's Nesterov SGD and the documented equations."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def local_updates(states: list[State]) -> Tensor:
 
 
 def train(states: list[State], generator: torch.Generator) -> None:
-    """Change all weights at random, in place of inner steps."""
+    """Perturb all weights randomly, in place of inner steps."""
     for state in states:
         state.weights["x"] += randn(generator)
 
@@ -56,7 +56,7 @@ def exchange(outer: OuterConfig, a: State, b: State) -> None:
 
 
 def random_pairs(n: int, generator: torch.Generator) -> list[tuple[int, int]]:
-    """Draw any number of pairs; no peer is in two of them."""
+    """Draw a random set of disjoint pairs."""
     order = torch.randperm(n, generator=generator).tolist()
     size = int(torch.randint(n // 2 + 1, (1,), generator=generator))
     return [(order[2 * k], order[2 * k + 1]) for k in range(size)]
@@ -75,7 +75,7 @@ class DiLoCo:
         self.optimizer = torch.optim.SGD([self.weights], lr=outer.lr, momentum=outer.gamma, nesterov=outer.gamma > 0)
 
     def end_round(self, states: list[State]) -> None:
-        """Take the outer step here and at all peers."""
+        """Take the outer step on the oracle and on all peers."""
         self.weights.grad = -local_updates(states).mean(0)
         self.optimizer.step()
         for state in states:
@@ -130,7 +130,7 @@ def test_every_peer_follows_the_equations_of_the_docstring(eta: float, gamma: fl
 
 
 @pytest.mark.parametrize("gamma", [0.0, 0.9])
-def test_if_all_peers_exchange_at_once_each_of_them_is_diloco(gamma: float) -> None:
+def test_averaging_all_peers_at_once_matches_diloco(gamma: float) -> None:
     n, generator, outer = 4, torch.Generator().manual_seed(2), OuterConfig(0.7, gamma, 1.0)
     states = random_peers(n, generator)
     diloco = DiLoCo(outer, states)
@@ -144,7 +144,7 @@ def test_if_all_peers_exchange_at_once_each_of_them_is_diloco(gamma: float) -> N
             assert_close(state.weights["x"], diloco.weights)
 
 
-def test_without_momentum_and_with_one_inner_step_it_is_decentralized_sgd() -> None:
+def test_one_inner_step_without_momentum_matches_decentralized_sgd() -> None:
     n, rate, generator = 6, 0.1, torch.Generator().manual_seed(3)
     outer = OuterConfig(1.0, 0.0, 1.0)
     states = random_peers(n, generator)
@@ -162,10 +162,10 @@ def test_without_momentum_and_with_one_inner_step_it_is_decentralized_sgd() -> N
         assert_close(weights_of(states), expected)
 
 
-# ---------------------------------------------------------------- in memory
+# ---------------------------------------------------------------- memory behaviour
 
 
-def test_with_eta_1_and_gamma_0_even_a_negative_zero_stays_as_it_is() -> None:
+def test_eta_1_and_gamma_0_preserve_even_negative_zero() -> None:
     weights = {"x": torch.tensor([-0.0, 1.0]), "scalar": torch.tensor(-0.0)}
     outer_step(OuterConfig(1.0, 0.0, 1.0), state_of(weights))
     assert torch.signbit(weights["x"]).tolist() == [True, False]
@@ -192,7 +192,7 @@ def test_an_outer_step_writes_into_the_live_parameters_and_returns_the_norm_of_t
 
 
 class Allocations(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Counts large new tensors, and how many of them are alive at once."""
+    """Counts large tensor allocations, and the peak number alive at once."""
 
     def __init__(self, numel: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -218,11 +218,11 @@ def test_an_outer_step_holds_one_temporary_tensor_at_a_time() -> None:
     assert (allocations.total, allocations.most) == (4, 1)
 
 
-# ---------------------------------------------------------------- late deltas, and several exchanges at once
+# ---------------------------------------------------------------- late deltas and concurrent exchanges
 
 
 class DelayedExchange:
-    """An exchange in which each side reads its weights some steps after the beginning, and applies the delta later."""
+    """An exchange in which each side reads its weights a few steps after the start, and applies the delta later."""
 
     def __init__(
         self, peers: tuple[int, int], weight: float, begin: int, max_delay: int, generator: torch.Generator
@@ -253,7 +253,7 @@ def compressed(delta: Tensor) -> Tensor:
 
 
 class Gossip:
-    """Peers with up to `slots` exchanges at once, each with another partner. One may begin at every inner step."""
+    """Peers with up to `slots` concurrent exchanges with distinct partners. One may start at every inner step."""
 
     def __init__(
         self, states: list[State], outer: OuterConfig, slots: int, max_delay: int, seed: int, lossy: bool = False
@@ -311,10 +311,8 @@ def test_late_stale_and_lossy_deltas_leave_the_mean_on_dilocos_path(slots: int, 
 @pytest.mark.parametrize("n", [2, 8])
 @pytest.mark.parametrize("max_delay", [0, 20])
 @pytest.mark.parametrize("seed", range(3))
-def test_peers_with_three_exchanges_at_once_converge_however_late_their_deltas_are(
-    n: int, max_delay: int, seed: int
-) -> None:
-    """Without training, stale readings alone: the peers may diverge for a while, but not for long, nor by much."""
+def test_three_concurrent_exchanges_converge_for_any_delay(n: int, max_delay: int, seed: int) -> None:
+    """With stale reads and no training, the peers may diverge, but only briefly and by a bounded amount."""
     outer, generator = OuterConfig(1.0, 0.0, 1.0), torch.Generator().manual_seed(seed)
     states = random_peers(n, generator)
     gossip = Gossip(states, outer, 3, max_delay, seed)
@@ -331,8 +329,8 @@ def test_peers_with_three_exchanges_at_once_converge_however_late_their_deltas_a
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_training_peers_with_three_exchanges_at_once_stay_equally_close(seed: int) -> None:
-    """Over hundreds of rounds, with momentum; without exchanges the distance would grow for ever."""
+def test_divergence_stays_bounded_during_training_with_three_concurrent_exchanges(seed: int) -> None:
+    """Runs hundreds of rounds with momentum; without exchanges, the distance would grow without bound."""
     steps, rounds = 4, 200
     outer, generator = OuterConfig(0.7, 0.65, 1.0), torch.Generator().manual_seed(seed)
     states = [state_of({"x": torch.zeros(4, 3, dtype=torch.float64)}) for _ in range(8)]

@@ -1,4 +1,4 @@
-"""`peer.replica.checkpointer`: the budgets of saving, and that the best and replaced weights reach the disk."""
+"""`peer.replica.checkpointer`: write budgets, and persistence of the best and the replaced weights."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def adamw_state(parameters: int = 3) -> State:
 
 
 def train(checkpointer: Checkpointer, state: State, loss: float, dataset: str = "a") -> None:
-    """Advance by a round, to weights that equal their validation loss."""
+    """Advance by one round, setting the weights to their validation loss."""
     state.round += 1
     state.weights["w"].fill_(loss)
     state.validation = Validation(loss, state.round, dataset)
@@ -122,7 +122,7 @@ def test_the_best_weights_survive_worse_ones_other_data_and_restarts(tmp_path: P
         assert checkpointer.best.loss == saved_weight(tmp_path, "best") == best
 
 
-def test_a_state_that_is_the_best_is_written_once(tmp_path: Path, events: EventLog) -> None:
+def test_best_state_is_written_only_once(tmp_path: Path, events: EventLog) -> None:
     checkpointer, state = Checkpointer(tmp_path, RUN, events), adamw_state()
     train(checkpointer, state, 2.0)
     assert checkpointer.save(state)
@@ -130,7 +130,7 @@ def test_a_state_that_is_the_best_is_written_once(tmp_path: Path, events: EventL
 
 
 @pytest.mark.parametrize("part", ["weights", "anchor"])
-def test_of_a_non_finite_state_only_the_best_weights_are_saved(tmp_path: Path, events: EventLog, part: str) -> None:
+def test_only_the_best_weights_are_saved_from_a_non_finite_state(tmp_path: Path, events: EventLog, part: str) -> None:
     checkpointer, state = Checkpointer(tmp_path, RUN, events), adamw_state()
     train(checkpointer, state, 2.0)
     getattr(state, part)["w"][0] = torch.nan

@@ -1,4 +1,4 @@
-"""`peer.replica.step_queue`: jobs that training runs between two steps, and the lock on the weights."""
+"""`peer.replica.step_queue`: jobs that run between training steps, and the weights lock."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def test_jobs_run_in_order_on_the_serving_thread_and_an_error_reaches_only
     assert isinstance(failing.exception(0), ZeroDivisionError)
 
 
-async def test_a_job_still_runs_after_its_caller_was_cancelled_and_is_told_so() -> None:
+async def test_job_of_a_cancelled_caller_still_runs_and_sees_the_cancellation() -> None:
     queue, seen = StepQueue(WeightsLock()), list[bool]()
     first, second = (asyncio.create_task(queue.run(lambda cancelled: seen.append(cancelled()))) for _ in range(2))
     await asyncio.sleep(0)
@@ -45,7 +45,7 @@ async def test_a_job_still_runs_after_its_caller_was_cancelled_and_is_told_so() 
 
 @contextmanager
 def threads(*jobs: Callable[[], None]) -> Iterator[None]:
-    """Run jobs concurrently with the block; each has to end before the deadline."""
+    """Run jobs concurrently with the block; each must finish before the timeout."""
     running = [threading.Thread(target=job, daemon=True) for job in jobs]
     for thread in running:
         thread.start()
@@ -94,7 +94,7 @@ def test_readers_and_an_update_never_overlap() -> None:
 
 @pytest.mark.parametrize("outer", ["for_read", "for_update"])
 @pytest.mark.parametrize("inner", ["for_read", "for_update"])
-def test_the_lock_is_reentrant_and_training_comes_before_later_readers(outer: str, inner: str) -> None:
+def test_lock_is_reentrant_and_training_precedes_later_readers(outer: str, inner: str) -> None:
     lock, order = WeightsLock(), list[str]()
     held, later = threading.Event(), threading.Event()
 
@@ -124,7 +124,7 @@ def test_the_lock_is_reentrant_and_training_comes_before_later_readers(outer: st
     assert order == ["inner", "outer", "training", *["reader"] * 4]
 
 
-def test_the_time_that_training_waited_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_training_wait_time_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     lock, held, now_s = WeightsLock(), threading.Event(), 0.0
     monkeypatch.setattr(step_queue, "time", SimpleNamespace(perf_counter=lambda: now_s))
 
@@ -146,7 +146,7 @@ def test_the_time_that_training_waited_is_counted_once(monkeypatch: pytest.Monke
 
 
 class RecordedStream:
-    """A CUDA stream that runs nothing, but knows which work on any stream ends before the next on this one begins."""
+    """A fake CUDA stream that tracks which work, on any stream, finishes before its next operation."""
 
     current: RecordedStream
 

@@ -14,7 +14,7 @@ from tests.support.manual_replica import ManualReplica
 RUN = Run("test", rounds=10, inner_steps=1)
 
 
-def test_other_weights_are_measured_and_the_own_ones_restored_even_if_cancelled() -> None:
+def test_other_weights_are_evaluated_and_local_weights_restored_even_if_cancelled() -> None:
     weight, other = torch.zeros(2), {"w": torch.tensor([1.0, 3.0])}
     validator = Validator(ManualReplica(RUN, {"w": weight}, 7), lambda: iter(weight), print)
     assert validator.measure(other) == Validation(2.0, 7, validator.dataset)
@@ -51,7 +51,7 @@ def test_validation_takes_between_one_and_two_percent_of_the_training_time(round
     ],
     ids=["noise", "overfitting", "fast overfitting", "bad data", "slow divergence", "recovered"],
 )
-def test_the_alarms_after_a_series_of_losses(validation: list[float], training: list[float], alarms: set[str]) -> None:
+def test_alarms_follow_the_loss_history(validation: list[float], training: list[float], alarms: set[str]) -> None:
     monitor = ValidationMonitor()
     for round, (loss, training_loss) in enumerate(zip(validation, training, strict=True)):
         best = monitor.add(Validation(loss, round, "run"), training_loss)

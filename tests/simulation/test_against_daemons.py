@@ -1,4 +1,4 @@
-"""The simulator against whole daemons of unequal speed, which choose their own partners in real time."""
+"""The simulator, tested against real daemons of unequal speed that choose their partners in real time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.virtual_swarm import CPU, simulate_gossip, weights
 
 ROUNDS, ROUND_S = 400, 0.4
 DELAYS_S = {"ann": 0.06, "ben": 0.11, "cat": 0.24}
-"""Added to each inner step, as a slower device would."""
+"""Delay added to each inner step to emulate a slower device."""
 
 
 @pytest.mark.slow

@@ -125,9 +125,9 @@ def test_non_iid_peers_read_disjoint_parts() -> None:
     assert [set(peer.read_batch().flatten().tolist()) for peer in world.peers] == [{0}, {1}, {2}, {3}]
 
 
-def test_a_gasloc_peer_with_a_slow_line_takes_fewer_steps_and_nobody_waits() -> None:
+def test_slow_gasloc_peer_takes_fewer_steps_and_no_peer_waits() -> None:
     experiment = make_experiment("gasloc", peers=8)
-    rate = 8e-6 * make_world(experiment).model_bytes  # Mbit/s that carry a model in a second
+    rate = 8e-6 * make_world(experiment).model_bytes  # Mbit/s needed to transfer a model in one second
     world = make_world(experiment, Links((Link(rate / 2, rate / 2), *[Link(rate, rate)] * 7)))
     Synchronous(world).simulate_round(0)
     assert world.now_s == STEPS + 1
@@ -137,7 +137,7 @@ def test_a_gasloc_peer_with_a_slow_line_takes_fewer_steps_and_nobody_waits() -> 
 
 
 @pytest.mark.parametrize("peers", [1, 2, 3, 8, 9])
-def test_neighbourhoods_are_mutual_and_new_in_every_round_unless_they_are_fixed(peers: int) -> None:
+def test_neighbourhoods_are_symmetric_and_resampled_every_round_unless_fixed(peers: int) -> None:
     draw, everyone = random.Random(0), list(range(10, 10 + peers))
     sizes: dict[Graph, int] = {"one-peer": 2, "two-peer": 3, "ring": 3, "complete": peers}
     for graph, size in sizes.items():
@@ -215,7 +215,7 @@ def test_training_waits_for_an_all_reduce_but_not_for_exchanges() -> None:
     Synchronous(diloco).simulate_round(0)
     AsyncGossip(gossip).simulate_round(0)
     assert gossip.now_s == STEPS
-    hop_s = 0.1 + 8 * diloco.model_bytes / PEERS / 1e6  # one hop of the ring over the link of 1 Mbit/s
+    hop_s = 0.1 + 8 * diloco.model_bytes / PEERS / 1e6  # one hop of the ring at 1 Mbit/s
     assert diloco.now_s == pytest.approx(STEPS + 2 * (PEERS - 1) * hop_s)
     assert [peer.sent_bytes for peer in diloco.peers] == [2 * (PEERS - 1) / PEERS * diloco.model_bytes] * PEERS
 
@@ -265,7 +265,7 @@ def test_a_delta_is_applied_by_both_sides_once_it_has_arrived_unless_one_leaves(
     assert_close(simulate(1, 2, Change(5.2, 1, False))[0], alone[0])
 
 
-def test_a_peer_does_not_train_while_it_is_away_and_exchanges_again_afterwards() -> None:
+def test_absent_peer_does_not_train_and_exchanges_again_on_return() -> None:
     world = make_world(make_experiment("peerloom", 2), changes=(Change(0.5, 2, False), Change(4.5, 2, True)))
     gossip = simulate_gossip(world, 3)
     assert [peer.state.step for peer in world.peers] == [9, 9, 4, 9]
@@ -282,7 +282,7 @@ def test_no_delta_of_an_honest_peer_is_refused_over_fast_and_slow_connections() 
     assert 2 * counts[0].bytes_sent < counts[1].bytes_sent
 
 
-def test_peers_stay_together_beside_one_that_shows_other_weights() -> None:
+def test_peers_stay_close_despite_one_that_presents_false_weights() -> None:
     world = make_world(make_experiment("peerloom", peers=5, exchanges=4))
     gossip, flipped = AsyncGossip(world), {name: -x for name, x in weights(world)[4].items()}
     *nodes, liar = gossip.nodes.values()

@@ -1,4 +1,4 @@
-"""Settings and TOML grids become complete experiments; errors name the key and what to write."""
+"""Settings and TOML grids resolve to complete experiments; errors name the key and the expected value."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def grid(text: str, base: Path = HERE) -> Grid:
 # ---------------------------------------------------------------- one experiment
 
 
-def test_without_settings_the_smallest_preset_is_trained_by_the_daemons_algorithm() -> None:
+def test_defaults_are_the_smallest_preset_and_the_daemons_algorithm() -> None:
     default = make()
     assert (default.algorithm, default.peers, default.run) == ("peerloom", 8, NANO)
 
@@ -39,7 +39,7 @@ def test_sections_override_the_presets_key_by_key() -> None:
     assert (run.data.batch, run.data.sequence_length) == (2, NANO.data.sequence_length)
 
 
-def test_a_shorter_run_has_a_shorter_warm_up_and_decay_in_proportion() -> None:
+def test_shorter_run_scales_warm_up_and_decay_proportionally() -> None:
     schedule = make(rounds=NANO.rounds // 2).run.schedule
     assert schedule.warmup_rounds == NANO.schedule.warmup_rounds / 2
     big = Manifest.preset("gpt-10m")
@@ -49,7 +49,7 @@ def test_a_shorter_run_has_a_shorter_warm_up_and_decay_in_proportion() -> None:
     assert schedule.warmup_rounds == 3
 
 
-def test_given_outer_constants_override_the_algorithms() -> None:
+def test_explicit_outer_constants_override_the_algorithm_defaults() -> None:
     assert make(algorithm="diloco", outer={"momentum": 0.8}).run.outer == OuterConfig(lr=0.7, momentum=0.8)
     assert make(outer={"alpha": 0.25}).run.outer == OuterConfig(NANO.outer.lr, NANO.outer.momentum, 0.25)
     # Data-parallel training has no outer step.
@@ -81,8 +81,8 @@ def test_a_manifest_can_replace_the_preset(tmp_path: Path) -> None:
     assert make(tmp_path, run="run.toml", inner_steps=5, algorithm="diloco").run.outer == ALGORITHMS["diloco"]
 
 
-def test_relative_paths_start_from_the_base(tmp_path: Path) -> None:
-    (tmp_path / "gpt-nano").mkdir()  # a preset's name stays one
+def test_relative_paths_are_resolved_against_the_base(tmp_path: Path) -> None:
+    (tmp_path / "gpt-nano").mkdir()  # a preset name is not treated as a path
     found = make(tmp_path, links="l.toml", churn="c.txt", data={"corpus": "texts"}, model="gpt-nano")
     assert (found.links, found.churn) == (tmp_path / "l.toml", str(tmp_path / "c.txt"))
     assert (found.run.data.text, found.run.model) == (str(tmp_path / "texts"), "gpt-nano")
@@ -90,7 +90,7 @@ def test_relative_paths_start_from_the_base(tmp_path: Path) -> None:
     assert make(tmp_path, data={"corpus": "moby-dick"}).run.data.text == "moby-dick"
 
 
-def test_there_are_ten_measurements_but_at_most_one_a_round() -> None:
+def test_there_are_ten_measurements_but_at_most_one_per_round() -> None:
     assert make(rounds=40).evaluations == 10
     assert make(rounds=3).evaluations == 3
     assert make(rounds=40, evaluations=2).evaluations == 2
@@ -113,7 +113,7 @@ def test_there_are_ten_measurements_but_at_most_one_a_round() -> None:
     ],
     ids=str,
 )
-def test_invalid_settings_are_refused_with_what_to_do(table: dict[str, Any], sentence: str) -> None:
+def test_invalid_settings_are_refused_with_advice(table: dict[str, Any], sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         make(**table)
 
@@ -177,13 +177,13 @@ def test_labels_and_seeds_can_be_chosen_and_unknown_ones_are_named() -> None:
         found.chosen(seeds=[7])
 
 
-def test_a_run_can_have_seeds_of_its_own() -> None:
+def test_run_can_have_its_own_seeds() -> None:
     found = grid('seeds = [0, 1]\n[[run]]\nlabel = "short"\n[[run]]\nlabel = "long"\nseeds = [4]')
     assert [(each.label, each.run.seed) for each in found.experiments] == [("short", 0), ("short", 1), ("long", 4)]
     assert found.seeds == (0, 1, 4)
 
 
-def test_the_folder_name_of_a_label_leads_nowhere_else() -> None:
+def test_label_cannot_escape_the_results_folder() -> None:
     assert folder_name("4 × rank 4, γ = 0.5") == "4-rank-4-γ-=-0.5"
     assert folder_name("../../etc/passwd") == "etc-passwd"
     assert folder_name("..") == ""
@@ -209,7 +209,7 @@ RUN = '[[run]]\nlabel = "a"\n'
         (RUN + 'vary = { "exchange.codek" = ["none"] }', "run 'a, codek none': unknown key 'exchange.codek'"),
     ],
 )
-def test_an_invalid_grid_is_refused_with_what_to_do(text: str, sentence: str) -> None:
+def test_invalid_grid_is_refused_with_advice(text: str, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         grid(text)
 

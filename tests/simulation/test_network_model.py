@@ -1,4 +1,4 @@
-"""Durations of transfers against closed forms; churn against the stationary distribution of its Markov chain."""
+"""Transfer times, tested against closed forms; churn, tested against its Markov chain's stationary distribution."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def trace(folder: Path, text: str, peers: int = 3) -> tuple[Change, ...]:
 
 
 def shares_of_time(changes: Sequence[Change], peers: int, end_s: float) -> dict[int, float]:
-    """Return number of present peers → share of the time."""
+    """Return the fraction of time spent at each number of present peers."""
     shares = dict.fromkeys(range(peers + 1), 0.0)
     present, since_s = peers, 0.0
     for change in changes:
@@ -53,7 +53,7 @@ def shares_of_time(changes: Sequence[Change], peers: int, end_s: float) -> dict[
 # ---------------------------------------------------------------- transfers, exchanges and all-reduce
 
 
-def test_a_transfer_takes_both_latencies_and_its_size_over_the_slower_end() -> None:
+def test_transfer_time_is_both_latencies_plus_size_over_the_slower_rate() -> None:
     links = Links((Link(10, 100, 0.02), Link(50, 5, 0.03)))
     assert links.transfer_s(0, 1, MB) == pytest.approx(0.05 + 8 / 5)
     assert links.transfer_s(1, 0, MB) == pytest.approx(0.05 + 8 / 50)
@@ -69,12 +69,12 @@ def test_both_directions_of_an_exchange_transfer_at_the_same_time() -> None:
 
 
 @pytest.mark.parametrize("n", [2, 3, 16])
-def test_a_ring_of_equal_links_takes_2_n_minus_1_steps_of_an_nth(n: int) -> None:
+def test_uniform_ring_takes_2_n_minus_1_steps_of_one_nth_each(n: int) -> None:
     links = Links((Link(20, 100, 0.01),) * n)
     assert links.allreduce_s(range(n), 100 * MB) == pytest.approx(2 * (n - 1) * (0.02 + 800 / n / 20))
 
 
-def test_one_peer_alone_reduces_in_no_time_and_sends_nothing() -> None:
+def test_single_peer_all_reduce_is_free() -> None:
     links = Links((Link(1, 1, 1),))
     assert links.allreduce_s([0], 100 * MB) == 0
     assert allreduce_bytes(1, 100 * MB) == 0
@@ -83,7 +83,7 @@ def test_one_peer_alone_reduces_in_no_time_and_sends_nothing() -> None:
 def test_the_ring_follows_the_order_of_its_members() -> None:
     far, near = Link(latency_s=1.0), Link()
     links = Links((far, far, near, near))
-    assert links.allreduce_s([0, 1, 2, 3], MB) == pytest.approx(6 * 2.0)  # the two far ones are neighbours
+    assert links.allreduce_s([0, 1, 2, 3], MB) == pytest.approx(6 * 2.0)  # the two distant peers are neighbours
     assert links.allreduce_s([0, 2, 1, 3], MB) == pytest.approx(6 * 1.0)
 
 
@@ -116,7 +116,7 @@ def test_the_example_of_the_documentation_has_four_kinds_of_links() -> None:
 
 
 @pytest.mark.parametrize(("peers", "found"), [(1, "a"), (8, "aabaabaa")])
-def test_groups_are_repeated_or_cut(peers: int, found: str, tmp_path: Path) -> None:
+def test_groups_are_repeated_or_truncated(peers: int, found: str, tmp_path: Path) -> None:
     text = "[[peers]]\ncount = 2\nup_mbit = 1\n[[peers]]\nup_mbit = 2"
     names = {1.0: "a", 2.0: "b"}
     assert "".join(names[link.up_mbit] for link in load(tmp_path, text, peers).peers) == found
@@ -131,19 +131,17 @@ def test_groups_are_repeated_or_cut(peers: int, found: str, tmp_path: Path) -> N
         ("step_s 1", "not TOML"),
     ],
 )
-def test_an_invalid_links_file_is_refused_with_its_name_and_what_to_write(
-    text: str, reason: str, tmp_path: Path
-) -> None:
+def test_invalid_links_file_is_refused_with_its_name_and_advice(text: str, reason: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         load(tmp_path, text)
     assert str(caught.value).startswith(f"links '{tmp_path / 'links.toml'}': {reason}")
 
 
-# ---------------------------------------------------------------- churn by a rate
+# ---------------------------------------------------------------- churn from a rate
 
 
 @pytest.mark.parametrize("rate", [0.01, 0.5])
-def test_a_peer_leaves_within_a_round_with_the_rates_probability(rate: float) -> None:
+def test_peer_leaves_within_a_round_with_probability_rate(rate: float) -> None:
     peers = 20_000
     changes = churn_by_rate(rate, peers, round_s=30.0, rounds=1, seed=1)
     left = {change.peer for change in changes if not change.present}
@@ -152,7 +150,7 @@ def test_a_peer_leaves_within_a_round_with_the_rates_probability(rate: float) ->
 
 
 @pytest.mark.parametrize("rate", [0.02, 0.5])
-def test_in_the_long_run_a_peer_is_absent_for_the_stationary_share_of_the_time(rate: float) -> None:
+def test_absence_matches_the_stationary_distribution(rate: float) -> None:
     # Alternating renewals: mean absence / (mean absence + mean stay), with a mean stay of 1 / −ln(1 − rate) rounds.
     peers, rounds, round_s = 200, 2000, 2.0
     shares = shares_of_time(churn_by_rate(rate, peers, round_s, rounds, seed=2), peers, rounds * round_s)
@@ -161,7 +159,7 @@ def test_in_the_long_run_a_peer_is_absent_for_the_stationary_share_of_the_time(r
     assert absent == pytest.approx(AWAY_ROUNDS / (AWAY_ROUNDS + stay), rel=0.05)
 
 
-def test_of_two_peers_one_always_stays_and_both_are_present_for_the_markov_chains_share() -> None:
+def test_one_of_two_peers_always_stays_and_presence_matches_the_markov_chain() -> None:
     # Two states: both → one at rate 2 λ, one → both at rate μ, so both for μ / (μ + 2 λ) of the time.
     rate, rounds = 0.3, 100_000
     shares = shares_of_time(churn_by_rate(rate, 2, 1.0, rounds, seed=3), 2, rounds)
@@ -182,7 +180,7 @@ def test_a_peer_is_always_present_and_each_peers_changes_alternate(rate: float, 
     assert all(0 < change.at_s <= 200 for change in changes)
 
 
-def test_the_seed_determines_the_changes_and_a_longer_run_begins_like_a_shorter_one() -> None:
+def test_seed_determines_the_changes_and_a_longer_run_extends_a_shorter_one() -> None:
     short, long = churn_by_rate(0.2, 8, 1.0, 20, seed=6), churn_by_rate(0.2, 8, 1.0, 80, seed=6)
     assert long[: len(short)] == short
     assert len(long) > len(short) > 0
@@ -194,10 +192,10 @@ def test_no_peer_leaves_at_rate_0_or_when_it_is_alone() -> None:
     assert churn_by_rate(0.9, 1, 1.0, 1000, seed=7) == ()
 
 
-# ---------------------------------------------------------------- churn by a trace
+# ---------------------------------------------------------------- churn from a trace
 
 
-def test_a_trace_has_a_change_a_line(tmp_path: Path) -> None:
+def test_trace_has_one_change_per_line(tmp_path: Path) -> None:
     text = """
     # seconds peer what
     10 1 leave
@@ -221,7 +219,7 @@ def test_a_peer_whose_first_change_is_a_join_is_absent_at_the_start(tmp_path: Pa
     assert [presence.at(time_s) for time_s in (0, 5, 7, 9)] == [{0, 2}, {0, 1, 2}, {0, 1}, {0, 1, 2}]
 
 
-def test_one_peer_may_replace_the_last_other_at_the_same_time(tmp_path: Path) -> None:
+def test_peer_may_join_at_the_same_time_as_the_last_one_leaves(tmp_path: Path) -> None:
     presence = Presence(trace(tmp_path, "0 1 join\n5 1 leave\n5 2 join", 2), 2)
     assert [presence.at(time_s) for time_s in (0, 4, 5)] == [{0}, {0}, {1}]
 
@@ -244,7 +242,7 @@ def test_one_peer_may_replace_the_last_other_at_the_same_time(tmp_path: Path) ->
         ("1 1 join\n1 2 join\n1 3 join", 1, "no peer is present before 1 s"),
     ],
 )
-def test_an_invalid_trace_is_refused_with_the_line(text: str, number: int, reason: str, tmp_path: Path) -> None:
+def test_invalid_trace_is_refused_with_the_line_number(text: str, number: int, reason: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         trace(tmp_path, text)
     assert str(caught.value).startswith(f"churn trace '{tmp_path / 'trace.txt'}', line {number}: {reason}")
@@ -261,7 +259,7 @@ def test_a_trace_that_is_not_text_is_refused(tmp_path: Path) -> None:
         churn_by_trace(tmp_path / "trace.txt", 1)
 
 
-# ---------------------------------------------------------------- either, and which peers are present
+# ---------------------------------------------------------------- churn settings and peer presence
 
 
 def test_churn_takes_a_rate_or_the_path_of_a_trace(tmp_path: Path) -> None:
@@ -274,7 +272,7 @@ def test_churn_takes_a_rate_or_the_path_of_a_trace(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("spec", ["1", "-0.1", "nan"])
-def test_a_rate_outside_0_to_below_1_is_refused(spec: str) -> None:
+def test_rate_outside_the_unit_interval_is_refused(spec: str) -> None:
     with pytest.raises(ConfigError, match="or the path of a trace"):
         churn(spec, 4, 1.0, 50, 8)
 
@@ -292,7 +290,7 @@ def test_the_changes_between_two_times_turn_one_set_of_peers_into_the_other(
     assert presence.at(end_s) == present
 
 
-def test_a_change_counts_from_its_own_time_on() -> None:
+def test_change_takes_effect_at_its_own_timestamp() -> None:
     presence = Presence((Change(2.0, 0, False), Change(3.0, 0, True)), 2)
     assert [presence.at(time_s) for time_s in (0.0, 1.999, 2.0, 2.999, 3.0)] == [{0, 1}, {0, 1}, {1}, {1}, {0, 1}]
     assert presence.between(2.0, 3.0) == (Change(3.0, 0, True),)

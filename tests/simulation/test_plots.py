@@ -1,4 +1,4 @@
-"""The lines of the charts against the points that they show, and the files."""
+"""Plotted lines match their data, and plots are written to files."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def shown(chart: Chart, series: dict[str, list[Point]]) -> dict[object, list[tup
     }
 
 
-def test_the_lines_are_the_points() -> None:
+def test_lines_match_the_data_points() -> None:
     series = {"gossip": run(), "DiLoCo": run(7)}
     for chart in (ROUNDS, SECONDS):
         assert shown(chart, series) == {
@@ -40,12 +40,12 @@ def test_the_lines_are_the_points() -> None:
         }
 
 
-def test_a_logarithmic_axis_leaves_out_what_is_0() -> None:
+def test_logarithmic_axis_omits_zeros() -> None:
     assert shown(BYTES, {"gossip": run()})["gossip"] == [(each.bytes, each.heldout_average) for each in run()[1:]]
     assert shown(DIVERGENCE, {"a": run()})["a"] == [(each.round, each.divergence) for each in run()[1:]]
 
 
-def test_the_axis_leaves_out_the_initial_fall_and_runs_that_diverge() -> None:
+def test_axis_limits_exclude_the_initial_drop_and_diverged_runs() -> None:
     diverging = [*run(3), replace(run(4)[3], heldout_average=1e4), replace(run(5)[4], heldout_average=1e90)]
     (axes,) = figure(ROUNDS, {"usual": run(), "diverging": diverging}).axes
     low, high = axes.get_ylim()
@@ -68,7 +68,7 @@ def test_the_charts_are_png_files_without_a_warning(series: dict[str, list[Point
     assert all(path.read_bytes().startswith(b"\x89PNG") for path in tmp_path.iterdir())
 
 
-def test_a_folder_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_unwritable_folder_is_named_in_the_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot write '.*nowhere/loss-rounds\.png': "):
         draw({"a": run()}, tmp_path / "nowhere")
 

@@ -1,4 +1,4 @@
-"""Results files are read as written; the rows of a comparison against means and differences by hand."""
+"""Result files round-trip, and comparison rows match hand-computed means and differences."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ FIRST = by_seed(
 )
 
 
-def test_a_written_result_is_read_back(tmp_path: Path) -> None:
+def test_result_round_trips(tmp_path: Path) -> None:
     write(tmp_path / "folder" / "results.json", RESULT)
     assert read(tmp_path / "folder" / "results.json") == RESULT
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
-def test_a_loss_that_is_not_finite_is_null_and_read_as_nan(value: float, tmp_path: Path) -> None:
+def test_non_finite_loss_is_written_as_null_and_read_as_nan(value: float, tmp_path: Path) -> None:
     write(tmp_path / "r", replace(RESULT, outcome=replace(OUTCOME, heldout_average=value, heldout_peers=(1.0, value))))
     assert json.loads((tmp_path / "r").read_text())["outcome"]["heldout_peers"] == [1.0, None]
     outcome = read(tmp_path / "r").outcome
@@ -53,7 +53,7 @@ def test_a_loss_that_is_not_finite_is_null_and_read_as_nan(value: float, tmp_pat
     assert math.isnan(outcome.heldout_peers[1])
 
 
-def test_a_folder_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_unwritable_folder_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=r"cannot write '.*file/results'"):
         write(tmp_path / "file" / "results", RESULT)
@@ -68,7 +68,7 @@ def test_a_row_has_mean_and_deviation_over_seeds_and_the_worst_peer_of_all() -> 
     assert row("a", {0: RESULT}, "a", FIRST).deviation is None
 
 
-def test_the_difference_is_over_the_seeds_that_both_runs_have() -> None:
+def test_difference_uses_only_the_seeds_common_to_both_runs() -> None:
     second = by_seed({1: replace(OUTCOME, heldout_average=3.3), 2: replace(OUTCOME, heldout_average=100.0)})
     assert row("b", second, "a", FIRST).difference_percent == pytest.approx(10.0)
     assert row("b", second, "a", {}).difference_percent is None
@@ -82,7 +82,7 @@ def test_a_seed_that_diverged_is_not_averaged_away() -> None:
 
 def test_the_time_to_a_loss_is_interpolated_between_measurements() -> None:
     assert seconds_until(POINTS, 2.5) == pytest.approx(50.0)
-    assert seconds_until(POINTS, 4.5) == 20.0  # already at the first one
+    assert seconds_until(POINTS, 4.5) == 20.0  # reached at the first measurement
     assert seconds_until(POINTS, 1.9) is None
 
 
@@ -96,7 +96,7 @@ def test_the_time_to_the_reference_is_none_if_one_seed_never_reached_it() -> Non
     ("value", "text"),
     [(0.0, "0"), (1 / 45, "1/45"), (1 / 2000, "1/2,000"), (0.4, "1/2.5"), (1.0, "1.00 ×"), (1.75, "1.75 ×")],
 )
-def test_a_share_of_a_model_reads_as_a_fraction_or_a_multiple(value: float, text: str) -> None:
+def test_model_share_is_formatted_as_a_fraction_or_a_multiple(value: float, text: str) -> None:
     assert share(value) == text
 
 
@@ -107,7 +107,7 @@ def test_the_table_has_a_line_for_each_run_with_its_own_reference() -> None:
     assert lines[3].startswith("| c [d]")
 
 
-def test_the_measurements_of_a_simulation_are_a_table() -> None:
+def test_measurements_are_formatted_as_a_table() -> None:
     lines = measurements(RESULT).splitlines()
     assert [line.split("|")[1].strip() for line in lines[2:5]] == ["1", "2", "3"]
     assert "1/8.0 of the model" in lines[-1]

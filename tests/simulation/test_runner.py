@@ -1,4 +1,4 @@
-"""Whole simulations by `runner`, their measurements against `measure_losses`, and the jobs of a grid."""
+"""End-to-end simulations with `runner`, their measurements against `measure_losses`, and grid jobs."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_every_algorithm_trains(algorithm: str) -> None:
     assert losses[-1] < 0.8 * losses[0] < np.log(257)  # the text repeats 16 of 257 symbols
 
 
-def test_measurements_are_those_of_measure_losses() -> None:
+def test_measurements_match_measure_losses() -> None:
     experiment = make_experiment("peerloom")
     simulation = finished(experiment)
     point = simulation.measure()
@@ -56,7 +56,7 @@ def test_measurements_are_those_of_measure_losses() -> None:
     assert (outcome.rounds, outcome.peers, outcome.seconds_simulated) == (4, 4, 15.0)  # with the final exchanges
 
 
-def test_after_the_last_round_peers_come_closer_without_training() -> None:
+def test_peers_converge_without_training_after_the_last_round() -> None:
     simulation = Simulation(make_experiment("peerloom", exchanges=4), CORPUS, CPU)
     states, finish = [peer.state for peer in simulation.world.peers], simulation.algorithm.finish
     simulation.algorithm.finish = lambda: None  # type: ignore[method-assign]
@@ -75,7 +75,7 @@ def test_without_exchanges_the_simulation_ends_with_the_last_round() -> None:
     assert finished(make_experiment("peerloom", 0)).measure().seconds == 12.0
 
 
-def test_measuring_changes_nothing() -> None:
+def test_measuring_has_no_side_effects() -> None:
     measured, unmeasured = (Simulation(make_experiment("peerloom", peers=2), CORPUS, CPU) for _ in range(2))
     for _ in range(2):
         measured.advance()
@@ -92,7 +92,7 @@ def test_adamws_state_is_two_moments_of_the_model_and_its_counters() -> None:
     assert simulation._outcome(simulation.measure()).optimizer_bytes == 2 * model + 4 * len(state.weights)
 
 
-def test_the_weights_of_a_diverged_peer_reach_no_other_peer_and_are_recovered() -> None:
+def test_diverged_peer_recovers_without_affecting_other_peers() -> None:
     simulation = Simulation(make_experiment("peerloom", codec="rank2-int4", exchanges=2), CORPUS, CPU)
     simulation.world.peers[1].state.weights["transformer.wte.weight"].detach().fill_(float("nan"))
     for _ in range(2):
@@ -131,7 +131,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("rounds", [1, 2])
-def test_only_a_simulation_of_all_rounds_counts_as_done(folder: Path, rounds: int) -> None:
+def test_only_a_complete_simulation_counts_as_done(folder: Path, rounds: int) -> None:
     found = job(folder)
     assert found.result() is None
     outcome = Outcome("peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0)
@@ -140,7 +140,7 @@ def test_only_a_simulation_of_all_rounds_counts_as_done(folder: Path, rounds: in
     assert job(folder).result() == (result if rounds == 2 else None)
 
 
-def test_changed_settings_and_files_mean_another_simulation(folder: Path) -> None:
+def test_changed_settings_or_files_invalidate_a_simulation(folder: Path) -> None:
     files = {job(folder).file, job(folder, rounds=3).file, job(folder, churn=0.1).file}
     for name in ("lines.toml", "text.txt"):
         (folder / name).write_text((folder / name).read_text() + "# more\n")
@@ -148,7 +148,7 @@ def test_changed_settings_and_files_mean_another_simulation(folder: Path) -> Non
     assert len(files) == 5
 
 
-def test_moved_files_mean_the_same_simulation(folder: Path) -> None:
+def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
     before = job(folder)
     experiment = before.experiment
     (folder / "there").mkdir()

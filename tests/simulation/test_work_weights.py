@@ -1,4 +1,4 @@
-"""Peers count by their work: conservation of the weighted mean, partner choice, and the settings rule."""
+"""Weighting peers by their work: conservation of the weighted mean, partner selection, and the settings rule."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_late_lossy_and_concurrent_exchanges_preserve_the_weighted_mean(
     run = replace(experiment.run, exchange=exchange, inner=replace(experiment.run.inner, lr=3e-4))
     world = make_world(replace(experiment, run=run), Links(tuple(Link(step_s=each) for each in steps_s)))
     for peer in world.peers:
-        peer.replica.weights_status = "trained"  # or a slow one would begin with a download
+        peer.replica.weights_status = "trained"  # otherwise a slow peer would start with a download
     gossip = simulate_gossip(world, 2)
     world.links = Links((Link(latency_s=latency_s),) * 4)
     before = weights(world)
@@ -136,7 +136,7 @@ def test_a_donor_serves_its_current_weights_in_the_middle_of_a_round() -> None:
 @pytest.mark.parametrize(
     ("link", "alarms"), [(Link(), []), (Link(step_s=200), ["slow-device"]), (Link(up_mbit=1e-3), ["slow-upload"])]
 )
-def test_a_peer_that_cannot_help_is_told_after_its_first_round(link: Link, alarms: list[str]) -> None:
+def test_peer_too_slow_to_contribute_is_warned_after_its_first_round(link: Link, alarms: list[str]) -> None:
     world = make_world(timed(make_experiment("peerloom", 2, "auto", peers=2), 1000, 2.0), Links((link, Link())))
     gossip, log = AsyncGossip(world), list[object]()
     own, other = gossip.nodes.values()

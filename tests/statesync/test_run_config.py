@@ -1,4 +1,4 @@
-"""`peer.statesync.run_config`: any peer serves the run's definition, and a false one is refused."""
+"""`peer.statesync.run_config`: any peer serves the run's definition, and forged definitions are refused."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def test_a_fetched_definition_equals_the_served_run(run: Manifest, tmp_pat
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b'{"config": 1, "tokenizer": "bytes"}', b"[" * 100_000])
-def test_an_unknown_format_is_refused_with_what_to_do(text: bytes) -> None:
+def test_unknown_format_is_refused_with_advice(text: bytes) -> None:
     with pytest.raises(ConfigError, match="this machine must upgrade"):
         parse_run_config(text)
 
@@ -128,7 +128,7 @@ async def test_many_streams_of_one_reader_count_once(tmp_path: Path, monkeypatch
         await fetch(hub, PRESET.run_id, tmp_path, search_s=0.1)
 
 
-async def test_a_run_that_needs_another_version_ends_the_search_with_what_to_do(tmp_path: Path) -> None:
+async def test_run_that_needs_another_version_ends_the_search_with_advice(tmp_path: Path) -> None:
     text = json.dumps(json.loads(PRESET.canonical()) | {"version": 2}).encode()
     run_id, hub = hashlib.sha256(text).hexdigest()[:32], MemoryHub()
     await start_peer(hub, "ann", run_id, serve_text(text))

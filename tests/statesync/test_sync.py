@@ -1,4 +1,4 @@
-"""`peer.statesync.sync`: a joiner gets the state of one donor, exactly, despite failures."""
+"""`peer.statesync.sync`: a joiner gets an exact copy of one donor's state despite failures."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from tests.support.virtual_time import use_virtual_time
 STATE_BYTES, PIECE_BYTES, PIECES = 63_488, 4096, 16
 
 KEPT = 12
-"""Pieces that arrive before a download is interrupted."""
+"""Number of chunks received before a download is interrupted."""
 
 Pace = Callable[[], Awaitable[object]]
 NO_PAUSE: Pace = partial(asyncio.sleep, 0)
@@ -59,7 +59,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class PacedNetwork(MemoryNetwork):
-    """Waits for `pace` before each message but the first of a stream. Counts the received `pieces`."""
+    """Waits for `pace` before every message of a stream except the first, and counts received `pieces`."""
 
     def __init__(self, hub: MemoryHub, name: str, pace: Pace) -> None:
         super().__init__(hub, name)
@@ -98,7 +98,7 @@ class Joiner:
         self.sync = StateSync(MemberList(self.network, run), manager, self.home, events)
 
     async def fetch(self) -> Candidate:
-        """Download a state; ask again as long as donors are busy."""
+        """Download a state, retrying while donors are busy."""
         await self.network.start(refuse_calls)
         while (found := await self.sync.fetch()) is None:
             assert self.sync.busy_donors
@@ -109,16 +109,16 @@ class Joiner:
         return [event for event in event_log.read(self.home.events) if event["event"] == kind]
 
 
-async def test_a_first_round_that_is_well_under_way_is_joined_at_its_present_weights(tmp_path: Path) -> None:
+async def test_joiner_late_in_the_first_round_gets_the_current_weights(tmp_path: Path) -> None:
     hub = MemoryHub()
     (ann,) = await start_donors(hub, ann=0)
     joiner = Joiner(hub, tmp_path)
     await joiner.network.start(refuse_calls)
     ann.replica.move_to(0.1)
-    assert await joiner.sync.fetch() is None  # as good as the initial weights
+    assert await joiner.sync.fetch() is None  # equivalent to the initial weights
     ann.replica.move_to(0.5)
     joiner.replica.weights_status = "trained"
-    assert await joiner.sync.fetch() is None  # a peer that trains itself is no further back
+    assert await joiner.sync.fetch() is None  # a peer that is already training is not behind
     joiner.replica.weights_status = "initial"
     found = await joiner.sync.fetch()
     assert found is not None and found.state.round == 0
@@ -128,7 +128,7 @@ async def test_a_first_round_that_is_well_under_way_is_joined_at_its_present_wei
 # ---------------------------------------------------------------- donors that fail
 
 
-async def test_after_a_donors_death_the_whole_state_comes_from_the_next(tmp_path: Path) -> None:
+async def test_full_state_comes_from_the_next_donor_after_one_dies(tmp_path: Path) -> None:
     hub = MemoryHub()
     ann, ben = await start_donors(hub, ann=12, ben=11)
     ann.fault = die_after(PIECES // 2)
@@ -232,7 +232,7 @@ async def test_without_a_donor_a_peer_continues_from_its_own_state_and_reports_t
 
 
 async def interrupt_download(hub: MemoryHub, folder: Path) -> Joiner:
-    """Start a download, and disconnect the joiner after `KEPT` pieces."""
+    """Start a download, and disconnect the joiner after `KEPT` chunks."""
     enough = asyncio.Event()
 
     async def pace() -> None:
@@ -259,7 +259,7 @@ async def test_an_interrupted_download_resumes_from_the_same_donor(tmp_path: Pat
     assert (joiner.network.pieces, ben.served) == (PIECES, 0)
 
 
-async def test_pieces_of_two_snapshots_are_never_mixed(tmp_path: Path) -> None:
+async def test_chunks_of_two_snapshots_are_never_mixed(tmp_path: Path) -> None:
     hub = MemoryHub()
     ann, ben = await start_donors(hub, ann=12, ben=11)
     joiner = await interrupt_download(hub, tmp_path)
@@ -293,7 +293,7 @@ async def test_a_donor_keeps_snapshots_for_disconnected_readers_but_never_more_t
 
 
 @pytest.mark.slow
-async def test_twenty_joiners_at_once_all_get_state_while_their_donors_train(
+async def test_twenty_concurrent_joiners_get_the_state_while_their_donors_train(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.support.memory_network.PIPE_BYTES", 4096)  # donors notice that a joiner does not read
@@ -301,7 +301,7 @@ async def test_twenty_joiners_at_once_all_get_state_while_their_donors_train(
     for name in donors:
         swarm.join(name)
     await swarm.until(lambda: all(swarm.events(name, "round") for name in donors))
-    gate = asyncio.Event()  # until it is set, no joiner reads
+    gate = asyncio.Event()  # joiners do not read until this is set
     joiners = [Joiner(swarm.hub, tmp_path, f"new{number}", gate.wait, swarm.run) for number in range(20)]
     fetching = [asyncio.create_task(joiner.fetch()) for joiner in joiners]
 
@@ -339,7 +339,7 @@ async def test_a_peer_that_has_caught_up_is_a_donor_for_the_next(tmp_path: Path)
 
 
 @pytest.mark.slow
-async def test_one_download_suffices_on_a_slow_link_while_the_swarm_trains_on(tmp_path: Path) -> None:
+async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains(tmp_path: Path) -> None:
     run = replace(RUN, rounds=1000, inner_steps=10**6, exchange=replace(RUN.exchange, per_round=0))
     swarm = MemorySwarm(tmp_path, run)  # where only the donors reach new rounds
     donors = await start_donors(swarm.hub, run, ann=10, ben=10, cat=10)
@@ -349,7 +349,7 @@ async def test_one_download_suffices_on_a_slow_link_while_the_swarm_trains_on(tm
             donor.state.round += rounds
             await donor.publish(donor.state.round)
 
-    swarm.join("dan", network=PacedNetwork(swarm.hub, "dan", advance))  # two rounds for each piece
+    swarm.join("dan", network=PacedNetwork(swarm.hub, "dan", advance))  # two rounds per chunk
     await swarm.until(lambda: bool(swarm.events("dan", "start")))
     assert swarm.events("dan", "start")[0]["round"] == donors[0].state.round >= 10 + 2 * PIECES
 

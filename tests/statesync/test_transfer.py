@@ -1,4 +1,4 @@
-"""`peer.statesync.transfer`: what a donor serves, and how many readers and snapshots it takes."""
+"""`peer.statesync.transfer`: what a donor serves, and its limits on readers and snapshots."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.support.memory_network import MemoryHub
 
 @pytest.fixture
 def narrow_streams(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a download that is not read wait at its beginning."""
+    """Make an unread download block at its start."""
     monkeypatch.setattr("peer.statesync.transfer.PIECE_BYTES", 256)
     monkeypatch.setattr("tests.support.memory_network.PIPE_BYTES", 1024)
 
 
 async def request_state(hub: MemoryHub, name: str) -> tuple[Stream, Message]:
-    """Ask "ann" for its state as a peer of this name; return the open stream and the first answer."""
+    """Request the state of "ann" as the named peer; return the open stream and the first response."""
     stream = await (await start_client(hub, name)).dial("ann:1", 5)
     await stream.send(Message(state_request=StateRequest(protocol=PROTOCOL, run_id=RUN.run_id)), 5)
     answer = await stream.receive(5)
@@ -71,7 +71,7 @@ async def test_a_third_snapshot_is_taken_once_another_has_been_read() -> None:
     hub = MemoryHub()
     (ann,) = await start_donors(hub, ann=10)
     first, header = await request_state(hub, "ben")
-    ann.state.round += LAG  # too far for the first snapshot to be current
+    ann.state.round += LAG  # too far ahead for the first snapshot to be current
     _, newer = await request_state(hub, "cat")
     assert newer.state_header.round == header.state_header.round + LAG
     ann.state.round += LAG

@@ -1,4 +1,4 @@
-"""`peer.storage.checkpoint`: a saved state is loaded to the bit, after kills, full disks and damaged files."""
+"""`peer.storage.checkpoint`: states are restored bitwise, despite kills, full disks and corrupted files."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RUN = "9f3a"
 
 
 def a_state(seed: int = 0, round: int = 0, step: int = 0) -> State:
-    """Make a state with all that it may hold: other shapes and dtypes inside, an empty slot, names with dots."""
+    """Create a state that covers the edge cases: mixed shapes and dtypes, an empty slot, and names with dots."""
     draw = torch.Generator().manual_seed(seed)
 
     def tensors() -> dict[str, Tensor]:
@@ -55,7 +55,7 @@ def a_state(seed: int = 0, round: int = 0, step: int = 0) -> State:
 
 
 def assert_equal(one: State, other: State) -> None:
-    """Compare to the bit, with the order of names."""
+    """Compare bitwise, including the order of names."""
     flat = []
     for state in (one, other):
         groups = {"weights": state.weights, "anchor": state.anchor}
@@ -82,7 +82,7 @@ def names(home: Path) -> list[str]:
 
 
 def rewrite(saved: SavedCheckpoint, **changes: Any) -> None:
-    """Change fields of a state.json, with a valid `check`."""
+    """Modify fields of a state.json, keeping its `check` valid."""
     about = json.loads((saved.path / checkpoint.ABOUT).read_text()) | changes
     del about["check"]
     (saved.path / checkpoint.ABOUT).write_text(json.dumps(about | {"check": checkpoint.check(about)}))
@@ -141,7 +141,7 @@ def test_a_loaded_state_is_not_a_view_of_its_file(tmp_path: Path) -> None:
     assert_equal(found.state, a_state())
 
 
-def test_only_the_parts_asked_for_are_loaded(tmp_path: Path) -> None:
+def test_only_the_requested_parts_are_loaded(tmp_path: Path) -> None:
     checkpoint.save(tmp_path, a_state(round=3), RUN)
     found = checkpoint.load(tmp_path, RUN, ["weights"])
     assert found is not None
@@ -149,7 +149,7 @@ def test_only_the_parts_asked_for_are_loaded(tmp_path: Path) -> None:
 
 
 def test_the_two_newest_stay_complete_and_the_last_one_written_is_the_newest(tmp_path: Path) -> None:
-    # A round can be saved twice, with a delta in between, and an earlier one after a damaged checkpoint was skipped.
+    # A round can be saved twice with a delta in between, and an earlier round after skipping a corrupted checkpoint.
     for seed, (round, step) in enumerate([(1, 10), (2, 20), (2, 20), (2, 23), (1, 12)]):
         checkpoint.save(tmp_path, a_state(seed, round, step), RUN)
         assert_equal(load(tmp_path).state, a_state(seed, round, step))
@@ -187,7 +187,7 @@ def test_leftovers_of_an_interrupted_save_are_removed_by_the_next_one(tmp_path: 
 
 @pytest.fixture(scope="module")
 def two(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Make a home with an earlier and a later checkpoint."""
+    """Create a home with an earlier and a later checkpoint."""
     home = tmp_path_factory.mktemp("two")
     checkpoint.save(home, a_state(1, 1, 1), RUN)
     checkpoint.save(home, a_state(2, 2, 2), RUN)
@@ -200,7 +200,7 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Path:
     bit=st.none() | st.integers(0, 7),
 )
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_damaged_checkpoint_is_skipped_or_loads_exactly(two: Path, file: str, position: float, bit: int | None) -> None:
+def test_corrupt_checkpoint_is_skipped_or_loads_exactly(two: Path, file: str, position: float, bit: int | None) -> None:
     with tempfile.TemporaryDirectory() as folder:
         home = Path(folder) / "home"
         shutil.copytree(two, home)
@@ -214,7 +214,7 @@ def test_damaged_checkpoint_is_skipped_or_loads_exactly(two: Path, file: str, po
         path.write_bytes(data)
         before = sorted(home.rglob("*"))
         found = load(home)
-        if found.state.round == 2:  # white space in the JSON, or its last end of line
+        if found.state.round == 2:  # whitespace in the JSON, or its final newline
             assert_equal(found.state, a_state(2, 2, 2))
             assert found.warnings == ()
         else:
@@ -235,7 +235,7 @@ def test_damaged_checkpoint_is_skipped_or_loads_exactly(two: Path, file: str, po
         (lambda path: (path / "state.json").write_text("[1]"), "state.json is damaged"),
     ],
 )
-def test_when_no_checkpoint_can_be_read_the_error_says_why_and_what_to_do(
+def test_unreadable_checkpoints_raise_an_actionable_error(
     tmp_path: Path, damage: Callable[[Path], None], words: str
 ) -> None:
     saved = checkpoint.save(tmp_path, a_state(), RUN)
@@ -275,7 +275,7 @@ def test_a_non_finite_state_is_not_written(tmp_path: Path, part: int, value: flo
 # ---------------------------------------------------------------- retention and selection
 
 
-def test_damaged_foreign_renamed_and_restored_checkpoints_are_not_pruned(tmp_path: Path) -> None:
+def test_corrupted_foreign_renamed_and_restored_checkpoints_are_not_pruned(tmp_path: Path) -> None:
     def save(round: int) -> Path:
         return checkpoint.save(tmp_path, a_state(round=round), RUN, max_bytes=1).path
 
@@ -368,7 +368,7 @@ def test_a_kill_at_any_instant_leaves_the_previous_checkpoint_or_the_new_one(tmp
     assert names(tmp_path) == sorted(entry.path.name for entry in checkpoint.managed_entries(tmp_path, RUN))
 
 
-def test_a_write_that_fails_anywhere_leaves_the_previous_checkpoints_and_no_other_files(tmp_path: Path) -> None:
+def test_failed_write_leaves_only_the_previous_checkpoints(tmp_path: Path) -> None:
     state = State({"w": torch.ones(1)}, {}, {}, {})
     saved = [checkpoint.save(tmp_path, state, RUN).path for _ in range(2)]
     largest = max(path.stat().st_size for path in saved[0].iterdir())
@@ -380,7 +380,7 @@ def test_a_write_that_fails_anywhere_leaves_the_previous_checkpoints_and_no_othe
 
 
 def save_large(home: Path, round: int) -> Path:
-    """Save more than the disk has left for metadata."""
+    """Save a state that leaves no disk space for its metadata."""
     return checkpoint.save(home, State({"w": torch.ones(50_000)}, {}, {}, {}, round), RUN).path
 
 

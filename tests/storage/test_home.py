@@ -39,12 +39,12 @@ def test_the_constructor_of_a_home_does_not_touch_the_disk(home: Home) -> None:
     assert not home.path.parent.exists()
 
 
-def test_a_new_home_is_accessible_for_its_owner_alone(home: Home) -> None:
+def test_new_home_is_accessible_only_to_its_owner(home: Home) -> None:
     home.create()
     assert stat.S_IMODE(home.path.stat().st_mode) == 0o700
     home.path.chmod(0o755)
     home.create()
-    assert stat.S_IMODE(home.path.stat().st_mode) == 0o755  # as its owner has set it
+    assert stat.S_IMODE(home.path.stat().st_mode) == 0o755  # as set by its owner
     assert list(home.path.iterdir()) == []
 
 
@@ -60,7 +60,7 @@ def test_a_home_that_is_not_a_folder_is_refused(tmp_path: Path, below: str) -> N
     assert (tmp_path / "file").read_text() == "mine"
 
 
-def test_a_home_that_cannot_be_written_is_refused() -> None:
+def test_unwritable_home_is_refused() -> None:
     # /proc refuses files even from root.
     home = Home("/proc/self/fdinfo")
     with pytest.raises(ConfigError, match=r"home '/proc/self/fdinfo' cannot be used: .* writable, or choose"):
@@ -70,7 +70,7 @@ def test_a_home_that_cannot_be_written_is_refused() -> None:
 # ---------------------------------------------------------------- the lock
 
 
-def test_the_lock_names_the_daemon_that_has_it(home: Home) -> None:
+def test_lock_identifies_its_holder(home: Home) -> None:
     before = time.time()
     with home.lock("run", "peer"):
         holder = home.holder()
@@ -110,13 +110,13 @@ def test_a_child_that_outlives_the_daemon_does_not_hold_the_home(home: Home) -> 
         child.kill()
 
 
-def test_a_home_that_was_removed_or_moved_under_its_daemon_is_lost_to_it(home: Home) -> None:
+def test_daemon_detects_a_removed_or_moved_home(home: Home) -> None:
     assert not home.lost
     with home.lock("run", "peer"):
         assert not home.lost
         home.path.rename(home.path.with_name("elsewhere"))
         assert home.lost
-        with Home(home.path).lock("run", "another"):  # a second daemon creates the folder anew
+        with Home(home.path).lock("run", "another"):  # a second daemon recreates the folder
             assert home.lost
     assert not home.lost
 
@@ -124,14 +124,14 @@ def test_a_home_that_was_removed_or_moved_under_its_daemon_is_lost_to_it(home: H
 def test_a_daemon_waits_for_a_process_that_reads_the_lock(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     home.create()
     with home.lock_file.open("w") as reader:
-        fcntl.flock(reader, fcntl.LOCK_SH)  # as `holder` does for a moment
+        fcntl.flock(reader, fcntl.LOCK_SH)  # as `holder` does briefly
         monkeypatch.setattr(time, "sleep", lambda _: reader.close())
         with home.lock("run", "peer"):
             assert reader.closed
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"pid": "x"}', '{"pid": 1, "started": 2}'])
-def test_a_damaged_lock_file_is_free(home: Home, content: str) -> None:
+def test_corrupted_lock_file_counts_as_unlocked(home: Home, content: str) -> None:
     home.create()
     home.lock_file.write_text(content)
     assert home.holder() is None

@@ -1,4 +1,4 @@
-"""Causal language models of several architectures: two peers train them, become one model, resume, and export it."""
+"""Causal language models of several architectures: two peers train, converge, resume and export."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def run_with(kind: str, inner: str = "adamw", **changes: Any) -> Manifest:
 
 
 def assert_same_logits_when_exported(state: State, run: Manifest, out: Path) -> None:
-    """Compare the model that transformers loads from an exported folder with one that has the weights of a state."""
+    """Compare the model that transformers loads from an export with a model that holds a state's weights."""
     write_hf_folder(state.model_tensors, run.config, tokenizer.load_tokenizer("bytes"), out)
     theirs = AutoModelForCausalLM.from_pretrained(out)
     ours = causal_lm.build_model(run.config, run.seed).eval()
@@ -45,7 +45,7 @@ def assert_same_logits_when_exported(state: State, run: Manifest, out: Path) -> 
 
 
 def has_learned(swarm: MemorySwarm, name: str) -> bool:
-    """Tell whether a peer's loss has fallen by half a nat since the run's first round."""
+    """Return whether a peer's loss has fallen by 0.5 nats since the first round."""
     rounds = swarm.events(name, "round")
     return bool(rounds) and rounds[-1]["loss"] < swarm.events("ann", "round")[0]["loss"] - 0.5
 
@@ -59,7 +59,7 @@ def divergence(*states: State) -> float:
 
 
 def stop_learning(swarm: MemorySwarm) -> None:
-    """Set the learning rate to almost 0: from then on only exchanges change the divergence."""
+    """Set the learning rate to almost 0, so that only exchanges change the divergence."""
     for name in swarm.daemons:
         for group in swarm.node(name).replica.optimizer.param_groups:
             group["lr"] = 1e-9
@@ -71,8 +71,8 @@ def stop_learning(swarm: MemorySwarm) -> None:
     [(kind, "adamw") for kind in ARCHITECTURES]
     + [(kind, inner) for kind in WITH_ALL_OPTIMIZERS for inner in ("lordo", "muon")],
 )
-async def test_two_peers_train_a_model_become_one_resume_and_export_it(kind: str, inner: str, tmp_path: Path) -> None:
-    # rounds by time, so that a fast machine has as many exchanges in a round as a slow one
+async def test_two_peers_train_converge_resume_and_export(kind: str, inner: str, tmp_path: Path) -> None:
+    # timed rounds, so that the exchanges per round do not depend on machine speed
     swarm = MemorySwarm(tmp_path, run_with(kind, inner, rounds=1000, inner_steps=None, round_seconds=0.2))
     await swarm.join("ann", rounds=2)
     before = saved_state(swarm, "ann")
@@ -91,7 +91,7 @@ async def test_two_peers_train_a_model_become_one_resume_and_export_it(kind: str
 
 
 @pytest.mark.parametrize("kind", [pytest.param("deepseek_v3", marks=pytest.mark.slow), "roformer"])
-async def test_frozen_tensors_are_not_trained_nor_exchanged_but_saved_and_sent_to_joiners(
+async def test_frozen_tensors_are_saved_and_sent_to_joiners_but_not_trained_or_exchanged(
     kind: str, tmp_path: Path
 ) -> None:
     swarm = MemorySwarm(tmp_path, run_with(kind, rounds=400))

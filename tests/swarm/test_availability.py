@@ -1,4 +1,4 @@
-"""Whether a peer may train now: pauses, hours, the monthly quota, and other programs on the GPU."""
+"""Training availability: pauses, allowed hours, the monthly quota, and other programs on the GPU."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SECOND = timedelta(seconds=1)
 
 
 class FakeGpuWatch:
-    """Reports the process that a test sets as the other user of the GPU."""
+    """Reports a process chosen by the test as the other user of the GPU."""
 
     def __init__(self) -> None:
         self.user: int | None = None
@@ -57,7 +57,7 @@ def test_a_peer_trains_except_between_pause_and_resume(home: Home) -> None:
     assert one.check(NOON) is None
 
 
-def test_the_command_to_resume_names_the_home_only_if_it_is_not_the_default(
+def test_resume_hint_names_the_home_only_if_it_is_not_the_default(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -77,7 +77,7 @@ def test_the_command_to_resume_names_the_home_only_if_it_is_not_the_default(
         ("1:00-7:00", "23:59", "outside the hours 01:00-07:00; training resumes at 01:00"),
     ],
 )
-def test_hours_are_those_of_the_local_clock(home: Home, hours: str, time: str, detail: str) -> None:
+def test_hours_use_local_time(home: Home, hours: str, time: str, detail: str) -> None:
     now = datetime.fromisoformat(f"2026-11-12T{time}:30+05:00")
     refusal = availability(home, hours=DailyHours.parse(hours)).check(now)
     assert refusal == (Refusal("hours", detail) if detail else None)
@@ -97,7 +97,7 @@ def test_a_peer_that_has_used_up_its_quota_waits_for_the_next_month(home: Home, 
 def check_each_second(
     one: Availability, watch: FakeGpuWatch, users: list[int | None], start: datetime = NOON
 ) -> list[bool]:
-    """Check once a second with these users of the GPU; return whether the peer may train."""
+    """Poll once per second with the given GPU users, and return whether the peer may train."""
     allowed = []
     for number, watch.user in enumerate(users):
         allowed.append(one.check(start + number * SECOND) is None)
@@ -114,7 +114,7 @@ def test_a_peer_waits_for_a_program_that_keeps_using_the_gpu(home: Home) -> None
     assert one.check(NOON) == Refusal("gpu", detail)
 
 
-def test_short_use_of_the_gpu_does_not_keep_a_peer_waiting(home: Home) -> None:
+def test_brief_gpu_use_does_not_keep_a_peer_waiting(home: Home) -> None:
     watch = FakeGpuWatch()
     assert all(check_each_second(availability(home, watch), watch, [7, 7, None] * 20))
 
@@ -136,7 +136,7 @@ def test_a_clock_that_was_set_back_does_not_keep_a_peer_waiting(home: Home) -> N
     assert check_each_second(one, watch, [None], NOON - timedelta(hours=1)) == [True]
 
 
-def test_the_reason_that_lasts_longest_comes_first(home: Home) -> None:
+def test_longest_lasting_reason_is_reported_first(home: Home) -> None:
     watch = FakeGpuWatch()
     one = availability(home, watch, used_bytes=1, quota=1, hours=DailyHours.parse("01:00-02:00"))
     check_each_second(one, watch, [7] * BUSY_CHECKS)

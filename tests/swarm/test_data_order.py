@@ -1,4 +1,4 @@
-"""The order of a peer's training windows, while it is killed again and again: none is lost, and few are repeated."""
+"""Data order across repeated kills: no training window is lost, and few are repeated."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ RESTARTS = 6
 
 
 def window_hash(tokens: Any) -> str:
-    """Return a hash of the tokens that the model reads of a window."""
+    """Return a hash of a window's input tokens."""
     return hashlib.sha256(np.asarray(tokens, np.int64).tobytes()).hexdigest()[:16]
 
 
 def train(home: Home, sources: tuple[str, ...]) -> None:
-    """Run a daemon that appends the hash of each window to HOME/trained when it goes through the model."""
+    """Run a daemon that appends the hash of each window it trains on to HOME/trained."""
     torch.set_num_threads(1)
     log = os.open(home.path / "trained", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
@@ -55,7 +55,7 @@ def train(home: Home, sources: tuple[str, ...]) -> None:
 
 
 def write_sources(folder: Path) -> tuple[str, ...]:
-    """Write a text, documents, and token ids, in which no window occurs twice."""
+    """Write plain text, documents and token ids, with no duplicate windows."""
     draw = random.Random(0)
 
     def words(count: int) -> str:
@@ -68,7 +68,7 @@ def write_sources(folder: Path) -> tuple[str, ...]:
 
 
 @pytest.mark.slow
-def test_of_several_sources_no_window_is_lost_and_only_those_since_the_last_checkpoint_are_read_again(
+def test_no_window_is_lost_and_only_those_since_the_last_checkpoint_are_repeated(
     tmp_path: Path,
 ) -> None:
     home, sources = Home(tmp_path / "ann"), write_sources(tmp_path)
@@ -84,7 +84,7 @@ def test_of_several_sources_no_window_is_lost_and_only_those_since_the_last_chec
 
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__, "transformers.models.gpt2.modeling_gpt2"])  # once for all restarts
-    starts = list[tuple[int, list[str]]]()  # first step, and the windows from there on
+    starts = list[tuple[int, list[str]]]()  # first step, and the windows that follow
     for number in range(RESTARTS):
         first, before, end_s = saved_step(), len(trained()), time.monotonic() + DEADLINE_S
         daemon = context.Process(target=train, args=(home, sources))

@@ -21,15 +21,15 @@ NAMES = ("ann", "ben", "cat")
 
 
 def averaged(swarm: ProcessSwarm, out: str) -> set[str]:
-    """Return the names of the peers whose weights are in a model, as its card lists them."""
+    """Return the names of the contributing peers listed in a model card."""
     card = (swarm.folder / out / "README.md").read_text()
     return {name for name in NAMES if swarm.peer_id(name) in card}
 
 
-def test_the_average_is_exported_by_link_and_through_the_home_of_a_daemon_that_runs_or_has_left(
+def test_average_is_exported_by_join_link_and_from_a_running_or_stopped_home(
     swarm: ProcessSwarm,
 ) -> None:
-    # In a first round without end, at a negligible learning rate, every peer keeps the initial weights.
+    # With an endless first round and a negligible learning rate, every peer keeps the initial weights.
     run = replace(swarm.manifest, inner_steps=10**6, exchange=replace(swarm.manifest.exchange, per_round=0))
     run = replace(run, inner=replace(run.inner, lr=1e-9))
     swarm.run.write_text(run.to_toml())
@@ -82,7 +82,7 @@ def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, closed: bool) -> N
     assert all(torch.allclose(weights[name], weight, rtol=1e-6, atol=1e-7) for name, weight in initial.items())
 
 
-def test_an_export_that_is_interrupted_while_it_looks_for_peers_leaves_nothing_behind(
+def test_export_interrupted_during_discovery_leaves_nothing_behind(
     swarm: ProcessSwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     temporary = swarm.folder / "temporary"

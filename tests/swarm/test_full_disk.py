@@ -1,4 +1,4 @@
-"""Peers whose disk is full or read-only train on, report it once, and save again when they can."""
+"""Peers with a full or read-only disk keep training, report it once, and resume saving when possible."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def test_a_home_that_becomes_read_only_stops_checkpoints_not_training(smal
 
 
 @pytest.mark.slow
-async def test_a_peer_whose_home_was_removed_ends_and_writes_nothing_in_its_place(tmp_path: Path) -> None:
+async def test_peer_exits_without_recreating_its_removed_home(tmp_path: Path) -> None:
     swarm, home = MemorySwarm(tmp_path, RUN), Home(tmp_path / "ann")
     life = swarm.join("ann")
     await swarm.train(5, "ann")

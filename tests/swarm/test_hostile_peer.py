@@ -1,4 +1,4 @@
-"""One dishonest peer, over gRPC and TLS: it uses another peer's id, repeats an offer, opens too many streams."""
+"""A malicious peer over gRPC and TLS: impersonation, replayed offers, and stream flooding."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ANN, BEN, EVE = (Identity(name.ljust(32)) for name in (b"ann", b"ben", b"eve"))
 
 @pytest.fixture
 async def swarm(tmp_path: Path) -> AsyncIterator[MemorySwarm]:
-    """Have a daemon that trains, Ann."""
+    """Provide Ann, a training daemon."""
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=100_000))
     swarm.join(ANN.peer_id, network=GrpcNetwork(swarm.hub, ANN))
     await swarm.train(1, ANN.peer_id)
@@ -45,7 +45,7 @@ async def dial_ann(eve: GrpcTransport, swarm: MemorySwarm) -> OutboundStream:
 
 
 async def refusal(stream: OutboundStream, message: Message) -> str:
-    """Return the reason for which Ann refuses a message; "" if it is accepted."""
+    """Return Ann's reason for refusing a message, or "" if it is accepted."""
     await stream.send(message, DEADLINE_S)
     answer = await stream.receive(DEADLINE_S)
     await stream.close()
@@ -91,7 +91,7 @@ async def test_offer_cannot_be_replayed(swarm: MemorySwarm, eve: GrpcTransport) 
 
 
 @pytest.mark.slow
-async def test_two_hundred_silent_streams_of_one_peer_do_not_keep_others_from_exchanging(
+async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchanges(
     swarm: MemorySwarm, eve: GrpcTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     streams = 200
@@ -102,7 +102,7 @@ async def test_two_hundred_silent_streams_of_one_peer_do_not_keep_others_from_ex
         return sum(event["role"] == "responder" for event in swarm.events(ANN.peer_id, "exchange"))
 
     async def reason(stream: OutboundStream) -> str:
-        """Return why a silent stream was refused."""
+        """Return the reason why an idle stream was refused."""
         try:
             message = await stream.receive(2 * DEADLINE_S)
         except Unreachable:
@@ -122,7 +122,7 @@ async def test_two_hundred_silent_streams_of_one_peer_do_not_keep_others_from_ex
 
 
 @pytest.mark.slow
-async def test_deltas_of_a_peer_that_trains_uphill_are_refused_once_they_do_harm(tmp_path: Path) -> None:
+async def test_gradient_ascent_deltas_are_refused_once_they_are_harmful(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000)
     swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=3e-3)))
     swarm.join("ann")

@@ -1,4 +1,4 @@
-"""The presets stream their data from a server with FineWeb-Edu's layout, and train a demo without it."""
+"""Presets stream their data from a server with FineWeb-Edu's layout, and fall back to a demo without it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ configs:
 
 @pytest.fixture(scope="module")
 def table(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A Parquet file with documents and row groups of the real sizes, but fewer of them."""
+    """A Parquet file with realistic document and row group sizes, but fewer of them."""
     novel = gzip.decompress(find_files("moby-dick")[0].read_bytes()).decode("ascii", "ignore")
     starts = random.Random(0).sample(range(len(novel) - 4300), DOCUMENTS)
     columns = {"text": [novel[at : at + 4300] for at in starts], "url": [f"https://example.org/{at}" for at in starts]}
@@ -69,7 +69,7 @@ def hub(fake_hub: FakeHub, table: Path) -> FakeHub:
 
 
 def start(folder: Path, **flags: Any) -> tuple[Config, Manifest]:
-    """Do what a new `peer join` process does before it creates the daemon."""
+    """Run the startup of a new `peer join` process, until it creates the daemon."""
     huggingface.client = huggingface.HubClient()
     Home(folder).create()
     config = demo.fall_back_to_demo(Config.load({"home": str(folder), **flags}), {})
@@ -77,14 +77,14 @@ def start(folder: Path, **flags: Any) -> tuple[Config, Manifest]:
         return config, run
 
 
-def test_every_preset_but_the_smallest_names_a_commit_of_a_dataset() -> None:
+def test_every_preset_but_the_smallest_pins_a_dataset_commit() -> None:
     for name in {*preset_names()} - {"gpt-nano"}:
         dataset = Source.parse(Manifest.preset(name).data.text).dataset
         assert dataset and dataset.commit, name
 
 
 @pytest.mark.slow
-def test_a_rate_limit_that_outlasts_the_timeout_is_waited_for_instead_of_starting_a_demo(
+def test_long_rate_limit_is_waited_out_instead_of_starting_a_demo(
     hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(demo, "HUB_TIMEOUT_S", 5.0)
@@ -157,7 +157,7 @@ def test_a_demo_is_a_separate_run_and_does_not_block_the_real_one(hub: FakeHub, 
     assert home.or_demo().path == config.home == home.path
 
 
-def test_a_mistyped_dataset_is_an_error_and_no_demo(hub: FakeHub, tmp_path: Path) -> None:
+def test_mistyped_dataset_is_an_error_and_starts_no_demo(hub: FakeHub, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="check its name"):
         start(tmp_path / "ann", data=("hf:no/such",))
 
@@ -188,7 +188,7 @@ def default_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
 
 
 @pytest.mark.slow
-def test_the_headline_command_streams_fineweb_edu(hub: FakeHub, default_home: Home, processes: Processes) -> None:
+def test_default_join_command_streams_fineweb_edu(hub: FakeHub, default_home: Home, processes: Processes) -> None:
     hub.limited = {1}
     processes.start("ann", "join", "--model", "gpt-125m")
     processes.until(lambda: processes.events(".peerloom", "start") and list(default_home.cache.glob("tokens-*.npy")))

@@ -1,4 +1,4 @@
-"""Runs that start from a folder's weights: in a swarm, in the manifest, and in a peer's home."""
+"""Runs initialized from a model folder: in a swarm, in the manifest, and in a peer's home."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.process_swarm import Processes, run_peer
 
 
 def write_folder(path: Path, kind: str = "roformer", seed: int = 7) -> Path:
-    """Write a model whose frozen values do not follow from its config."""
+    """Write a model whose frozen values cannot be derived from its config."""
     config = {"model_type": kind} | ARCHITECTURES[kind]
     model = causal_lm.build_model(config, seed)
     with torch.no_grad():
@@ -36,10 +36,10 @@ def write_folder(path: Path, kind: str = "roformer", seed: int = 7) -> Path:
 
 
 def run_from(folder: Path) -> Manifest:
-    """Return a run that starts from a folder, as quick as the tiny one."""
+    """Return a run that starts from a folder and is as fast as the tiny run."""
     run, tiny = Manifest.choose(None, "", None, folder), tiny_run(rounds=100_000)
     assert run.init_hash == causal_lm.weights_hash_of_folder(folder, run.config)
-    run = replace(run, tokenizer="bytes")  # the folder's is deleted with the folder
+    run = replace(run, tokenizer="bytes")  # the folder's copy is deleted with the folder
     return replace(
         run, rounds=tiny.rounds, inner_steps=tiny.inner_steps, data=tiny.data, exchange=tiny.exchange
     ).check()
@@ -68,7 +68,7 @@ async def test_a_peer_starts_from_the_folder_and_does_not_need_it_afterwards(tmp
     assert all(torch.equal(saved_state(swarm, "ann").fixed[name], tensor) for name, tensor in fixed.items())
 
 
-async def test_a_peer_without_the_folder_downloads_all_of_it_from_another_one_even_in_round_0(tmp_path: Path) -> None:
+async def test_peer_without_the_folder_downloads_the_full_model_even_in_round_0(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder")
     run = replace(run_from(folder), inner_steps=10**6)  # round 1 is never reached
     model = causal_lm.read_weights(folder, run.config)
@@ -102,7 +102,7 @@ async def test_a_peer_without_the_folder_searches_until_another_one_trains(
     assert (await swarm.stop())["ben"].reason == "signal"
 
 
-async def test_without_the_folder_and_other_peers_the_error_says_what_to_give(
+async def test_missing_folder_without_other_peers_is_an_actionable_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sync, "SEARCHES", 1)
@@ -114,7 +114,7 @@ async def test_without_the_folder_and_other_peers_the_error_says_what_to_give(
 
 
 @pytest.mark.slow
-async def test_another_folder_than_the_runs_is_refused(tmp_path: Path) -> None:
+async def test_folder_with_different_weights_is_refused(tmp_path: Path) -> None:
     run = run_from(write_folder(tmp_path / "folder", "llama"))
     other = write_folder(tmp_path / "other", "llama", seed=8)
     swarm = MemorySwarm(tmp_path / "swarm", run)
@@ -156,7 +156,7 @@ def test_the_same_command_resumes_when_the_folder_is_gone(processes: Processes) 
 # ---------------------------------------------------------------- the manifest and the home
 
 
-def test_the_hash_is_part_of_the_run_and_the_folders_tokenizer_goes_with_it(tmp_path: Path) -> None:
+def test_run_includes_the_hash_and_the_tokenizer_of_the_folder(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder", "llama")
     run = Manifest.choose(None, "", None, folder)
     assert Path(run.tokenizer) == folder / "tokenizer.json"
@@ -170,13 +170,13 @@ def test_the_hash_is_part_of_the_run_and_the_folders_tokenizer_goes_with_it(tmp_
     assert named.run_id == run.run_id
 
 
-def test_a_folder_is_refused_for_a_run_that_draws_its_weights(tmp_path: Path) -> None:
+def test_folder_is_refused_for_a_randomly_initialized_run(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text('model = "gpt-nano"\n')
     with pytest.raises(ConfigError, match="omit --init"):
         Manifest.choose(tmp_path / "run.toml", "", None, tmp_path)
 
 
-def test_a_swarm_needs_the_folder_and_the_simulator_draws_its_weights(tmp_path: Path) -> None:
+def test_swarm_needs_the_folder_and_the_simulator_initializes_randomly(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder", "llama")
     run = Manifest.choose(None, "", None, folder)
     (tmp_path / "run.toml").write_text(run.to_toml())
@@ -194,7 +194,7 @@ def test_an_invalid_hash_is_refused(init: str) -> None:
         Manifest.parse(f'model = "gpt-nano"\ninit_hash = "{init}"\n')
 
 
-def test_weights_for_another_model_than_the_one_named_are_refused(tmp_path: Path) -> None:
+def test_weights_of_a_different_model_are_refused(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder", "llama")
     with pytest.raises(ConfigError, match=r"'lm_head.weight' is \(257, 16\) instead of \(257, 128\)"):
         Manifest.choose(None, "gpt-nano", None, folder)

@@ -1,4 +1,4 @@
-"""Hundreds of exchanges over gRPC in one process, half of which break: memory, threads and files do not grow."""
+"""Hundreds of in-process gRPC exchanges, half of which fail, leak no memory, threads or files."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 EXCHANGES = 160
 LEAKS = {"descriptors": 1, "threads": 1, "tasks": 1, "tensors": 4, "objects": 10, "memory_bytes": 512_000, "files": 1}
-"""What an exchange would leave behind at least, if anything."""
+"""The smallest leak that an exchange could cause."""
 
 
 def resources(folder: Path) -> dict[str, int]:
-    """Count what this process holds after garbage collection, and the files in a folder."""
+    """Count this process's resources after garbage collection, and the files in a folder."""
     gc.collect()
     release_freed_memory()
     objects = gc.get_objects()
@@ -39,18 +39,18 @@ def resources(folder: Path) -> dict[str, int]:
         "tasks": len(asyncio.all_tasks()),
         "tensors": sum(issubclass(type(each), torch.Tensor) for each in objects),
         "objects": len(objects),
-        "memory_bytes": 1024 * int(status[status.index("RssAnon:") + 1]),  # without mapped files
+        "memory_bytes": 1024 * int(status[status.index("RssAnon:") + 1]),  # excluding mapped files
         "files": sum(len(names) for _, _, names in os.walk(folder)),
     }
 
 
 def lowest(samples: Sequence[dict[str, int]]) -> dict[str, int]:
-    """Return the least of each resource: what is held for a moment does not count."""
+    """Return the minimum of each resource, to ignore transient usage."""
     return {name: min(sample[name] for sample in samples) for name in LEAKS}
 
 
 class BreakingStream(ForwardingStream):
-    """A stream that breaks, for both sides, after this number of messages was received."""
+    """A stream that breaks on both sides after receiving the given number of messages."""
 
     def __init__(self, stream: Stream, messages: int) -> None:
         super().__init__(stream)
@@ -66,7 +66,7 @@ class BreakingStream(ForwardingStream):
 
 
 class BreakingNetwork(GrpcNetwork):
-    """Every other stream that is dialled breaks, after 0 to 5 messages."""
+    """Every second dialled stream breaks, after 0 to 5 messages."""
 
     dialled = 0
 
@@ -95,5 +95,5 @@ async def test_completed_and_failed_exchanges_leak_no_resources(tmp_path: Path) 
 
     quarter = len(samples) // 4
     middle, late = lowest(samples[quarter : 2 * quarter]), lowest(samples[-quarter:])
-    for name, leaked in LEAKS.items():  # between the two there were half of the exchanges
+    for name, leaked in LEAKS.items():  # half of the exchanges happened between the two samples
         assert late[name] - middle[name] < leaked * EXCHANGES / 4, name

@@ -44,13 +44,13 @@ async def test_four_peers_train_and_exchange_until_the_run_is_over(tmp_path: Pat
         rounds = swarm.events(name, "round")
         first = swarm.events(name, "start")[0]["round"]  # a peer that was slow to start has caught up with the others
         assert [event["round"] for event in rounds] == list(range(first + 1, 11))
-        assert rounds[-1]["loss"] < math.log(257) - 1  # the loss of an untrained model is the logarithm
+        assert rounds[-1]["loss"] < math.log(257) - 1  # an untrained model's loss is the log of the vocabulary size
         assert swarm.events(name)[-1]["event"] == "stop"
         assert not fold(swarm.events(name)).alarms
     exchanges = [event for name in names for event in swarm.events(name, "exchange")]
     assert len(exchanges) >= 8
     assert all(event["bytes_sent"] > 0 and event["delta_norm"] > 0 for event in exchanges)
-    # a peer that began long before the others is far from them, but not as far as one model is from another
+    # a peer that started much earlier is far from the others, but closer than an independent model
     assert 0 < max(event["divergence"] or 0.0 for event in exchanges) < 1
 
 
@@ -97,7 +97,7 @@ async def test_lone_peer_logs_once_and_keeps_training(tmp_path: Path) -> None:
     assert len(swarm.events("ann", "round")) == 10
 
 
-async def test_a_run_that_is_over_is_not_joined_again(tmp_path: Path) -> None:
+async def test_finished_run_is_not_joined_again(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=2))
     assert (await swarm.join("ann")).reason == "finished"
     swarm.messages.clear()
@@ -119,7 +119,7 @@ async def test_a_joiner_continues_with_the_donors_weights_momentum_and_round(swa
     (download,), (start,) = swarm.events("ben", "state-sync"), swarm.events("ben", "start")
     snapshot = swarm.node("ann").state_server.snapshots[-1]
     assert start["how"] == "caught-up"
-    assert snapshot.header.round == download["round"] <= start["round"]  # the donor may have gone on meanwhile
+    assert snapshot.header.round == download["round"] <= start["round"]  # the donor may have advanced since
     await swarm.until(lambda: swarm.events("ben", "exchange") and swarm.events("ben", "round"))
     kinds = [event["event"] for event in swarm.events("ben")]
     assert kinds.index("checkpoint") < kinds.index("round")  # after a crash it need not be downloaded again
@@ -149,7 +149,7 @@ async def test_an_open_exchange_is_finished_or_abandoned_when_a_peer_leaves(swar
     assert len(swarm.events("ann", "exchange")) == len(swarm.events("ben", "exchange"))
 
 
-async def test_a_peer_that_leaves_while_a_checkpoint_is_written_saves_after_that(
+async def test_peer_that_leaves_during_a_checkpoint_saves_again_afterwards(
     swarm: MemorySwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     save, saving, overlaps = checkpoint.save, threading.Semaphore(), []
@@ -174,13 +174,13 @@ async def test_a_peer_that_leaves_while_a_checkpoint_is_written_saves_after_that
 
 
 @pytest.mark.slow
-async def test_a_donor_that_leaves_ends_a_download(swarm: MemorySwarm) -> None:
+async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm) -> None:
     swarm.join("ann")
     await swarm.train(1, "ann")
     donor, sent = swarm.node("ann").state_server, []
 
     class JoinerStream:
-        """Has the donor leave after the third piece."""
+        """Makes the donor leave after the third chunk."""
 
         peer_id = "eve"
         is_relayed = False
@@ -207,7 +207,7 @@ async def test_a_donor_that_leaves_ends_a_download(swarm: MemorySwarm) -> None:
 # ---------------------------------------------------------------- pausing
 
 
-async def test_a_peer_that_is_paused_saves_leaves_and_comes_back_by_catching_up(tmp_path: Path) -> None:
+async def test_paused_peer_saves_leaves_and_catches_up_on_resume(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000, inner_steps=None, round_seconds=0.1)
     run = replace(run, exchange=replace(run.exchange, max_lag=20))
     swarm, home = MemorySwarm(tmp_path, run), Home(tmp_path / "ann")
@@ -235,7 +235,7 @@ async def test_a_peer_that_is_paused_saves_leaves_and_comes_back_by_catching_up(
 
 
 @pytest.mark.slow
-async def test_a_pause_ends_a_first_download_which_begins_again_after_it(swarm: MemorySwarm) -> None:
+async def test_pause_aborts_the_initial_download_which_restarts_on_resume(swarm: MemorySwarm) -> None:
     swarm.join("ann")
     await swarm.train(1, "ann")
     donor, home = swarm.node("ann").state_server, Home(swarm.folder / "ben")
@@ -265,7 +265,7 @@ async def test_a_pause_ends_a_first_download_which_begins_again_after_it(swarm: 
     await swarm.stop()
 
 
-async def test_a_pause_abandons_the_step_that_is_being_computed(swarm: MemorySwarm) -> None:
+async def test_pause_abandons_the_current_step(swarm: MemorySwarm) -> None:
     swarm.join("ann")
     await swarm.train(1, "ann")
     replica, home, steps = swarm.node("ann").replica, Home(swarm.folder / "ann"), list[int]()
@@ -314,7 +314,7 @@ async def test_an_offer_to_a_paused_peer_is_refused_with_that_reason(swarm: Memo
     await swarm.stop()
 
 
-async def test_a_peer_whose_quota_is_used_up_leaves_and_its_traffic_is_kept(swarm: MemorySwarm) -> None:
+async def test_peer_leaves_when_its_quota_is_exhausted_and_its_traffic_count_persists(swarm: MemorySwarm) -> None:
     swarm.join("ann", quota=1_000_000)
     await swarm.train(1, "ann")
     swarm.networks["ann"].transferred_bytes += 1_000_000

@@ -1,4 +1,4 @@
-"""Daemons of several processes, one for each device: they are one peer of a swarm, and end together."""
+"""Daemons with one process per device act as a single peer, and exit together."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TWO_DEVICES = ("--device", "cpu,cpu")
 
 
 def workers(swarm: ProcessSwarm, name: str) -> set[int]:
-    """Return the processes of a daemon that compute gradients for it."""
+    """Return a daemon's gradient worker processes."""
     below = psutil.Process(swarm.processes[name].pid).children(recursive=True)
     return {process.pid for process in below if TWO_DEVICES[1] in process.cmdline()}
 
@@ -50,7 +50,7 @@ def test_two_processes_under_torchrun_are_one_peer_of_a_swarm(swarm: ProcessSwar
     swarm.until(lambda: gone(below))
 
 
-def test_a_peer_with_several_devices_exchanges_and_its_workers_end_with_it(swarm: ProcessSwarm) -> None:
+def test_multi_device_peer_exchanges_and_its_workers_exit_with_it(swarm: ProcessSwarm) -> None:
     swarm.join("ordinary")
     swarm.join("several", *TWO_DEVICES)
     swarm.wait_for_exchanges("several", "ordinary")
@@ -67,7 +67,7 @@ def test_a_peer_with_several_devices_exchanges_and_its_workers_end_with_it(swarm
     swarm.until(lambda: gone(below))
 
 
-def test_a_peer_whose_worker_is_killed_saves_and_ends(swarm: ProcessSwarm) -> None:
+def test_peer_saves_and_exits_when_a_worker_is_killed(swarm: ProcessSwarm) -> None:
     several = swarm.join("several", *TWO_DEVICES)
     swarm.until(lambda: swarm.events("several", "round"))
     (worker,) = workers(swarm, "several")

@@ -1,7 +1,7 @@
-"""Real daemons behind routers and firewalls, in network namespaces: they exchange, and which route the bytes take.
+"""Real daemons behind routers and firewalls, in network namespaces: exchanges succeed over the expected route.
 
-The packet counters of the public hosts tell the route. What a host relays passes its device twice, in and out; without
-relaying it carries little more than the DHT's messages.
+The route is inferred from the public hosts' packet counters. Relayed traffic crosses a host's device twice, in and out;
+without relaying, the host carries little more than DHT messages.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def internet() -> Iterator[NatTopology]:
 
 
 class HostedSwarm(ProcessSwarm):
-    """Daemons on hosts of their own, by name; "bootstrap" is a public one. An exchange has some megabytes."""
+    """Daemons on separate hosts, by name; "bootstrap" is public. Each exchange transfers a few megabytes."""
 
     def __init__(self, folder: Path, **hosts: Node) -> None:
         self.hosts = hosts
@@ -48,7 +48,7 @@ class HostedSwarm(ProcessSwarm):
         return self.hosts[name].popen(command, **options)
 
     def relayed_share(self, *relays: str) -> float:
-        """Return the bytes that public hosts have relayed so far, over those of ann's exchanges."""
+        """Return the ratio of bytes relayed by public hosts to the bytes of ann's exchanges."""
         carried_bytes = sum(self.hosts[relay].carried_bytes() for relay in relays or ("bootstrap",)) / 2
         return carried_bytes / self.exchanged_bytes()
 
@@ -56,11 +56,11 @@ class HostedSwarm(ProcessSwarm):
         return sum(event["bytes_sent"] + event["bytes_received"] for event in self.events("ann", "exchange"))
 
     def route(self, name: str) -> str:
-        """Return how other peers connect to a daemon, as it has said last; "" before that."""
+        """Return the route that a daemon last reported for incoming connections, or "" if none."""
         return next((event["route"] for event in reversed(self.events(name, "reachability"))), "")
 
     def wait_for_routes(self, **routes: str) -> None:
-        """Wait until daemons have said that others connect to them by these routes."""
+        """Wait until the daemons report the given routes."""
         self.until(lambda: all(self.route(name) == route for name, route in routes.items()))
 
     def wait_for_exchanges_without_relay(self) -> None:
@@ -92,9 +92,7 @@ def test_peers_behind_two_routers_exchange(
         swarm.wait_for_exchanges_without_relay()
 
 
-def test_a_peer_that_drops_all_inbound_exchanges_directly_with_one_that_does_not(
-    tmp_path: Path, internet: NatTopology
-) -> None:
+def test_firewalled_peer_exchanges_directly_with_a_reachable_one(tmp_path: Path, internet: NatTopology) -> None:
     hosts = {"ann": internet.host(drops_inbound=True), "ben": internet.host()}
     swarm = HostedSwarm(tmp_path, bootstrap=internet.host(), **hosts)
     for name in hosts:
@@ -104,7 +102,7 @@ def test_a_peer_that_drops_all_inbound_exchanges_directly_with_one_that_does_not
     swarm.wait_for_exchanges_without_relay()
 
 
-def test_peers_with_ipv6_only_exchange(tmp_path: Path) -> None:
+def test_ipv6_only_peers_exchange(tmp_path: Path) -> None:
     with NatTopology(ip=6) as internet:
         hosts = {"ann": internet.host(), "ben": internet.host(drops_inbound=True)}
         swarm = HostedSwarm(tmp_path, bootstrap=internet.host(), **hosts)
@@ -115,9 +113,7 @@ def test_peers_with_ipv6_only_exchange(tmp_path: Path) -> None:
         swarm.wait_for_exchanges_without_relay()
 
 
-def test_a_port_that_the_router_forwards_on_request_is_used_and_closed_at_the_end(
-    tmp_path: Path, internet: NatTopology
-) -> None:
+def test_mapped_port_is_used_and_released_on_exit(tmp_path: Path, internet: NatTopology) -> None:
     if shutil.which("miniupnpd") is None:
         pytest.skip("the command 'miniupnpd' is missing: run 'apt-get install miniupnpd-nftables'")
     hosts = {"ann": internet.host(behind="symmetric"), "ben": internet.host(behind="symmetric")}
@@ -163,7 +159,7 @@ def test_when_a_relay_dies_another_one_takes_over(tmp_path: Path, internet: NatT
     relays = {"bootstrap": internet.host(), "second": internet.host()}
     swarm = HostedSwarm(tmp_path, **relays, **hosts)
     swarm.start("second", "bootstrap", "--bootstrap", swarm.bootstrap, "--home", tmp_path / "second")
-    swarm.until((tmp_path / "second" / "address").exists)  # later, the peers would not hear of it in time
+    swarm.until((tmp_path / "second" / "address").exists)  # any later, and the peers would not discover it in time
     for name in hosts:
         swarm.join(name)
     swarm.wait_for_exchanges(*hosts, count=2)

@@ -1,4 +1,4 @@
-"""Ordinary situations in which a swarm could destroy its own model; with whole daemons."""
+"""End-to-end tests of common situations in which a swarm could lose its trained model."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ RUN = replace(RUN, inner=replace(RUN.inner, lr=0.01), exchange=replace(RUN.excha
 
 @pytest.fixture
 async def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemorySwarm]:
-    """A swarm whose rounds take milliseconds, so that it validates after each of them."""
+    """A swarm with millisecond rounds that validates after every round."""
     monkeypatch.setattr("peer.replica.validator.VALIDATION_SHARE", math.inf)
     monkeypatch.setattr("peer.swarm.node.TICK_S", 0.1)
     swarm = MemorySwarm(tmp_path, RUN)
@@ -91,7 +91,7 @@ async def test_a_donor_that_lies_about_its_loss_is_measured_and_rejected(swarm: 
     assert losses(swarm, "ann")[-1] < 1.05 * state.validation.loss
 
 
-async def test_harmful_momentum_does_not_come_in_with_good_weights(swarm: MemorySwarm) -> None:
+async def test_harmful_momentum_is_not_adopted_with_good_weights(swarm: MemorySwarm) -> None:
     await swarm.join("ann", rounds=20)
     await swarm.join("ben", rounds=2)
     state, before = saved_state(swarm, "ann"), losses(swarm, "ben")[-1]
@@ -113,7 +113,7 @@ async def test_an_edited_round_moves_neither_its_own_peer_nor_the_others(swarm: 
 
 
 @pytest.mark.parametrize("source", ["anchor", "checkpoint", "eve"])
-async def test_a_peer_recovers_from_a_weight_that_has_become_nan(swarm: MemorySwarm, source: str) -> None:
+async def test_peer_recovers_from_a_nan_weight(swarm: MemorySwarm, source: str) -> None:
     swarm.join("ann")
     await swarm.train(5, "ann")
     if source == "eve":
@@ -137,7 +137,7 @@ async def test_a_peer_recovers_from_a_weight_that_has_become_nan(swarm: MemorySw
     assert kept and all(all_finite(checkpoint.read(each.path, RUN.run_id).state.weights) for each in kept)
 
 
-async def test_a_peer_that_keeps_diverging_ends_with_an_error_and_an_intact_checkpoint(swarm: MemorySwarm) -> None:
+async def test_repeatedly_diverging_peer_exits_with_an_error_and_an_intact_checkpoint(swarm: MemorySwarm) -> None:
     swarm.join("ann")
     await swarm.train(3, "ann")
     trainer = swarm.daemons["ann"].trainer
@@ -150,7 +150,7 @@ async def test_a_peer_that_keeps_diverging_ends_with_an_error_and_an_intact_chec
     assert all_finite(saved_state(swarm, "ann").weights)
 
 
-async def test_bad_data_raises_an_alarm_and_a_restored_copy_wins_over_the_spoiled_model(swarm: MemorySwarm) -> None:
+async def test_bad_data_raises_an_alarm_and_a_restored_copy_beats_the_degraded_model(swarm: MemorySwarm) -> None:
     await swarm.join("ann", rounds=15)
     shutil.copytree(swarm.folder / "ann" / "checkpoints", swarm.folder / "ben" / "checkpoints")
     good, bad_data = losses(swarm, "ann")[-1], swarm.folder / "bad.txt"
@@ -170,7 +170,7 @@ def memorizing_run(folder: Path) -> Manifest:
     return replace(RUN, config=RUN.config | {"n_embd": 32}, shards=1, data=data, inner_steps=10)
 
 
-async def test_memorizing_a_corpus_raises_an_alarm_and_the_best_weights_stay(swarm: MemorySwarm) -> None:
+async def test_overfitting_raises_an_alarm_and_the_best_weights_are_kept(swarm: MemorySwarm) -> None:
     swarm.run = memorizing_run(swarm.folder)
     swarm.join("ann")
     await swarm.until(lambda: "overfitting" in fold(swarm.events("ann")).alarms)
@@ -183,7 +183,7 @@ async def test_memorizing_a_corpus_raises_an_alarm_and_the_best_weights_stay(swa
     assert losses(swarm, "ann")[-1] < last["loss"]
 
 
-async def test_a_latecomer_learns_from_a_serving_peer_that_the_run_is_over(swarm: MemorySwarm) -> None:
+async def test_late_joiner_learns_from_a_serving_peer_that_the_run_is_finished(swarm: MemorySwarm) -> None:
     swarm.run = replace(RUN, rounds=3)
     await swarm.join("ann")
     final = saved_state(swarm, "ann")
@@ -216,7 +216,7 @@ async def test_a_rollback_reaches_a_training_peer_and_one_that_was_offline(swarm
             swarm.join(name)
         await swarm.until(lambda: "rollback" in {each["reason"] for each in swarm.events(name, "state-decision")})  # noqa: B023
         await swarm.train(2, name)
-        assert losses(swarm, name)[-1] > 1.1 * before[-1]  # the worse model stays, because it was ordered
+        assert losses(swarm, name)[-1] > 1.1 * before[-1]  # the worse model is kept, because the organizer ordered it
     await swarm.stop()
     assert checkpoint.select(home.path, "best").generation == version
 

@@ -73,14 +73,14 @@ def test_a_swarm_that_is_killed_or_loses_its_terminal_leaves_no_process(
     assert bool(list(processes.folder.glob("peer-swarm-*"))) == (number == signal.SIGKILL)
 
 
-def test_a_home_that_is_not_empty_is_left_alone(tmp_path: Path) -> None:
+def test_non_empty_home_is_left_untouched(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").write_text("dear")
     assert "is not empty; specify a new folder" in run_peer("swarm", "--home", tmp_path, status=1).stderr
     assert [path.name for path in tmp_path.iterdir()] == ["letter.txt"]
 
 
-def test_the_divergence_that_peers_log_is_that_of_their_weights(processes: Processes) -> None:
-    """Exchanges of one direction in 4 bits hardly reduce it: at the end it is as the peers logged it last."""
+def test_logged_divergence_matches_the_weights(processes: Processes) -> None:
+    """Rank-1, 4-bit exchanges barely reduce divergence, so its final value matches the last logged one."""
     run = Manifest.preset("gpt-nano")
     exchange = replace(run.exchange, codec="rank1-int4", per_round=4)
     manifest = processes.folder / "run.toml"

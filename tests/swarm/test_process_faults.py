@@ -1,4 +1,4 @@
-"""Real daemons that are stopped, killed during a download, or short of file descriptors and shared memory."""
+"""Real daemons that are suspended, killed during a download, or short of file descriptors and shared memory."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ LIMITED = 'ulimit -n 256 && mount -t tmpfs -o size=16m tmpfs /dev/shm && exec "$
 
 
 def stop_during_an_exchange(swarm: ProcessSwarm, name: str) -> None:
-    """Send SIGSTOP to a daemon while another one has a connection to it, which every exchange opens."""
+    """Send SIGSTOP to a daemon while another is connected to it for an exchange."""
     port = int(swarm.events(name, "start")[0]["addresses"][0].rsplit(":", 1)[1])
     daemon = psutil.Process(swarm.processes[name].pid)
 
@@ -46,7 +46,7 @@ def stop_during_an_exchange(swarm: ProcessSwarm, name: str) -> None:
     swarm.until(stopped)
 
 
-def test_a_stopped_peer_is_given_up_in_seconds_and_rejoins_later(swarm: ProcessSwarm) -> None:
+def test_suspended_peer_times_out_in_seconds_and_rejoins_later(swarm: ProcessSwarm) -> None:
     others, names = ("ann", "cat"), ("ann", "ben", "cat")
     for name in names:
         swarm.join(name)
@@ -63,7 +63,7 @@ def test_a_stopped_peer_is_given_up_in_seconds_and_rejoins_later(swarm: ProcessS
     stop_during_an_exchange(swarm, "ben")
     before, failed = len(exchanges(*others)), {name: failures(name) for name in others}
     swarm.until(lambda: len(exchanges(*others)) >= before + 3)
-    swarm.until(lambda: any(failures(name) > failed[name] for name in others))  # only one may have called it
+    swarm.until(lambda: any(failures(name) > failed[name] for name in others))  # only one may have dialled it
     with_ben = {name: exchanges(name, "ben") for name in others}
     swarm.processes["ben"].send_signal(signal.SIGCONT)
     swarm.until(lambda: all(exchanges(name, "ben") > with_ben[name] for name in others))
@@ -73,7 +73,7 @@ def test_a_stopped_peer_is_given_up_in_seconds_and_rejoins_later(swarm: ProcessS
         swarm.until(lambda applied=applied, one=one, other=other: applied <= exchanges(other, one))  # type: ignore[misc]
 
 
-def test_a_peer_with_256_descriptors_and_little_shared_memory_trains_and_never_forks_among_threads(
+def test_peer_trains_with_256_descriptors_and_little_shared_memory_and_never_forks_with_threads(
     swarm: ProcessSwarm,
 ) -> None:
     namespace = ["unshare", "--mount", "--propagation", "private"]

@@ -1,4 +1,4 @@
-"""Real daemons find each other without a bootstrap and with a wrong clock, and keep to the organizer's access list."""
+"""Real daemons find each other without a bootstrap node and despite clock skew, and enforce the access list."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_swarm_survives_clock_skew_a_dead_bootstrap_and_a_killed_p2pd(swarm: Pro
     # Through a loopback address p2pd also connects peers with each other.
     (swarm.bootstrap,) = re.findall(r"/ip4/127\.0\.0\.1/\S+", swarm.log("bootstrap"))
     ann = swarm.join("ann")
-    swarm.until(lambda: swarm.events("ann", "round"))  # else both begin alone, and their first deltas do harm
+    swarm.until(lambda: swarm.events("ann", "round"))  # otherwise both start alone, and their first deltas are harmful
     swarm.command = [sys.executable, "-c", A_DAY_BEHIND]
     swarm.join("ben")
     swarm.wait_for_exchanges("ann", "ben")
@@ -43,7 +43,7 @@ def test_swarm_survives_clock_skew_a_dead_bootstrap_and_a_killed_p2pd(swarm: Pro
     swarm.kill("bootstrap")
     (p2pd,) = children(ann.pid)
     os.kill(p2pd, signal.SIGKILL)
-    swarm.until(lambda: len(children(ann.pid) - {p2pd}) == 1)  # it started another one
+    swarm.until(lambda: len(children(ann.pid) - {p2pd}) == 1)  # it started a new one
     published = max((event["round"] for event in swarm.events("ann", "round")), default=0)
 
     def ben_reads_newer_records() -> bool:

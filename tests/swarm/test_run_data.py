@@ -1,4 +1,4 @@
-"""A run knows its data, a home remembers its settings, and an upgrade changes no run id."""
+"""A run identifies its data, a home remembers its settings, and upgrades do not change run ids."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def sources(name: str, arguments: str = "") -> tuple[str, ...]:
-    """Start a peer; return the file names that it trains on and validates on."""
+    """Start a peer, and return the names of its training and validation files."""
     data = select_data(*start(name, arguments))
     return tuple(" ".join(map(os.path.basename, each)) for each in (data.train, data.validation))
 
@@ -77,7 +77,7 @@ def test_the_same_command_resumes_the_organizers_run_wherever_it_was_killed(unwr
     assert organizer_key(Home("ann"), run)
 
 
-def test_a_volunteer_is_told_what_to_supply_and_may_bring_other_data(tmp_path: Path) -> None:
+def test_volunteer_is_told_which_data_to_supply_and_may_use_other_data(tmp_path: Path) -> None:
     _, run = start("ann", f"--run t.toml --data {tmp_path}/code.txt@3 --data moby-dick")
     assert str(tmp_path) not in run.canonical() + run.to_toml()
     with pytest.raises(MissingData, match=r"code\.txt@3 \(20.* kB\)") as caught:  # although it is in this folder
@@ -113,7 +113,7 @@ def test_a_shared_manifest_is_one_run_only_for_the_same_content() -> None:
         start("ann", "--run t.toml")
 
 
-def test_the_home_of_run_new_knows_where_the_data_is() -> None:
+def test_home_created_by_run_new_stores_the_data_path() -> None:
     CliRunner().invoke(run_commands.command, "new a.toml --run t.toml --data code.txt --home ann")
     assert sources("ann", "--run a.toml") == ("code.txt", "code.txt")
 
@@ -128,7 +128,7 @@ def test_the_hash_of_a_terabyte_file_reads_only_samples() -> None:
     assert pin_files("code.txt").fingerprint != before.fingerprint
 
 
-def test_options_are_remembered_below_the_command_line_and_the_config_file() -> None:
+def test_saved_options_rank_below_the_command_line_and_the_config_file() -> None:
     first, _ = start("ann", "--run t.toml --hours 22:00-07:00 --max-upload 1Mbit --no-lan --port 5 --rounds 2 --json")
     assert start("ann")[0] == replace(first, run=first.home / "run.toml", rounds=None, json=False)
     Path("ann/config.toml").write_text("port = 6")
@@ -138,14 +138,14 @@ def test_options_are_remembered_below_the_command_line_and_the_config_file() -> 
     assert start("ann", "--forget all")[0].hours is None
 
 
-def test_a_start_that_fails_binds_the_home_to_nothing() -> None:
+def test_failed_start_does_not_bind_the_home_to_a_run() -> None:
     with pytest.raises(ConfigError, match="unusable"):
         start("ann", "--run t.toml --data code.txt --device cuda:7", ConfigError("unusable"))
     assert sources("ann", "--run t.toml --data plays.txt") == ("plays.txt", "plays.txt")
     assert start("ann")[0].device == "auto"
 
 
-def test_a_home_of_another_run_or_with_a_damaged_file_is_refused() -> None:
+def test_home_of_another_run_or_with_a_corrupted_file_is_refused() -> None:
     start("ann", "--model gpt-nano")
     for arguments in ("--model gpt-10m", "--init out"):
         with pytest.raises(ConfigError, match="with --home"):
@@ -249,7 +249,7 @@ def test_a_killed_process_and_a_volunteer_train_on_the_data_of_the_run(processes
     processes.until(lambda: processes.events("ben", "exchange"))
     for name in ("ben", "ann"):
         processes.stop(name)
-        assert min(event["loss"] for event in processes.events(name, "round")[-3:]) < 1  # out of reach on prose
+        assert min(event["loss"] for event in processes.events(name, "round")[-3:]) < 1  # unattainable on natural text
     run_peer("export", "out", "--home", "ben")
     assert json.loads(run_peer("eval", "out", "--home", "ben", "--json").stdout)["loss"] < 2
 

@@ -1,4 +1,4 @@
-"""The length of a run follows from its options and its data, whatever the number and the speed of its peers."""
+"""A run's length depends on its options and data, not on the number or speed of its peers."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_peers_with_different_gpus_agree_on_the_speed_of_the_swarm() -> None:
         assert own + combined_speed(own, speeds[:at] + speeds[at + 1 :], 19) == pytest.approx(sum(speeds))
 
 
-def test_the_token_count_returns_to_the_checkpoints_in_a_rollback_and_falls_at_no_other_time() -> None:
+def test_token_count_decreases_only_in_a_rollback() -> None:
     grown, early = StateSummary(1000, tokens=63_000), StateSummary(500, tokens=3000)
     others = {"organizer": replace(early, generation=1), "ben": grown}
     assert vote_on_tokens(SwarmView(grown, others, 1, RoundLimits(2, 1)), 500) == 3000
@@ -120,7 +120,7 @@ def test_a_run_with_a_budget_can_be_extended_and_finished_early() -> None:
     assert run.is_over(early, 14, 0)
 
 
-async def test_a_peer_resumes_its_count_and_ignores_that_of_a_liar(tmp_path: Path) -> None:
+async def test_peer_resumes_its_token_count_and_ignores_false_claims(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run().with_length(40 * 128, None, None))
     await swarm.join("ann", rounds=5)
     network = MemoryNetwork(swarm.hub, "liar")
@@ -135,7 +135,7 @@ async def test_a_peer_resumes_its_count_and_ignores_that_of_a_liar(tmp_path: Pat
 
 
 @pytest.mark.slow
-async def test_every_peer_counts_the_tokens_of_all_also_a_latecomer(tmp_path: Path) -> None:
+async def test_every_peer_including_a_late_joiner_counts_all_tokens(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run(inner_steps=None, round_seconds=2.0).with_length(10**8, None, None))
     await swarm.join_and_exchange("ann", "ben")
     await swarm.train(6, "ann", "ben")

@@ -1,6 +1,6 @@
 """End-to-end tests of a bootstrap node and three daemon processes.
 
-The tests share the swarm and run in their order: those that stop daemons come last.
+The tests share the swarm and run in order; those that stop daemons come last.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def test_the_daemons_learn(swarm: ProcessSwarm) -> None:
 
 
 @pytest.mark.slow
-def test_a_home_in_use_is_refused_and_its_daemon_trains_on(swarm: ProcessSwarm) -> None:
+def test_home_in_use_is_refused_and_its_daemon_keeps_training(swarm: ProcessSwarm) -> None:
     refused = run_peer("join", "--run", swarm.run, "--home", swarm.folder / "ann", status=1)
     assert str(swarm.processes["ann"].pid) in refused.stderr
     assert len(refused.stderr.splitlines()) == 1
@@ -79,7 +79,7 @@ def test_metrics_are_the_sums_of_the_event_log(swarm: ProcessSwarm) -> None:
         return {line.rpartition(" ")[0]: float(line.rpartition(" ")[2]) for line in lines if not line.startswith("#")}
 
     home = Home(swarm.folder / "ann")
-    home.pause()  # so that the numbers stand still
+    home.pause()  # so that the counters stop changing
     swarm.until(lambda: scrape().get('peerloom_paused{reason="paused"}') == 1)
     found, rounds = scrape(), swarm.events("ann", "round")
     assert found["peerloom_round"] == rounds[-1]["round"]
@@ -121,7 +121,7 @@ def test_swarm_survives_a_killed_daemon_which_resumes_from_its_checkpoint(swarm:
     swarm.join("cat")
     swarm.until(lambda: len(swarm.events("cat", "start")) == 2)
     start = swarm.events("cat", "start")[-1]
-    assert start["how"] in ("resumed", "caught-up")  # the latter where the others are far ahead by now
+    assert start["how"] in ("resumed", "caught-up")  # the latter if the others are now far ahead
     assert start["round"] >= saved
 
 

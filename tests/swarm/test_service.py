@@ -1,4 +1,4 @@
-"""`peer service` under a real systemd for users, which the test starts in a mount namespace of its own."""
+"""`peer service` under a real systemd user instance, started in a private mount namespace."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ pytestmark = pytest.mark.slow
 SYSTEMD = next(
     (path for path in map(Path, ("/lib/systemd/systemd", "/usr/lib/systemd/systemd")) if path.exists()), None
 )
-# systemd refuses to run where this folder is missing, as in containers.
+# systemd refuses to run if this folder is missing, as it is in containers.
 START = 'mount -t tmpfs tmpfs /run && mkdir -p /run/systemd/system && exec "$0" --user'
 
 
 @pytest.fixture
 def session(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Processes]:
-    """Log a user in: a home folder, and a systemd that answers."""
+    """Emulate a user login, with a home folder and a running systemd instance."""
     if os.geteuid() != 0 or SYSTEMD is None or shutil.which("unshare") is None:
         pytest.skip("needs root, systemd and unshare")
     runtime = processes.folder / "runtime"
@@ -50,7 +50,7 @@ def session(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Iterator[P
             systemd.send_signal(signal.SIGTERM)
 
 
-def test_a_peer_that_is_killed_is_started_again_with_its_state_until_it_is_uninstalled(session: Processes) -> None:
+def test_killed_peer_restarts_with_its_state_until_uninstalled(session: Processes) -> None:
     home = Home(session.folder / ".peerloom")
     soon = session.folder / ".config/systemd/user/peerloom.service.d/soon.conf"
     soon.parent.mkdir(parents=True)

@@ -17,7 +17,7 @@ STORM = Path(__file__).parents[2] / "benchmarks" / "storm.py"
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_fault_schedule_has_all_kinds_equally_often_and_follows_from_its_seed(seed: int) -> None:
+def test_fault_schedule_is_uniform_over_kinds_and_determined_by_its_seed(seed: int) -> None:
     faults = forecast(seed, 1800, 15)
     assert faults == forecast(seed, 1800, 15) != forecast(seed + 1, 1800, 15)
     assert [fault.at_s for fault in faults] == sorted(fault.at_s for fault in faults)

@@ -1,4 +1,4 @@
-"""Peers that died, cannot be reached, or are cut off from a part of the swarm; the others train and exchange on."""
+"""Dead, unreachable and partitioned peers; the remaining peers keep training and exchanging."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ RUN = tiny_run(rounds=100_000)
 
 
 @pytest.mark.slow
-async def test_a_peer_that_died_is_reported_once(tmp_path: Path) -> None:
+async def test_dead_peer_is_reported_once(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     await swarm.join_and_exchange("ann", "ben")
     ann, record = swarm.node("ann"), (RUN.run_id, "ben")
@@ -48,7 +48,7 @@ async def test_a_peer_that_died_is_reported_once(tmp_path: Path) -> None:
     await swarm.until(failures)
     rests_until_s = ann.averager._stats.scores.backoff("ben").until_s
     await swarm.until(lambda: time.monotonic() > rests_until_s + 1)
-    assert swarm.hub.records[record] in ann.members.live  # a renewed record would make it try again
+    assert swarm.hub.records[record] in ann.members.live  # a renewed record would trigger a retry
     assert failures() == 1
     await swarm.stop()
 
@@ -73,7 +73,7 @@ async def test_a_joiner_asks_live_peers_before_those_with_old_records(tmp_path: 
 
 
 class BehindRouter(MemoryNetwork):
-    """A network on which only peers whose names begin with "open" can be dialled, and without relays."""
+    """A network without relays, on which only peers whose names start with "open" can be dialled."""
 
     @property
     def reachability(self) -> Reachability:
@@ -87,7 +87,7 @@ class BehindRouter(MemoryNetwork):
         return await super().dial(address, timeout_s)
 
 
-async def test_peers_that_cannot_be_dialled_exchange_with_those_that_can_and_say_so(tmp_path: Path) -> None:
+async def test_undialable_peers_exchange_with_dialable_ones_and_report_it(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN, BehindRouter)
     for name in ("open", "ann", "ben"):
         swarm.join(name)
@@ -104,7 +104,7 @@ async def test_peers_that_cannot_be_dialled_exchange_with_those_that_can_and_say
 
 
 @pytest.mark.slow
-async def test_where_no_peer_can_be_dialled_each_trains_alone_and_says_so_once(tmp_path: Path) -> None:
+async def test_peers_train_alone_and_warn_once_if_none_is_dialable(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN, BehindRouter)
     for name in ("ann", "ben"):
         swarm.join(name)
@@ -115,10 +115,10 @@ async def test_where_no_peer_can_be_dialled_each_trains_alone_and_says_so_once(t
         assert not swarm.events(name, "exchange")
         offers = [event for event in swarm.events(name, "skip") if event["reason"] != "state-sync"]
         assert {(event["partner"], event["reason"]) for event in offers} <= {(other, "unreachable"), (None, "alone")}
-        assert len([event for event in offers if event["partner"]]) <= 2  # the rest after each failure is longer
+        assert len([event for event in offers if event["partner"]]) <= 2  # the backoff grows with each failure
 
 
-# ---------------------------------------------------------------- a network that is cut in two
+# ---------------------------------------------------------------- network partitions
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def frequent_refreshes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class DividedSwarm(MemorySwarm):
-    """A swarm that can be cut in two, and evaluated on held-out text while it trains."""
+    """A swarm that can be partitioned, and evaluated on the validation set during training."""
 
     def __init__(self, folder: Path, run: Manifest) -> None:
         super().__init__(folder, run)
@@ -137,7 +137,7 @@ class DividedSwarm(MemorySwarm):
         self.hub.now = lambda: time.time() + self.ahead_s
 
     def divide(self, *groups: Sequence[str]) -> None:
-        """Cut the network, and let the records of peers beyond the cut expire."""
+        """Partition the network, and let the records from across the partition expire."""
         self.hub.partition(*groups)
         self.ahead_s += LIFE_S + 1
 
@@ -145,7 +145,7 @@ class DividedSwarm(MemorySwarm):
         return self.node(name).replica.clock.round
 
     async def evaluate(self) -> tuple[PeerLoss, float]:
-        """Evaluate all peers and their average; return that, and the highest loss of a peer."""
+        """Evaluate all peers and their average; return the result and the highest loss of any peer."""
 
         def copied(state: State) -> Tensors:
             return {name: weight.detach().clone() for name, weight in state.weights.items()}
@@ -157,9 +157,9 @@ class DividedSwarm(MemorySwarm):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("frequent_refreshes")
-async def test_two_halves_that_trained_apart_become_one_model_again_without_a_worse_loss(tmp_path: Path) -> None:
-    together = 0.08  # what divergence these peers come down to while they are connected
-    tolerance = 0.05  # nats: noise of the losses
+async def test_partitioned_halves_merge_without_a_loss_increase(tmp_path: Path) -> None:
+    together = 0.08  # the divergence that these peers reach while connected
+    tolerance = 0.05  # loss noise, in nats
     names = ("ann", "ben", "cat", "dan")
     swarm = DividedSwarm(tmp_path, tiny_run(rounds=100_000, inner_steps=8))
     await swarm.join_and_exchange(*names)
@@ -181,7 +181,7 @@ async def test_two_halves_that_trained_apart_become_one_model_again_without_a_wo
             if (found.divergence or 1.0) <= together and worst <= worst_apart:
                 break
     assert {len(swarm.node(name).members.live) for name in names} == {3}
-    # An exchange moves two peers towards their middle, and the loss on the way is nowhere higher than at its ends.
+    # An exchange moves two peers toward their midpoint, and the loss along the path never exceeds that at its ends.
     assert apart.average is not None
     assert highest <= max(worst_apart, apart.average) + tolerance
     await swarm.stop()
@@ -189,7 +189,7 @@ async def test_two_halves_that_trained_apart_become_one_model_again_without_a_wo
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("frequent_refreshes")
-async def test_young_peers_in_the_majority_join_an_older_swarm_that_they_find_late(tmp_path: Path) -> None:
+async def test_new_majority_joins_an_older_swarm_that_it_discovers_late(tmp_path: Path) -> None:
     lag = 20
     swarm = DividedSwarm(tmp_path, replace(RUN, exchange=replace(RUN.exchange, max_lag=lag)))
     swarm.divide(["old"])

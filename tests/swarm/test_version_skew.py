@@ -1,4 +1,4 @@
-"""Peers of different protocol versions: joiners stop and name both versions, and peers that train continue."""
+"""Protocol version skew: joiners exit and name both versions, while training peers continue."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def assert_names_both(message: object, other: Version, side: str) -> None:
 
 
 @both_directions
-async def test_a_joiner_among_other_versions_stops_untrained(memory: MemorySwarm, other: Version, side: str) -> None:
+async def test_joiner_exits_if_all_peers_are_incompatible(memory: MemorySwarm, other: Version, side: str) -> None:
     announce(memory, "ann", other)
     with pytest.raises(ConfigError) as by_link:
         await fetch_run_config(await start_client(memory.hub, "new"), memory.run.run_id, Manifest, memory.folder)
@@ -73,7 +73,7 @@ async def test_with_a_checkpoint_the_first_upgraded_peer_resumes_and_an_outdated
 
 
 def command_of(version: Version) -> list[str | Path]:
-    """Return the command `peer` of a build that differs from this one in its two version numbers."""
+    """Return a `peer` command for a build that differs from this one only in its two version numbers."""
     code = f"""
 import importlib.util, sys, peer
 peer.__version__ = {version.release!r}

@@ -1,4 +1,4 @@
-"""`peer.system.cpu`: torch threads and priorities of threads, and work that a cancelled caller waits for."""
+"""`peer.system.cpu`: torch thread counts, thread priorities, and waiting for work after cancellation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from peer.system.cpu import lower_priority, run_in_thread, run_uncancellable, us
 
 
 def torch_threads() -> tuple[int, int]:
-    """Return the thread counts of torch and of MKL for this thread; without MKL, torch's twice."""
+    """Return this thread's torch and MKL thread counts; without MKL, return the torch count twice."""
     mkl = re.search(r"mkl_get_max_threads\(\) : (\d+)", torch.__config__.parallel_info())
     return torch.get_num_threads(), int(mkl[1]) if mkl else torch.get_num_threads()
 
@@ -35,7 +35,7 @@ def test_training_uses_all_threads_and_the_executor_one() -> None:
     async def found() -> list[tuple[int, int]]:
         use_one_executor_thread(asyncio.get_running_loop())
         beside = await asyncio.gather(*(asyncio.to_thread(torch_threads) for _ in range(4)))
-        # After the pool, whose setting must not become that of training.
+        # Checked after the pool, whose setting must not leak into training.
         training = await run_in_thread("training", torch_threads)
         return [*beside, training, torch_threads()]
 
@@ -45,12 +45,12 @@ def test_training_uses_all_threads_and_the_executor_one() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="a thread has no priority of its own")
-async def test_only_the_own_threads_priority_is_lowered_and_never_raised(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_calling_threads_priority_is_lowered_and_never_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "setpriority", posix.setpriority)  # `tests/support/same_priority` has replaced it
 
     def priorities() -> list[int]:
         found = list[int]()
-        for nice in (0, 15):  # 15: as a service may have it
+        for nice in (0, 15):  # 15: typical for a service
             os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), nice)
             lower_priority()
             found.append(os.getpriority(os.PRIO_PROCESS, threading.get_native_id()))

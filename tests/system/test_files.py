@@ -13,7 +13,7 @@ from peer.system import files
 from tests.support.small_disk import SmallDisk
 
 
-def test_a_full_disk_leaves_a_file_as_it_was_and_nothing_beside_it(small_disk: SmallDisk) -> None:
+def test_full_disk_leaves_the_file_unchanged_and_no_temporary_files(small_disk: SmallDisk) -> None:
     path = small_disk.path / "file.txt"
     files.write_atomically(path, b"old")
     small_disk.fill()
@@ -44,7 +44,7 @@ def test_output_to_a_file_continues_once_there_is_room_again(small_disk: SmallDi
     assert len(text) < 8192  # lost lines are not repeated
 
 
-def test_a_read_only_disk_is_told_apart_from_a_full_one(small_disk: SmallDisk) -> None:
+def test_read_only_disk_is_distinguished_from_a_full_one(small_disk: SmallDisk) -> None:
     with small_disk.read_only():
         assert files.disk_error(small_disk.path) == f"Read-only file system; make '{small_disk.path}' writable"
 

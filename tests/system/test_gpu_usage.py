@@ -1,4 +1,4 @@
-"""`peer.system.gpu_usage`: which other process computes on the GPU, by a fake of NVIDIA's library NVML."""
+"""`peer.system.gpu_usage`: detection of other processes on the GPU, tested with a fake NVML."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Sample:
 
 @dataclass
 class FakeNvml:
-    """One GPU with these samples, or this error, and these compute processes."""
+    """A fake GPU with the given utilization samples or error, and compute processes."""
 
     samples: list[Sample] = field(default_factory=list)
     error: int | None = None

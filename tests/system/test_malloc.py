@@ -1,4 +1,4 @@
-"""`peer.system.cpu`: a step reuses the memory of the step before, by the kernel's count of page faults."""
+"""`peer.system.cpu`: a step reuses the previous step's memory, as measured by page faults."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ STEP_PAGES = (152 << 20) // 4096
 
 
 @pytest.mark.slow
-def test_a_step_reuses_the_memory_of_the_step_before_and_releases_it_when_asked() -> None:
+def test_step_reuses_memory_and_releases_it_on_request() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=True)
     faults, released = map(int, done.stdout.split())
     assert faults < 0.02 * STEP_PAGES

@@ -1,10 +1,10 @@
-"""`peer.system.progress`: a silence is filled with the current activity."""
+"""`peer.system.progress`: the current activity is reported after a period without output."""
 
 from peer.system.progress import Heartbeat
 from tests.support.messages import collect_messages
 
 
-def test_the_innermost_activity_is_reported_only_after_a_silence() -> None:
+def test_innermost_activity_is_reported_only_after_a_quiet_period() -> None:
     now_s, messages = 0.0, collect_messages()
     heartbeat = Heartbeat(lambda: now_s)
 

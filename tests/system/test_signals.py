@@ -1,4 +1,4 @@
-"""`peer.system.signals`: how shutdown signals are counted, and what they end."""
+"""`peer.system.signals`: counting and handling of shutdown signals."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_any_signal_can_raise_keyboard_interrupt() -> None:
         signal.raise_signal(TERM)
 
 
-def test_a_signal_during_an_import_ends_the_process_although_the_module_catches_everything(tmp_path: Path) -> None:
+def test_signal_during_an_import_exits_even_if_the_module_catches_everything(tmp_path: Path) -> None:
     (tmp_path / "careless.py").write_text(
         "import signal\ntry: signal.raise_signal(signal.SIGINT)\nexcept BaseException: pass\n"
     )
@@ -92,7 +92,7 @@ async def test_a_signal_wakes_an_event_loop(monkeypatch: pytest.MonkeyPatch) -> 
         await asyncio.wait_for(received.wait(), 60)
 
 
-def test_a_second_signal_ends_the_process_at_once() -> None:
+def test_second_signal_exits_immediately() -> None:
     code = """
 import asyncio
 from peer.system import signals

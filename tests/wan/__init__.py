@@ -1,4 +1,4 @@
-"""A WAN on one machine: real processes in network namespaces, joined by emulated access lines. See README.md here."""
+"""An emulated WAN: real processes in network namespaces, with emulated access links. See README.md in this folder."""
 
 from tests.wan.lines import Line as Line
 from tests.wan.lines import Lines as Lines

@@ -1,4 +1,4 @@
-"""One direction of an access line, as arithmetic over packet sizes and times, without a clock."""
+"""One direction of a host's connection, modelled from packet sizes and times without a clock."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from tests.wan.lines import Line
 
 
 class Direction:
-    """A drop-tail queue, bandwidth, random loss and latency.
+    """A drop-tail queue with limited bandwidth, random loss and latency.
 
-    Packets are not stored: the time at which the bandwidth is free again determines how long the next one waits.
+    Packets are not stored; the queueing delay follows from the time at which the connection becomes idle.
     """
 
     def __init__(self, line: Line, mbit: float, seed: str) -> None:
@@ -24,7 +24,7 @@ class Direction:
         self._loss = line.loss
 
     def cross(self, now_s: float, size_bytes: int) -> float | None:
-        """Return when a packet that is sent now arrives; None if it is dropped.
+        """Return the arrival time of a packet sent now, or None if it is dropped.
 
         Times must not decrease between calls; packets arrive in the order in which they were sent.
         """
@@ -33,7 +33,7 @@ class Direction:
             self.queue_drops += 1
             return None
         self._free_s = turn_s + size_bytes * self._byte_s
-        if self._loss and self._random.random() < self._loss:  # after the queue, so it has used bandwidth
+        if self._loss and self._random.random() < self._loss:  # after the queue, so a lost packet still uses bandwidth
             self.losses += 1
             return None
         return self._free_s + self._latency_s

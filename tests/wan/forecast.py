@@ -1,4 +1,4 @@
-"""Random faults for `benchmarks/storm.py`. A seed gives the same faults at the same times."""
+"""Random fault schedules for `benchmarks/storm.py`, determined by a seed."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Literal, get_args
 
 Kind = Literal["kill", "freeze", "reset", "partition", "bootstrap", "disk", "newcomer"]
-"""kill -9, and the same command again later; SIGSTOP, then SIGCONT; all TCP connections reset; some peers cut off from
-the others; kill -9 of the bootstrap node, which comes back; a full disk, which is emptied; one peer leaves for good,
-and a new one joins on its machine."""
+"""Fault kinds: SIGKILL and a later restart; SIGSTOP, then SIGCONT; a reset of all TCP connections; a network
+partition; SIGKILL and a restart of the bootstrap node; a temporarily full disk; and the permanent replacement
+of a peer with a new one on the same host."""
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
 SHORTEST_S, LONGEST_S = 5.0, 60.0
@@ -17,7 +17,7 @@ SHORTEST_S, LONGEST_S = 5.0, 60.0
 
 @dataclass(frozen=True)
 class Fault:
-    """One fault. at_s: since the start; lasts_s: until it is repaired; whom: 0 to below 1, chooses the peer."""
+    """A fault that starts at `at_s` and is repaired after `lasts_s`. `whom`, in [0, 1), selects the peer."""
 
     at_s: float
     kind: Kind
@@ -28,7 +28,7 @@ class Fault:
 def forecast(seed: int, seconds: float, every_s: float) -> list[Fault]:
     """Return faults, `every_s` apart on average, sorted by time.
 
-    All kinds are equally frequent, in random order; none lasts longer than a fifth of the seconds.
+    All kinds are equally frequent, in random order; none lasts longer than a fifth of the total duration.
     """
     chance, found, at_s, deck = random.Random(seed), list[Fault](), 0.0, list[Kind]()
     while (at_s := at_s + chance.expovariate(1 / every_s)) < seconds:

@@ -1,6 +1,6 @@
-"""A host: an unnamed network namespace whose only way out is a TUN device. Linux, and only as root.
+"""An emulated host: an anonymous network namespace connected only through a TUN device. Requires Linux and root.
 
-Namespace and device live as long as this process holds them, or any process runs inside.
+The namespace and device exist as long as this process holds them or any process runs inside.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.network_namespace import NetworkNamespace
 DEVICE = "wan0"
 TUN = "/dev/net/tun"
 QUEUE_PACKETS = 10_000
-"""The kernel's queue while the router does not run; the emulated queue is a different one."""
+"""Length of the kernel queue that buffers packets while the router is not running; separate from the emulated queue."""
 
 KILL_WITHIN_S = 5.0
 _TUNSETIFF = 0x400454CA
@@ -28,10 +28,10 @@ _IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
 
 
 class Host:
-    """A namespace with a loopback and one device; its TCP uses cubic, whatever this machine's default is.
+    """A namespace with loopback and one device. Its TCP always uses CUBIC congestion control.
 
-    address: IPv4. mtu: bytes. tun: non-blocking file descriptor; one IP packet for each read and write.
-    Raises OSError and `subprocess.CalledProcessError` where this is not allowed or not installed.
+    `address` is IPv4, `mtu` is in bytes, and `tun` is a non-blocking descriptor with one IP packet per read or write.
+    Raises OSError or `subprocess.CalledProcessError` if permissions or tools are missing.
     """
 
     def __init__(self, address: str, mtu: int) -> None:
@@ -51,7 +51,7 @@ class Host:
 
 
 def kill_all(hosts: Sequence[Host]) -> None:
-    """Kill all processes on these hosts, and those that they start meanwhile."""
+    """Kill all processes on these hosts, including any that they start in the meantime."""
     theirs = {_identity(os.stat(host.namespace)) for host in hosts}
     end_s = time.monotonic() + KILL_WITHIN_S
     while (found := list(_inside(theirs))) and time.monotonic() < end_s:
@@ -63,7 +63,7 @@ def kill_all(hosts: Sequence[Host]) -> None:
 
 def _inside(namespaces: set[tuple[int, int]]) -> Iterator[int]:
     for entry in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it ended meanwhile
+        with contextlib.suppress(OSError):  # it has already exited
             if _identity(os.stat(entry / "ns" / "net")) in namespaces:
                 yield int(entry.name)
 

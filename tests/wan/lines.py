@@ -1,4 +1,4 @@
-"""The access lines of the emulated hosts."""
+"""Connection parameters of the emulated hosts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Line:
-    """One host's access line.
+    """One host's connection.
 
     Attributes:
         latency_ms: One-way latency, added to that of the other host.
@@ -25,7 +25,7 @@ class Line:
 
 @dataclass(frozen=True)
 class Lines:
-    """The lines of all hosts, the size of the largest IP packet, and the seed of the packet losses."""
+    """The connections of all hosts, the MTU, and the seed for packet loss."""
 
     hosts: tuple[Line, ...]
     mtu: int = 1500

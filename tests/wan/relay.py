@@ -1,4 +1,4 @@
-"""All packets in transit, over access lines around an unlimited core, without a clock or sockets."""
+"""Packets in transit between hosts connected to an unlimited backbone, without a clock or sockets."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.wan.lines import Lines
 
 @dataclass(frozen=True)
 class Traffic:
-    """Bytes that a host has sent and received so far, with IP headers, and the packets that its line dropped.
+    """A host's traffic counters, including IP headers.
 
-    sent_bytes: with dropped packets. queue_drops, losses: of both directions.
+    `sent_bytes` includes dropped packets. `queue_drops` and `losses` cover both directions.
     """
 
     sent_bytes: int
@@ -26,9 +26,9 @@ class Traffic:
 
 
 class Relay:
-    """Delays packets by the source's up and the target's down, or drops them.
+    """Delays or drops packets according to the source's uplink and the target's downlink.
 
-    A host is its index. Times are in seconds and must not decrease between calls.
+    Hosts are identified by index. Times are in seconds and must not decrease between calls.
     """
 
     def __init__(self, lines: Lines) -> None:
@@ -37,16 +37,16 @@ class Relay:
         self._downs = [Direction(line, line.down_mbit, f"{lines.seed} {n} down") for n, line in enumerate(lines.hosts)]
         self._sent_bytes = [0] * len(lines.hosts)
         self._received_bytes = [0] * len(lines.hosts)
-        self._events: list[tuple[float, int, bool, int, bytes]] = []  # time, tie-break, at the end?, target, packet
+        self._events: list[tuple[float, int, bool, int, bytes]] = []  # time, tie-break, is final hop, target, packet
         self._numbers = count()
 
     @property
     def next_s(self) -> float:
-        """Time of the next event for `deliver`; infinity without any."""
+        """Time of the next event for `deliver`, or infinity if there is none."""
         return self._events[0][0] if self._events else math.inf
 
     def send(self, now_s: float, source: int, target: int, packet: bytes) -> None:
-        """Take a packet."""
+        """Enqueue a packet."""
         self._sent_bytes[source] += len(packet)
         if self._islands[source] != self._islands[target]:
             return
@@ -68,7 +68,7 @@ class Relay:
                     heappush(events, (end_s, number, True, target, packet))
 
     def set_island(self, host: int, island: int) -> None:
-        """Put a host on an island; no packet crosses between islands, and all hosts start on 0."""
+        """Assign a host to a partition (island); packets never cross partitions, and all hosts start in 0."""
         self._islands[host] = island
 
     def traffic(self, host: int) -> Traffic:

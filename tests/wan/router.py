@@ -1,8 +1,8 @@
-"""The process that carries packets between the hosts. Started by `tests.wan.wan`, ends with it.
+"""The process that forwards packets between hosts. Started by `tests.wan.wan`, and exits with it.
 
-It makes the hosts, reads each packet from its sender's device and writes it to its target's when the `Relay` says so.
-Its input has one JSON value per line: `Lines`, then commands ["traffic", host] or ["set_island", host, island]. Each
-is answered with {"result": …} or {"error": message}. All processes on the hosts are killed when the parent exits.
+It creates the hosts, reads packets from each sender's device, and writes them to the target's when `Relay` releases
+them. Its input is JSON Lines: `Lines`, then commands ["traffic", host] or ["set_island", host, island]. Each is
+answered with {"result": …} or {"error": message}. All processes on the hosts are killed when the parent exits.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from tests.wan.relay import Relay
 
 FIRST = IPv4Address("10.77.0.1")
 PAUSE_S = 0.0005
-"""Pause after each pass, so that one pass serves several packets. It delays a packet by at most as much."""
+"""Sleep after each pass, so that packets are batched. This is also the maximum added delay."""
 
 BURST = 512
-"""Most packets that are read from one device in a pass."""
+"""Maximum number of packets read from one device per pass."""
 
 
 class Router:
@@ -42,13 +42,13 @@ class Router:
         self._began_s = time.monotonic()
 
     def run(self, owner: int) -> None:
-        """Carry packets and follow orders until standard input or the process of the descriptor `owner` ends."""
+        """Forward packets and run commands until stdin closes or the process of the descriptor `owner` exits."""
         relay = self._relay
         tuns = {host.tun: n for n, host in enumerate(self.hosts)}
         descriptors = [owner, sys.stdin.fileno(), *tuns]
         while True:
             wait_s = None if relay.next_s == math.inf else max(0.0, relay.next_s - self._now_s())
-            ready, _, _ = select.select(descriptors, [], [], wait_s)  # its timeout has µs, that of epoll ms
+            ready, _, _ = select.select(descriptors, [], [], wait_s)  # µs timeout resolution; epoll has ms
             for descriptor in ready:
                 if descriptor in tuns:
                     self._take(tuns[descriptor], descriptor)
@@ -61,7 +61,7 @@ class Router:
             time.sleep(PAUSE_S)
 
     def _take(self, source: int, tun: int) -> None:
-        """Read the packets of a host; those to unknown addresses, and all of IPv6, are dropped."""
+        """Read a host's packets, dropping IPv6 and those with unknown destinations."""
         now_s = self._now_s()
         with contextlib.suppress(BlockingIOError):
             for _ in range(BURST):
@@ -81,7 +81,7 @@ class Router:
 
 
 def main() -> None:
-    """Make the hosts, print their addresses, and carry packets."""
+    """Create the hosts, print their addresses, and forward packets."""
     owner = os.pidfd_open(os.getppid())
     values = json.loads(sys.stdin.readline())
     lines = Lines(tuple(Line(**line) for line in values.pop("hosts")), **values)
@@ -94,7 +94,7 @@ def main() -> None:
     except subprocess.CalledProcessError as error:
         _respond({"error": f"'ip' could not set up a host: {error.stderr.decode().strip()}"})
         return
-    with contextlib.suppress(OSError):  # on a busy machine packets would be late
+    with contextlib.suppress(OSError):  # otherwise packets are late on a busy machine
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
     namespaces = [f"/proc/{os.getpid()}/fd/{host.namespace}" for host in router.hosts]
     _respond({"result": {"addresses": [str(address) for address in router.addresses], "namespaces": namespaces}})

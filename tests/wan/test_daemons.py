@@ -1,4 +1,4 @@
-"""Daemons behind emulated links: a saturated uplink, a network that is cut in two, and a slow link with losses."""
+"""Daemons on an emulated WAN: a saturated uplink, a network partition, and a slow, lossy connection."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ DEADLINE_S = 240.0
 
 @contextmanager
 def emulated_swarm(folder: Path, lines: list[Line], order: list[int], layers: int = 1) -> Iterator[EmulatedSwarm]:
-    """Start a peer on each host in this order, each after the first round of the one before it."""
+    """Start a peer on each host in order, each after the previous peer's first round."""
     run = Manifest.preset("gpt-nano")
     config = run.config | {"n_layer": layers, "n_embd": 32 * layers}
     data = replace(run.data, sequence_length=64, batch=2)
@@ -80,7 +80,7 @@ def test_a_saturated_uplink_loses_no_heartbeats_and_no_exchange(tmp_path: Path) 
         assert all(event["outcome"] != "failed" for event in skips), json.dumps(skips)
 
 
-def test_a_swarm_that_was_cut_in_two_for_longer_than_records_live_comes_together_again(tmp_path: Path) -> None:
+def test_swarm_merges_after_a_partition_that_outlasts_its_records(tmp_path: Path) -> None:
     with emulated_swarm(tmp_path, [Line(up_mbit=20, down_mbit=20, latency_ms=20)] * 4, [1, 2, 3, 4]) as swarm:
         peers = swarm.peers
         swarm.wait(lambda: all(len(peer.events_of("exchange")) >= 2 for peer in peers), DEADLINE_S)
@@ -102,12 +102,12 @@ def test_a_swarm_that_was_cut_in_two_for_longer_than_records_live_comes_together
         assert reasons <= {
             *("silent", "lost", "unreachable", "in-doubt"),
             *("backoff", "alone", "busy", "collision", "stopping"),
-            "lag",  # by records as old as the cut
+            "lag",  # using records from before the partition
             "harmful",  # the halves have diverged, so the loss guard may revert an early delta between them
         }
 
 
-def test_exchanges_over_a_slow_link_with_losses_are_as_large_as_it_affords(tmp_path: Path) -> None:
+def test_exchanges_adapt_to_a_slow_lossy_connection(tmp_path: Path) -> None:
     slow_line = Line(up_mbit=0.25, down_mbit=2, latency_ms=30, loss=0.01)
     fast_line = Line(up_mbit=50, down_mbit=50, latency_ms=5)
     # The slow peer joins last, so that its donor is a fast one.
@@ -118,7 +118,7 @@ def test_exchanges_over_a_slow_link_with_losses_are_as_large_as_it_affords(tmp_p
         swarm.wait(lambda: sum(event["partner"] == slow_id for event in fast.events_of("exchange")) > 4, DEADLINE_S)
         with_slow = [event["budget_bytes"] for event in fast.events_of("exchange") if event["partner"] == slow_id]
         with_fast = [event["budget_bytes"] for event in fast.events_of("exchange") if event["partner"] != slow_id]
-        # The first exchanges did not know the bandwidth yet.
+        # The bandwidth was still unknown during the first exchanges.
         assert max(with_slow[4:]) < min(with_fast[8:])
         chosen = slow.events_of("plan")[-1]
         assert chosen["up_bits_per_s"] < 0.4e6, chosen["detail"]
@@ -130,7 +130,7 @@ def test_exchanges_over_a_slow_link_with_losses_are_as_large_as_it_affords(tmp_p
         assert 8 * sent_bytes / seconds < 0.75 * 0.25e6  # a share of one half, over many rounds
 
 
-def test_the_upload_benchmark_counts_exchanges_within_the_line_rate(tmp_path: Path) -> None:
+def test_upload_benchmark_stays_within_the_bandwidth(tmp_path: Path) -> None:
     options = Namespace(model="gpt-10m", mbit=[2.0], rounds=1, round_seconds=15.0)
     (row,) = upload.measure(options, tmp_path).rows
     assert 0 < row["sent_mb"] <= row["max_sent_mb"] < 2.0 * 15.0 / 8

@@ -1,4 +1,4 @@
-"""`Direction` against times computed by hand and properties that hold for any packets."""
+"""`Direction`, tested against hand-computed times and with property-based tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.wan.lines import Line
 SIZE = 1500
 
 ARRIVALS = st.lists(st.tuples(st.floats(0, 0.01), st.integers(20, SIZE)), max_size=60)
-"""Packets as pauses before them, in seconds, and sizes."""
+"""Packets as (preceding pause in seconds, size)."""
 
 
 @given(ARRIVALS, st.floats(0, 50), st.floats(0.1, 100))
@@ -35,7 +35,7 @@ def test_no_packet_passes_faster_than_the_bandwidth_or_waits_longer_than_the_que
 
 
 @pytest.mark.parametrize("loss", [0.01, 0.3])
-def test_the_share_of_losses_is_as_given_within_five_standard_deviations(loss: float) -> None:
+def test_loss_rate_is_within_five_standard_deviations(loss: float) -> None:
     packets = 20_000
     direction = Direction(Line(loss=loss), math.inf, "seed")
     lost = sum(direction.cross(float(n), SIZE) is None for n in range(packets))

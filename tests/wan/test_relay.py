@@ -1,4 +1,4 @@
-"""`Relay` on a virtual clock, against times computed by hand."""
+"""`Relay` on a virtual clock, tested against hand-computed times."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PACKET = bytes(1500)
 
 
 def arrivals(relay: Relay) -> list[tuple[float, int]]:
-    """Let time pass until nothing is under way; return when something arrived, and where."""
+    """Advance time until no packets are in flight, and return the arrival times and targets."""
     found = []
     while relay.next_s < math.inf:
         now_s = relay.next_s
@@ -29,7 +29,7 @@ def test_packet_crosses_the_source_uplink_and_the_target_downlink() -> None:
     assert target == 1
 
 
-def test_rare_deliveries_change_no_packets_time() -> None:
+def test_infrequent_delivery_calls_do_not_change_packet_times() -> None:
     hosts = (Line(12, 12, 5), Line(12, 12, 7), Line(12, 6, 9))
     often, rarely = Relay(Lines(hosts)), Relay(Lines(hosts))
     for relay in (often, rarely):
@@ -50,7 +50,7 @@ def test_senders_share_the_target_downlink() -> None:
     assert relay.traffic(3) == Traffic(0, 6 * 1500, 9, 0)
 
 
-def test_traffic_counts_sent_and_received_bytes_and_the_drops_of_each_line() -> None:
+def test_traffic_counts_bytes_and_drops_per_host() -> None:
     relay = Relay(Lines((Line(up_mbit=12, queue_ms=0), Line(loss=1.0))))
     relay.send(0.0, 0, 1, PACKET)
     relay.send(0.0, 0, 1, PACKET)

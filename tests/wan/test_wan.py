@@ -1,4 +1,4 @@
-"""`Wan` with real programs: measured latency and traffic, and no process left at the end."""
+"""`Wan` with real programs: latency, traffic counters, and process cleanup."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEADLINE_S = 60.0
 
 
 def round_trip_ms(wan: Wan, source: int, target: int) -> float:
-    """Return the shortest of ten round trips, which a busy machine delays least."""
+    """Return the shortest of ten round trips, which is least affected by machine load."""
     command = ["ping", "-c", "10", "-i", "0.1", "-W", "5", wan.address(target)]
     with wan.popen(source, command, stdout=subprocess.PIPE, text=True) as process:
         text, _ = process.communicate(timeout=DEADLINE_S)

@@ -1,4 +1,4 @@
-"""The interface of the emulated WAN for programs that run on it."""
+"""Public interface of the emulated WAN."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ _TOOLS = {"ip": "iproute2", "nsenter": "util-linux"}
 
 
 class Wan:
-    """Hosts behind emulated lines, for a `with` statement: they end with it, or with this process.
+    """Context manager for emulated hosts, which are removed on exit or when this process dies.
 
-    Hosts reach each other and nothing else. Several `Wan` can run at the same time, isolated from each other.
-    A host is its index, from 0. Thread-safe.
+    Hosts are indexed from 0 and can only reach each other. Several `Wan` instances can run concurrently in isolation.
+    Thread-safe.
     """
 
     def __init__(self, lines: Lines) -> None:
@@ -38,9 +38,9 @@ class Wan:
         self._processes: list[subprocess.Popen[Any]] = []
 
     def __enter__(self) -> Wan:
-        """Start the router and the hosts; raises `ConfigError` if this machine lacks something."""
+        """Start the router and the hosts; raises `ConfigError` if a prerequisite is missing."""
         _require()
-        # In a process group of its own, so that Ctrl-C reaches it only through us.
+        # Use a separate process group, so that Ctrl-C does not reach it directly.
         self._router = subprocess.Popen(
             [sys.executable, "-m", "tests.wan.router"],
             stdin=subprocess.PIPE,
@@ -58,12 +58,12 @@ class Wan:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        """Close."""
+        """Close the network."""
         self.close()
 
     @property
     def router_pid(self) -> int:
-        """The id of the process that carries the packets."""
+        """The pid of the router process."""
         return self._router.pid
 
     def address(self, host: int) -> str:
@@ -79,7 +79,7 @@ class Wan:
         return process
 
     def partition(self, *groups: Sequence[int]) -> None:
-        """Cut every group off from all other hosts until the next call; without groups, connect all again."""
+        """Isolate each group from all other hosts until the next call; with no groups, heal the partition."""
         islands = {host: number for number, group in enumerate(groups, 1) for host in group}
         for host in range(len(self._addresses)):
             self._command("set_island", host, islands.get(host, 0))
@@ -109,7 +109,7 @@ class Wan:
     def _ask(self, words: Any) -> Any:
         assert self._router.stdin is not None and self._router.stdout is not None
         with self._lock:
-            with contextlib.suppress(BrokenPipeError):  # then there is no answer either
+            with contextlib.suppress(BrokenPipeError):  # the missing response is handled below
                 self._router.stdin.write(json.dumps(words) + "\n")
                 self._router.stdin.flush()
             answer = self._router.stdout.readline()

@@ -58,7 +58,7 @@ def test_every_state_suggests_a_command_that_applies(
     assert not re.search("peer (join|export)", str(describe_activity(replace(status, is_library=True), others)))
 
 
-def test_a_row_says_what_a_peer_contributes_and_does() -> None:
+def test_row_shows_the_contribution_and_activity_of_a_peer() -> None:
     claims = Claims(2.5, 1536.0, 2e7, (BEN,))
     entries = (
         Member("9f3a", ANNA, (), 5, 0, 99.0 + LIFE_S, claims),
@@ -76,7 +76,7 @@ def test_a_row_says_what_a_peer_contributes_and_does() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 399, 400, 401, 5000])
-def test_a_curve_of_any_length_has_few_points_and_spans_all_rounds(count: int) -> None:
+def test_curve_of_any_length_is_downsampled_and_spans_all_rounds(count: int) -> None:
     curve = Curve()
     for number in range(count):
         curve.add(10.0 * number, number, float(number))
@@ -94,7 +94,7 @@ def test_curve_rewinds_when_rounds_are_repeated() -> None:
     assert [point[:2] for point in curve.points] == [(0, 1), (1, 2), (4, 3), (5, 4)]
 
 
-def test_a_home_is_read_as_it_grows_through_restarts(tmp_path: Path) -> None:
+def test_home_is_read_incrementally_across_restarts(tmp_path: Path) -> None:
     home = Home(tmp_path)
     first: list[Event] = [START, ROUND, replace(EXCHANGE, divergence=0.01)]
     write_log(home, *first)

@@ -35,14 +35,14 @@ class Page:
 
     def open(self, address: str) -> None:
         self.browser.get("about:blank")
-        browsers.requested_addresses(self.browser)  # those of the test before
+        browsers.requested_addresses(self.browser)  # left over from the previous test
         self.browser.get(address)
 
     def text(self, selector: str) -> str:
         return str(self.browser.execute_script("return document.querySelector(arguments[0]).innerText", selector))
 
     def until(self, selector: str, expected: str) -> None:
-        """Wait until a part's text matches."""
+        """Wait until an element's text matches."""
         self._until(lambda: re.search(expected, self.text(selector)))
 
     def press(self, selector: str) -> None:
@@ -63,7 +63,7 @@ def address(processes: Processes, name: str) -> str:
 
 @pytest.fixture
 def page(browser: Any, processes: Processes, tmp_path: Path) -> Page:
-    """The page of a stopped peer; all names in its home are markup."""
+    """The page of a stopped peer whose names all contain HTML markup."""
     home = Home(tmp_path / "home")
     rounds = [replace(ROUND, round=number, loss=9 / number, others_loss=8 / number) for number in range(1, 40)]
     apart = [replace(EXCHANGE, round=number, divergence=0.3 / number) for number in range(1, 40)]
@@ -117,7 +117,7 @@ def test_the_validation_loss_is_a_curve_and_a_tile(page: Page) -> None:
     assert "best 2.500 at round 2" in page.text("#tiles")
 
 
-def test_the_page_is_used_by_keyboard(page: Page) -> None:
+def test_page_is_keyboard_accessible(page: Page) -> None:
     def type_keys(selector: str, keys: str) -> None:
         page.browser.find_element("css selector", selector).send_keys(keys)
 
@@ -155,7 +155,7 @@ def test_dashboard_shows_pauses_resumes_and_prompts_a_running_peer(browser: Any,
         found = re.search(r"this peer: ([\d.]+) at round \d+, ([\d.]+) at", label)
         return [float(each) for each in found.groups()] if found else []
 
-    swarm.until(lambda: len(found := losses()) == 2 and found[1] < found[0] - 0.5)  # it falls
+    swarm.until(lambda: len(found := losses()) == 2 and found[1] < found[0] - 0.5)  # the loss decreases
 
     browser.execute_script("document.querySelector('#text').value = 'Call me'")
     page.press("#write button")

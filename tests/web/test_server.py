@@ -39,7 +39,7 @@ def own(client: TestClient[Any, Any]) -> dict[str, str]:
     return {"Origin": str(client.make_url("/")).rstrip("/")}
 
 
-async def test_the_page_has_the_figures_of_the_commands(home: Home) -> None:
+async def test_page_figures_match_the_commands(home: Home) -> None:
     async with client(home) as page:
         figures = await (await page.get("/figures")).json()
     status = read_status(home)
@@ -54,14 +54,14 @@ def test_the_page_shows_the_peers_share_of_the_work(home: Home) -> None:
     assert dict(figures["details"])["share"].startswith("25 %")
 
 
-async def test_a_home_without_a_peer_says_what_to_type(tmp_path: Path) -> None:
+async def test_home_without_a_peer_suggests_a_command(tmp_path: Path) -> None:
     async with client(Home(tmp_path / "none")) as page:
         figures = await (await page.get("/figures")).json()
     assert figures["state"] == "empty"
     assert "peer join" in figures["sentence"]
 
 
-async def test_pause_and_resume_do_what_the_commands_do(home: Home) -> None:
+async def test_pause_and_resume_match_the_commands(home: Home) -> None:
     async with client(home) as page:
         assert (await (await page.post("/pause", headers=own(page))).json())["button"] == "resume"
         assert home.paused_s is not None
@@ -78,7 +78,7 @@ async def test_cross_origin_actions_are_refused(address: str, origin: dict[str, 
 
 
 async def test_foreign_host_header_is_refused(home: Home) -> None:
-    """Otherwise a site could have its own name lead here, and read the page (DNS rebinding)."""
+    """Otherwise a website could read the page through DNS rebinding."""
     async with client(home) as page:
         for address in ("/", "/figures", "/page.js"):
             assert (await page.get(address, headers={"Host": "example.org"})).status == 403
@@ -101,19 +101,19 @@ async def test_content_security_policy_blocks_external_resources(home: Home) -> 
             assert response.headers["Content-Security-Policy"].startswith("default-src 'none'; script-src 'self'; ")
 
 
-async def test_a_request_is_bounded_and_files_stay_in_their_folder(home: Home) -> None:
+async def test_request_size_is_bounded_and_path_traversal_is_refused(home: Home) -> None:
     async with client(home) as page:
         assert (await page.post("/text", data=b"a" * (MAX_REQUEST_BYTES + 1), headers=own(page))).status == 413
         assert (await page.get("/%2e%2e/server.py")).status == 404
 
 
-async def test_damaged_samples_file_is_ignored(home: Home) -> None:
+async def test_corrupted_samples_file_is_ignored(home: Home) -> None:
     home.samples.write_text(json.dumps([{"round": 3}]))
     async with client(home) as page:
         assert (await (await page.get("/figures")).json())["samples"] == []
 
 
-async def test_a_port_that_is_taken_is_an_error_that_says_what_to_do(home: Home) -> None:
+async def test_port_in_use_is_an_actionable_error(home: Home) -> None:
     async with client(home) as page:
         with pytest.raises(ConfigError, match=r"Address already in use.*use another"):
             await serve(HomePage(home), "127.0.0.1", page.port)

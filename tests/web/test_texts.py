@@ -48,7 +48,7 @@ async def test_generation_is_streamed_and_cancelled_and_samples_are_saved(
     assert [sample["round"] for sample in Samples(home).all] == [3]
 
 
-def test_samples_of_the_first_rounds_stay_longest() -> None:
+def test_samples_from_early_rounds_are_kept_longest() -> None:
     rounds: list[int] = []
     for round in range(1, 5000):
         rounds.append(round)

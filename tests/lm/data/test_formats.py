@@ -1,4 +1,4 @@
-"""`peer.lm.data.formats`: every row of a file is a text, or is skipped with a reason, also in damaged files."""
+"""`peer.lm.data.formats`: every row yields text or is skipped with a reason, even in corrupted files."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_a_question_keeps_its_context_in_every_format(tmp_path: Path) -> None:
     assert "Bonjour" in str(found[0])
 
 
-def test_a_csv_row_with_surplus_cells_is_skipped(tmp_path: Path) -> None:
+def test_csv_row_with_extra_cells_is_skipped(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text('text,id\na,1\nb,c,2\n"d,e",3\n')
     assert rows(*units([local_file(tmp_path / "a.csv")], FIELD)) == ["a", missing(), "d,e"]
 
@@ -97,7 +97,7 @@ def test_a_csv_row_with_surplus_cells_is_skipped(tmp_path: Path) -> None:
         (b"", []),
     ],
 )
-def test_a_line_of_json_is_a_text_or_has_a_reason(tmp_path: Path, raw: bytes, expected: list[Row]) -> None:
+def test_json_line_yields_text_or_a_skip_reason(tmp_path: Path, raw: bytes, expected: list[Row]) -> None:
     assert rows(*jsonl(tmp_path, raw))[1:] == expected
 
 
@@ -108,7 +108,7 @@ def test_a_line_that_is_too_long_is_skipped(tmp_path: Path, monkeypatch: pytest.
     assert rows(*unit)[1:] == ["a", TOO_LONG, *(["b"] if b"b" in end else [])]
 
 
-def test_a_line_of_the_greatest_length_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_line_of_maximum_length_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     line = b'{"text": "abcdef"}\n'
     monkeypatch.setattr(formats, "MAX_ROW_BYTES", len(line))
     assert rows(*jsonl(tmp_path, 3 * line))[1:] == ["abcdef"] * 3
@@ -128,7 +128,7 @@ def test_a_line_of_the_greatest_length_is_read(tmp_path: Path, monkeypatch: pyte
         (b"x" * 40, ["x" * 16, "x" * 16, "x" * 8]),
     ],
 )
-def test_plain_text_is_cut_at_lines_else_at_words_else_between_characters(
+def test_plain_text_is_split_at_lines_then_words_then_characters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, raw: bytes, expected: list[Row]
 ) -> None:
     monkeypatch.setattr(formats, "TEXT_CHUNK_BYTES", 16)
@@ -153,12 +153,12 @@ def test_byte_ranges_cover_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     "kind", [pyarrow.string(), pyarrow.large_string(), pyarrow.dictionary(pyarrow.int32(), pyarrow.string())]
 )
-def test_a_column_of_text_is_read_whatever_its_type(tmp_path: Path, kind: pyarrow.DataType) -> None:
+def test_text_column_is_read_regardless_of_its_type(tmp_path: Path, kind: pyarrow.DataType) -> None:
     texts = pyarrow.array(["a", None, "", "é\0b", "a"], pyarrow.string()).cast(kind)
     assert rows(*units([table(tmp_path, text=texts)], FIELD)) == ["a", missing("text"), "", "é\0b", "a"]
 
 
-def test_text_in_a_table_that_is_not_utf8_is_skipped(tmp_path: Path) -> None:
+def test_invalid_utf8_in_a_table_is_skipped(tmp_path: Path) -> None:
     raw = pyarrow.array([b"a", b"caf\xe9", b"b"], pyarrow.binary())
     text = pyarrow.Array.from_buffers(pyarrow.string(), 3, raw.buffers())
     assert rows(*units([table(tmp_path, text=text)], FIELD)) == ["a", NOT_UTF8, "b"]
@@ -172,7 +172,7 @@ def test_text_in_a_table_that_is_not_utf8_is_skipped(tmp_path: Path) -> None:
         ({"text": [1]}, 'has no text column "text", only none'),
     ],
 )
-def test_a_column_that_is_missing_or_no_text_is_refused_with_those_that_are(
+def test_missing_or_non_text_column_error_lists_the_text_columns(
     tmp_path: Path, columns: dict[str, list[object]], words: str
 ) -> None:
     file = table(tmp_path, **{name: pyarrow.array(values) for name, values in columns.items()})
@@ -189,7 +189,7 @@ def test_an_empty_table_has_no_rows(tmp_path: Path) -> None:
     assert rows(*units([table(tmp_path, text=pyarrow.array([], pyarrow.string()))], FIELD)) == []
 
 
-# ------------------------------------------------------------------ damage
+# ------------------------------------------------------------------ corrupted files
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ def test_an_empty_table_has_no_rows(tmp_path: Path) -> None:
     ],
     ids=["end", "half", "middle", "more"],
 )
-def test_a_damaged_file_is_read_up_to_the_damage_in_every_epoch(
+def test_corrupted_file_is_read_up_to_the_corruption_in_every_epoch(
     tmp_path: Path, name: str, compress: Callable[[bytes], bytes], damage: Callable[[bytes], bytes]
 ) -> None:
     texts = [os.urandom(3000).hex() for _ in range(250)]
@@ -222,7 +222,7 @@ def test_a_damaged_file_is_read_up_to_the_damage_in_every_epoch(
     assert any("damaged" in message for message in messages)
 
 
-def test_a_damaged_row_group_is_skipped_and_the_others_are_read(tmp_path: Path) -> None:
+def test_corrupted_row_group_is_skipped_and_the_others_are_read(tmp_path: Path) -> None:
     texts = [os.urandom(100).hex() for _ in range(300)]
     path = tmp_path / "a.parquet"
     write_parquet(path, texts, group=100)
@@ -237,7 +237,7 @@ def test_a_damaged_row_group_is_skipped_and_the_others_are_read(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("damage", [lambda raw: raw[:-5], lambda raw: raw[:50], lambda raw: b"", lambda raw: b"x" * 99])
-def test_a_parquet_file_without_its_end_is_refused(tmp_path: Path, damage: Callable[[bytes], bytes]) -> None:
+def test_truncated_parquet_file_is_refused(tmp_path: Path, damage: Callable[[bytes], bytes]) -> None:
     (path,) = write_files(tmp_path, "parquet", random_texts(50))
     path.write_bytes(damage(path.read_bytes()))
     with pytest.raises(ConfigError, match=f"'{path}'.*"):

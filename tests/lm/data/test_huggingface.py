@@ -1,4 +1,4 @@
-"""`peer.lm.data.huggingface`: datasets are read from the hub like local files, against a stand-in for the hub."""
+"""`peer.lm.data.huggingface`: Hub datasets are read like local files, tested against a fake Hub."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ configs:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Files of the hub: a dataset with subsets, one without a card, one of pictures, and one that is a program."""
+    """Hub files: a dataset with subsets, one without a card, one of images, and one with a loading script."""
     root = tmp_path / "hub"
     for name in ("a/set/tables", "a/set/lines", "a/plain", "a/pictures", "a/program"):
         (root / name).mkdir(parents=True)
@@ -69,13 +69,13 @@ def hub(folder: Path, fake_hub: FakeHub) -> FakeHub:
 
 
 @pytest.mark.parametrize(("name", "subset"), [("a/set", "tables"), ("a/set", "lines"), ("a/plain", "")])
-def test_the_shards_share_all_documents_of_a_subset(hub: FakeHub, tmp_path: Path, name: str, subset: str) -> None:
+def test_shards_partition_the_documents_of_a_subset(hub: FakeHub, tmp_path: Path, name: str, subset: str) -> None:
     documents = open_documents(hub_files(HubDataset(name, subset)))
     texts = [text for shard in range(SHARDS) for text in read_epoch(documents, shard)]
     assert sorted(texts) == sorted(text for text in TEXTS if not held_out(text))
 
 
-def test_reading_resumes_without_downloading_what_comes_before(hub: FakeHub, tmp_path: Path, folder: Path) -> None:
+def test_reading_resumes_without_downloading_earlier_data(hub: FakeHub, tmp_path: Path, folder: Path) -> None:
     write_parquet(folder / "a/set/tables/0.parquet", random_texts(20_000, seed=2), group=1000)
     for number in (1, 2):
         (folder / f"a/set/tables/{number}.parquet").unlink()
@@ -123,7 +123,7 @@ def test_a_gated_dataset_asks_for_a_login(hub: FakeHub) -> None:
         "shard_00000.parquet more/latest.parquet .hidden/a.parquet dataset_infos.json",
     ],
 )
-def test_the_training_split_is_the_one_that_the_datasets_library_finds(fake_hub: FakeHub, names: str) -> None:
+def test_training_split_matches_the_datasets_library(fake_hub: FakeHub, names: str) -> None:
     from datasets.data_files import DataFilesList, get_data_patterns
 
     root = fake_hub.folder / "a/b"
@@ -160,7 +160,7 @@ def test_a_bad_response_is_an_outage_and_skips_no_rows(hub: FakeHub, mode: str) 
 
 
 @pytest.mark.parametrize("unit_bytes", [1500, 5000])
-def test_units_that_follow_from_file_sizes_cover_every_row_once(
+def test_units_derived_from_file_sizes_cover_every_row_once(
     hub: FakeHub, monkeypatch: pytest.MonkeyPatch, unit_bytes: int
 ) -> None:
     monkeypatch.setattr("peer.lm.data.formats.TABLE_BYTES_OPENED", 0)
@@ -207,7 +207,7 @@ def test_while_the_hub_is_unreachable_other_data_is_read_and_no_window_is_lost_o
     reader.close()
 
 
-def test_a_file_that_is_missing_for_a_while_can_be_read_afterwards(hub: FakeHub, tmp_path: Path, folder: Path) -> None:
+def test_temporarily_missing_file_is_read_later(hub: FakeHub, tmp_path: Path, folder: Path) -> None:
     (file, *_) = hub_files(HubDataset("a/set", "lines"))
     path = folder / "a/set/lines/a.jsonl"
     path.rename(path.with_suffix(".away"))
@@ -222,7 +222,7 @@ def test_a_file_that_is_missing_for_a_while_can_be_read_afterwards(hub: FakeHub,
 
 
 @pytest.mark.slow
-def test_the_hubs_libraries_are_not_loaded_for_local_data(tmp_path: Path) -> None:
+def test_hub_libraries_are_not_imported_for_local_data(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_bytes(json_lines(TEXTS))
     code = f"""
 import sys, torch

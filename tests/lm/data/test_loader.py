@@ -1,4 +1,4 @@
-"""`peer.lm.data.loader`: several sources are mixed by weight, each keeps its place, and a lost one is left out."""
+"""`peer.lm.data.loader`: sources are mixed by weight, keep their cursors, and are skipped while unavailable."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.text_samples import random_texts, source_loader
 
 
 class NumberedStream:
-    """A stream of windows [source, number]; `lost` from the number `end` on."""
+    """A stream of [source, number] windows that is `lost` from number `end` onward."""
 
     def __init__(self, source: int, end: int | None = None) -> None:
         self.source, self.end = source, end
@@ -64,7 +64,7 @@ def test_sources_are_interleaved_by_weight() -> None:
 
 
 @given(weights=st.lists(st.floats(0.01, 100.0), min_size=1, max_size=6), count=st.integers(1, 300))
-def test_shares_are_right_for_any_number_of_sequences(weights: list[float], count: int) -> None:
+def test_proportions_hold_for_any_number_of_sequences(weights: list[float], count: int) -> None:
     windows, _ = mixture(weights).read(Cursor(), count)
     found = counts_by_source(windows)
     for source, weight in enumerate(weights):
@@ -83,20 +83,20 @@ def test_incremental_reads_equal_a_single_read(counts: list[int]) -> None:
     assert cursor == (end if counts else Cursor(4))
 
 
-def test_an_added_source_gets_its_share_from_then_on_and_the_others_keep_their_places() -> None:
+def test_added_source_gets_its_share_and_the_others_keep_their_cursors() -> None:
     _, cursor = mixture([1.0, 1.0]).read(Cursor(), 1000)
     windows, later = mixture([1.0, 1.0, 2.0]).read(cursor, 8)
     assert counts_by_source(windows) == {0: 2, 1: 2, 2: 4}
     assert later.places == {"a": DataCursor(row=502), "b": DataCursor(row=502), "c": DataCursor(row=4)}
 
 
-def test_changed_weights_hold_at_once() -> None:
+def test_changed_weights_take_effect_immediately() -> None:
     _, cursor = mixture([1.0, 9.0]).read(Cursor(), 1000)
     windows, _ = mixture([9.0, 1.0]).read(cursor, 100)
     assert abs(counts_by_source(windows)[0] - 90) <= 2
 
 
-def test_a_source_that_is_left_out_keeps_its_place() -> None:
+def test_omitted_source_keeps_its_cursor() -> None:
     _, cursor = mixture([1.0, 1.0]).read(Cursor(3), 10)
     _, cursor = mixture([1.0]).read(cursor, 10)
     assert cursor.places == {"a": DataCursor(row=15), "b": DataCursor(row=5)}
@@ -104,7 +104,7 @@ def test_a_source_that_is_left_out_keeps_its_place() -> None:
     assert sorted(windows.tolist()) == [[0, 15], [1, 5]]
 
 
-def test_while_a_source_is_lost_the_others_share_its_part() -> None:
+def test_remaining_sources_fill_in_for_an_unavailable_one() -> None:
     messages = collect_messages()
     lost = NumberedStream(2, end=10)
     mixed = mixture([1.0, 1.0, 2.0], [NumberedStream(0), NumberedStream(1), lost])
@@ -115,12 +115,12 @@ def test_while_a_source_is_lost_the_others_share_its_part() -> None:
     assert messages == ["data 'c' cannot be reached (no route); retrying, and the other sources are used meanwhile"]
     lost.restore()
     windows, cursor = mixed.read(cursor, 100)
-    assert 50 <= counts_by_source(windows)[2] <= 52  # its share from here on, and no more
+    assert 50 <= counts_by_source(windows)[2] <= 52  # it gets its share from now on, without catching up
     assert cursor.places["c"].row == 10 + counts_by_source(windows)[2]
     assert messages[1:] == ["data 'c' is available again"]
 
 
-def test_when_all_sources_are_lost_reading_waits_until_it_is_cancelled_or_one_is_back() -> None:
+def test_reading_blocks_while_all_sources_are_unavailable() -> None:
     messages = collect_messages()
     lost = NumberedStream(0, end=1)
     mixed = mixture([1.0], [lost])
@@ -138,12 +138,12 @@ def test_when_all_sources_are_lost_reading_waits_until_it_is_cancelled_or_one_is
     assert messages[1:] == ["data 'a' is available again"]
 
 
-def test_each_source_gives_its_share_of_the_held_out_tokens() -> None:
+def test_each_source_contributes_its_share_of_validation_tokens() -> None:
     assert mixture([3.0, 1.0]).heldout(100, 10).tolist() == [*range(75), *range(25)]
     assert len(mixture([99.0, 1.0]).heldout(100, 10)) == 99 + 10
 
 
-def test_the_share_of_the_held_out_tokens_holds_for_files_of_any_size(tmp_path: Path) -> None:
+def test_validation_share_holds_for_files_of_any_size(tmp_path: Path) -> None:
     for name, text in (("a", "a" * 40_000), ("b", "b" * 400_000)):
         (tmp_path / f"{name}.txt").write_text(text)
     mixed = source_loader().open([f"{tmp_path}/a.txt@3", f"{tmp_path}/b.txt@1"])
@@ -160,7 +160,7 @@ def test_cursor_is_independent_of_path_spelling(tmp_path: Path, monkeypatch: pyt
     assert np.array_equal(np.concatenate((first, second)), whole)
 
 
-def test_bad_rows_add_up_and_closing_closes_all_sources() -> None:
+def test_bad_rows_are_summed_and_close_closes_all_sources() -> None:
     streams = [NumberedStream(0), NumberedStream(1)]
     mixed = mixture([1.0, 1.0], streams)
     assert mixed.bad_rows == 2
@@ -171,7 +171,7 @@ def test_bad_rows_add_up_and_closing_closes_all_sources() -> None:
 # ------------------------------------------------------------------ files
 
 
-def test_only_small_data_is_tokenized_as_a_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_small_datasets_are_tokenized_up_front(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = str(tmp_path / "a.txt")
     Path(path).write_text("\n".join(random_texts(1000)))
     sources = source_loader(shards=2)

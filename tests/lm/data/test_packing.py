@@ -1,4 +1,4 @@
-"""`peer.lm.data.streaming`: the shards share the documents of any kind of file, and read them in windows."""
+"""`peer.lm.data.streaming`: shards partition the documents of any file format and read them in windows."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 
 def trained_texts(documents: Documents, kind: str) -> list[str]:
-    """Return the sorted texts that are not held out; those of plain text are stretches of the file."""
+    """Return the sorted training texts; for plain text, these are spans of the file."""
     texts = TEXTS
     if kind == "txt":
         rows = [row for unit in documents.units() for _, row in unit.rows(0, 1)]
@@ -50,14 +50,14 @@ def trained_texts(documents: Documents, kind: str) -> list[str]:
 
 
 @pytest.mark.parametrize("shards", [1, SHARDS, pytest.param(MAX_PARTS, marks=pytest.mark.slow)])
-def test_in_every_epoch_the_shards_share_all_documents(tmp_path: Path, kind: str, shards: int) -> None:
+def test_shards_partition_the_documents_in_every_epoch(tmp_path: Path, kind: str, shards: int) -> None:
     documents = open_documents(write_files(tmp_path, kind, TEXTS), shards)
     for epoch in (0, 1) if shards > SHARDS else range(2 * shards):
         texts = [text for shard in range(shards) for text in read_epoch(documents, shard, epoch)]
         assert sorted(texts) == trained_texts(documents, kind)
 
 
-def test_windows_are_the_documents_joined(tmp_path: Path, kind: str) -> None:
+def test_windows_are_the_concatenated_documents(tmp_path: Path, kind: str) -> None:
     documents = open_documents(write_files(tmp_path, kind, TEXTS))
     windows = [window.tokens for window in itertools.islice(documents.windows(2, DataCursor()), 500)]
     assert {len(window) for window in windows} == {LENGTH + 1}
@@ -100,7 +100,7 @@ def test_one_document_in_a_hundred_is_held_out_for_any_number_of_shards(tmp_path
         assert sorted(found) == sorted(filter(held_out, texts))
 
 
-def test_too_little_held_out_text_is_refused(tmp_path: Path) -> None:
+def test_too_little_validation_text_is_refused(tmp_path: Path) -> None:
     documents = open_documents(write_files(tmp_path, "jsonl", ["one", "two"]))
     with pytest.raises(ConfigError, match=r"add more data"):
         documents.heldout(100, 33)
@@ -118,7 +118,7 @@ def test_one_document_is_enough_for_any_number_of_shards(tmp_path: Path, place: 
     assert "a lonely document" in TOKENIZER.decode(next(documents.windows(17, place)).tokens)
 
 
-def test_a_folder_that_is_gone_for_a_while_loses_no_text(tmp_path: Path) -> None:
+def test_temporarily_missing_folder_loses_no_text(tmp_path: Path) -> None:
     (tmp_path / "here").mkdir()
     documents = open_documents(write_files(tmp_path / "here", "jsonl", TEXTS))
     (tmp_path / "here").rename(tmp_path / "away")

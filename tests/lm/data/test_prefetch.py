@@ -66,7 +66,7 @@ def prefetcher(source: Any, timeout_s: float = DEADLINE_S) -> Prefetcher:
     return Prefetcher(source, timeout_s)
 
 
-def test_windows_come_in_order_also_more_than_the_queue_holds() -> None:
+def test_windows_arrive_in_order_beyond_the_queue_capacity() -> None:
     source = NumberedWindows()
     stream = prefetcher(source)
     windows, place = stream.read(3, DataCursor(), 50)
@@ -77,18 +77,18 @@ def test_windows_come_in_order_also_more_than_the_queue_holds() -> None:
     stream.close()
 
 
-def test_no_more_windows_are_made_than_the_queue_holds() -> None:
+def test_prefetching_is_bounded_by_the_queue_capacity() -> None:
     source = NumberedWindows()
     stream = prefetcher(source)
     stream.read(0, DataCursor(), 1)
     wait_until(lambda: source.made >= 5)
-    assert source.made <= 1 + 4 + 1  # taken, ready, and one in hand
+    assert source.made <= 1 + 4 + 1  # consumed, queued, and one pending
     stream.close()
     assert source.ended.acquire(timeout=DEADLINE_S)
 
 
 @pytest.mark.parametrize("elsewhere", [(1, DataCursor(row=10)), (0, DataCursor(row=5)), (0, DataCursor(row=20))])
-def test_reading_from_another_place_starts_a_new_thread_there(elsewhere: tuple[int, DataCursor]) -> None:
+def test_seeking_starts_a_new_prefetch_thread(elsewhere: tuple[int, DataCursor]) -> None:
     source = NumberedWindows()
     stream = prefetcher(source)
     stream.read(0, DataCursor(), 10)
@@ -108,7 +108,7 @@ def test_an_error_is_raised_after_the_windows_before_it() -> None:
             stream.read(0, place, 1)
 
 
-def test_a_lost_source_is_tried_again_and_no_window_is_lost_or_repeated() -> None:
+def test_unavailable_source_is_retried_and_no_window_is_lost_or_repeated() -> None:
     source = NumberedWindows(SourceUnavailable("no route"), error_at=3)
     stream = prefetcher(source)
     windows, place = stream.read(0, DataCursor(), 5)
@@ -123,7 +123,7 @@ def test_a_lost_source_is_tried_again_and_no_window_is_lost_or_repeated() -> Non
     stream.close()
 
 
-def test_a_source_that_sends_nothing_for_long_is_lost_until_it_does() -> None:
+def test_stalled_source_is_unavailable_until_it_delivers() -> None:
     source = NumberedWindows()
     source.gate.clear()
     stream = prefetcher(source, timeout_s=0.01)
@@ -148,7 +148,7 @@ def test_a_read_that_was_cancelled_can_be_repeated() -> None:
     stream.close()
 
 
-def test_closing_ends_a_thread_that_waits_to_try_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_stops_a_thread_that_is_waiting_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streaming, "FIRST_RETRY_S", 1000.0)
     stream, before = prefetcher(NumberedWindows(SourceUnavailable("no route"))), set(threading.enumerate())
     stream.read(0, DataCursor(), 1)
@@ -159,7 +159,7 @@ def test_closing_ends_a_thread_that_waits_to_try_again(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("kind", ["jsonl.zst", "folder"])
-def test_windows_are_those_of_the_documents_also_after_restarts(tmp_path: Path, kind: str) -> None:
+def test_windows_match_the_documents_across_restarts(tmp_path: Path, kind: str) -> None:
     windows = open_documents(write_files(tmp_path, kind, random_texts())).windows(3, DataCursor())
     expected = [window.tokens.tolist() for window in itertools.islice(windows, 240)]
     loader = source_loader()

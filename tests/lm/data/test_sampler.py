@@ -17,7 +17,7 @@ LENGTH = 4
 
 
 def numbered(windows: int, shards: int, seed: int = 0, spare: int = 0) -> Sequences:
-    """Return windows of the tokens 0, 1, 2, …, so that a window's first token tells its number."""
+    """Return windows over the tokens 0, 1, 2, …, so that the first token identifies a window."""
     return Sequences(np.arange(windows * LENGTH + 1 + spare, dtype=np.uint16), LENGTH, shards, seed)
 
 
@@ -44,19 +44,19 @@ def sizes(request: pytest.FixtureRequest) -> tuple[int, int]:
     return windows, shards
 
 
-def test_tokens_that_fill_no_window_are_left_out() -> None:
+def test_incomplete_last_window_is_dropped() -> None:
     assert [len(numbers(numbered(5, 1, spare=spare), 0, 0)) for spare in range(LENGTH + 1)] == [5, 5, 5, 5, 6]
 
 
 @pytest.mark.parametrize("shards", [1, 4])
-def test_no_window_reaches_from_one_file_into_the_next(shards: int) -> None:
+def test_no_window_spans_two_files(shards: int) -> None:
     files = [np.arange(size, dtype=np.uint32) + 1000 * number for number, size in enumerate([1, 33, 1000, 20, 777])]
     sequences = Sequences(files, 16, shards, 0)
     windows = [window for shard in range(shards) for window in read_epoch(sequences, shard, 0)]
     assert sorted(windows) == [file[at : at + 17].tolist() for file in files for at in range(0, len(file) - 16, 16)]
 
 
-def test_in_every_epoch_the_shards_share_all_windows(sizes: tuple[int, int]) -> None:
+def test_shards_partition_the_windows_in_every_epoch(sizes: tuple[int, int]) -> None:
     windows, shards = sizes
     sequences = numbered(windows, shards)
     for epoch in range(2 * shards + 1):
@@ -74,19 +74,19 @@ def test_over_as_many_epochs_as_shards_a_peer_reads_every_window_once(sizes: tup
             assert sorted(read) == list(range(windows))
 
 
-def test_every_epoch_has_another_order() -> None:
+def test_every_epoch_has_a_different_order() -> None:
     assert len({tuple(numbers(numbered(64, 1), 0, epoch)) for epoch in range(8)}) == 8
 
 
-def test_the_order_mixes_the_data_and_depends_on_the_seed() -> None:
+def test_order_is_shuffled_and_depends_on_the_seed() -> None:
     one, other = numbers(numbered(1000, 4, seed=1), 2, 0), numbers(numbered(1000, 4, seed=2), 2, 0)
     assert one != other
-    # 250 of 1000 windows taken at random: expected mean 499.5, standard error about 16; steps up and down alike.
+    # 250 of 1000 random windows: expected mean 499.5, standard error about 16; ascents and descents equally likely.
     assert 420 < np.mean(one) < 580
     assert 90 < int((np.diff(one) > 0).sum()) < 160
 
 
-def test_the_order_is_the_same_with_every_version_of_numpy() -> None:
+def test_order_is_independent_of_the_numpy_version() -> None:
     rows, place = numbered(12, 3, seed=42).read(1, DataCursor(), 6)
     assert (rows[:, 0] // LENGTH).tolist() == [6, 0, 3, 9, 2, 7]
     assert place == DataCursor(1, row=2)
@@ -112,7 +112,7 @@ def test_incremental_reads_equal_a_single_read(shard: int, start: int, counts: l
 
 
 def test_cursor_counts_the_windows_of_its_epoch() -> None:
-    sequences = numbered(20, 4)  # five windows an epoch
+    sequences = numbered(20, 4)  # five windows per epoch
     assert sequences.read(3, DataCursor(), 0)[1] == DataCursor()
     assert sequences.read(3, DataCursor(), 4)[1] == DataCursor(0, row=4)
     assert sequences.read(3, DataCursor(), 5)[1] == DataCursor(1)
@@ -133,7 +133,7 @@ def test_fewer_tokens_than_one_window_are_refused(tokens: int) -> None:
     Sequences(np.zeros(LENGTH + 1, np.uint16), LENGTH, 1, 0)
 
 
-def test_with_fewer_windows_than_shards_some_shards_read_the_same() -> None:
+def test_shards_overlap_when_there_are_fewer_windows_than_shards() -> None:
     sequences = numbered(3, 8)
     first = [int(sequences.read(shard, DataCursor(), 1)[0][0, 0]) for shard in range(8)]
     assert sorted(first[:3]) == [0, LENGTH, 2 * LENGTH]
@@ -157,7 +157,7 @@ def test_a_shard_that_does_not_exist_is_refused(shard: int) -> None:
         (41, 8, 0, []),
     ],
 )
-def test_held_out_windows_are_spread_evenly_up_to_the_limit(
+def test_validation_windows_are_evenly_spaced_up_to_the_limit(
     tokens: int, batch: int, limit: int, starts: list[list[int]]
 ) -> None:
     batches = list(heldout_batches(np.arange(tokens, dtype=np.uint16), LENGTH, batch, limit))
@@ -167,7 +167,7 @@ def test_held_out_windows_are_spread_evenly_up_to_the_limit(
         np.testing.assert_array_equal(each, each[:, :1] + np.arange(LENGTH + 1))
 
 
-def test_less_than_a_window_of_held_out_text_is_refused() -> None:
+def test_less_than_one_window_of_validation_text_is_refused() -> None:
     with pytest.raises(ConfigError, match="shorter than one sequence of 4"):
         heldout_batches(np.zeros(4, np.uint16), LENGTH, 1, 1)
 
@@ -187,6 +187,6 @@ def test_claims_of_shards_that_do_not_exist_are_ignored() -> None:
 
 def test_peers_spread_over_the_shards() -> None:
     first = Counter(choose_shard(f"peer-{i}", 8, ()) for i in range(800))
-    # Binomial with mean 100 and deviation 9.4.
+    # Binomial with mean 100 and standard deviation 9.4.
     assert set(first) == set(range(8))
     assert all(60 < count < 140 for count in first.values())

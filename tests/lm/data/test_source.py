@@ -1,4 +1,4 @@
-"""`peer.lm.data.source`: names of data sources, as `--data` and a manifest's corpus have them."""
+"""`peer.lm.data.source`: parsing of data sources in `--data` and in a manifest's corpus."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ def test_a_source_is_a_name_a_column_and_a_weight(text: str, source: Source) -> 
     assert Source.parse(text) == source
 
 
-def test_a_dataset_of_the_hub_has_a_name_and_may_have_a_subset() -> None:
+def test_hub_dataset_has_a_name_and_an_optional_subset() -> None:
     assert Source.parse("hf:some/thing").dataset == HubDataset("some/thing")
     assert Source.parse("hf:some/thing:part.1@2").dataset == HubDataset("some/thing", "part.1")
-    for commit in ("ab" * 20, "1" * 40):  # the second is no weight
+    for commit in ("ab" * 20, "1" * 40):  # the second value is not a weight
         assert Source.parse(f"hf:a/b@{commit}").dataset == HubDataset("a/b", "", commit)
         assert Source.parse("hf:a/b:c#d@2").at_commit(commit) == f"hf:a/b@{commit}:c#d@2"
     assert Source.parse("some/thing").dataset is None

@@ -1,4 +1,4 @@
-"""`peer.lm.data.token_files`: text files become tokens, which are cached, and .bin files of tokens are mapped."""
+"""`peer.lm.data.token_files`: text files are tokenized and cached, and .bin token files are memory-mapped."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def all_tokens(corpus: Corpus) -> Tokens:
 
 
 def content(corpus: Corpus) -> str:
-    """Return all text of a corpus of bytes, with NUL for each end of text."""
+    """Return the text of a byte-level corpus, with NUL for each end-of-text token."""
     tokens = all_tokens(corpus)
     return np.where(tokens == END, 0, tokens).astype(np.uint8).tobytes().decode()
 
@@ -62,7 +62,7 @@ def test_moby_dick_is_built_in() -> None:
 
 
 @pytest.mark.parametrize(("count", "heldout"), [(2050, 1025), (20_000, 1025), (100_000, 5000)])
-def test_the_last_twentieth_but_at_least_a_sequence_is_held_out(tmp_path: Path, count: int, heldout: int) -> None:
+def test_last_5_percent_and_at_least_one_sequence_is_held_out(tmp_path: Path, count: int, heldout: int) -> None:
     text = np.random.default_rng(0).integers(97, 122, count - 1, np.uint8).tobytes()
     corpus = load(write(tmp_path / "a.txt", text))
     assert (len(corpus.train), len(corpus.heldout)) == (count - heldout, heldout)
@@ -77,7 +77,7 @@ def test_every_line_of_jsonl_is_a_document_and_bad_ones_are_skipped(tmp_path: Pa
     assert len(messages) == 1 and "row 4" in messages[0]
 
 
-def test_a_folder_is_all_its_text_files_in_order(tmp_path: Path) -> None:
+def test_folder_yields_its_text_files_in_order(tmp_path: Path) -> None:
     for name, letter in [("b.txt", "b"), ("a/z.txt.gz", "z"), ("a.txt", "a"), ("c.TXT", "c"), ("empty.txt", "")]:
         write(tmp_path / name, prose(letter) if letter else "")
     write(tmp_path / "picture.png", b"\x89PNG")
@@ -86,7 +86,7 @@ def test_a_folder_is_all_its_text_files_in_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["*.txt", "**/?.txt"])
-def test_a_glob_is_the_files_it_matches_in_order(tmp_path: Path, pattern: str) -> None:
+def test_glob_yields_the_matching_files_in_order(tmp_path: Path, pattern: str) -> None:
     for name in ("b.txt", "a.txt", "c.text"):
         write(tmp_path / name, prose(name[0]))
     (tmp_path / "d.txt").mkdir()
@@ -164,7 +164,7 @@ def test_the_same_text_in_more_files_is_cached_separately(tmp_path: Path) -> Non
         lambda raw: raw[:-1] + b"\xff",  # a token outside the vocabulary
     ],
 )
-def test_damaged_cached_tokens_are_written_again(tmp_path: Path, damage: Callable[[bytes], bytes]) -> None:
+def test_corrupted_token_cache_is_rebuilt(tmp_path: Path, damage: Callable[[bytes], bytes]) -> None:
     path, cache = write(tmp_path / "a.txt", prose("a")), tmp_path / "cache"
     load(path, cache)
     (file,) = cached_files(cache)
@@ -176,7 +176,7 @@ def test_damaged_cached_tokens_are_written_again(tmp_path: Path, damage: Callabl
     assert cached_files(cache) == [file]
 
 
-def test_without_a_writable_cache_tokens_are_held_in_memory_with_a_message(tmp_path: Path) -> None:
+def test_tokens_stay_in_memory_with_a_message_if_the_cache_is_unwritable(tmp_path: Path) -> None:
     write(tmp_path / "cache", "a file, not a folder")
     messages = collect_messages()
     assert content(load(write(tmp_path / "a.txt", prose("a")), tmp_path / "cache")) == prose("a") + "\0"
@@ -194,7 +194,7 @@ def test_unfinished_files_are_removed_from_the_cache(tmp_path: Path) -> None:
     token_files.sweep(tmp_path / "no such folder")
 
 
-# ------------------------------------------------------------------ text that is refused
+# ------------------------------------------------------------------ invalid text
 
 
 @pytest.mark.parametrize("source", ["nowhere.txt", "no/*.txt", "mobydick"])
@@ -212,7 +212,7 @@ def test_a_folder_without_text_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("count", [0, 2 * MIN_HELDOUT_TOKENS - 2])
 @pytest.mark.parametrize("cached", [False, True])
-def test_too_little_text_is_refused_with_what_is_needed(tmp_path: Path, count: int, cached: bool) -> None:
+def test_too_little_text_is_refused_with_the_required_amount(tmp_path: Path, count: int, cached: bool) -> None:
     path = write(tmp_path / "a.txt", "x" * count)
     for _ in range(2):
         with pytest.raises(ConfigError, match=rf"'{path}' is too small.* 2050 "):
@@ -238,13 +238,13 @@ def test_content_that_contradicts_the_extension_is_refused(tmp_path: Path, name:
 
 @pytest.mark.skipif(not Path("/proc/self/mem").exists(), reason="needs Linux")
 @pytest.mark.parametrize("cached", [False, True])
-def test_a_file_that_fails_while_it_is_read_is_refused(tmp_path: Path, cached: bool) -> None:
-    # A file that opens and then fails, also for root: this process's own memory at address 0.
+def test_read_error_is_reported(tmp_path: Path, cached: bool) -> None:
+    # A file that opens but fails on read, even for root: this process's memory at address 0.
     with pytest.raises(ConfigError, match="cannot read data '/proc/self/mem': Input/output error"):
         load("/proc/self/mem", tmp_path / "cache" if cached else None)
 
 
-# ------------------------------------------------------------------ files of tokens
+# ------------------------------------------------------------------ token files
 
 
 def write_tokens(path: Path, tokens: Tokens, kind: str = "plain") -> Path:
@@ -271,7 +271,7 @@ def test_tokens_are_mapped_as_they_were_written(tmp_path: Path, kind: str) -> No
     assert all(isinstance(row, np.memmap) for row in train)
 
 
-def test_without_a_validation_file_the_last_twentieth_is_held_out(tmp_path: Path) -> None:
+def test_last_5_percent_is_held_out_without_a_validation_file(tmp_path: Path) -> None:
     row = random_tokens(10_000)
     train, heldout = token_files.load_token_file([write_tokens(tmp_path / "train.bin", row)], 50257)
     assert (train[0].tolist(), heldout.tolist()) == (row[:9500].tolist(), row[9500:].tolist())
@@ -299,7 +299,7 @@ def test_malformed_token_file_is_refused(tmp_path: Path, name: str, raw: bytes, 
         token_files.load_token_file([tmp_path / name], 50257)
 
 
-def test_a_token_outside_the_vocabulary_is_refused_at_the_latest_when_it_is_read(tmp_path: Path) -> None:
+def test_out_of_vocabulary_token_is_refused_no_later_than_when_read(tmp_path: Path) -> None:
     row = random_tokens(2_000_000)
     row[10_001] = 60_000
     train, _ = token_files.load_token_file([write_tokens(tmp_path / "a.bin", row)], 50257)

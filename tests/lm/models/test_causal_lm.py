@@ -1,4 +1,4 @@
-"""`peer.lm.models.causal_lm`: a config and a seed determine a model; its loss is the next token's cross entropy."""
+"""`peer.lm.models.causal_lm`: config and seed determine a model, whose loss is the next-token cross entropy."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_building_does_not_change_the_global_generators() -> None:
     np.testing.assert_equal(np.random.get_state(legacy=False), numpy_before)
 
 
-def test_initial_weights_have_the_spread_of_gpt2() -> None:
+def test_initial_weights_have_the_standard_deviation_of_gpt2() -> None:
     model = weights(causal_lm.build_model(configs.resolve_config("gpt-nano"), 0))
     spread = {name.removeprefix("transformer."): float(weight.detach().std()) for name, weight in model.items()}
     assert spread["wte.weight"] == pytest.approx(0.02, rel=0.05)
@@ -104,7 +104,7 @@ def test_the_loss_of_a_bfloat16_model_is_computed_in_float32() -> None:
     assert torch.equal(loss, expected)
 
 
-def test_the_hash_is_of_names_shapes_and_float32_values() -> None:
+def test_hash_covers_names_shapes_and_float32_values() -> None:
     expected = hashlib.sha256(
         b"a\0(2, 2)\0" + np.array([1, 2, 3, 4], "<f4").tobytes() + b"b\0()\0" + np.array([5], "<f4").tobytes()
     ).hexdigest()
@@ -114,7 +114,7 @@ def test_the_hash_is_of_names_shapes_and_float32_values() -> None:
 
 
 @pytest.mark.parametrize("config", [TINY, LLAMA])
-def test_a_model_must_have_room_for_the_tokenizer_and_the_sequences(config: dict[str, Any]) -> None:
+def test_model_must_fit_the_vocabulary_and_sequence_length(config: dict[str, Any]) -> None:
     causal_lm.check_tokenizer_fits(config, vocabulary_size=40, sequence_length=12)
     with pytest.raises(ConfigError, match="tokenizer has 41 tokens and the model only 40"):
         causal_lm.check_tokenizer_fits(config, vocabulary_size=41, sequence_length=12)
@@ -125,7 +125,7 @@ def test_a_model_must_have_room_for_the_tokenizer_and_the_sequences(config: dict
 @pytest.mark.parametrize(
     "config",
     [
-        TINY | {"n_embd": 15},  # not divisible by the heads
+        TINY | {"n_embd": 15},  # not divisible by the number of heads
         TINY | {"n_layer": "many"},
         TINY | {"activation_function": "no-such"},
         TINY | {"vocab_size": -1},
@@ -135,7 +135,7 @@ def test_a_model_must_have_room_for_the_tokenizer_and_the_sequences(config: dict
 @pytest.mark.parametrize(
     "make", [lambda config: causal_lm.build_model(config, 0), causal_lm.build_on_meta], ids=["build", "meta"]
 )
-def test_a_config_that_makes_no_model_is_refused_in_one_line(make: Any, config: dict[str, Any]) -> None:
+def test_invalid_config_is_refused_in_one_line(make: Any, config: dict[str, Any]) -> None:
     with pytest.raises(
         ConfigError, match=f"^transformers cannot build a model from this '{config['model_type']}' config: .+$"
     ):
@@ -149,7 +149,7 @@ def generator(seed: int) -> np.random.Generator:
     return np.random.Generator(np.random.PCG64(seed))
 
 
-def test_normal_draws_are_those_of_numpy_bit_for_bit() -> None:
+def test_normal_draws_are_bitwise_identical_to_numpy() -> None:
     with PortableRandomInit(3):
         plain = torch.empty(4, 5).normal_()
         scaled = torch.nn.init.normal_(torch.empty(7), mean=2.0, std=0.02)
@@ -158,7 +158,7 @@ def test_normal_draws_are_those_of_numpy_bit_for_bit() -> None:
     np.testing.assert_array_equal(scaled.numpy(), (expected.standard_normal(7) * 0.02 + 2.0).astype(np.float32))
 
 
-def test_uniform_draws_are_those_of_numpy_bit_for_bit() -> None:
+def test_uniform_draws_are_bitwise_identical_to_numpy() -> None:
     with PortableRandomInit(3):
         plain = torch.empty(3).uniform_()
         upper = torch.empty(3).uniform_(-1)
@@ -169,7 +169,7 @@ def test_uniform_draws_are_those_of_numpy_bit_for_bit() -> None:
     np.testing.assert_array_equal(ranged.numpy(), (expected.random(6) * 0.75 - 0.5).astype(np.float32))
 
 
-def test_a_large_draw_is_made_in_blocks_with_the_same_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_draw_is_chunked_without_changing_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(causal_lm, "_BLOCK", 10)
     with PortableRandomInit(1):
         drawn = torch.empty(13, 4).normal_()

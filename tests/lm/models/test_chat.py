@@ -183,7 +183,7 @@ def test_loss_on_all_tokens_is_a_different_run_with_its_own_cache(run: Manifest,
     ],
 )
 @pytest.mark.parametrize("small_bytes", [0, loader.SMALL_BYTES])
-def test_what_cannot_be_represented_is_refused(
+def test_unrepresentable_conversations_are_refused(
     source: str, chats: Any, reason: str, small_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loader, "SMALL_BYTES", small_bytes)

@@ -53,7 +53,7 @@ def test_changing_a_resolved_preset_does_not_change_the_next_one() -> None:
     assert configs.resolve_config("gpt-nano")["n_layer"] == 5
 
 
-def test_a_config_file_goes_with_the_tokenizer_beside_it_or_one_that_it_has_room_for(tmp_path: Path) -> None:
+def test_config_file_uses_the_adjacent_tokenizer_or_one_that_fits_its_vocabulary(tmp_path: Path) -> None:
     large, small = {"vocab_size": 50257}, {"vocab_size": 50256}
     for model in ("new", "new/config.json"):
         assert configs.tokenizer_for(model, large, tmp_path) == "gpt2"
@@ -71,7 +71,7 @@ def test_a_config_file_is_found_by_its_path_or_folder_relative_to_the_base(tmp_p
         assert configs.resolve_config(path, base=tmp_path) == LLAMA
 
 
-def test_values_that_do_not_change_the_architecture_are_left_out(tmp_path: Path) -> None:
+def test_non_architectural_values_are_dropped(tmp_path: Path) -> None:
     names = {"_name_or_path": "x/y", "transformers_version": "4.40.0", "torch_dtype": "bfloat16", "dtype": "float16"}
     assert configs.resolve_config(str(write(tmp_path, LLAMA | names))) == LLAMA
 
@@ -117,8 +117,8 @@ def test_a_path_without_a_config_is_refused(tmp_path: Path, given: str) -> None:
         configs.resolve_config(given, base=tmp_path)
 
 
-def test_names_of_kernels_are_left_out(tmp_path: Path) -> None:
-    """transformers would look them up on the hub, and run the code found there."""
+def test_kernel_names_are_dropped(tmp_path: Path) -> None:
+    """transformers would download these kernels from the Hub and run their code."""
     kernels = {"attn_implementation": "some/kernel", "_attn_implementation": "some/kernel", "use_kernels": True}
     path = write(tmp_path, LLAMA | kernels | {"text_config": {"_attn_implementation": "some/kernel"}})
     assert configs.resolve_config(str(path)) == LLAMA | {"text_config": {}}

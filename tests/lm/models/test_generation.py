@@ -52,7 +52,7 @@ def test_greedy_and_sampled_text_match_transformers(kind: str) -> None:
         assert write(model, "Once", 10, temperature=temperature, top_p=0.8, seed=5) == BYTES.decode(expected[0, 4:])
 
 
-def test_the_seed_decides_the_text_and_the_global_generator_stays_as_it_was(model: torch.nn.Module) -> None:
+def test_seed_determines_the_text_and_the_global_generator_is_unchanged(model: torch.nn.Module) -> None:
     before = torch.random.get_rng_state()
     texts = [write(model, "Once", seed=seed) for seed in (1, 1, 2)]
     assert texts[0] == texts[1] != texts[2]

@@ -28,7 +28,7 @@ NORM = "model.norm.weight"
 
 
 def save_model(kind: str, folder: Path, dtype: torch.dtype = torch.float32, **options: Any) -> Path:
-    """Save a model with transformers; no two of its tensors are alike."""
+    """Save a model with transformers, with all tensors distinct."""
     model: Any = causal_lm.build_model(KINDS[kind], 5)
     draw = torch.Generator().manual_seed(1)
     with torch.no_grad():
@@ -46,7 +46,7 @@ def change_tensors(folder: Path, change: Callable[[dict[str, Tensor]], Any]) -> 
 
 @pytest.mark.parametrize("shard", ["5GB", "8KB"], ids=["whole", "sharded"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_weights_are_those_that_transformers_reads(kind: str, shard: str, tmp_path: Path) -> None:
+def test_weights_match_those_loaded_by_transformers(kind: str, shard: str, tmp_path: Path) -> None:
     folder = save_model(kind, tmp_path, max_shard_size=shard)
     assert (folder / "model.safetensors.index.json").is_file() == (shard == "8KB")
     config = configs.resolve_config(str(folder))
@@ -73,7 +73,7 @@ def test_16_bit_weights_are_read_into_float32_without_loss(dtype: torch.dtype, t
 
 
 @pytest.mark.parametrize("kind", ["untied", "frozen"])
-def test_weights_do_not_change_with_the_file_they_were_read_from(kind: str, tmp_path: Path) -> None:
+def test_loaded_weights_are_independent_of_their_file(kind: str, tmp_path: Path) -> None:
     model = causal_lm.read_weights(save_model(kind, tmp_path), KINDS[kind])
     before = causal_lm.weights_hash(model)
     file = tmp_path / "model.safetensors"
@@ -113,7 +113,7 @@ def test_fixed_tensors_can_be_verified_by_their_part_of_the_hash() -> None:
     ],
     ids=["missing", "shape", "surplus", "nan"],
 )
-def test_tensors_that_are_not_the_models_are_refused_without_other_output(
+def test_unexpected_tensors_are_refused_without_other_output(
     change: Callable[[dict[str, Tensor]], Any], reason: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     change_tensors(save_model("untied", tmp_path), change)
@@ -137,7 +137,7 @@ def test_a_folder_without_readable_weights_is_refused(tmp_path: Path) -> None:
         causal_lm.read_weights(tmp_path, LLAMA)
 
 
-def test_a_whole_file_is_read_rather_than_an_index(tmp_path: Path) -> None:
+def test_single_file_is_preferred_over_an_index(tmp_path: Path) -> None:
     save_model("untied", tmp_path)
     (tmp_path / "model.safetensors.index.json").write_text("{")
     causal_lm.read_weights(tmp_path, LLAMA)
@@ -157,7 +157,7 @@ def test_quantized_weights_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["pytorch_model.bin", "../outside/model.safetensors", 7])
-def test_an_index_cannot_lead_to_a_pickle_or_out_of_its_folder(name: object, tmp_path: Path) -> None:
+def test_index_cannot_point_to_a_pickle_or_outside_its_folder(name: object, tmp_path: Path) -> None:
     index = {"metadata": {}, "weight_map": {"lm_head.weight": name}}
     (tmp_path / "model.safetensors.index.json").write_text(json.dumps(index))
     with pytest.raises(ConfigError, match="not a safetensors file in its folder"):

@@ -1,4 +1,4 @@
-"""`peer.lm.models.loss`: the loss and gradients of the model's own forward pass, with less memory and no mask."""
+"""`peer.lm.models.loss` matches the loss and gradients of the model's forward pass, with less memory and no mask."""
 
 from __future__ import annotations
 
@@ -58,13 +58,13 @@ def assert_matches(model: nn.Module, loss: NextTokenLoss, dtype: Any = None, tol
 
 
 @pytest.mark.parametrize(("kind", "changes"), CASES)
-def test_loss_and_gradients_are_those_of_the_model(small_chunks: None, kind: str, changes: dict[str, Any]) -> None:
+def test_loss_and_gradients_match_the_model(small_chunks: None, kind: str, changes: dict[str, Any]) -> None:
     model = build(kind, **changes)
     assert_matches(model, NextTokenLoss(model))
 
 
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.bfloat16, 3e-2), (torch.float16, 4e-3)])
-def test_mixed_precision_is_as_exact_as_its_dtype(small_chunks: None, dtype: torch.dtype, tolerance: float) -> None:
+def test_mixed_precision_is_accurate_to_its_dtype(small_chunks: None, dtype: torch.dtype, tolerance: float) -> None:
     model = build("qwen3")
     assert_matches(model, NextTokenLoss(model), dtype, tolerance)
 

@@ -68,7 +68,7 @@ def test_every_optimizer_trains_the_architecture_with_the_presets_settings(name:
     assert losses[-1] < losses[0] / 2
 
 
-def test_padding_is_not_generated_even_if_it_is_likeliest(tmp_path: Path) -> None:
+def test_padding_is_not_generated_even_if_it_is_most_likely(tmp_path: Path) -> None:
     model: Any = causal_lm.build_model(SMALL, 0)
     embeddings = model.lm_head.weight.data
     embeddings[ord("a")] *= 10

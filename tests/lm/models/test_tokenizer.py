@@ -29,12 +29,12 @@ AWKWARD = [
     "a\u00a0\u3000b\x00\x1c",
     "one<|endoftext|>two",
 ]
-TEXTS = st.text(st.characters(exclude_categories=["Cs"]))  # all of Unicode; lone surrogates are no text
+TEXTS = st.text(st.characters(exclude_categories=["Cs"]))  # all of Unicode except lone surrogates
 TRICKY = st.text(alphabet=" \n\t\r'aé1!\u00a0\u3000\x1c日<|>endoftx")
 
 
 def save_words(folder: Path, words: list[str], special: list[str]) -> tokenizers.Tokenizer:
-    """Save a tokenizer with one token for each of some words."""
+    """Save a word-level tokenizer with a small vocabulary."""
     backend = tokenizers.Tokenizer(tokenizers.models.WordLevel({word: i for i, word in enumerate(words)}, words[0]))
     backend.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     backend.add_special_tokens(special)
@@ -72,16 +72,16 @@ def test_the_byte_tokenizer_has_257_tokens() -> None:
 
 @pytest.mark.parametrize("name", ["bytes", "gpt2"])
 @given(TEXTS | st.sampled_from(AWKWARD))
-def test_decoding_gives_the_text_back(name: str, text: str) -> None:
+def test_decoding_inverts_encoding(name: str, text: str) -> None:
     assert load(name).decode(load(name).encode(text)) == text
 
 
-def test_half_a_character_decodes_to_the_replacement_character() -> None:
+def test_partial_character_decodes_to_the_replacement_character() -> None:
     assert load("bytes").decode([0xE2, 0x82]) == "\ufffd"
 
 
 @pytest.mark.parametrize("name", ["bytes", "gpt2"])
-def test_a_long_text_is_encoded_in_pieces_with_the_same_tokens(name: str, tmp_path: Path) -> None:
+def test_chunked_encoding_of_a_long_text_gives_the_same_tokens(name: str, tmp_path: Path) -> None:
     load(name).save(tmp_path)
     whole = tokenizers.Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
     text = " ".join(AWKWARD) * 2000
@@ -126,14 +126,14 @@ def test_token_dtype_is_the_smallest_that_fits(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("declared", ["[STOP]", {"content": "[STOP]", "lstrip": False}])
-def test_the_config_beside_the_tokenizer_names_the_end_of_text(tmp_path: Path, declared: Any) -> None:
+def test_adjacent_config_defines_the_end_of_text_token(tmp_path: Path, declared: Any) -> None:
     save_words(tmp_path, ["a", "b"], ["</s>", "[STOP]"])
     assert tokenizer.load_tokenizer(str(tmp_path)).end_of_text == 2
     (tmp_path / "tokenizer_config.json").write_text(json.dumps({"eos_token": declared}), encoding="utf-8")
     assert tokenizer.load_tokenizer(str(tmp_path)).end_of_text == 3
 
 
-def test_truncation_padding_and_added_tokens_are_left_out(tmp_path: Path) -> None:
+def test_truncation_padding_and_added_tokens_are_disabled(tmp_path: Path) -> None:
     backend = save_words(tmp_path, ["a", "b"], ["</s>"])
     backend.enable_truncation(3)
     backend.enable_padding(length=8)
@@ -142,7 +142,7 @@ def test_truncation_padding_and_added_tokens_are_left_out(tmp_path: Path) -> Non
     assert tokenizer.load_tokenizer(str(tmp_path)).encode("a b a b a").tolist() == [0, 1, 0, 1, 0]
 
 
-def test_equal_tokenizers_have_the_same_fingerprint_and_others_another(tmp_path: Path) -> None:
+def test_fingerprints_are_equal_only_for_equal_tokenizers(tmp_path: Path) -> None:
     def saved(words: list[str]) -> Tokenizer:
         save_words(tmp_path, words, ["</s>", "[STOP]"])
         return tokenizer.load_tokenizer(str(tmp_path))
@@ -161,20 +161,20 @@ def test_an_unknown_tokenizer_is_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"\xff"])
-def test_a_file_that_is_no_tokenizer_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_invalid_tokenizer_file_is_refused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "tokenizer.json").write_bytes(content)
     with pytest.raises(ConfigError, match=rf"'{tmp_path}/tokenizer.json' is not a tokenizer"):
         tokenizer.load_tokenizer(str(tmp_path))
 
 
-def test_a_tokenizer_without_an_end_of_text_is_refused(tmp_path: Path) -> None:
+def test_tokenizer_without_an_end_of_text_token_is_refused(tmp_path: Path) -> None:
     save_words(tmp_path, ["a", "b"], [])
     with pytest.raises(ConfigError, match="has no end-of-text token; set eos_token"):
         tokenizer.load_tokenizer(str(tmp_path))
 
 
 @pytest.mark.parametrize("content", ["[]", "{"])
-def test_a_broken_config_beside_the_tokenizer_is_refused(tmp_path: Path, content: str) -> None:
+def test_invalid_tokenizer_config_is_refused(tmp_path: Path, content: str) -> None:
     save_words(tmp_path, ["a", "b"], ["</s>"])
     (tmp_path / "tokenizer_config.json").write_text(content, encoding="utf-8")
     with pytest.raises(ConfigError, match=r"cannot read '.*tokenizer_config\.json'"):
@@ -182,7 +182,7 @@ def test_a_broken_config_beside_the_tokenizer_is_refused(tmp_path: Path, content
 
 
 @pytest.mark.parametrize("name", ["bytes", "gpt2"])
-def test_the_sizes_of_tokens_add_up_to_the_bytes_of_the_text(name: str) -> None:
+def test_token_sizes_sum_to_the_byte_length_of_the_text(name: str) -> None:
     ours = load(name)
     text = "Ishmael — naïve 🐋\r\n\t  ça va?\u00a0日本語"
     assert ours.sizes.shape == (ours.vocabulary_size,)
@@ -190,7 +190,7 @@ def test_the_sizes_of_tokens_add_up_to_the_bytes_of_the_text(name: str) -> None:
     assert ours.sizes[ours.end_of_text] == 0
 
 
-def test_sizes_are_right_for_tokens_that_mark_spaces_and_single_bytes(tmp_path: Path) -> None:
+def test_token_sizes_are_correct_for_space_markers_and_byte_fallback(tmp_path: Path) -> None:
     pieces = ["</s>", *(f"<0x{byte:02X}>" for byte in range(256)), "▁", "a", "b", "ab", "▁ab"]
     merges = [("a", "b"), ("▁", "ab")]
     backend = tokenizers.Tokenizer(
@@ -207,7 +207,7 @@ def test_sizes_are_right_for_tokens_that_mark_spaces_and_single_bytes(tmp_path: 
     assert int(ours.sizes[ours.encode(text)].sum()) == len(text.encode())
 
 
-def test_a_tokenizer_from_a_file_is_saved_as_it_was(tmp_path: Path) -> None:
+def test_tokenizer_from_a_file_is_saved_unchanged(tmp_path: Path) -> None:
     save_words(tmp_path, ["a", "b"], ["</s>", "[STOP]"])
     plain = (tmp_path / "tokenizer.json").read_text()
     (tmp_path / "tokenizer.json").write_text(json.dumps(json.loads(plain), indent=7))  # unlike the library's own format
