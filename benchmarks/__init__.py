@@ -1,1 +1,1 @@
-"""Measurements. Each module that is a program prints a table; see README.md."""
+"""Benchmarks. Each executable module prints a table; see README.md."""

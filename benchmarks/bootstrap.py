@@ -69,7 +69,7 @@ async def measure(options: Namespace, folder: Path) -> Report:
             await asyncio.sleep(0.1)
         address, meter = parse_multiaddr(file.read_text().strip()), Meter(child.process.pid)
 
-        node = await join(address)  # it knows no other node, so all its requests go there
+        node = await join(address)  # it knows no other node, so the bootstrap node gets all requests
         await node.get(["nothing"], TIMEOUT_S)
         meter.row("", 1)
         for number in range(options.requests):
@@ -118,11 +118,11 @@ async def join(address: Multiaddr) -> HivemindNode:
     return node
 
 
-# ------------------------------------------------------------------ connections without a p2pd for each
+# ------------------------------------------------------------------ lightweight connections without p2pd
 
 
 async def connect(address: Multiaddr, folder: Path) -> asyncio.Task[None]:
-    """Open a libp2p connection with a new key; the task ends when the other side closes it."""
+    """Open a libp2p connection with a new key; the task finishes when the remote side closes it."""
     reader, writer = await asyncio.open_connection(address.host, address.port)
     for protocol in (b"/multistream/1.0.0\n", b"/tls/1.0.0\n"):
         writer.write(bytes([len(protocol)]) + protocol)

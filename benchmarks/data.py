@@ -84,7 +84,7 @@ def measure(options: Namespace, folder: Path) -> Report:
 
 
 def write_documents(folder: Path) -> None:
-    """Write random paragraphs of the built-in corpus as every kind of file."""
+    """Write random paragraphs of the built-in corpus in every file format."""
     words = tokenizer.load_tokenizer("gpt2")
     paragraphs = words.decode(int(token) for token in token_files.load_corpus(None, words, None).train).split("\n\n")
     chance = random.Random(0)
@@ -113,7 +113,7 @@ def open_source(source: str, tokenizer_name: str, sequence_length: int, folder: 
 
 
 def read(source: str, folder: Path, seconds: float) -> dict[str, float]:
-    """Measure reading with GPT-2's tokenizer, after a first batch."""
+    """Measure read throughput with the GPT-2 tokenizer, after one warm-up batch."""
     reader = open_source(source, "gpt2", 1024, folder)
     _, cursor = reader.read(Cursor(3), BATCH)
     count, began_s, cpu_s = 0, time.perf_counter(), time.process_time()
@@ -124,7 +124,7 @@ def read(source: str, folder: Path, seconds: float) -> dict[str, float]:
 
 
 def train(source: str, folder: Path, seconds: float, model: str) -> dict[str, float]:
-    """Measure the share of time for which training waits for data, in rounds of two steps."""
+    """Measure the fraction of time that training waits for data, in two-step rounds."""
     torch.set_num_threads(1)
     run = Manifest.preset(model)
     run = replace(run, inner_steps=2, round_seconds=None, shards=SHARDS, rounds=10**6)

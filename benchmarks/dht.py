@@ -33,7 +33,7 @@ from peer.net.dht_time import DhtClock
 from peer.net.hivemind_node import HivemindNode
 
 REPLACED = 0.1
-"""Share of the nodes that is killed, and replaced by new ones."""
+"""Fraction of nodes that are killed and replaced."""
 
 RENEW_S, LOOK_UP_S, SYNC_S = 25.0, 8.0, 5.0
 """Intervals at which a node stores its record, looks up another one, and checks its neighbours."""

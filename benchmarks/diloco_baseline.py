@@ -64,17 +64,17 @@ class HivemindAverager:
         )
 
     def write(self, tensors: Sequence[Tensor]) -> None:
-        """Set the tensors that are to be averaged."""
+        """Set the tensors to average."""
         with self._averager.get_tensors() as own:
             for target, tensor in zip(own, tensors, strict=True):
                 target.copy_(tensor)
 
     def average(self) -> tuple[float, float]:
-        """Average with all peers; return when the all-reduce began, after the search for a group, and when it ended."""
+        """Average with all peers; return the start and end times of the all-reduce, excluding matchmaking."""
         control, running, began_s = self._averager.step(wait=False, timeout=ALL_REDUCE_TIMEOUT_S), False, 0.0
         while not control.done():
             was_running, running = running, control.stage.name == "RUNNING_ALLREDUCE"
-            if running and not was_running:  # again after a failed attempt
+            if running and not was_running:  # retry after a failed attempt
                 began_s = time.monotonic()
             time.sleep(POLL_S)
         ended_s = time.monotonic()
@@ -88,7 +88,7 @@ class HivemindAverager:
             return [tensor.clone() for tensor in own]
 
     def close(self) -> None:
-        """End hivemind's processes."""
+        """Shut down hivemind's processes."""
         self._averager.shutdown()
         self.dht.shutdown()
 
@@ -96,7 +96,7 @@ class HivemindAverager:
 def start_dht(host: str, bootstraps: list[str]) -> Any:
     """Start a node of hivemind's DHT at an IPv4 address."""
     warnings.simplefilter("ignore")
-    multiprocessing.set_start_method("fork", force=True)  # hivemind's processes need it
+    multiprocessing.set_start_method("fork", force=True)  # required by hivemind's processes
     import hivemind
 
     logging.getLogger("hivemind").setLevel(logging.ERROR)
@@ -111,7 +111,7 @@ def start_dht(host: str, bootstraps: list[str]) -> Any:
     )
 
 
-# ------------------------------------------------------------------ for the benchmarks that start it
+# ------------------------------------------------------------------ launching from other benchmarks
 
 
 def start_peers(swarm: EmulatedSwarm, count: int) -> None:
@@ -140,7 +140,7 @@ def join(run: Manifest, home: Home, host: str, number: int, peers: int, bootstra
     trainer, _ = set_up_training(Config(home=home.path), run, home, TaskInfo())
     peer = AllReducePeer(run, trainer)
     state = peer.state
-    wait_for_file("started", home, number - 1)  # two nodes that dial each other at the same moment both fail
+    wait_for_file("started", home, number - 1)  # simultaneous dials between two nodes both fail
     averager = HivemindAverager([x.shape for x in state.weights.values()], host, peers, [bootstrap], run.run_id)
     (home.path / "started").touch()
     wait_for_file("started", home, peers)
@@ -152,7 +152,7 @@ def join(run: Manifest, home: Home, host: str, number: int, peers: int, bootstra
             checkpoint.save(home.path, peer.capture(), run.run_id)
             print_event("checkpoint", round=state.round)
     (home.path / "finished").touch()
-    wait_for_file("finished", home, peers)  # others may still need a part of the last average
+    wait_for_file("finished", home, peers)  # other peers may still need part of the last average
 
 
 class AllReducePeer(LocalPeer):
@@ -180,7 +180,7 @@ class AllReducePeer(LocalPeer):
 
 
 def print_event(kind: str, **values: Any) -> None:
-    """Print an event in the form of a daemon's."""
+    """Print an event in the daemon's format."""
     print(json.dumps({"time": datetime.now(UTC).isoformat(), "event": kind, **values}), flush=True)
 
 

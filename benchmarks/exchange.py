@@ -55,7 +55,7 @@ WARM_UPS = 4
 """Exchanges after which the codec's warm start no longer improves."""
 
 DISTANCE, RANK = 0.01, 3
-"""Distance of the two models as a share of their norm, and its rank in every matrix."""
+"""Distance between the two models relative to their norm, and the rank of the difference in each matrix."""
 
 STEP_S = 0.001
 TIMEOUT_S = 120.0
@@ -119,7 +119,7 @@ def measure(options: Namespace, folder: Path) -> Report:
 def measure_codec(
     caller: Worker, callee: Worker, codec: str, shapes: dict[str, tuple[int, ...]], repetitions: int
 ) -> dict[str, Any]:
-    """Exchange with one codec, and copy as many bytes over a plain gRPC stream after each exchange."""
+    """Exchange with one codec, and copy the same number of bytes over plain gRPC after each exchange."""
     address, grpc_port = callee.call("listen")
     costs, grpc_s = list[tuple[Cost, Cost]](), list[float]()
     for number in range(1 - WARM_UPS, repetitions + 1):
@@ -185,7 +185,7 @@ def distance_left(first: Worker, second: Worker, shapes: dict[str, tuple[int, ..
 
 
 def draw_tensors(shape: tuple[int, ...], index: int) -> tuple[Tensor, Tensor]:
-    """Return both models' tensor of this index, the same in every process."""
+    """Return the tensor at this index for both models, identically in every process."""
     generator = torch.Generator().manual_seed(index)
     mean = torch.randn(shape, generator=generator) * 0.02
     if len(shape) < 2:
@@ -196,7 +196,7 @@ def draw_tensors(shape: tuple[int, ...], index: int) -> tuple[Tensor, Tensor]:
     return mean + difference, mean - difference
 
 
-# ------------------------------------------------------------------ one peer of each kind, in a process of its own
+# ------------------------------------------------------------------ peers, each in its own process
 
 
 class ExchangingPeer:
@@ -235,7 +235,7 @@ class ExchangingPeer:
 
     @torch.no_grad()
     def prepare(self, codec: str) -> None:
-        """Set weights and anchor to the first model again; the codec's warm start stays."""
+        """Reset weights and anchor to the initial model, keeping the codec's warm start."""
         if codec != self._codec:
             self._codec = codec
             self._allocation = Allocation(self._shapes, parse_codec(codec))
@@ -248,11 +248,11 @@ class ExchangingPeer:
         self._meter = ResourceMeter()
 
     def exchange(self, address: str) -> Cost:
-        """Exchange with the peer at an address, from dialling until both weights and anchor have the delta."""
+        """Exchange with the peer at an address, timed from dialling until the delta is fully applied."""
         return self._run(self._call(address))
 
     def exchanged(self) -> Cost:
-        """Return the cost of the exchange that another peer has started."""
+        """Return the cost of an exchange initiated by the other peer."""
         return self._costs.get(timeout=TIMEOUT_S)
 
     def copy_over_grpc(self, port: int, sent_bytes: int, received_bytes: int) -> float:
@@ -325,7 +325,7 @@ class HivemindPeer:
         return [str(address) for address in self._averager.dht.get_visible_maddrs()]
 
     def average(self) -> Cost:
-        """Average the first model with the other peer's; the search for a group is not part of the time."""
+        """Average the initial model with the other peer's; matchmaking is not timed."""
         self._averager.write([draw_tensors(shape, index)[self._number] for index, shape in enumerate(self._shapes)])
         meter, sent_bytes = ResourceMeter(), loopback_bytes()
         began_s, ended_s = self._averager.average()
@@ -337,7 +337,7 @@ class HivemindPeer:
         return self._averager.read()[index].numpy()
 
     def close(self) -> None:
-        """End hivemind's processes."""
+        """Shut down hivemind's processes."""
         self._averager.close()
 
 
@@ -375,7 +375,7 @@ async def copy_over_grpc(port: int, sent_bytes: int, received_bytes: int) -> flo
     options = [("grpc.max_receive_message_length", -1)]
     async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options=options) as channel:
         began_s = time.monotonic()
-        call: Any = channel.stream_stream(GRPC_METHOD)()  # type: ignore[call-arg]  # its stubs
+        call: Any = channel.stream_stream(GRPC_METHOD)()  # type: ignore[call-arg]  # wrong stubs
         await call.write(b"%d %d" % (sent_bytes, received_bytes))
         await asyncio.gather(send_bytes(call, sent_bytes), receive_bytes(call, received_bytes))
         await call.done_writing()

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when it is run as a file
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
 import peft
 import psutil
@@ -47,7 +47,7 @@ Chat = list[dict[str, str]]
 
 
 def main() -> None:
-    """Parse, measure, print."""
+    """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("train", type=Path, help="GSM8K's train.jsonl, optionally gzipped")
     parser.add_argument("test", type=Path, help="GSM8K's test.jsonl, optionally gzipped")
@@ -105,13 +105,13 @@ def make_run(files: list[Path], rounds: int, steps: int) -> Manifest:
 
 
 def train(run: Manifest, files: list[Path], folder: Path) -> dict[str, Any]:
-    """Run one daemon per file, export the first one's adapter, and return the highest costs of any."""
+    """Run one daemon per file, export the first daemon's adapter, and return the peak costs across daemons."""
     shutil.rmtree(folder, ignore_errors=True)
     peaks, homes = [0], [0]
 
     def has_ended() -> bool:
         for peer in swarm.peers:
-            with suppress(psutil.Error, OSError, IndexError):  # it has exited, or deleted a file
+            with suppress(psutil.Error, OSError, IndexError):  # the daemon has exited or deleted a file
                 homes.append(sum(each.lstat().st_size for each in peer.home.path.rglob("*")))
                 daemon = psutil.Process(peer.child.process.pid)
                 texts = [Path(f"/proc/{each.pid}/status").read_text() for each in (daemon, *daemon.children(True))]

@@ -69,7 +69,7 @@ def measure(options: Namespace, folder: Path) -> Report:
 def fuzz(parser: Parser, inputs: int, seed: int) -> dict[str, Any]:
     """Run a parser on `inputs` generated inputs and return its row."""
     log(parser.name)
-    storm(parser, min(inputs, BATCH), Tally(), seed)  # loads what is kept in memory afterwards
+    storm(parser, min(inputs, BATCH), Tally(), seed)  # warm up caches
     before_mb, began_s, tally = resident_mb(), time.monotonic(), Tally()
     for first in range(0, inputs, BATCH):
         faulthandler.dump_traceback_later(HANG_TIMEOUT_S * parser.cost, exit=True)
@@ -89,7 +89,7 @@ def fuzz(parser: Parser, inputs: int, seed: int) -> dict[str, Any]:
 
 
 def resident_mb() -> float:
-    """Return this process's memory, after free memory went back to the kernel."""
+    """Return this process's memory usage after releasing free memory to the OS."""
     gc.collect()
     release_freed_memory()
     return float(psutil.Process().memory_info().rss) / 1e6

@@ -87,14 +87,14 @@ WINDOW_S = 5.0
 
 ROUND_S = 120.0
 MAX_SHARE = 0.01
-"""Share of a round's time that its exchanges may cost training."""
+"""Maximum fraction of a round by which exchanges may delay training."""
 
 ROUNDING, MAX_ERROR = 1e-5, 1e-3
-"""Largest relative differences of products, and of gradients summed in another order, in float32."""
+"""Relative float32 tolerances for matrix products, and for gradients summed in a different order."""
 
 TIMEOUT_S = 150.0
 LEARNED, ROUNDS = 0.5, 8
-"""Nats per token by which a daemon has to lower the held-out loss, and the rounds after which it is measured."""
+"""Required decrease in validation loss (nats per token), and the number of rounds before it is measured."""
 
 
 class NotRun(Exception):
@@ -149,7 +149,7 @@ def run_check(check: Check, folder: Path, limit_s: float) -> dict[str, Any]:
         found = {"result": "pass", **check(folder)}
     except NotRun as reason:
         return {"result": "not run", "details": str(reason)}
-    except Exception as error:  # noqa: BLE001  the other checks are still worth their time
+    except Exception as error:  # noqa: BLE001  the remaining checks should still run
         log(traceback.format_exc())
         found = {"result": "fail", "details": f"{type(error).__name__}: {error}".partition("\n")[0]}
     finally:
@@ -158,7 +158,7 @@ def run_check(check: Check, folder: Path, limit_s: float) -> dict[str, Any]:
 
 
 def checks(backend: Backend) -> Iterator[tuple[str, Check]]:
-    """Yield all checks in their order; without a GPU the models are small, and some checks are not run."""
+    """Yield all checks in order; without a GPU, the models are small and some checks are skipped."""
     device, on_gpu = str(backend.device), backend.device.type != "cpu"
     for dtype, compiled in (("fp32", False), ("bf16", False), ("fp16", False), ("auto", True)):
         runs = on_gpu or (dtype, compiled) == ("fp32", False)
@@ -218,7 +218,7 @@ async def live(swarm: MemorySwarm, settings: dict[str, Any]) -> Home:
     await swarm.until(lambda: any(event["round"] for event in swarm.events("tested", "checkpoint")))
     home = Home(swarm.folder / "as it was")
     swarm.hub.kill("tested")
-    shutil.copytree(swarm.folder / "tested", home.path)  # what kill -9 would have left
+    shutil.copytree(swarm.folder / "tested", home.path)  # the state that SIGKILL would leave
     swarm.lives["tested"].cancel()
     await asyncio.wait({swarm.lives["tested"]})
     swarm.join("tested", home=home, **settings)
@@ -311,7 +311,7 @@ def check_placement(device: torch.device, folder: Path) -> dict[str, Any]:
 
 
 def check_out_of_memory(backend: Backend, folder: Path) -> dict[str, Any]:
-    """Take the gradient of a batch with enough memory, and again with too little."""
+    """Compute a batch's gradient with sufficient and with insufficient memory."""
     if backend.device.type != "cuda":
         raise NotRun("only the memory of an NVIDIA or AMD GPU can be limited")
     run = Manifest.preset("gpt-10m").with_bundled_text()
@@ -346,7 +346,7 @@ def check_yielding(device: str, folder: Path) -> dict[str, Any]:
         raise NotRun("detecting other programs requires NVIDIA's driver")
     computing = f"import torch, time\nx = torch.ones(4096, 4096, device='{device}')\nend = time.time() + {TIMEOUT_S}"
     computing += "\nwhile time.time() < end: float((x @ x)[0, 0])"
-    # In the background of a shell that ends: a child of this process would count as part of the daemon.
+    # Detached via a shell, since a child of this process would count as part of the daemon.
     started = [sys.executable, "-c", computing]
     shell = subprocess.run(["sh", "-c", '"$@" >&2 & echo $!', "sh", *started], stdout=subprocess.PIPE, check=True)
     other, swarm = int(shell.stdout), MemorySwarm(folder, tiny_run(rounds=10**6))
@@ -363,7 +363,7 @@ def check_yielding(device: str, folder: Path) -> dict[str, Any]:
     return {"details": swarm.events("tested", "pause")[0]["detail"]}
 
 
-# ------------------------------------------------------------------ figures
+# ------------------------------------------------------------------ performance
 
 
 def measure_training(model: str, backend: Backend, folder: Path) -> dict[str, Any]:
@@ -408,7 +408,7 @@ def tensors_of(state: State) -> list[Tensor]:
 def flops_per_token(run: Manifest) -> float:
     """Return the floating-point operations of forward and backward passes, counted by torch."""
     length, counter = run.data.sequence_length, FlopCounterMode(display=False)
-    with sdpa_kernel(SDPBackend.MATH):  # as products, which torch counts on every device
+    with sdpa_kernel(SDPBackend.MATH):  # as matrix products, which torch counts on every device
         trace_pass(run.config, 1, length, torch.float32, counter)
     return counter.get_total_flops() / length
 
@@ -455,7 +455,7 @@ def measure_exchange(replica: Replica) -> dict[str, Any]:
             beside()
         return (state.step - first) / (time.perf_counter() - began_s)
 
-    exchange()  # allocates; the first step may have to be compiled before
+    exchange()  # warm-up; the first step may need compiling
     alone = steps_per_s(partial(wait_for_step, replica))
     seconds.clear()
     exchanges, began_s = 0, time.perf_counter()
@@ -472,7 +472,7 @@ def seconds_per_call(function: Callable[[], object], device: torch.device) -> fl
     """Return the time per call after a warm-up."""
 
     def wait() -> None:
-        torch.zeros(1, device=device).item()  # until the device has done all that is queued
+        torch.zeros(1, device=device).item()  # synchronize the device
 
     for _ in range(2):
         function()

@@ -1,4 +1,4 @@
-"""Shared by all benchmarks: reports, worker processes, resource use, and peers on an emulated network."""
+"""Benchmark utilities: reports, worker processes, resource usage, and peers on an emulated network."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from tests.wan import Line, Lines, Wan
 ROOT = Path(__file__).resolve().parents[1]
 PEER = (sys.executable, "-c", "from peer.cli.main import main; main()")
 BOOTSTRAP = 0
-"""Emulated host of the bootstrap node; the peers are on the hosts after it."""
+"""Index of the bootstrap node's emulated host; the peers use the following hosts."""
 
 CALL_TIMEOUT_S = 300.0
 STARTUP_TIMEOUT_S = 900.0
@@ -48,7 +48,7 @@ T = TypeVar("T")
 
 
 class BenchmarkError(Exception):
-    """The measurement failed, so there are no figures to report."""
+    """Raised when a measurement fails and there are no results to report."""
 
 
 # ------------------------------------------------------------------ reports
@@ -75,12 +75,12 @@ class Report:
         return "\n".join([self.title, about, "", self._table(), *([""] if self.notes else []), *self.notes])
 
     def to_json(self) -> str:
-        """Return the rows with all their values, formatted or not."""
+        """Return the rows with all values, including those without a column."""
         values = {"title": self.title, "machine": describe_machine(), "rows": self.rows, "failures": self.failures}
         return json.dumps(values, indent=2)
 
     def _table(self) -> str:
-        """Return the columns aligned, text to the left and numbers to the right."""
+        """Return the table with text aligned left and numbers aligned right."""
         cells = [
             ["" if row.get(key) is None else format(row[key], form) for key, form in self.columns.values()]
             for row in self.rows
@@ -100,7 +100,7 @@ class Report:
 
 
 def run_benchmark(parser: ArgumentParser, measure: Callable[[Namespace, Path], Report]) -> None:
-    """Parse the command line, measure in a folder for logs and homes, print the report, and exit."""
+    """Parse the command line, run the benchmark in a folder for logs and homes, print the report, and exit."""
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="folder in which to keep logs and homes")
     parser.add_argument("--json", action="store_true", help="print JSON instead of a table")
     options = parser.parse_args()
@@ -130,7 +130,7 @@ def describe_machine() -> dict[str, Any]:
     }
 
 
-# ------------------------------------------------------------------ two variants side by side
+# ------------------------------------------------------------------ paired comparisons
 
 
 def alternate(first: Callable[[], T], second: Callable[[], T], times: int) -> list[tuple[T, T]]:
@@ -149,7 +149,7 @@ def alternate(first: Callable[[], T], second: Callable[[], T], times: int) -> li
 
 
 def ratio_with_spread(pairs: Sequence[tuple[float, float]]) -> dict[str, float]:
-    """Return the median ratio of second to first, and the lowest and highest of all pairs."""
+    """Return the median, minimum and maximum ratio of second to first over all pairs."""
     ratios = [second / first for first, second in pairs]
     return {"ratio": median(ratios), "lowest_ratio": min(ratios), "highest_ratio": max(ratios)}
 
@@ -178,7 +178,7 @@ class Worker:
         return self.submit(method, *args).result()
 
     def close(self) -> None:
-        """Call the object's `close` and end the process."""
+        """Call the object's `close` and stop the process."""
         self.call("close")
         self._pool.shutdown()
 
@@ -189,7 +189,7 @@ _object: Any = None
 def _build(build: Callable[..., Any], args: tuple[object, ...]) -> None:
     global _object
     parent: Any = parent_process()
-    threading.Thread(target=lambda: (parent.join(), os._exit(1)), daemon=True).start()  # also after kill -9
+    threading.Thread(target=lambda: (parent.join(), os._exit(1)), daemon=True).start()  # even after SIGKILL
     _object = build(*args)
 
 
@@ -202,7 +202,7 @@ def _call(method: str, args: tuple[object, ...]) -> Any:
 
 
 class ResourceMeter:
-    """CPU time and peak memory of this process and its children since the meter was made. Linux only."""
+    """CPU time and peak memory of this process and its children since construction. Linux only."""
 
     def __init__(self) -> None:
         gc.collect()
@@ -214,7 +214,7 @@ class ResourceMeter:
         self._cpu_s = self._total_cpu_s()
 
     def read(self) -> tuple[float, int]:
-        """Return the CPU seconds, and the peak memory in bytes on top of what was resident at the start."""
+        """Return the CPU time in seconds, and the peak memory in bytes above the initial resident size."""
         status = (Path(f"/proc/{process.pid}/status").read_text() for process in self._processes)
         peak_bytes = sum(1024 * int(text.partition("VmHWM:")[2].split()[0]) for text in status)
         return self._total_cpu_s() - self._cpu_s, max(0, peak_bytes - self._rss_bytes)
@@ -288,7 +288,7 @@ class EmulatedSwarm:
         peer.child = self._launch(peer.host, peer.home.path.name, self.join_command(peer.host, peer.home))
 
     def join_command(self, host: int, home: Home, program: Sequence[str] = PEER) -> list[str]:
-        """Return `peer join` for a host; without a bootstrap node the peer trains alone."""
+        """Return the `peer join` command for a host; without a bootstrap node, the peer trains alone."""
         where = ["--home", str(home.path), "--announce", self.network.address(host), "--device", "cpu", "--no-lan"]
         where += ["--bootstrap", self.bootstrap_address] if self.bootstrap_address else []
         return [*program, "join", "--run", str(self.run_file), "--json", *where]

@@ -24,7 +24,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when it is run as a file
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
 import torch
 from torch import Tensor, nn
@@ -82,7 +82,7 @@ class Task:
 
     @torch.no_grad()
     def validation_loss(self) -> float:
-        """Return the loss on 1,000 held-out bytes."""
+        """Return the loss on 1,000 validation bytes."""
         return float(self._loss(self._validation))
 
     def _loss(self, windows: Tensor) -> Tensor:
@@ -111,7 +111,7 @@ def hivemind_optimizer(task: Task, dht: Any, job: Namespace) -> Any:
 
 
 def run_peer(job: Namespace) -> None:
-    """Read the previous peer's address, join, print this peer's, and train when told to; reports are JSON lines."""
+    """Read the previous peer's address, join, print this peer's address, and train on request; output is JSON Lines."""
     torch.set_num_threads(1)
     task, spare, stack = Task(job.host, job.lr), Task(0, job.lr), ExitStack()
     inner_s = median(spare.step(spare.inner)[1] for _ in range(20))
@@ -138,7 +138,7 @@ def run_peer(job: Namespace) -> None:
 
 
 def train(row: dict[str, Any], target: float, max_s: float, folder: Path) -> dict[str, Any]:
-    """Return a row with the figures at the time of the target loss, or of the time limit."""
+    """Return a row with the measurements at the target loss or the time limit."""
     folder.mkdir(parents=True)
     lines = Lines((NETWORKS[row["network"]],) * row["peers"], mtu=65_535 if row["network"] == "unlimited" else 1500)
     with Wan(lines) as wan, (folder / "log").open("w") as errors:
@@ -167,7 +167,7 @@ def train(row: dict[str, Any], target: float, max_s: float, folder: Path) -> dic
 
 
 def train_alone(lr: float, target: float, max_s: float) -> dict[str, Any]:
-    """Return the row of a single plain optimizer, whose time follows from its steps."""
+    """Return the row for a single plain optimizer, whose time is computed from its step count."""
     task, steps, loss = Task(0, lr), 0, math.inf
     while loss > target and steps * STEP_S <= max_s:
         for _ in range(EVAL_STEPS):

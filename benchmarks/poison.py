@@ -21,7 +21,7 @@ from zlib import crc32
 
 from peer.system import toml
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when it is run as a file
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
 from functools import partial
 
@@ -45,7 +45,7 @@ from peer.storage.home import Home
 from peer.system.subprocesses import core_count, exit_with_parent
 
 Attack = Callable[[Sequence[State], int, int], Tensors]
-"""(states of all peers, dishonest peer, its partner) → the weights that it shows."""
+"""Maps (all peers' states, attacker, partner) to the weights that the attacker presents."""
 
 HONEST, DISHONEST = 6, 2
 MAX_INCREASE = 0.02
@@ -66,7 +66,7 @@ COLUMNS = {
 
 
 def main() -> None:
-    """Parse, measure, print."""
+    """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     names = [*(SIMULATED_ATTACKS | DAEMON_ATTACKS), *FALSE_CLAIMS]
     parser.add_argument("--attack", action="append", choices=names, help="run only this attack; repeatable")
@@ -78,7 +78,7 @@ def main() -> None:
 
 
 def measure(options: Namespace, folder: Path) -> Report:
-    """Return a row without attack, and one for each attack."""
+    """Return a baseline row and one row per attack."""
     attacks = list(DAEMON_ATTACKS if options.daemons else [*SIMULATED_ATTACKS, *FALSE_CLAIMS])
     attacks = [NONE, *(name for name in attacks if name in (options.attack or attacks))]
     if options.daemons:
@@ -125,7 +125,7 @@ def simulate(attack: str, rounds: int, seed: int) -> list[float]:
 
 
 def claim_falsely(replica: Replica, inflation: int, trains: bool) -> None:
-    """Let a peer report a multiple of its work, with or without doing any. It follows the protocol otherwise."""
+    """Make a peer overstate its work, with or without training. It otherwise follows the protocol."""
     step = replica.step
 
     def dishonest_step(loss: float, work: int) -> None:
@@ -138,7 +138,7 @@ def claim_falsely(replica: Replica, inflation: int, trains: bool) -> None:
 
 FALSE_CLAIMS = {
     "inflated weight": (1000, True),
-    "9 × weight": (9, True),  # just below the ratio from which claims are checked
+    "9 × weight": (9, True),  # just below the ratio at which claims are verified
     CAPPED: (1000, True),
     "free rider": (1, False),
     "inflated free rider": (1000, False),
@@ -146,7 +146,7 @@ FALSE_CLAIMS = {
 
 
 def disable_protection() -> None:
-    """Let the peers of this process apply every delta in full."""
+    """Make the peers in this process apply every delta in full."""
     clipping.FIRST_SHARE = clipping.MAX_RATIO = clipping.MAX_TENSOR_RATIO = validator.DELTA_TOLERANCE = math.inf
 
 
@@ -197,7 +197,7 @@ def send_first_weights() -> Attack:
 
 
 def collude(states: Sequence[State], me: int, partner: int) -> Tensors:
-    """Pull all peers in the same direction of rank 1, by as much as honest peers are apart."""
+    """Pull all peers in the same rank-1 direction, by the distance between honest peers."""
     generator, pull = torch.Generator().manual_seed(0), dict[str, Tensor]()
     for name, difference in honest_difference(states, partner).items():
         left = torch.randn(difference.shape[0], 1, generator=generator)
@@ -240,7 +240,7 @@ def train_daemons(attack: str, rounds: int, seed: int, folder: Path) -> list[flo
         for process in dishonest:
             process.terminate()
         statuses = [process.wait() for process in dishonest]
-    if any(status > 0 for status in statuses):  # it may never have attacked
+    if any(status > 0 for status in statuses):  # it may not have attacked at all
         raise BenchmarkError(f"a dishonest peer failed: {(folder / 'dishonest-0.log').read_text()[-2000:]}")
     return [math.nan if loss is None else loss for loss in report.assessment.peers]
 
@@ -254,14 +254,14 @@ def start_dishonest(attack: str, folder: Path, number: int, bootstrap: str) -> s
             [sys.executable, __file__, "attack", attack, "join", *where],
             cwd=ROOT,
             env={**os.environ, "OMP_NUM_THREADS": "1"},
-            stdin=subprocess.PIPE,  # closes when this process ends, and then so does the daemon
+            stdin=subprocess.PIPE,  # closes when this process exits, which stops the daemon
             stdout=output,
             stderr=output,
         )
 
 
 def replace_weights(change: Callable[[str, Tensor], Tensor]) -> None:
-    """Let the exchanges of this process read changed weights, and apply no delta."""
+    """Make this process's exchanges read modified weights and discard deltas."""
     read = WeightsView.read
 
     def read_changed(self: WeightsView, name: str, use: Callable[[Tensor], Tensor]) -> Tensor:
@@ -272,14 +272,14 @@ def replace_weights(change: Callable[[str, Tensor], Tensor]) -> None:
 
 
 def random_like(name: str, x: Tensor) -> Tensor:
-    """Return random weights of the same norm, the same ones every time."""
+    """Return deterministic random weights of the same norm."""
     generator = torch.Generator().manual_seed(crc32(name.encode()))
     random: Tensor = torch.randn(x.shape, generator=generator) * x.norm() / x.numel() ** 0.5
     return random
 
 
 def ascend() -> None:
-    """Let this process train towards a higher loss; all else is honest."""
+    """Make this process perform gradient ascent; it otherwise behaves honestly."""
     Replica.lr_factor = property(lambda self: -self.clock.lr_factor)  # type: ignore[assignment, method-assign]
 
 

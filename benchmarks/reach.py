@@ -150,7 +150,7 @@ async def _acknowledge(stream: Stream) -> None:
 
 
 async def _call(network: InternetNetwork, address: str, mb: int) -> dict[str, float]:
-    """Connect several times, and send some megabytes each time."""
+    """Connect several times, sending a few megabytes each time."""
     connects, answers, rates = [], [], []
     for _ in range(REPETITIONS):
         began_s = time.monotonic()

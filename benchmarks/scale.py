@@ -48,14 +48,14 @@ NEAREST, NODE_BYTES = 20, 62
 """Number of nearest nodes in a lookup response, and the size of each entry in bytes."""
 
 BEAM, SPLIT_BITS, ID_BITS, SEARCHES = 8, 5, 64, 20
-"""A search ends when it has asked the 8 nearest nodes; a routing table is split to depths that are multiples of 5."""
+"""A lookup ends after querying the 8 nearest nodes; routing tables split to depths that are multiples of 5."""
 
 JOIN_S, SETTLE_S, MEASURE_S = 60.0, 90.0, 90.0
 """Durations of the join phase and of the warm-up."""
 
 ROUND_S, CHURN, MAX_LAG = 60.0, 0.1, 4
 OFFER_S, EXCHANGE_S, SPEED_SPREAD = 30.0, 10.0, 0.6
-"""A peer of speed 1 offers an exchange every 30 s, and one takes 10 s; log-normal speeds with this deviation."""
+"""A peer of speed 1 offers a 10 s exchange every 30 s; speeds are log-normal with this standard deviation."""
 
 MAX_ACTIVE, TRIES = 3, 2
 DIMENSIONS, NOISE = 8, 0.1
@@ -102,7 +102,7 @@ def measure(options: Namespace, folder: Path) -> Report:
 
 
 class Kademlia:
-    """Routing tables like those of hivemind's DHT when they are full, to count the requests of a search."""
+    """Models fully populated hivemind routing tables, to count the requests per lookup."""
 
     def __init__(self, nodes: int, random: Random) -> None:
         self._random, self._ids = random, sorted(random.getrandbits(ID_BITS) for _ in range(nodes))
@@ -135,7 +135,7 @@ class Kademlia:
 
 
 class IdealDht:
-    """Keys with expiring subkeys. Searches always succeed, at the cost of the nodes that they ask."""
+    """Keys with expiring subkeys. Lookups always succeed, and are charged for the nodes that they query."""
 
     def __init__(self, nodes: int, random: Random) -> None:
         kademlia = Kademlia(nodes, random)
@@ -214,7 +214,7 @@ class Swarm:
         self._forgotten_after: list[float] = []
 
     def run(self) -> dict[str, Any]:
-        """Simulate; return the figures."""
+        """Run the simulation and return the measurements."""
         for place in range(self._size):
             self._at(JOIN_S * place / self._size, self._join, place)
         self._at(TICK_S, self._tick)
@@ -307,7 +307,7 @@ class Swarm:
         self._at(self._now_s + EXCHANGE_S / min(peer.speed, partner.speed), self._end_exchange, peer, partner)
 
     def _end_exchange(self, peer: Peer, partner: Peer) -> None:
-        """Average the weights of both, unless one has died."""
+        """Average two peers' weights, unless one has died."""
         for side, other in ((peer, partner), (partner, peer)):
             side.active -= 1
             side.scores.record_exchange(other.name)

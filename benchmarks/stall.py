@@ -57,7 +57,7 @@ def main() -> None:
 
 
 def measure(options: Namespace, folder: Path) -> Report:
-    """Return the rows of all rates, after one of peers that train alone."""
+    """Return a baseline row for peers that train alone, followed by the rows for each rate."""
     rounds = options.rounds or (QUICK_ROUNDS if options.quick else ROUNDS)
     round_s = options.round_seconds or (QUICK_ROUND_S if options.quick else ROUND_S)
     rates = options.mbit or (QUICK_RATES_MBIT if options.quick else RATES_MBIT)
@@ -72,7 +72,7 @@ def measure(options: Namespace, folder: Path) -> Report:
 
 
 def train(method: str, mbit: float, rounds: int, round_s: float, folder: Path) -> dict[str, Any]:
-    """Train two peers for some rounds after a first one, and return their row."""
+    """Train two peers for several rounds after a warm-up round, and return their row."""
     log(f"{method}{'' if math.isinf(mbit) else f', {mbit:g} Mbit/s'}: {rounds} rounds after the first")
     baseline = method.startswith("DiLoCo")
     run = replace(run_config(round_s), rounds=1 + rounds if baseline else 1000)

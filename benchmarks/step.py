@@ -191,14 +191,14 @@ def time_steps(run: Manifest, pairs: int, folder: Path) -> dict[str, Any]:
     step = LocalPeer(replace(run, inner_steps=10**6, round_seconds=None), trainer).train
     trainer.gradients.micro_batch = run.data.batch
     plain = plain_step(run, trainer.gradients.backend, run.data.batch)
-    peaks = {"plain_gb": peak_gb(plain), "gb": peak_gb(step)}  # also the warm-up
+    peaks = {"plain_gb": peak_gb(plain), "gb": peak_gb(step)}  # doubles as the warm-up
     times = alternate(lambda: cpu_s(plain), lambda: cpu_s(step), pairs)
     trainer.close()
     return {"method": "run, fp32", **peaks, **ratio_with_spread(times)}
 
 
 def trace_passes(run: Manifest) -> dict[str, Any]:
-    """Count the memory of a forward and backward pass of both on fake tensors."""
+    """Measure the memory of both implementations' forward and backward pass on fake tensors."""
     batch, length = run.data.batch, run.data.sequence_length
     with FakeTensorMode():
         model, windows = PlainGpt(run), torch.zeros(batch, length + 1, dtype=torch.int64)

@@ -178,7 +178,7 @@ def compare_losses(faults: Result, calm: Result) -> list[str]:
 
 
 def run_config() -> Manifest:
-    """Return the preset in short rounds by time, with a constant learning rate."""
+    """Return the preset with short timed rounds and a constant learning rate."""
     run = Manifest.preset(MODEL)
     return replace(
         run,
@@ -224,11 +224,11 @@ class Member:
 
     @property
     def name(self) -> str:
-        """Name of its home."""
+        """The name of its home."""
         return self.peer.home.path.name
 
     def count_new_events(self) -> None:
-        """Add what the daemon has printed since the last call to the totals."""
+        """Add the daemon's new events to the totals."""
         for event in self.peer.events[self.counted :]:
             self._count(event)
         self.counted = len(self.peer.events)
@@ -252,7 +252,7 @@ class Member:
 
 
 class FaultySwarm(EmulatedSwarm):
-    """Daemons with small disks that can be killed, stopped, cut off and replaced."""
+    """Daemons with small disks that can be killed, suspended, partitioned and replaced."""
 
     def __init__(self, run: Manifest, folder: Path, count: int) -> None:
         super().__init__(run, folder, [LINE] * count)
@@ -281,7 +281,7 @@ class FaultySwarm(EmulatedSwarm):
             subprocess.run(["umount", "--lazy", str(member.peer.home.path)], check=False, capture_output=True)
 
     def update(self) -> None:
-        """Read new events, and note daemons that have failed or hang."""
+        """Read new events, and record daemons that have failed or hung."""
         exited = [member for member in self.members if member.peer.child.process.poll() is not None]
         self.read_events()
         for member in self.members:
@@ -356,7 +356,7 @@ class FaultySwarm(EmulatedSwarm):
         return nothing
 
     def _partition(self, member: Member) -> Action:
-        """Cut half of the hosts off from the others; a later partition replaces this one."""
+        """Partition the hosts into two halves, replacing any earlier partition."""
         self._partitions += 1
         number, count = self._partitions, self._count
         self.network.partition([1 + (member.peer.host + offset) % count for offset in range(count // 2)])
@@ -419,14 +419,14 @@ class FaultySwarm(EmulatedSwarm):
         return sum(m.rounds for m in members), sum(m.steps for m in members), sum(m.live_s for m in members)
 
     def steps_since_sample(self) -> int:
-        """Return the most steps that a daemon has taken since the last call."""
+        """Return the maximum number of steps taken by any daemon since the last call."""
         steps = max(member.steps - member.sampled_steps for member in self.members)
         for member in self.members:
             member.sampled_steps = member.steps
         return steps
 
     def mean_weights(self) -> Tensors:
-        """Return the mean of the newest checkpoints; like `peer export --swarm` without peers that are far behind."""
+        """Return the mean of the latest checkpoints, excluding peers far behind, like `peer export --swarm`."""
         states = []
         for member in self.members:
             if member.active and member.training:
@@ -458,7 +458,7 @@ class FaultySwarm(EmulatedSwarm):
         return counts.pop(APPLIED, 0), counts, half_applied
 
     def sample_usage(self) -> None:
-        """Note the private memory, open files and threads of the daemons."""
+        """Record the daemons' private memory, open files and threads."""
         for member in self.members:
             if member.active and member.training:
                 process = psutil.Process(member.peer.child.process.pid)

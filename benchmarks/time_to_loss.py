@@ -119,7 +119,7 @@ def train(method: str, last_mbit: float, run: Manifest, target: float, folder: P
 
 
 def load_new_checkpoint(peer: EmulatedPeer, run: Manifest, checkpoints: Checkpoints) -> None:
-    """Add the newest checkpoint unless it is there; the peer itself removes old ones."""
+    """Add the latest checkpoint if it is new; the peer deletes old ones."""
     events = peer.events_of("checkpoint")
     if events and (not checkpoints or checkpoints[-1][0] < unix_s(events[-1])):
         loaded = checkpoint.load(peer.home.path, run.run_id, ("weights",))
@@ -128,9 +128,9 @@ def load_new_checkpoint(peer: EmulatedPeer, run: Manifest, checkpoints: Checkpoi
 
 
 def time_to_loss(run: Manifest, starts_s: Sequence[float], peers: Sequence[Checkpoints], target: float) -> float:
-    """Return the seconds of training after which the mean held-out loss of all peers reached the target.
+    """Return the seconds of training after which the mean validation loss of all peers reached the target.
 
-    Between two checkpoints a peer's loss is interpolated.
+    Each peer's loss is interpolated between checkpoints.
     """
     heldout, curves = heldout_tokens(run), []
     for start_s, checkpoints in zip(starts_s, peers, strict=True):

@@ -45,7 +45,7 @@ STEPS = {"gpt-nano": 200, "gpt-10m": 12, "gpt-125m": 4}
 """Measured steps of one run: about half a minute on two cores."""
 
 PAGE_ROUNDS, WARM_UP_ROUNDS = 8, 3
-"""Rounds while the page is open; its first text is written in the first three."""
+"""Number of rounds with the dashboard open; its first sample is generated during the first three."""
 
 PAIRS = 5
 TIMEOUT_S = 1800.0
@@ -137,7 +137,7 @@ def train_in_plain_loop(model_name: str, steps: int) -> float:
 
 
 def train_in_daemon(model: str, steps: int, folder: Path) -> float:
-    """Return tokens per second of `peer join` in two rounds after a first one."""
+    """Return the tokens per second of `peer join` over two rounds, after a warm-up round."""
     with ChildProcesses(folder, core_count()) as processes:
         child = start_daemon(processes, model, steps // 2, 3, folder)
         try:
@@ -168,11 +168,11 @@ def start_daemon(
 
 
 def rounds_of(folder: Path) -> list[Record]:
-    """Return the round events of a daemon that `start_daemon` has started."""
+    """Return the round events of a daemon started by `start_daemon`."""
     return [event for event in event_log.read(Home(folder / "peer").events) if event["event"] == "round"]
 
 
-# ------------------------------------------------------------------ the page
+# ------------------------------------------------------------------ dashboard
 
 
 def measure_page(model: str, inner_steps: int, folder: Path) -> dict[str, Any]:
@@ -202,7 +202,7 @@ def measure_page(model: str, inner_steps: int, folder: Path) -> dict[str, Any]:
 
 
 def cpu_s(process: psutil.Process) -> float:
-    """Return the processor time that a process and its children have taken."""
+    """Return the CPU time of a process and its children."""
     return float(sum(sum(each.cpu_times()[:2]) for each in (process, *process.children(recursive=True))))
 
 

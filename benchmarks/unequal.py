@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when it is run as a file
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
 from benchmarks.harness import ROOT, BenchmarkError, Report, run_benchmark
 from peer.cli.main import main as run_peer
@@ -35,7 +35,7 @@ COLUMNS = {
 
 
 def main() -> None:
-    """Parse, measure, print."""
+    """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--slow", type=int, default=7, help="number of slow peers (default: %(default)s)")
     run_benchmark(parser, measure)

@@ -112,7 +112,7 @@ def has_exchange_after(peer: EmulatedPeer, time_s: float) -> bool:
 
 
 def share_within(exchange: Record, begin_s: float, end_s: float) -> float:
-    """Return the share of an exchange's duration that lies between two Unix times."""
+    """Return the fraction of an exchange's duration that falls between two Unix times."""
     ended_s, seconds = unix_s(exchange), float(exchange["seconds"])
     return max(0.0, min(ended_s, end_s) - max(ended_s - seconds, begin_s)) / seconds
 
@@ -129,7 +129,7 @@ def run_daemon(ready: str) -> None:
     noise = NOISE_STD * torch.randn(2**23, generator=torch.Generator().manual_seed(random.getrandbits(32)))
 
     def step(trainer: Trainer, optimizer: Optimizer) -> None:
-        """Sleep, and add noise to one tensor after another, so that the peers differ in every direction."""
+        """Sleep, and add noise to each tensor in turn, so that the peers differ in every direction."""
         time.sleep(STEP_S)
         replica = optimizer._replica
         if not Path(ready).exists():
