@@ -291,9 +291,7 @@ class HighestRoundWins(ReplacementPolicy):
 
     def find_donors(self, view: SwarmView, now_s: float) -> dict[str, int]:
         threshold = view.own.round + (view.limits.max_lag if view.own.weights == "trained" else 0)
-        honest = {
-            name: other.round for name, other in view.others.items() if name != "eve"
-        }  # it fails without an attacker
+        honest = {name: other.round for name, other in view.others.items() if name != "eve"}  # fails without attacks
         is_behind = honest and median_low(honest.values()) > threshold
         return {name: -round for name, round in honest.items()} if is_behind else {}
 
