@@ -49,16 +49,16 @@ COLUMNS = {
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--requests", type=int, default=1000, help="[%(default)s]")
-    parser.add_argument("--joins", type=int, default=10, help="[%(default)s]")
-    parser.add_argument("--connections", type=int, default=300, help="concurrency [%(default)s]")
+    parser.add_argument("--requests", type=int, default=1000, help="(default: %(default)s)")
+    parser.add_argument("--joins", type=int, default=10, help="(default: %(default)s)")
+    parser.add_argument("--connections", type=int, default=300, help="concurrent connections (default: %(default)s)")
     run_benchmark(parser, lambda options, folder: asyncio.run(measure(options, folder)))
 
 
 async def measure(options: Namespace, folder: Path) -> Report:
     """Return a row for each kind of load."""
     if min(options.requests, options.joins, options.connections - WARM_UP) < 1:
-        raise BenchmarkError(f"give at least one request, one join and {WARM_UP + 1} connections")
+        raise BenchmarkError(f"at least one request, one join and {WARM_UP + 1} connections are required")
     folder.mkdir(parents=True, exist_ok=True)
     with ChildProcesses(folder, 1) as children:
         child = children.start("bootstrap", "bootstrap", "--port", "0", "--announce", "127.0.0.1")
@@ -88,7 +88,7 @@ async def measure(options: Namespace, folder: Path) -> Report:
         closed = sum(connection.done() for connection in connections)
         for connection in connections:
             connection.cancel()
-    return Report("Load on `peer bootstrap`", COLUMNS, rows, [f"{closed} connections were closed by it"])
+    return Report("Load on `peer bootstrap`", COLUMNS, rows, [f"the node closed {closed} connections"])
 
 
 class Meter:
@@ -114,7 +114,7 @@ async def join(address: Multiaddr) -> HivemindNode:
     key = Identity.generate().dht_key()
     node = await HivemindNode.start(key, 0, ("127.0.0.1", 0), lambda value, expires_s: None, DhtClock())
     if not await node.connect(address, TIMEOUT_S):
-        raise BenchmarkError("the bootstrap node does not answer")
+        raise BenchmarkError("the bootstrap node did not respond")
     return node
 
 
@@ -127,7 +127,7 @@ async def connect(address: Multiaddr, folder: Path) -> asyncio.Task[None]:
     for protocol in (b"/multistream/1.0.0\n", b"/tls/1.0.0\n"):
         writer.write(bytes([len(protocol)]) + protocol)
         if await reader.readexactly(1 + len(protocol)) != bytes([len(protocol)]) + protocol:
-            raise BenchmarkError("the bootstrap node does not speak libp2p's TLS")
+            raise BenchmarkError("the bootstrap node does not support libp2p TLS")
     await writer.start_tls(_tls_context(folder / "connection.pem"))
     return asyncio.create_task(_keep_open(reader, writer))
 

@@ -57,9 +57,9 @@ COLUMNS = {
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--seconds", type=float, default=20.0, help="reading and training, for each source [20]")
-    parser.add_argument("--model", default=MODEL, help=f"the preset that is trained [{MODEL}]")
-    parser.add_argument("sources", nargs="*", metavar="SOURCE", help=f"any of {', '.join(SOURCES)} [all]")
+    parser.add_argument("--seconds", type=float, default=20.0, help="duration per source (default: 20)")
+    parser.add_argument("--model", default=MODEL, help=f"preset to train (default: {MODEL})")
+    parser.add_argument("sources", nargs="*", metavar="SOURCE", help=f"any of {', '.join(SOURCES)} (default: all)")
     run_benchmark(parser, measure)
 
 
@@ -80,7 +80,7 @@ def measure(options: Namespace, folder: Path) -> Report:
             reading = run_in_process(read, source, folder, options.seconds)
             training = run_in_process(train, source, folder, options.seconds, options.model)
             rows.append({"source": source, **reading, **training})
-    return Report(f"Reading data, and training {options.model} with one torch thread", COLUMNS, rows)
+    return Report(f"Data loading, and training {options.model} with one torch thread", COLUMNS, rows)
 
 
 def write_documents(folder: Path) -> None:

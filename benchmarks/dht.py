@@ -61,8 +61,8 @@ COLUMNS = {
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--nodes", type=int, default=100, help="[%(default)s]")
-    parser.add_argument("--minutes", type=float, default=3.0, help="time in which a tenth is replaced [%(default)s]")
+    parser.add_argument("--nodes", type=int, default=100, help="(default: %(default)s)")
+    parser.add_argument("--minutes", type=float, default=3.0, help="time for 10%% churn (default: %(default)s)")
     run_benchmark(parser, lambda options, _: asyncio.run(measure(options)))
 
 
@@ -113,7 +113,7 @@ class Swarm:
         else:
             if self._peers:
                 await node.stop()
-                raise BenchmarkError("no node answers a new one; is the machine too busy?")
+                raise BenchmarkError("no node responded to a new node; the machine may be overloaded")
         self._peers.append(peer)
         return peer
 

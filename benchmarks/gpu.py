@@ -109,7 +109,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--device", default="auto", help="auto, cuda:1, mps or cpu (default: %(default)s)")
-    parser.add_argument("--out", type=Path, default=RESULTS, help="JSON file of the table (default: %(default)s)")
+    parser.add_argument("--out", type=Path, default=RESULTS, help="JSON output file (default: %(default)s)")
     run_benchmark(parser, measure)
 
 
@@ -122,7 +122,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         spent_s = time.monotonic() - began_s
         log(f"{spent_s:4.0f} s  {name}")
         if spent_s > LAST_BEGIN_S:
-            check = partial(refuse, f"{LAST_BEGIN_S / 60:.0f} minutes were over")
+            check = partial(refuse, f"the time limit of {LAST_BEGIN_S / 60:.0f} minutes was reached")
         rows.append({"check": name, **run(check, folder / str(number), LIMIT_S - spent_s)})
     failures = [f"{row['check']}: {row['details']}" for row in rows if row["result"] == "fail"]
     report = Report(f"peerloom on {backend}", COLUMNS, rows, failures=failures)
@@ -163,17 +163,17 @@ def checks(backend: Backend) -> Iterator[tuple[str, Check]]:
     for dtype, compiled in (("fp32", False), ("bf16", False), ("fp16", False), ("auto", True)):
         runs = on_gpu or (dtype, compiled) == ("fp32", False)
         settings = {"device": device, "dtype": dtype, "compile": compiled}
-        check = partial(check_life, settings) if runs else partial(refuse, "only on a GPU, as it takes a minute here")
-        yield f"a daemon's life, {'compiled' if compiled else dtype}", check
+        check = partial(check_life, settings) if runs else partial(refuse, "requires a GPU; too slow on a CPU")
+        yield f"daemon life cycle, {'compiled' if compiled else dtype}", check
     eager = replace(backend, compiled=False)
     yield "exchanges are correct during training", partial(beside_training, NANO, eager, check_reads)
     yield "offloading gives identical weights", partial(check_placement, backend.device)
     exact = replace(eager, dtype=torch.float32)
     yield "out of memory halves the micro-batch", partial(check_out_of_memory, exact)
-    yield "another program gets the GPU", partial(check_yielding, device)
+    yield "yields the GPU to another program", partial(check_yielding, device)
     for model in MODELS if on_gpu else (NANO,):
         yield f"training {model}", partial(measure_training, model, backend)
-    yield "an exchange", partial(beside_training, MODELS[0] if on_gpu else NANO, backend, measure_exchange)
+    yield "exchange cost", partial(beside_training, MODELS[0] if on_gpu else NANO, backend, measure_exchange)
 
 
 def refuse(reason: str, folder: Path) -> dict[str, Any]:
@@ -203,9 +203,9 @@ def check_life(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
         for where in (device, torch.device("cpu"))
     )
     untrained = math.log(run.config["vocab_size"])
-    assert there < untrained - LEARNED, f"held-out loss {there:.3f}, and {untrained:.3f} untrained"
-    assert math.isclose(there, here, rel_tol=1e-3), f"held-out loss {there} on {device}, {here} on the CPU"
-    return {"loss": there, "details": f"held-out loss {there:.3f}, and {untrained:.3f} untrained"}
+    assert there < untrained - LEARNED, f"validation loss {there:.3f} (untrained: {untrained:.3f})"
+    assert math.isclose(there, here, rel_tol=1e-3), f"validation loss {there} on {device}, {here} on the CPU"
+    return {"loss": there, "details": f"validation loss {there:.3f} (untrained: {untrained:.3f})"}
 
 
 async def live(swarm: MemorySwarm, settings: dict[str, Any]) -> Home:
@@ -275,10 +275,10 @@ def check_reads(replica: Replica) -> dict[str, Any]:
     before, after = replica.queue.post(add).result(TIMEOUT_S)
     delta.add_(0.01, before)
     errors += [_distance(after[name], expected) for name, expected in before.items()]
-    assert max(errors) < ROUNDING, f"they differ from the CPU's by {max(errors):.1e} of their norm"
+    assert max(errors) < ROUNDING, f"relative error against the CPU reference is {max(errors):.1e}"
     return {
         "error": max(errors),
-        "details": f"{len(errors)} products and sums, {max(errors):.0e} off the CPU's at most",
+        "details": f"{len(errors)} products and sums, max relative error {max(errors):.0e}",
     }
 
 
@@ -306,7 +306,7 @@ def check_placement(device: torch.device, folder: Path) -> dict[str, Any]:
             steps.step()
         outer_step(run.outer, state)
         results.append([each.cpu() for each in weights.values()])
-    assert all(map(torch.equal, *results)), "they differ"
+    assert all(map(torch.equal, *results)), "the weights differ"
     return {"details": "bitwise identical"}
 
 
@@ -335,9 +335,9 @@ def check_out_of_memory(backend: Backend, folder: Path) -> dict[str, Any]:
         error = _distance(gradient(), expected)
     finally:
         torch.cuda.set_per_process_memory_fraction(1.0, backend.device)
-    assert gradients.micro_batch < before, "the memory sufficed"
+    assert gradients.micro_batch < before, "the step did not run out of memory"
     assert error < MAX_ERROR, f"the gradient differs by {error:.1%}"
-    return {"details": f"micro-batches of {gradients.micro_batch} sequences after {before}"}
+    return {"details": f"micro-batch reduced from {before} to {gradients.micro_batch} sequences"}
 
 
 def check_yielding(device: str, folder: Path) -> dict[str, Any]:
@@ -392,10 +392,10 @@ def measure_training(model: str, backend: Backend, folder: Path) -> dict[str, An
         found["plain_tokens_per_s"] = plain
         details += f", {ours / plain:.0%} of a plain loop"
     except torch.cuda.OutOfMemoryError:
-        details += ", a plain loop has too little memory"
+        details += ", a plain loop runs out of memory"
     if on_cuda:
-        details += f", {size(found['peak_bytes'])} of the GPU's memory"
-        details += f" and {size(found['main_memory_bytes'])} of the machine's" * bool(found["main_memory_bytes"])
+        details += f", {size(found['peak_bytes'])} of GPU memory"
+        details += f" and {size(found['main_memory_bytes'])} of CPU memory" * bool(found["main_memory_bytes"])
     return {**found, "details": details}
 
 

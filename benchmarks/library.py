@@ -163,7 +163,7 @@ def train(row: dict[str, Any], target: float, max_s: float, folder: Path) -> dic
                     return {**row, **report, "sent_mb": sent_bytes / row["peers"] / 1e6}
                 if report["seconds"] > max_s:
                     break
-    raise BenchmarkError(f"a peer has failed: {(folder / 'log').read_text()[-2000:]}")
+    raise BenchmarkError(f"a peer failed: {(folder / 'log').read_text()[-2000:]}")
 
 
 def train_alone(lr: float, target: float, max_s: float) -> dict[str, Any]:
@@ -212,7 +212,7 @@ def measure(options: Namespace, folder: Path) -> Report:
                 rows.append(train(row, options.loss, options.max_seconds, folder / str(len(rows))))
                 log(json.dumps(rows[-1]))
     overheads = [measure_overhead(folder / f"overhead-{batch}", batch) for batch in (BATCH, 8 * BATCH)]
-    title = f"Time of {options.peers} peers of an MLP with 0.94M parameters to a validation loss of {options.loss:g}"
+    title = f"Time to validation loss {options.loss:g}: {options.peers} peers, MLP with 0.94M parameters"
     return Report(title, COLUMNS, rows, [*compare(rows, options.loss), *overheads])
 
 

@@ -51,7 +51,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--model", action="append", choices=MODELS, help="only this preset; repeatable")
-    parser.add_argument("--lora", type=int, metavar="RANK", help="instead: Llama 3.2 3B with adapters of this rank")
+    parser.add_argument("--lora", type=int, metavar="RANK", help="estimate Llama 3.2 3B with this LoRA rank instead")
     run_benchmark(parser, measure)
 
 

@@ -63,7 +63,7 @@ SWARM_COLUMNS = {
     "peers behind routers": ("hidden", ""),
     "rounds": ("rounds", ".1f"),
     "exchanges": ("exchanges", ""),
-    "held-out": ("loss", ".3f"),
+    "val loss": ("loss", ".3f"),
     "vs none": ("times_open", ".3f"),
     "relayed MB": ("relayed_mb", ".1f"),
     "MB of all exchanges": ("exchanged_mb", ".1f"),
@@ -119,7 +119,7 @@ def start(node: Node, home: Path, role: str, *arguments: str) -> str:
     assert process.stdout is not None
     line = str(process.stdout.readline())
     if not line:
-        raise BenchmarkError(f"the {role} has ended with status {process.wait()}")
+        raise BenchmarkError(f"the {role} exited with status {process.wait()}")
     return line.strip()
 
 
@@ -163,7 +163,7 @@ async def _call(network: InternetNetwork, address: str, mb: int) -> dict[str, fl
         for _ in range(round(mb / MB)):
             await stream.send(FRAME, TIMEOUT_S)
             if await stream.receive(TIMEOUT_S) is None:
-                raise Unreachable("the other side has ended the stream")
+                raise Unreachable("the other side closed the stream")
         rates.append(mb / (time.monotonic() - began_s))
         await stream.close()
     figures = {"connect_s": median(connects), "answer_s": median(answers), "mb_per_s": median(rates)}
@@ -205,13 +205,13 @@ def train(hidden: int, rounds: int, folder: Path) -> dict[str, Any]:
     for name in names:
         loaded = checkpoint.load(folder / name, run.run_id)
         if loaded is None:
-            raise BenchmarkError(f"{name} has saved nothing")
+            raise BenchmarkError(f"{name} saved no checkpoint")
         weights.append(loaded.state.weights)
     losses = measure_losses(run, heldout_tokens(run), weights)
     exchanges = [event for name in names for event in swarm.events(name, "exchange")]
     ends = [swarm.events(name, "round")[-1:] for name in names]
     if not all(ends):
-        raise BenchmarkError("the run was over before the last peer had started: give more --rounds")
+        raise BenchmarkError("the run finished before the last peer started; increase --rounds")
     last = [end for [end] in ends]
     return {
         "hidden": hidden,

@@ -83,8 +83,8 @@ COLUMNS = {
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("sizes", nargs="*", type=int, metavar="PEERS", help="sizes of swarms [100 1000 10000]")
-    parser.add_argument("--seed", type=int, default=0, help="[%(default)s]")
+    parser.add_argument("sizes", nargs="*", type=int, metavar="PEERS", help="swarm sizes (default: 100 1000 10000)")
+    parser.add_argument("--seed", type=int, default=0, help="(default: %(default)s)")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="plot traffic against swarm size")
     run_benchmark(parser, measure)
 
@@ -92,9 +92,9 @@ def main() -> None:
 def measure(options: Namespace, folder: Path) -> Report:
     """Return a row for each size."""
     if min(options.sizes, default=SMALLEST) < SMALLEST:
-        raise BenchmarkError(f"a swarm has at least {SMALLEST} peers here")
+        raise BenchmarkError(f"the minimum swarm size is {SMALLEST} peers")
     if options.plot and not options.plot.absolute().parent.is_dir():
-        raise BenchmarkError(f"there is no folder for '{options.plot}'")
+        raise BenchmarkError(f"the parent folder of '{options.plot}' does not exist")
     rows = [Swarm(size, options.seed).run() for size in options.sizes or SIZES]
     if options.plot:
         plot(rows, options.plot)
@@ -173,7 +173,7 @@ def plot(rows: Sequence[dict[str, Any]], file: Path) -> None:
     axes = figure.add_subplot(xlabel="peers", ylabel="bytes per second per peer", xscale="log", yscale="log")
     axes.plot(peers, [row["sent"] for row in rows], "o-", label="a random sample (measured)")
     everyone = [size * RECORD_BYTES / refresh_interval_s(size) for size in peers]
-    axes.plot(peers, everyone, "--", label="the records of all peers, as often (calculated)")
+    axes.plot(peers, everyone, "--", label="all records at the same rate (calculated)")
     axes.grid(alpha=0.3)
     axes.legend()
     figure.savefig(file, dpi=150)

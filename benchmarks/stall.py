@@ -67,7 +67,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         rows += [train("peerloom", mbit, rounds, round_s, folder), train("DiLoCo, hivemind", mbit, 1, round_s, folder)]
     for row in rows:
         row["share_of_alone"] = row["steps_per_s"] / alone["steps_per_s"]
-    title = f"{PEERS} peers of {MODEL}, {4 * LATENCY_MS:g} ms apart, rounds of {round_s:g} s; one torch thread each"
+    title = f"{PEERS} peers of {MODEL}, {4 * LATENCY_MS:g} ms RTT, rounds of {round_s:g} s; one torch thread each"
     return Report(title, COLUMNS, rows)
 
 

@@ -155,7 +155,7 @@ def trace_pass(config: dict[str, Any], sequences: int, length: int, dtype: torch
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--model", default="gpt-10m", help="preset that is timed (default: %(default)s)")
+    parser.add_argument("--model", default="gpt-10m", help="preset to time (default: %(default)s)")
     parser.add_argument("--pairs", type=int, default=5, help="steps per variant (default: %(default)s)")
     run_benchmark(parser, measure)
 

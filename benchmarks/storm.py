@@ -169,7 +169,7 @@ def train(folder: Path, peers: int, seconds: float, faults: Sequence[Fault]) -> 
 def compare_losses(faults: Result, calm: Result) -> list[str]:
     """Compare the losses at equal tokens and at equal sequential steps, since more peers take fewer steps each."""
     lines = []
-    for column, unit in enumerate(("tokens of all peers", "successive steps")):
+    for column, unit in enumerate(("total tokens", "sequential steps")):
         amount = min(faults.losses[-1, column], calm.losses[-1, column])
         ours, theirs = (np.interp(amount, each.losses[:, column], each.losses[:, 2]) for each in (faults, calm))
         change = ours / theirs - 1
@@ -453,7 +453,7 @@ class FaultySwarm(EmulatedSwarm):
                 other = partner.outcomes.get(exchange, ("missing",))[0]
                 killed = any(a - margin_s <= time_s <= b + margin_s for a, b in partner.outages)
                 if other not in (APPLIED, *CHOICES) and not killed:
-                    half_applied.append(f"{member.name} applied an exchange with {partner.name}, which says: {other}")
+                    half_applied.append(f"{member.name} applied an exchange with {partner.name}, which logs: {other}")
         counts = Counter(reasons.values())
         return counts.pop(APPLIED, 0), counts, half_applied
 
@@ -470,7 +470,7 @@ class FaultySwarm(EmulatedSwarm):
         """Describe the initial and final resource usage of long-lived daemons."""
         lives = [usage for member in self.members for usage in member.usage.values() if len(usage) >= LONG_SAMPLES]
         if not lives:
-            return "no daemon ran long enough to tell whether its memory grows"
+            return "no daemon ran long enough to measure memory growth"
         first, last = (np.median([usage[at] for usage in lives], axis=0) for at in (SETTLED_SAMPLES, -1))
         changes = zip(("MB", "files", "threads"), first, last, strict=True)
         return f"{len(lives)} daemons used " + ", ".join(f"{a:.0f} → {b:.0f} {unit}" for unit, a, b in changes)

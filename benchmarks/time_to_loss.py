@@ -64,7 +64,7 @@ COLUMNS = {
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--loss", type=float, help=f"held-out loss to reach (default: {LOSS}, quick: {QUICK_LOSS})")
+    parser.add_argument("--loss", type=float, help=f"target validation loss (default: {LOSS}, quick: {QUICK_LOSS})")
     parser.add_argument("--rounds", type=int, help=f"(default: {ROUNDS}, quick: {QUICK_ROUNDS})")
     parser.add_argument("--slow-mbit", type=float, help=f"(default: {SLOW_MBIT:g}, quick: {QUICK_SLOW_MBIT:g})")
     parser.add_argument("--inner-steps", type=int, help="inner steps per round (default: the preset's)")
@@ -84,7 +84,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         rows += [equal | {"lines": "equal", "times_equal": 1.0}]
         rows += [slow | {"lines": "one slow", "times_equal": slow["reached_s"] / equal["reached_s"]}]
     title = (
-        f"Time of {PEERS} peers of {MODEL} to a held-out loss of {target:g}; connections of {EQUAL_MBIT:g} Mbit/s, "
+        f"Time to validation loss {target:g} with {PEERS} peers of {MODEL}; connections of {EQUAL_MBIT:g} Mbit/s, "
         f"one limited to {slow_mbit:g}; one torch thread each"
     )
     return Report(title, COLUMNS, rows)
@@ -140,7 +140,7 @@ def time_to_loss(run: Manifest, starts_s: Sequence[float], peers: Sequence[Check
     times_s = np.linspace(0, min(seconds[-1] for seconds, _ in curves), 10_000)
     means = np.mean([np.interp(times_s, seconds, losses) for seconds, losses in curves], axis=0)
     if means.min() > target:
-        raise BenchmarkError(f"the loss fell to {means.min():.3f} only, not to {target:g}; give a higher --loss")
+        raise BenchmarkError(f"the loss only reached {means.min():.3f}, not {target:g}; increase --loss")
     return float(times_s[np.argmax(means <= target)])
 
 

@@ -82,7 +82,7 @@ def main() -> None:
     parser.add_argument("--model", action="append", choices=tuple(STEPS), help="only this preset; repeatable")
     parser.add_argument("--pairs", type=int, default=PAIRS, help=f"runs per variant (default: {PAIRS})")
     parser.add_argument("--page", action="store_true", help="measure the dashboard's overhead instead")
-    parser.add_argument("--quick", action="store_true", help="one pair of a few steps of gpt-nano, only to try it out")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one short pair of gpt-nano runs")
     run_benchmark(parser, measure)
 
 
@@ -145,7 +145,7 @@ def train_in_daemon(model: str, steps: int, folder: Path) -> float:
         except TimeoutExpired:
             raise BenchmarkError(f"the daemon took more than {TIMEOUT_S:.0f} s{child.log_tail()}") from None
         if status != 0:
-            raise BenchmarkError(f"the daemon ended with status {status}{child.log_tail()}")
+            raise BenchmarkError(f"the daemon exited with status {status}{child.log_tail()}")
     rounds = rounds_of(folder)[1:]
     return float(sum(event["tokens"] for event in rounds) / sum(event["seconds"] for event in rounds))
 
@@ -186,7 +186,7 @@ def measure_page(model: str, inner_steps: int, folder: Path) -> dict[str, Any]:
         def wait_for(condition: Callable[[], T]) -> T:
             while not (found := condition()):
                 if child.process.poll() is not None:
-                    raise BenchmarkError(f"the daemon ended too early{child.log_tail()}")
+                    raise BenchmarkError(f"the daemon exited early{child.log_tail()}")
                 time.sleep(POLL_S)
             return found
 
