@@ -64,7 +64,8 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     from peer.membership.organizer import create_run
 
     run = Manifest.choose(config.run, config.model, config.inner, config.init, config.lora)
-    run = replace(run, name=name or run.name, data=replace(run.data, corpus=data or run.data.corpus))
+    run = replace(run, name=name or run.name, peers=config.peers or run.peers)
+    run = replace(run, data=replace(run.data, corpus=data or run.data.corpus))
     home = Home(config.home)
     saved = SavedSettings.load(home)
     copies = {path: pin.fingerprint for path, pin in pin_paths(run.data.corpus).items()}

@@ -89,6 +89,7 @@ def swarm_manifest(
         schedule=run.schedule.stretched((rounds or run.rounds) / run.rounds),
         seed=run.seed if seed is None else seed,
         shards=max(run.shards, peers),
+        peers=run.peers and min(run.peers, peers),  # no other peer will join
         data=replace(run.data, corpus=sources),
     ).check()
 

@@ -7,6 +7,7 @@ them only among the paths that its user has specified.
 from __future__ import annotations
 
 import hashlib
+import logging
 import math
 import re
 from collections.abc import Sequence
@@ -29,6 +30,8 @@ DEFAULT_EPOCHS = 4
 
 BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
 """A fingerprint covers all bytes of a source up to the product, 256 MiB, and evenly spaced blocks of a larger one."""
+
+logger = logging.getLogger(__name__)
 
 
 class MissingData(ConfigError):
@@ -101,7 +104,10 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
     """
     if config.lora and not (config.data or config.run):
         raise ConfigError("--lora needs data to fine-tune on; add --data FILE")
-    run = replace(run, peers=config.peers) if config.peers and config.data else run
+    if config.peers and config.data:
+        run = replace(run, peers=config.peers)
+    elif (config.peers or 1) > (run.peers or 1):  # storing it would change the id of a shared run
+        logger.info(f"--peers applies only to this peer; the others must also pass --peers {config.peers}")
     is_pinned = any(each.pin for each in source.parse(sources))
 
     @activity("measuring the corpus")

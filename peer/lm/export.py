@@ -19,10 +19,12 @@ import torch
 from torch import Tensor, nn
 
 from peer import __version__
+from peer.core import retention
 from peer.core.peer_sampling import is_fresh
 from peer.core.peer_selection import Member, peers_near_median
 from peer.core.state import State, Tensors, state_of
 from peer.core.token_count import MAX_SPEED_RATIO
+from peer.core.validation import TOLERANCE, with_margin
 from peer.errors import ConfigError, PeerError, ProtocolError, Unreachable
 from peer.identity import Identity
 from peer.lm import lora
@@ -121,6 +123,11 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
         raise ConfigError(f"there is no checkpoint in home '{home.path}' yet; wait until the peer has saved one")
     for warning in found.warnings:
         logger.info(warning)
+    last, entry = found.state.validation, retention.current_best(checkpoint.managed_entries(home.path, run.run_id))
+    best = entry.validation if entry and name is None else None
+    if best and last and best.dataset == last.dataset and last.loss > with_margin(best.loss, TOLERANCE):
+        losses = f"{best.loss:.2f} instead of {last.loss:.2f}"
+        logger.warning(f"round {best.round} has a lower validation loss ({losses}); select it with --checkpoint best")
     return ModelSource(found.state.model_tensors, (PeerWeights("local", found.state.round, found.state.work),))
 
 

@@ -154,6 +154,7 @@ class AmendmentStore:
             return False
         if not verify(bytes.fromhex(self._run.organizer), signed_content(self._run.run_id, change), change.signature):
             return False
+        change.DiscardUnknownFields()  # the signature does not cover them
         try:
             self.current, self._signed = Amendment.from_wire(change), change
         except ValueError:

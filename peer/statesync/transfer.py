@@ -49,6 +49,9 @@ CLEANUP_INTERVAL_S = 1.0
 MAX_TRIES, PAUSE_S = 3, 1.0
 """Attempts without progress before a donor is abandoned, and the delay between them."""
 
+RETRY_SHARE = 0.1
+"""A download also keeps retrying for this fraction of the time that it has taken, up to `IDLE_TIMEOUT_S`."""
+
 Progress = Callable[[Member, int, int], None]
 """(donor, downloaded bytes, total bytes)"""
 
@@ -313,15 +316,16 @@ class Download:
 
     async def run(self, members: MemberList, donor: Member, progress: Progress) -> State:
         """Download the remaining bytes, reconnecting if necessary; raises `Unreachable` or `ProtocolError`."""
-        tries, max_bytes, progress_s = 0, 0, time.monotonic()
+        tries = max_bytes = 0
+        began_s = progress_s = time.monotonic()
         while True:
             try:
                 return await self._resume(members, donor, progress)
             except Unreachable:
                 if len(self._content) > max_bytes:  # a restart does not count as progress
                     tries, max_bytes, progress_s = 0, len(self._content), time.monotonic()
-                tries += 1
-                if tries == MAX_TRIES or time.monotonic() - progress_s >= IDLE_TIMEOUT_S:
+                tries, idle_s = tries + 1, time.monotonic() - progress_s
+                if idle_s >= IDLE_TIMEOUT_S or (tries >= MAX_TRIES and idle_s >= RETRY_SHARE * (progress_s - began_s)):
                     raise
             await asyncio.sleep(PAUSE_S)
 

@@ -449,7 +449,7 @@ class Node:
         while clock.run_is_over and time.monotonic() < end_s:
             if not any(each.claims.tokens_per_s for each in await self.members.refresh()):
                 return
-            await asyncio.sleep(clock.round_s / 4)
+            await asyncio.sleep(min(clock.round_s / 4, end_s - time.monotonic()))
 
     async def _serve_final_model(self) -> None:
         """Serve the saved weights until the run is extended or rolled back."""

@@ -80,7 +80,9 @@ def test_the_printed_code_loads_the_newest_weights_while_a_daemon_runs(home: Hom
     assert tokenizer("ab").input_ids == [97, 98]
 
 
-def test_the_best_checkpoint_is_listed_and_exported(home: Home, tmp_path: Path) -> None:
+def test_best_checkpoint_is_suggested_and_exported(
+    home: Home, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     best = save(home, round=1, loss=2.69)
     save(home, round=2, loss=5.0)
     save(home, round=3, loss=8.75)
@@ -88,6 +90,8 @@ def test_the_best_checkpoint_is_listed_and_exported(home: Home, tmp_path: Path) 
     rows = [(words[0], float(words[3]), words[4]) for words in map(str.split, listing.splitlines()[1:4])]
     assert rows == [("3", 8.75, "latest"), ("2", 5.0, "previous"), ("1", 2.69, "best")]
 
+    export(tmp_path / "latest", "--home", home.path)
+    assert "--checkpoint best" in caplog.text
     export(tmp_path / "out", "--home", home.path, "--checkpoint", "best")
     weights = dict(causal_lm.read_weights(tmp_path / "out", MANIFEST.config).named_parameters())
     assert all(torch.equal(weights[name], weight) for name, weight in best.weights.items())

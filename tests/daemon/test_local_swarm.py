@@ -121,6 +121,12 @@ def test_a_manifest_file_can_replace_the_preset(tmp_path: Path) -> None:
         swarm_manifest("gpt-10m", 2, file=file)
 
 
+def test_local_swarm_waits_for_no_more_peers_than_it_starts(tmp_path: Path) -> None:
+    file = tmp_path / "run.toml"
+    file.write_text('model = "gpt-nano"\npeers = 4\n')
+    assert [swarm_manifest("", count, rounds=2, file=file).peers for count in (3, 5)] == [3, 4]
+
+
 def test_impossible_numbers_of_peers_and_rounds_are_refused() -> None:
     with pytest.raises(ConfigError, match="peers is 0"):
         swarm_manifest("gpt-nano", 0)

@@ -170,6 +170,7 @@ REFUSED: dict[str, tuple[bytes, str]] = {
     "text.bin": (TEXT.encode(), ".txt"),
     "wide.bin": (np.arange(200).tobytes(), "uint16"),
     "deep.json": (b"[" * 5000, "1000 levels"),
+    "surrogate.json": (b'[{"text": "a \\udc00 b"}]', "surrogate.json"),
     "nested.json": (json.dumps({"data": [RECORD]}, indent=1).encode(), "JSON Lines"),
     "telegram.json": (b'{"messages": [{"from": "Ann", "text": "Hi"}]}', "JSON Lines"),
     "numbers.csv": (b"id,size\n1,2\n", "id, size"),

@@ -214,3 +214,12 @@ def test_access_list_invites_to_a_closed_run_and_blocks_in_an_open_one(closed: b
     refusal = AccessRules(frozenset({ANN} if listed else {BEN})).check(ANN, closed)
     assert ("" if refusal is None else refusal.reason) == reason
     assert refusal is None or f"peer run invite {ANN}" in refusal.detail
+
+
+def test_unsigned_padding_is_not_stored(tmp_path: Path) -> None:
+    run, file = organized_run(closed=False), tmp_path / "amendment"
+    genuine, store = signed(run, 1, ANN).SerializeToString(), AmendmentStore(run, file)
+    unknown_field = b"\xfa\x7f\x64" + bytes(100)
+    assert store.merge(AmendmentUpdate.FromString(genuine + unknown_field))
+    store.save()
+    assert file.read_bytes() == genuine

@@ -11,7 +11,7 @@ from peer.core.peer_selection import Member
 from peer.core.version import PROTOCOL
 from peer.membership.member_list import MemberList
 from peer.net.base import Stream
-from peer.statesync.transfer import Download, state_layout
+from peer.statesync.transfer import MAX_TRIES, Download, state_layout
 from peer.wire.peer_pb2 import Message, StateRequest
 from tests.support.fake_donor import LAG, RUN, WEIGHTS_LAYOUT, FakeDonor, start_client, start_donors, weights_of
 from tests.support.memory_network import MemoryHub
@@ -133,3 +133,28 @@ async def test_a_disconnected_download_is_resumed_at_the_same_offset() -> None:
     assert all(torch.equal(state.weights[name], weight) for name, weight in expected.items())
     assert ann.served == 2
     assert sum(sent_bytes) == total - cut_at[0]
+
+
+async def test_long_download_outlasts_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peer.statesync.transfer.PAUSE_S", 0.0)
+    monkeypatch.setattr("peer.statesync.transfer.RETRY_SHARE", 1e6)  # as if the download had taken long
+    hub = MemoryHub()
+    (ann,) = await start_donors(hub, ann=10)
+
+    def disconnect() -> None:
+        for link in list(hub.links):
+            link.cut("the connection was lost")
+
+    async def stay_offline(donor: FakeDonor, message: Message) -> None:
+        if 1 < donor.served < 3 * MAX_TRIES:
+            disconnect()
+
+    def cut(donor: Member, done_bytes: int, size_bytes: int) -> None:
+        if ann.served == 1:
+            disconnect()
+
+    ann.fault = stay_offline
+    members, donor = MemberList(await start_client(hub, "ben"), RUN), Member(RUN.run_id, "ann", ("ann:1",), 10, 0, 0.0)
+    state = await Download(RUN, WEIGHTS_LAYOUT).run(members, donor, cut)
+    assert ann.served == 3 * MAX_TRIES
+    assert all(torch.equal(state.weights[name], weight) for name, weight in ann.state.weights.items())

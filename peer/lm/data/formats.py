@@ -32,7 +32,7 @@ from peer.lm.models.chat import Conversation, Messages
 logger = logging.getLogger(__name__)
 
 
-READ_ERRORS = (OSError, EOFError, pyarrow.ArrowException, ijson.JSONError, csv.Error)
+READ_ERRORS = (OSError, EOFError, UnicodeDecodeError, pyarrow.ArrowException, ijson.JSONError, csv.Error)
 """Raised when a file is truncated, corrupt or missing."""
 
 MAX_ROW_BYTES = 16 << 20
