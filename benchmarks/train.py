@@ -119,7 +119,7 @@ def train_in_plain_loop(model_name: str, steps: int) -> float:
     torch.set_num_threads(core_count())
     data = cpu_preset(model_name).data
     config = AutoConfig.for_model(**resolve_config(model_name))
-    model = AutoModelForCausalLM.from_config(config).train()  # type: ignore[no-untyped-call]
+    model = AutoModelForCausalLM.from_config(config).train()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, betas=(0.9, 0.95), weight_decay=0.1)
     batch = torch.randint(0, config.vocab_size, (data.batch, data.sequence_length + 1))
     began_s = 0.0

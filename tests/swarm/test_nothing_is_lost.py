@@ -37,6 +37,7 @@ async def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     """A swarm with millisecond rounds that validates after every round."""
     monkeypatch.setattr("peer.replica.validator.VALIDATION_SHARE", math.inf)
     monkeypatch.setattr("peer.swarm.node.TICK_S", 0.1)
+    monkeypatch.setattr("peer.membership.amendment_store.COMPARE_S", 0.5)
     swarm = MemorySwarm(tmp_path, RUN)
     yield swarm
     await swarm.stop()
