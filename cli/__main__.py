@@ -2,7 +2,7 @@
 
 import signal
 
-if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # not ignored, as in the background
+if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # background jobs ignore it
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 from .main import main

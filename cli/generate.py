@@ -98,7 +98,7 @@ def command(
 def _read(prompt: str | None) -> str:
     """Return the prompt. It is read from standard input if it is "-", or if it is omitted and input is piped."""
     if prompt == "-" or (prompt is None and not sys.stdin.isatty()):
-        raw = sys.stdin.buffer.read().removesuffix(b"\n")  # which `echo` adds
+        raw = sys.stdin.buffer.read().removesuffix(b"\n")  # `echo` adds a newline
     else:
         raw = os.fsencode(prompt or "")
     return raw.decode(errors="replace")

@@ -287,7 +287,7 @@ def _publish(
 
     async def work(network: Network) -> bool:
         connected = [each for each in await network.members(run.run_id, everyone=True) if each.addresses]
-        others = [each for each in connected if each.peer_id != own_id]  # this home's peer has this home's copy
+        others = [each for each in connected if each.peer_id != own_id]  # the local peer only has the local copy
         sign(connected, bool(others) and await store.synchronize(network, others))
         return await store.synchronize(network)
 

@@ -1,4 +1,4 @@
-# A swarm on this machine: a bootstrap node, peers, one with a slow uplink. See docs/compose.md.
+# A swarm on this machine: a bootstrap node and several peers, one of them with a slow uplink. See docs/compose.md.
 #
 #   docker compose up --build --scale peer=4
 #   docker compose --profile watch up --build        with Prometheus and Grafana, http://localhost:3000
@@ -17,7 +17,7 @@ x-node: &node
 
 x-peer: &peer
   <<: *node
-  pull_policy: never  # the service bootstrap builds the image
+  pull_policy: never  # the bootstrap service builds the image
   entrypoint: [python, -P, /opt/peerloom/slot.py]
   depends_on:
     bootstrap:

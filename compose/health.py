@@ -25,7 +25,7 @@ def find_problem(home: Home, now_s: float) -> str | None:
     found, holder = read_status(home, now_s), home.holder()
     if holder is None or not holder.live:
         return "no daemon runs here"
-    if not holder.run_id:  # a bootstrap node's
+    if not holder.run_id:  # only a bootstrap node has one
         up = home.address.exists() and home.address.stat().st_mtime >= holder.started
         return None if up else "the node is not up yet"
     if found.paused:

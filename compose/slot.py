@@ -54,7 +54,7 @@ def expand_argument(word: str) -> str:
 def main(stem: str, *command: str) -> None:
     """Claim a home and a GPU, and execute the command."""
     home = Path.home() / ".peerloom"
-    home.unlink(missing_ok=True)  # of an earlier start of this container
+    home.unlink(missing_ok=True)  # left by an earlier start of this container
     home.symlink_to(claim_slot(stem))
     assign_gpu(Path(stem).parent)
     words = [expand_argument(word) for word in command]

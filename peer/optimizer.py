@@ -73,19 +73,30 @@ class Optimizer(torch.optim.Optimizer):
 
     Args:
         swarm: An open swarm that has no optimizer yet.
-        model: On its final device. Trainable parameters must be contiguous float32 tensors; use autocast for mixed
-            precision. They and the running statistics of normalization layers are averaged.
+        model: The model, already on its device. Trainable parameters must be contiguous float32 tensors; use autocast
+            for mixed precision. They are averaged along with the running statistics of normalization layers.
         optimizer: Any optimizer of the model's parameters. Its parameter groups and state are shared, not copied.
         eval_fn: Returns the model's validation loss, or yields one loss per batch. It runs in eval mode without
             gradients. With it, a trained model is only replaced by one that is measured to be no worse, the best
             checkpoint is kept, and suspicious deltas are checked. Without it, claims of progress are trusted. If all
             peers use the same data, identify it by setting ``eval_fn.dataset``, so that they compare their losses.
         offload: Keep the outer optimizer's two copies of the parameters on the CPU.
-        share_frozen: Include frozen parameters in checkpoints and downloads. Turn it off if every peer loads the same
-            ones itself, such as the base model of a LoRA adapter. They are not verified then.
+        share_frozen: Include frozen parameters in checkpoints and downloads. Disable it if every peer loads them
+            itself, as with the base model of a LoRA adapter. In that case, they are not verified.
 
     Raises:
         PeerError: If the model is not supported, does not match the checkpoint, or the swarm cannot be joined.
+
+    Example:
+        ```python
+        opt = peer.Optimizer(swarm, model, torch.optim.AdamW(model.parameters()))
+        while not opt.finished:
+            x, y = next_batch()
+            loss = loss_fn(model(x), y)
+            loss.backward()
+            opt.step(loss=loss)
+            opt.zero_grad()
+        ```
     """
 
     _step_supports_amp_scaling = True  # a GradScaler then calls `step` even for non-finite gradients
@@ -173,7 +184,11 @@ class Optimizer(torch.optim.Optimizer):
 
         Args:
             name: Identifies the object across restarts.
-            stateful: For example a learning rate scheduler, a GradScaler or a stateful data loader.
+            stateful: An object with ``state_dict`` and ``load_state_dict``, such as a learning rate scheduler, a
+                GradScaler or a stateful data loader.
+
+        Raises:
+            PeerError: If its state contains objects that can only be saved with pickle.
         """
         with self._replica.queue.owner:
             if name in (saved := self._replica.state.extra):
@@ -196,7 +211,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def shard(self) -> int:
-        """A number below `Run.shards` that no other live peer has, for selecting or shuffling data. It can change."""
+        """This peer's data shard, in ``range(Run.shards)``. It changes if another live peer uses the same one."""
         return self._replica.state.shard
 
     @property
@@ -256,14 +271,14 @@ class Optimizer(torch.optim.Optimizer):
         """Return the complete checkpoint state, without copying tensors."""
         state = self._replica.state
         for other in self._registered.values():
-            if isinstance(other, torch.optim.Optimizer):  # or it would spoil the weights again after a recovery
+            if isinstance(other, torch.optim.Optimizer):  # it would corrupt the weights again after a recovery
                 for value in (each for slots in other.state.values() for each in slots.values()):
                     if isinstance(value, Tensor) and not value.is_sparse:
                         value.nan_to_num_(0.0, 0.0, 0.0)
         extra = state.extra | {name: each.state_dict() for name, each in self._registered.items()}
         if modules := {key: each for key, each in self._model.state_dict().items() if key.endswith("_extra_state")}:
             extra[_MODULES] = modules
-        # Some optimizers keep running estimates in their groups. Unchanged entries are the script's to set.
+        # Some optimizers keep running estimates in their groups. Unchanged entries are left to the script.
         changes = [
             {
                 key: group[key]

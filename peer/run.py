@@ -59,8 +59,8 @@ class ExchangeConfig:
             that fast ones lack.
         max_speed: Work per second above which a claim adds no weight. In an open run, set it to the speed of the
             fastest expected device, which limits the effect of false claims.
-        non_iid: Peers train and validate on different data, so honest deltas may raise a peer's own loss. Deltas are
-            then still clipped, but only tested on the validation set by peers that set ``guard``.
+        non_iid: Whether peers train and validate on different data, so that honest deltas may raise a peer's own loss.
+            Deltas are still clipped, but only peers that set ``guard`` check them on the validation set.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 8
@@ -87,12 +87,12 @@ class Run:
         unit: What the ``work`` argument of `Optimizer.step` counts, such as "images". Used for display.
         tokens: Ends the run early once all peers combined have done this much work.
         peers: Training starts once this many peers have joined, and continues if some leave.
-        shards: `Optimizer.shard` is below this number.
+        shards: Number of data shards; see `Optimizer.shard`.
         task: Any JSON values that peers must agree on, such as hyperparameters. Joiners receive them with the run.
         schedule: Scales the optimizer's learning rates by the progress of the run. Constant by default.
         outer: Settings of the outer optimizer.
         exchange: Settings of pairwise averaging.
-        init_hash: If set, a peer whose model has other initial weights never trains before it has downloaded a state.
+        init_hash: Hash of the initial weights. If set, a peer with different ones downloads a state before it trains.
         organizer: Public key that signs the run and its amendments; set by `create_run`.
         signature: The organizer's signature.
         closed: Whether only invited peers may take part.
@@ -157,7 +157,7 @@ class Run:
         return min(last, max(round, -(-round * budget // max(1, tokens)))) if budget else last
 
     def lr_factor(self, amendment: Amendment, round: float, tokens: int) -> float:
-        """Return the learning rate relative to its peak. The schedule follows the limit that is nearer to its end."""
+        """Return the learning rate relative to its peak. The schedule follows whichever limit is closer."""
         rounds, budget = amendment.rounds or self.rounds, amendment.budget(self.tokens)
         schedule = self.schedule.stretched(rounds / self.rounds) if self.tokens or budget else self.schedule
         by_rounds = amended_lr_factor(schedule, rounds, amendment, round)
@@ -178,7 +178,7 @@ class Run:
 
     @cached_property
     def run_id(self) -> str:
-        """First 32 hexadecimal digits of the SHA-256 of `canonical`."""
+        """The run's id: the first 32 hexadecimal digits of the SHA-256 of its definition."""
         return hashlib.sha256(self.canonical().encode()).hexdigest()[:32]
 
     def canonical(self) -> str:
@@ -236,10 +236,17 @@ class Run:
 
     @classmethod
     def load(cls, path: Path, base: Path | None = None) -> Self:
-        """Read a run from a TOML file. Relative paths are resolved from `base` (default: the file's folder).
+        """Read a run from a TOML file.
+
+        Args:
+            path: The file to read.
+            base: Folder against which relative paths are resolved. Defaults to the file's folder.
+
+        Returns:
+            The validated run.
 
         Raises:
-            ConfigError: If the file is invalid, or does not match its organizer's signature.
+            PeerError: If the file is invalid, or does not match its organizer's signature.
         """
         text = toml.read(path)
         try:
@@ -254,7 +261,7 @@ class Run:
             raise ConfigError(f"run manifest '{path}': {error}") from error
 
     def to_toml(self) -> str:
-        """Return the complete file of this run."""
+        """Serialize this run as TOML, in the format that `load` reads."""
         values = {key: value for key, value in self._file_values().items() if value or key not in OMITTED}
         sections = {key: values.pop(key) for key in list(values) if isinstance(values[key], dict)}
         lines = [toml.line(*item) for item in values.items()]

@@ -1,4 +1,4 @@
-"""Runs the exchanges of a real peer over the network, concurrently with training."""
+"""Runs a peer's exchanges over the network, concurrently with training."""
 
 from __future__ import annotations
 

@@ -93,7 +93,7 @@ class BaseAverager(ABC):
         self._open: list[Exchange] = []
         self._leaving = self._suspended = False
         self._model_bytes, self._sent_bytes = 4 * sum(self._view.sizes.values()), 0
-        self._light_s = -math.inf  # when the last offer of a light peer was accepted
+        self._light_s = -math.inf  # when a low-weight peer was last accepted
 
     @property
     def counts(self) -> Counts:
@@ -158,7 +158,7 @@ class BaseAverager(ABC):
         return partner_pull(own, self._run.exchange.work_weight(claimed))
 
     def _weigh(self, exchange: Exchange, own: float, claimed: float) -> None:
-        """Split an exchange by work weights. An exceptional claim counts only if its delta improves the model."""
+        """Split an exchange by work weights. An outlier weight counts only if its delta improves the model."""
         exchange.pull = self._pull(own, claimed)
         exchange.must_improve = self._run.exchange.work_weight(claimed) > self._replica.max_plausible_weight
 
@@ -288,7 +288,7 @@ class BaseAverager(ABC):
         return self._negotiator.decide(offer, busy, offering, self._load + 1)
 
     def _is_crowding(self, offer: Offer) -> bool:
-        """Return whether an offer would give light peers more than their share of the exchanges, or one per round."""
+        """Return whether an offer would give low-weight peers more than their share of exchanges, or one per round."""
         own, claimed = self._replica.work_weight, offer.summary.work_weight
         if (pull := self._pull(own, claimed)) >= LIGHT_PULL:
             return False

@@ -99,7 +99,7 @@ class ExchangeDriver:
                     self._protocol.connection_lost("silent", f"no progress for {self._idle_timeout_s:.0f} s")
                     break
                 if self._protocol.ended and self._protocol.phase is not Phase.APPLIED:
-                    # a last message, if it can be sent at once
+                    # send a final message if that does not block
                     await asyncio.wait({sending}, timeout=LAST_MESSAGE_S)
                     break
                 await asyncio.wait(tasks, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
@@ -194,7 +194,7 @@ class ExchangeDriver:
             last, self._last_message = self._last_message, None
             return last
         now_s, protocol = time.monotonic(), self._protocol
-        early = protocol.received_bytes >= 2 * self._acked_to_bytes  # at first, so that the partner's frames grow soon
+        early = protocol.received_bytes >= 2 * self._acked_to_bytes  # early acks let the partner's frames grow
         if (early or now_s - self._acked_to_s >= ACK_S) and (progress := protocol.next_ack()) is not None:
             self._acked_to_s, self._acked_to_bytes = now_s, protocol.received_bytes
             return progress

@@ -24,7 +24,7 @@ from peer.wire.peer_pb2 import AmendmentUpdate
 PEER_ID_BYTES = 20
 
 MAX_LISTED_PEERS = 50_000
-"""A list of this size fits into one message."""
+"""Maximum length of the access list, chosen so that it fits into one message."""
 
 
 @dataclass(frozen=True)

@@ -78,7 +78,7 @@ class ThroughputEstimator:
         if acked_bytes > self._acked_bytes and now_s > self._since[0]:  # other messages acknowledge nothing new
             self._acked_bytes = acked_bytes
             self.bound = _higher_rate(self.bound, self._since, now_s, acked_bytes)
-            # it takes some round trips until a queue shows
+            # a queue is only detectable after a few round trips
             min_s = MIN_PERIOD_S + 2 * QUEUED_ROUND_TRIPS * self._round_trip_s
             since = self._saturated_since
             if since and now_s - since[0] >= min_s and acked_bytes - since[1] >= MIN_BYTES:

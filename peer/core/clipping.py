@@ -34,7 +34,7 @@ NEAR_SHARE = 1 / 64
 MAX_RATIO = 2.0
 """A delta is scaled down to this many times the typical norm.
 
-With 4, a quarter of the swarm could drive the others apart faster than these converge, and the norm with them.
+With 4, a quarter of the swarm could drive the others apart faster than they converge, inflating that norm.
 """
 
 MAX_TENSOR_RATIO = 16.0

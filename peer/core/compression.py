@@ -210,7 +210,7 @@ INITIAL_RANGE = 8.0
 """Largest difference that a first exchange can measure, relative to the weights."""
 
 ReadTensor = Callable[[Callable[[Tensor], Tensor]], Tensor]
-"""Apply a function to a parameter's live tensor, which does not change meanwhile, and return the result."""
+"""Apply a function to a parameter's live tensor while updates are blocked, and return the result."""
 
 RIDGE = 1e-4
 """Added to the diagonal of P̂ᵀ P̂, which is about 1, so that columns of P̂ that are nearly equal do not count twice."""
@@ -280,7 +280,7 @@ def encode_leg3(part: TensorSlice, codec: Codec, read: ReadTensor, leg2: Buffer)
     x_a_p = read(lambda x: part.transposed_times(x, partial.left)).T  # rank × columns
     z_b = view[encoded_bytes(codec.format, part.rows * part.rank) + encoded_bytes(Format.BF16, part.rank) :]
     w = -decode_reference(z_b, x_a_p, codec.z_rounding)
-    if codec.format is not Format.FP32:  # else P̂ is orthonormal
+    if codec.format is not Format.FP32:  # otherwise P̂ is orthonormal
         gram = partial.left.T @ partial.left + RIDGE * torch.eye(part.rank)
         w = torch.linalg.solve_ex(gram, w)[0]
     sent_w = encode(w, codec.format)

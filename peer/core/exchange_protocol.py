@@ -35,13 +35,13 @@ from peer.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Layout, Message
 class Phase(Enum):
     """State of an exchange. The last three are final, except that `IN_DOUBT` can be resolved."""
 
-    INITIATING = "initiating"  # initiator: Layout and legs 1 and 3 go out, leg 2 comes in
-    COMMITTING = "committing"  # initiator: all is sent, Commit too; it waits for Done
-    ACCEPTED = "accepted"  # responder: it has accepted the offer, and waits for Layout
-    RESPONDING = "responding"  # responder: legs 1 and 3 come in, leg 2 goes out
+    INITIATING = "initiating"  # initiator: sends Layout and legs 1 and 3, receives leg 2
+    COMMITTING = "committing"  # initiator: has sent Commit, and waits for Done
+    ACCEPTED = "accepted"  # responder: has accepted the offer, and waits for Layout
+    RESPONDING = "responding"  # responder: receives legs 1 and 3, sends leg 2
     APPLIED = "applied"
     ABORTED = "aborted"
-    IN_DOUBT = "in-doubt"  # initiator: Done is missing, so the responder may have applied the delta or not
+    IN_DOUBT = "in-doubt"  # initiator: Done is missing, so the responder may or may not have applied the delta
 
 
 class Event(Enum):
@@ -53,7 +53,7 @@ class Event(Enum):
     COMMIT_SENT = "commit-sent"
     COMMIT = "commit"  # it was received, and everything is computed
     DONE = "done"
-    ABORT = "abort"  # by either side: a broken rule, a refused delta, a shutdown
+    ABORT = "abort"  # by either side: a protocol violation, a refused delta or a shutdown
     LOST = "lost"  # the stream has ended or timed out
 
 
@@ -176,7 +176,7 @@ class ExchangeProtocol:
         return self.phase is self._active and (self._has_tensor or self._own_sample is None)
 
     def compute(self, read: Read) -> None:
-        """Encode and decode the next tensors, up to a batch; raises `ProtocolError` on invalid data of the partner."""
+        """Encode and decode the next tensors, up to a batch; raises `ProtocolError` if the partner sent bad data."""
         if self._own_sample is None:
             self._own_sample = self._sample.read(read)
         left = BATCH
@@ -303,7 +303,7 @@ class ExchangeProtocol:
         self._advance(Event.DONE if applied else Event.ABORT)
 
     def _fail(self, reason: str, detail: str) -> None:
-        # after Commit the responder may have applied the delta, whatever is wrong with its messages
+        # after Commit, the responder may have applied the delta even if its messages are invalid
         if not self.ended:
             self._end(Event.LOST if self.phase is Phase.COMMITTING else Event.ABORT, reason, detail)
 

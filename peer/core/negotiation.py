@@ -56,7 +56,7 @@ CPU_SHARE_WITH_GPU = 0.5
 
 LOW_RANK_SHARE = 1 / 3
 """Size of a low-rank exchange, relative to its largest one, beyond which upgrades are preferred to higher ranks: the
-CPU time grows with the square of the rank, while every further direction holds less of the difference."""
+CPU time grows with the square of the rank, while each additional direction captures less of the difference."""
 
 MIN_EXCHANGES = 2
 """Latency and stalls never reduce the exchanges per round below this number."""
@@ -290,7 +290,7 @@ class ExchangePlan:
 
 def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, CodecCost]) -> ExchangePlan:
     """Plan a round's exchanges for the run's `codec`. `costs` lists the allowed codecs, most accurate first."""
-    # both directions: the legs of an exchange add up to twice the bytes of one direction
+    # The budget covers both directions, hence the factor of 2.
     allowed = 2 * limits.share * limits.bits_per_s * limits.round_s / 8
     exchanges, reason = float(limits.max_exchanges), "that is the run's target"
     for most, why in (

@@ -5,8 +5,8 @@ A peer knows a random sample of the live peers. Their signed records reach it in
     DHT        A peer's record is stored under key h mod K of its run, where h is a hash of its peer id. K grows with
                the swarm, so that every key holds about `RECORDS_PER_KEY` records. A peer reads a few random keys at
                a time: that is a uniform sample, and the number of records there shows how large the swarm is.
-    exchanges  The responder of an exchange sends the initiator a few random records that it knows. That costs no
-               search, and no load for the nodes that store a key (the pull variant of Jelasity et al. 2007).
+    exchanges  The responder of an exchange sends the initiator a few random records that it knows. This needs no
+               lookup, and puts no load on the DHT (the pull variant of Jelasity et al. 2007).
 
 Each record holds its peer's estimate of the swarm's size, which determines K. A peer takes the median of the
 estimates that it reads, and corrects it by the records that it counts, so all peers converge on the same K without a

@@ -2,8 +2,9 @@
 
 All decisions are local and follow from records, counters and a time that are passed in.
 
-Partner choice: of the live peers within max_lag rounds that have not just failed, the one with the largest product of
-work weight and number of exchanges since the last one with it. Ties are broken at random.
+The candidates for an exchange are the live peers within max_lag rounds that have not failed recently. Each is scored by
+its work weight times the number of exchanges since it was last chosen. The highest score wins; ties are broken at
+random.
 """
 
 from __future__ import annotations
@@ -111,8 +112,7 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
     """Return the reachable peers, most advanced first, each with any reason to exclude it from an average.
 
     The reference is the most advanced peer that is at most max_lag rounds ahead of the median, so that a dishonest
-    minority cannot set it; the others may be up to max_lag rounds behind that peer. Ties are in an order that depends
-    on own_id.
+    minority cannot set it; the others may be up to max_lag rounds behind that peer. Ties are broken by own_id.
     """
     found = [member for member in members if member.addresses]
     middle = median_round(found, 0)
@@ -188,7 +188,7 @@ class PeerScores:
         self._backoffs: dict[str, Backoff] = {}
         self._exchanges = 0
         self._last_exchanges: dict[str, int] = {}
-        self._relayed: dict[str, None] = {}  # a set that keeps its order
+        self._relayed: dict[str, None] = {}  # an ordered set
 
     def record_exchange(self, peer_id: str) -> None:
         """Record a completed exchange, even if its delta is later reverted."""

@@ -167,7 +167,7 @@ def _check_finite(numbers: Tensor, detail: str) -> None:
 
 
 _REMAINDER_DTYPE = {4: torch.int8, 8: torch.int8, 16: torch.int16}
-"""Conversion to these types and subtraction in them wrap around, which takes the remainder at no cost."""
+"""Casts and subtraction wrap around in these types, which computes the remainder for free."""
 
 _MAX_STEPS = 2.0**22
 """Largest |k| for which float32 still resolves half steps. Valid step sizes never exceed this range."""

@@ -131,8 +131,8 @@ class SwarmView:
         best: This peer's lowest validation loss so far. A slightly better model from an earlier round has to beat it,
             since the loss rises for a while whenever the learning rate does.
         is_returning: Whether this peer is not training yet. In a tie it then yields to the round of those that are.
-        is_overdue: Whether this peer has been away from the swarm's round for long. Until then it leaves the others
-            time to take its weights if it finds them better; afterwards it rejoins, and averaging merges the models.
+        is_overdue: Whether this peer has been away from the swarm's round for long. Until then, it gives the others
+            time to adopt its weights if they are better; afterwards it rejoins, and averaging merges the models.
         can_measure: Whether this peer has a function that measures the loss.
     """
 
@@ -264,7 +264,7 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
         return Decision("replace", "untrained", "this peer had no trained weights", round, age_s)
     if _goes_by_claims(view, claimed):
         if _is_ahead(claimed, own, limits):
-            # The model never becomes newer, or false claims could exempt it from measurement forever.
+            # The age never decreases; otherwise false claims could exempt the model from measurement forever.
             round, age_s = max(claimed.round, min(own.round, NEW_ROUNDS)), max(claimed.age_s, own.age_s)
             return Decision("replace", "ahead", "the donor reports at least as much training", round, age_s)
         return keep("unmeasured", "the donor no longer reports more training than this peer")
@@ -289,7 +289,7 @@ def vote_on_tokens(view: SwarmView, round: int) -> int:
     own = view.own
     # A stale count cannot be scaled to a much later round, since the swarm may have grown meanwhile.
     voters = [*view.others.values(), *([own] if own.tokens and own.round + view.limits.max_lag >= round else [])]
-    # All generations set the upper bound, or the first peer that claims to have followed a rollback would decide alone.
+    # The upper bound uses all generations; otherwise the first peer to claim a rollback would decide alone.
     current = [voter for voter in voters if voter.generation == view.generation]
     voted = min(tokens_at_round(round, [(each.round, each.tokens) for each in group]) for group in (voters, current))
     return voted if view.needs_state else max(voted, own.tokens)  # the weights are no worse than those it has counted

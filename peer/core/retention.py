@@ -72,7 +72,7 @@ def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> l
         max_bytes: Disk budget.
 
     Returns:
-        For each checkpoint the reasons to keep it; none if it is to be deleted. See also `keeps_optimizer`.
+        The reasons to keep each checkpoint; empty if it should be deleted. See also `keeps_optimizer`.
     """
     plan: list[list[Reason]] = [[] for _ in checkpoints]
     regular = [index for index, each in enumerate(checkpoints) if each.kind == "regular"]

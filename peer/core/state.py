@@ -179,7 +179,7 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def l2_norm(tensor: Tensor) -> float:
-    """Return the L2 norm, added up row by row: one float32 sum over a whole embedding is off by 1e-3."""
+    """Return the L2 norm, accumulated by row, since a single float32 sum over an embedding is off by 1e-3."""
     rows = torch.linalg.vector_norm(tensor, dim=-1).cpu()  # MPS has no float64
     return float(torch.linalg.vector_norm(rows, dtype=torch.float64))
 

@@ -12,7 +12,7 @@ from statistics import fmean, median_low
 MAX_TOKENS = 10**18
 MIN_CLAIMS = 3
 LIGHT_PULL = 0.5
-"""Pull below which a partner is considered light; it corresponds to a third of this peer's work weight."""
+"""A partner with a lower `partner_pull` is low-weight: it has less than a third of this peer's work weight."""
 
 MIN_WORK_WEIGHT, MAX_WORK_WEIGHT = 1e-12, 1e15
 MAX_SPEED_RATIO = 10.0

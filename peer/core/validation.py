@@ -6,10 +6,10 @@ from collections import deque
 from dataclasses import dataclass
 
 TOLERANCE = 0.05
-"""A validation loss up to 5 % above the best one raises no alarm."""
+"""Relative margin above the best validation loss within which no alarm is raised."""
 
 SPIKE = 0.2
-"""A rise by 20 % is a spike: within two measurements, or since the best one if the training loss is high, too."""
+"""Relative increase that counts as a spike: over two measurements, or over the best if the training loss is high."""
 
 
 def with_margin(loss: float, margin: float) -> float:

@@ -240,7 +240,7 @@ class Allocation:
 
     def __init__(self, shapes: Mapping[str, Sequence[int]], codec: Codec) -> None:
         self.codec = codec
-        self._shapes = {name: tuple(shape) for name, shape in shapes.items() if prod(shape)}  # nothing to exchange else
+        self._shapes = {name: tuple(shape) for name, shape in shapes.items() if prod(shape)}  # skip empty tensors
         self._max_ranks = {name: _max_rank(shape) for name, shape in self._shapes.items()}
         self._slices: dict[tuple[str, int], TensorSlice] = {}
         self.whole_bytes = sum(_bytes(self._slice(name, self._max_ranks[name])) for name in self._shapes)

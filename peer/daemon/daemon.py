@@ -39,10 +39,10 @@ class Daemon:
     """One peer of a language model's run.
 
     Args:
-        config: Its settings.
+        config: The peer's settings.
         run: The run.
-        home: Its data directory.
-        workers: Its other processes, if it trains on several GPUs.
+        home: The peer's data directory.
+        workers: The peer's other processes, if it trains on several GPUs.
         **options: Further arguments of `Swarm`.
     """
 

@@ -29,7 +29,7 @@ ROUNDS, ROUND_S, BATCH, SEQUENCE_LENGTH = 5, 20.0, 2, 128
 """Size of a demo. The batch is small so that a CPU completes steps of a large model, too."""
 
 MAX_TOKENS = 1_000_000
-"""About three passes over the bundled text."""
+"""Token budget of a demo: about three passes over the bundled text."""
 
 logger = logging.getLogger(__name__)
 
@@ -37,8 +37,8 @@ logger = logging.getLogger(__name__)
 def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
     """Return the settings of a demo if the command starts a new run whose dataset is unreachable, else `config`.
 
-    A manifest file or a bootstrap address refers to a run that is shared with others. Then this waits for the hub,
-    and so does a systemd service, which would not be restarted after a demo.
+    If a manifest file or a bootstrap address is given, the run is shared with others, so this function waits for the
+    Hub instead. It also waits in a systemd service, which would not be restarted after a demo.
 
     Args:
         config: Settings of the daemon.
@@ -95,7 +95,7 @@ def demo_run(run: Manifest) -> Manifest:
         inner_steps=None,
         round_seconds=ROUND_S,
         data=replace(run.with_bundled_text().data, batch=BATCH, sequence_length=length),
-        inner=replace(run.inner, optimizer="adamw"),  # on a CPU, Muon would take most of the time of so small a step
+        inner=replace(run.inner, optimizer="adamw"),  # on a CPU, Muon would take most of the time of such a small step
         schedule=replace(run.schedule, kind="wsd", warmup_rounds=1.0, decay_rounds=2.0),
     ).check()
 

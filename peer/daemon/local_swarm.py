@@ -72,7 +72,7 @@ def swarm_manifest(
     if run.is_pretrained and init is None:
         raise ConfigError("this run starts from pretrained weights; specify their folder with --init")
     if file is None and any(each.dataset for each in source.parse(run.data.corpus)):
-        run, data = run.with_bundled_text(), data or (source.BUILT_IN,)  # the hub only on request
+        run, data = run.with_bundled_text(), data or (source.BUILT_IN,)  # use the Hub only on request
     sources = tuple(map(source.absolute, data or run.data.corpus))
     if rounds is None:
         with tempfile.TemporaryDirectory() as cache:

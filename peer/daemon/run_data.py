@@ -28,7 +28,7 @@ DEFAULT_EPOCHS = 4
 """Up to four passes, repeated data is almost as useful as new data (Muennighoff et al., arXiv:2305.16264)."""
 
 BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
-"""A fingerprint covers all bytes of a source up to the product, 256 MiB, and evenly spaced blocks of a larger one."""
+"""Blocks per fingerprint, and their size. A source larger than their total of 256 MiB is sampled evenly."""
 
 
 class MissingData(ConfigError):

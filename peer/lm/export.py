@@ -156,7 +156,7 @@ class WeightsAverager:
             if first is not None and (far or state.init_hash != first.init_hash):
                 self._refuse(member.peer_id, OTHER_MODEL)
                 others.append(member.peer_id)
-                if len(others) > len(peers):  # outvoted: start again with these
+                if len(others) > len(peers):  # outvoted: restart from these weights
                     self._refused |= {peer.peer_id: OTHER_MODEL for peer in peers}
                     self._tried -= set(others)
                     mean, peers, others, first = WeightSpread(), [], [], None

@@ -18,7 +18,7 @@ MICRO_TOKENS = {"cpu": 1024, "cuda": 16384, "mps": 8192}
 """Device type → size of a micro-batch in tokens, if memory allows it."""
 
 MAX_CPU_ADAPTER_TOKENS = 512
-"""Larger micro-batches of LoRA use gradient checkpointing on a CPU, which swaps instead of running out of memory."""
+"""On a CPU, larger LoRA micro-batches use gradient checkpointing, since the OS swaps instead of raising an error."""
 
 GROWTH_STEPS = 50
 """Steps after which a reduced micro-batch grows again. Every reduction doubles the interval."""
@@ -73,7 +73,7 @@ class GradientAccumulator:
         while True:
             try:
                 return self._accumulate(windows, share, scale)
-            except Exception as error:  # compilers raise anything, and as late as in the backward pass
+            except Exception as error:  # compilers raise arbitrary errors, even in the backward pass
                 if self._abandoned:  # torch raises if a delta is added during the backward pass
                     return None
                 if is_out_of_memory(error):
@@ -117,7 +117,7 @@ class GradientAccumulator:
         with torch.autocast(device.type, dtype, enabled=dtype is not torch.float32):
             mean: Tensor = self._loss(*_loss_inputs(windows, device)) * share
         if device.type == "cuda":
-            # The thread sleeps on a blocking event; on any other it would spin.
+            # A blocking event lets the thread sleep instead of busy-waiting.
             event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
             self._forward_done = torch.cuda.current_stream(device).record_event(event)
         (mean * scale).backward()  # type: ignore[no-untyped-call]

@@ -94,7 +94,7 @@ class LoraConfig:
 
     def inject(self, model: nn.Module) -> nn.Module:
         """Freeze a model and add adapters to it in place; raises `ConfigError` if peft does not support it."""
-        import peft  # takes seconds
+        import peft  # slow to import
 
         config = peft.LoraConfig(r=self.rank, lora_alpha=self.alpha, target_modules="all-linear", task_type="CAUSAL_LM")
         try:

@@ -45,7 +45,7 @@ MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1
 NOT_A_LANGUAGE_MODEL = "this run belongs to a program that uses peer.Swarm; train or load its model with that program"
 
 FINE_TUNING_LR = 0.1
-"""Share of the preset's learning rate for a run that starts from trained weights, which the full rate would destroy."""
+"""Share of the preset's learning rate for a run that starts from trained weights, which the full rate would degrade."""
 
 LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3.0, 4, 1024, 60.0
 """Defaults of a LoRA run."""
@@ -328,7 +328,7 @@ class Manifest(Run):
 
     @property
     def base_cache(self) -> Path:
-        """Folder for the base model of a LoRA run. Each run has its own, so that no other run can have it served."""
+        """Folder for the base model of a LoRA run. It is per run, so that it is never served to another run."""
         return Path(constants.HF_ASSETS_CACHE) / "peerloom" / self.run_id
 
     def build_on_meta(self) -> nn.Module:
@@ -396,7 +396,7 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
     model = configs.preset_of_text(model) or model
     config = configs.resolve_config(model, base) | dict(changes)
     defaults: dict[str, Any] = dict(OMITTED) if table.get("complete") else _preset(model, config, base)
-    if {"inner_steps", "round_seconds"} & table.keys():  # they exclude each other
+    if {"inner_steps", "round_seconds"} & table.keys():  # they are mutually exclusive
         defaults = {key: value for key, value in defaults.items() if key not in ("inner_steps", "round_seconds")}
     if LENGTH_KEYS & table.keys():
         defaults.pop("tokens", None)

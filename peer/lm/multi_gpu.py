@@ -1,8 +1,9 @@
 """Data parallelism within one peer: a process per GPU, of which rank 0 is the daemon and the others are its workers.
 
 Only the leader holds state and does I/O. For each batch it broadcasts the weights and the batch, every process
-computes the gradients of its share, and their sum is reduced to the leader. That takes as many bytes as an all-reduce
-and needs the optimizer's state only once, and a delta or an outer step needs no extra message. Frozen parameters
+computes the gradients of its share, and their sum is reduced to the leader. This transfers as many bytes as an
+all-reduce, but stores the optimizer state only once, and needs no extra messages for deltas or outer steps. Frozen
+parameters
 and buffers are sent again only when training restarts.
 
 The processes are started by torchrun, or by the leader. Workers always exit when the leader does. Tested

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from peer import Optimizer
 
 MAX_FAILED_UPDATES = 3
-"""Consecutive optimizer steps that may run out of memory."""
+"""Maximum number of consecutive out-of-memory errors in the optimizer."""
 
 VALIDATION_BATCH_TOKENS, MIN_VALIDATION_BATCHES = 1024, 4
 """The validation set is evaluated in several batches, which give the standard error of a change in loss."""
@@ -118,7 +118,7 @@ class Trainer:
         self._scaler.scale(torch.zeros((), device=self.device))
 
     def _try_update(self, optimizer: Optimizer, loss: Tensor) -> None:
-        """Update the weights. On an OOM error, skip the rest of the update, since a retry would repeat a part."""
+        """Update the weights. On an OOM error, skip the rest, since a retry would update some weights twice."""
         try:
             self._update(optimizer, loss)
             self._failed_updates = 0

@@ -223,7 +223,7 @@ class MemberList:
         """Publish and refresh forever, and publish immediately when progress (round, shard) has changed."""
         while True:
             published = progress()
-            await self.refresh()  # before publishing: afterwards a record of a second peer with our key is replaced
+            await self.refresh()  # read first: publishing would overwrite the record of a duplicate peer
             await self.publish(*published, claims())
             await self._write_file()
             self._warn_of_other_versions()

@@ -50,7 +50,7 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
     Calling it again with the same arguments returns the same run. Other peers join it by its link.
 
     Args:
-        run: The run.
+        run: The run to sign.
         home: The organizer's home. A signing key is created there if it has none.
         closed: Admit only invited peers, instead of all but the blocked ones.
 
@@ -59,6 +59,11 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
 
     Raises:
         PeerError: If the run is invalid, or the home belongs to another one.
+
+    Example:
+        ```python
+        run = peer.create_run(peer.Run("my-net", rounds=1000, round_seconds=60), "~/my-net", closed=True)
+        ```
     """
     folder = Home(os.fspath(home))
     folder.create()

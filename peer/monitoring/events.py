@@ -289,7 +289,7 @@ class Alarm(Event):
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action
     value: median of the last 8 exchanges for "divergence", otherwise null
-    threshold: value at which the alarm begins; it ends below 0.8 times that
+    threshold: value at which the "divergence" alarm begins; it ends below 0.8 times that
     """
 
     kind = "alarm"

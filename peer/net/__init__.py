@@ -2,5 +2,5 @@
 
 import os
 
-os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # it would print the errors that it raises anyway
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # it would restart its threads in every data loader worker
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC would also print the errors that it raises
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # gRPC would restart its threads in every data loader worker

@@ -3,7 +3,7 @@
 An address contains the public key of the peer or node that has to answer there. There are three kinds:
 
 peer       "KEY@host:port", with the key in hexadecimal and an IPv6 host in brackets. Records hold "host:port" alone.
-relayed    "KEY@host:port/RELAY KEY": the peer cannot be dialled, but invited at the relay at host:port.
+relayed    "KEY@host:port/RELAY KEY": the peer is only reachable through the relay at host:port.
 DHT node   a multiaddr such as /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW… (https://multiformats.io/multiaddr).
 
 A join link encodes everything needed to join a run:

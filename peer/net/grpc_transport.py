@@ -109,7 +109,7 @@ class _GrpcStream:
         data = message.SerializeToString()
         if len(data) > MAX_MESSAGE_BYTES:
             raise ValueError(f"a message of {len(data)} bytes is larger than {MAX_MESSAGE_BYTES}")
-        if self._writing is not None:  # of a send that timed out
+        if self._writing is not None:  # left by a send that timed out
             await self._result(self._writing, timeout_s, "accepted")
         await self._wait_for_limit(self._limits.wait_to_send(len(data), self._lost))
         self._writing = asyncio.create_task(self._call.write(data))
@@ -376,7 +376,7 @@ def server_credentials(certificate: Certificate) -> grpc.ServerCredentials:
 
 
 async def caller_key(context: Any) -> bytes:
-    """Return the public key that the caller of a gRPC method has proven; aborts the call if it has not."""
+    """Return the authenticated public key of a gRPC method's caller; aborts the call if there is none."""
     auth = context.auth_context()
     try:
         if list(auth["ssl_tls_version"]) != [b"TLSv1.3"]:

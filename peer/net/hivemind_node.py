@@ -38,7 +38,7 @@ PORTS_FILE = "ports"
 logger = logging.getLogger(__name__)
 
 PORT_TIMEOUT_S = 3.0
-"""Time to wait for a port: p2pd runs for a second after its daemon was killed, and keeps its port until then."""
+"""Time to wait for a port, which p2pd keeps open for a second after its daemon is killed."""
 
 MAX_TEMP_PATH_BYTES = 50
 """Maximum path length of the temporary folder. Socket paths are limited to 103 bytes."""
@@ -257,7 +257,7 @@ class HivemindNode:
                 undo.push_async_callback(stop_p2pd, p2p)
                 dht = await hivemind.DHTNode.create(
                     p2p=p2p,
-                    node_id=hivemind.DHTID.generate(source=p2p.peer_id.to_bytes()),  # a restart is the same node again
+                    node_id=hivemind.DHTID.generate(source=p2p.peer_id.to_bytes()),  # keep the node id across restarts
                     wait_timeout=RPC_TIMEOUT_S,
                     num_workers=SEARCH_WORKERS,
                     cache_locally=False,  # always read the latest value
@@ -397,7 +397,7 @@ class HivemindNode:
 def _limited_protocol(base: Any) -> Any:
     """Return a subclass of hivemind's DHTProtocol that limits the load a single node can cause."""
 
-    @functools.wraps(base.rpc_find)  # whose annotations hivemind reads
+    @functools.wraps(base.rpc_find)  # hivemind reads its annotations
     async def rpc_find(self: Any, request: Any, context: Any) -> Any:
         if len(request.keys) > MAX_REQUESTED_KEYS:
             raise ValueError(f"{len(request.keys)} keys are requested, {MAX_REQUESTED_KEYS} are allowed")
@@ -471,7 +471,7 @@ class _Validator:
 
     def validate(self, record: Any) -> bool:
         """Return whether a record (key, subkey, value, expiration_time; msgpack) is valid under its key."""
-        # Unpacked by hand, because hivemind's unpacking would create objects chosen by the sender.
+        # Unpacked manually, because hivemind's unpacking would create objects chosen by the sender.
         value = record.value[2:] if record.value[:1] == b"\xc4" else record.value[3:]
         if self._pack(value) != record.value:
             return False

@@ -186,7 +186,7 @@ async def connect(own: socket.socket, host: str, port: int, timeout_s: float) ->
 
 async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Return reader and writer of a connected socket, which is closed if this task is cancelled."""
-    opening = asyncio.ensure_future(asyncio.open_connection(sock=connected))  # takes no time; cancelled, it would leak
+    opening = asyncio.ensure_future(asyncio.open_connection(sock=connected))  # immediate; cancellation would leak it
     try:
         return await asyncio.shield(opening)
     except asyncio.CancelledError:
@@ -211,7 +211,7 @@ class HolePunch:
         self._other, self._port, self._token, self._is_inviter = parse_address(seen), port, token, is_inviter
         self._found: asyncio.Future[TcpPipe] = asyncio.get_running_loop().create_future()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._accepted: set[socket.socket] = set()  # connections whose tasks have not begun, and may never
+        self._accepted: set[socket.socket] = set()  # connections whose tasks may never start
 
     async def run(self) -> TcpPipe | None:
         """Return the connection, or None after `PUNCH_TIMEOUT_S`."""

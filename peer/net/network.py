@@ -238,7 +238,7 @@ class InternetNetwork:
         return await self._traversal.dial(address, timeout_s)
 
     async def close(self) -> None:
-        """Close streams and DHT."""
+        """Close all streams and the DHT node."""
         tasks, self._tasks = self._tasks, []
         await cancel_tasks(tasks)
         await self._monitor.close()

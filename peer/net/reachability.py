@@ -140,7 +140,7 @@ class ReachabilityMonitor:
         for port in (self._transport.port, announced) if self._mapped else (announced,):
             host, refused = await self._ask(observers, port)
             if not host:
-                return Reachability("unknown", f"no relay is reachable: {refused}"), []  # these may just have left
+                return Reachability("unknown", f"no relay is reachable: {refused}"), []  # they may have just left
             if not refused:
                 address = self._transport.address(host, port)
                 if self._mapped and port == self._transport.port:

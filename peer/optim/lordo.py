@@ -1,11 +1,11 @@
-"""LoRDO, a low-rank inner optimizer (arXiv 2602.04396): Adam's moments in a few directions of every weight matrix.
+"""LoRDO, a low-rank inner optimizer (arXiv 2602.04396): it keeps Adam's moments in a low-rank subspace.
 
 For a weight W (p × q, p ≤ q, else transposed) of a hidden layer, its gradient G and an orthonormal basis Q (p × r), in
 step t with learning rate lr:
 
     u ← β1 u + (1 − β1) QᵀG        v ← β2 v + (1 − β2) (QᵀG)²        r × q
     ψ = û / (√v̂ + ε)               û = u / (1 − β1ᵗ), v̂ = v / (1 − β2ᵗ), as in Adam
-    S = G − Q QᵀG                  what the basis leaves out
+    S = G − Q QᵀG                  residual outside the subspace
     F = S / (rms(S) + ε)           rms over the p − r directions of each column
     W ← (1 − lr decay) W − lr (Q ψ + (1/ω − 1) F)
 

@@ -37,9 +37,9 @@ class OuterConfig:
 
     Attributes:
         lr: Outer learning rate η.
-        momentum: Outer Nesterov momentum γ. "auto" follows the swarm (`adapt`).
+        momentum: Outer Nesterov momentum γ. "auto" adapts it to the swarm's size and bandwidth.
         alpha: Gossip step size. With 1, an exchange moves two peers all the way to their mean.
-        max_lr_scale: Largest factor by which `adapt` may raise the inner learning rate. About 4 suits AdamW and Muon
+        max_lr_scale: Largest factor by which the inner learning rate grows with the swarm. About 4 suits AdamW and Muon
             with a rate tuned for one peer. Keep 1 for SGD, which diverges above a fixed rate.
     """
 
@@ -57,7 +57,7 @@ class OuterConfig:
         """Return the outer settings and the inner learning rate multiplier, adapted to the swarm.
 
         The swarm's batch is 1 / share times this peer's, which allows steps that are 1 / √share times as large. The
-        less often peers average, the more of that gain comes from outer momentum. A lone peer trains as usual.
+        less often peers average, the more of that gain comes from outer momentum. A single peer keeps the base settings.
 
         Args:
             share: This peer's share of the swarm's work, above 0 and at most 1.

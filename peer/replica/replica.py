@@ -1,4 +1,4 @@
-"""One copy of the model with its inner and outer optimizer. It has no data, loss function, disk or network."""
+"""One copy of the model with its inner and outer optimizers. It does not load data, compute losses or perform I/O."""
 
 from __future__ import annotations
 
@@ -239,7 +239,7 @@ class Replica:
         believed = [weight if weight <= limit else None for weight in self._other_weights]
         share = own / (own + combined_speed(own, believed, self._other_peers))
         if not self.run.exchange.equal_weights:
-            share = max(share, clock.work_share)  # a slow connection is no reason for larger steps
+            share = max(share, clock.work_share)  # a slow connection must not increase the step size
         if self._sent_models < MIN_SENT_MODELS or not clock.step_s:
             self._outer, self._lr_scale = self.run.outer.adapt(1.0, 0.0)
         else:

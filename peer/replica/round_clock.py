@@ -120,7 +120,7 @@ class RoundClock:
     @property
     def age_s(self) -> float:
         """Time since the training of this model began."""
-        return max(self.unix_time() - self._state.started_s, self.limits.min_age_s(self.round))  # clocks get set back
+        return max(self.unix_time() - self._state.started_s, self.limits.min_age_s(self.round))  # clocks can jump back
 
     @property
     def work_per_s(self) -> float:

@@ -109,7 +109,7 @@ class StateManager:
                     state.validation = replace(measured, round=min(state.round, decision.round))
             state.started_s = clock.unix_time() - decision.age_s
             missed_rounds, state.round = max(0, claimed.round - state.round), decision.round
-            is_trusted = decision.reason == "ahead" and not clock.budget  # one claim must not spend a budget
+            is_trusted = decision.reason == "ahead" and not clock.budget  # a single claim must not exhaust the budget
             state.tokens = claimed.tokens if is_trusted else vote_on_tokens(view, decision.round)
             self.replace_state(state, missed_rounds)
         elif decision.action == "rejoin":

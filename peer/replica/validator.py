@@ -31,7 +31,7 @@ EvalFn = Callable[[], float | Tensor | Iterable[float | Tensor]]
 """Returns the model's loss, or yields the losses of its batches; none while the data is not available.
 
 An optional attribute ``dataset`` identifies the data, since only losses on the same data are compared between peers. It
-is empty while the function falls back to training data, which only serves to compare two models on the spot.
+is empty while the function falls back to training data, which is only used to compare two models locally.
 """
 
 _ADVICE = {

@@ -147,7 +147,7 @@ def neighbourhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> d
 
 @torch.no_grad()
 def average_results(states: Sequence[State], near: Mapping[int, Neighbourhood], of_anchors: bool = False) -> None:
-    """Replace each peer's weights by the mean over its neighbourhood, in place.
+    """Replace each peer's weights with the mean over its neighbourhood, in place.
 
     With `of_anchors`, average the weights at the beginning of the round instead, and add the peer's own local update.
     """

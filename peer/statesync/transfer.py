@@ -2,7 +2,8 @@
 
 A snapshot is one float32 buffer, copied under the weights lock: the weights, the outer momentum, and the small part of
 the inner optimizer's state. The model comes first, so a client that only needs weights reads a prefix of the snapshot.
-The anchor is not sent: in the middle of a round, it is the swarm's model minus a noisy local update, and much worse.
+The anchor is not sent: in the middle of a round, it is the swarm's model minus a noisy local update, and has a much
+higher loss.
 
 TLS protects the bytes in transit. The joiner uses a state only after all of it has arrived and passed its checks.
 """
@@ -167,7 +168,7 @@ class StateServer:
         try:
             await self._send(stream, snapshot, request)
             if not self._closed:
-                await stream.receive(IDLE_TIMEOUT_S)  # the end of the stream confirms that all has arrived
+                await stream.receive(IDLE_TIMEOUT_S)  # the end of the stream confirms the transfer
         except BaseException:
             snapshot.reserve_for_reconnect(stream.peer_id)
             raise

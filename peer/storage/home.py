@@ -235,7 +235,7 @@ class Home:
             return None
 
     def pause(self) -> None:
-        """Set the pause flag, which also holds for daemons that start later."""
+        """Set the pause flag, which also applies to daemons that start later."""
         with self.checked_access():
             self.pause_file.touch(0o600)
 

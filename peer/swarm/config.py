@@ -33,8 +33,8 @@ class SwarmConfig:
         link: A join link, whose addresses are added to `bootstrap`.
         bootstrap: Multiaddrs of DHT nodes through which to find the other peers.
         rounds: Leave after this many rounds, even if the run is longer.
-        peers: Overrides `Run.peers`. Once one peer trains, the others stop waiting, too.
-        port: TCP port; the next one is used, too. 0 picks free ones.
+        peers: Overrides `Run.peers`. Once any peer starts training, the others also stop waiting.
+        port: TCP port for other peers. The DHT uses the next port. 0 selects free ports.
         announce: HOST or HOST:PORT that other peers connect to. Detected by default.
         listen: IP address of this machine to listen on. Defaults to all interfaces.
         port_mapping: Ask the router to forward a port (UPnP) if other peers cannot connect.
@@ -46,7 +46,7 @@ class SwarmConfig:
         hours: Hours during which to train, in local time.
         share: Share of the measured bandwidth that exchanges may use.
         guard: Check every delta on the validation set, not only suspicious ones.
-        relay: Relay for peers that cannot be dialled.
+        relay: Relay traffic for peers behind NAT.
         serve: Keep serving the model when the run is over.
         checkpoint: Continue from this checkpoint, such as "best", instead of the latest.
         yield_gpu: Pause while another program uses the model's GPU.

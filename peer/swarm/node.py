@@ -2,8 +2,8 @@
 
     wait until available ─► connect ─► find a state ─► [ train ∥ average ∥ follow the swarm ∥ publish ] ─► leave ─► …
 
-An active period, the part in brackets, ends when the run is over, when the peer is asked to stop, or when its owner or
-the run's organizer does not let it take part. The node never changes the model itself. It posts jobs to the replica's
+An active period, the part in brackets, ends when the run is over, when the peer is asked to stop, or when the user's
+settings or the access list exclude it. The node never changes the model itself. It posts jobs to the replica's
 queue, and the training thread runs them in `Node.wait_for_turn`, where it also blocks outside an active period.
 """
 
@@ -128,7 +128,7 @@ class Node:
         self.wait_for_turn()
         was_stopped_early = self._main.done() and not (self._is_closing or self.replica.revision)
         if was_stopped_early and (loaded := checkpoint.load(home.path, run.run_id)):
-            self.replica.load_state(loaded.state)  # the caller may go on to export its model
+            self.replica.load_state(loaded.state)  # the caller may export its model afterwards
 
     def wait_for_turn(self) -> None:
         """Run the queued jobs, and block until this peer may train or has left; raises the error that ended it."""

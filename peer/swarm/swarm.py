@@ -38,8 +38,9 @@ logger = logging.getLogger(__name__)
 class Swarm:
     """A process's membership in a run: discovery, NAT traversal, averaging, state downloads and checkpoints.
 
-    Use it as a context manager, and create one `Optimizer` inside. Leaving the block, also by an exception or Ctrl-C,
-    saves a checkpoint. ``with`` runs the network in a background thread, and works in notebooks. ``async with`` runs it
+    Use it as a context manager, and create one `Optimizer` inside. Exiting the block saves a checkpoint, even on an
+    exception or Ctrl-C. ``with`` runs the network in a background thread, and works in notebooks. ``async with`` runs
+    it
     on the current event loop; the optimizer must then be created and used in another thread.
 
     Args:
@@ -55,7 +56,15 @@ class Swarm:
         info: Optional details about the task for `peer status`, which the training loop may update.
 
     Raises:
-        PeerError: If a setting is invalid; on entering, if the home is in use or belongs to another run.
+        PeerError: If a setting is invalid, or on entering the block if the home is in use or belongs to another run.
+
+    Example:
+        ```python
+        run = peer.Run("my-net", rounds=1000, round_seconds=60)
+        with peer.Swarm(run, home="~/my-net", max_upload="20Mbit") as swarm:
+            opt = peer.Optimizer(swarm, model, torch.optim.AdamW(model.parameters()))
+            print(swarm.link)  # other peers pass this link instead of `run`
+        ```
     """
 
     def __init__(
@@ -88,7 +97,7 @@ class Swarm:
 
     @property
     def link(self) -> str:
-        """The join link with which other peers find this run. It works once this peer has its optimizer."""
+        """The join link with which other peers find this run. It is usable once the optimizer is created."""
         self.node.wait_until(lambda: self.node.is_online or self.is_run_over)
         return str(self.node.link)
 
@@ -104,7 +113,7 @@ class Swarm:
 
     @property
     def end(self) -> Stop | None:
-        """The round at which the peer left, and the reason; None until then."""
+        """The round at which the peer left, and the reason; None if it has not left yet."""
         return self.node.end
 
     @property
@@ -123,8 +132,10 @@ class Swarm:
     def register_pause_hook(self, hook: Callable[[], None]) -> None:
         """Call a function whenever the peer pauses or leaves, so that a loop can abandon a long step.
 
-        The hook runs on the swarm's event loop and must neither block nor raise. The peer saves and releases cached
-        memory in the next `Optimizer.step` or `Optimizer.poll`.
+        The peer saves and releases cached memory in the next `Optimizer.step` or `Optimizer.poll`.
+
+        Args:
+            hook: Called without arguments on the swarm's event loop. It must neither block nor raise.
         """
         self.node.pause_hooks.append(hook)
 

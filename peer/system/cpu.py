@@ -1,7 +1,7 @@
 """Training on a CPU: torch threads per Python thread, priorities, and the memory allocator.
 
-Torch has a thread count for each Python thread. Training uses all cores of the process, and every other thread one:
-with more, two thread pools compete for the same cores, and both become many times slower.
+Torch keeps a thread count for each Python thread. Training uses all cores, and every other thread uses one. Otherwise
+two thread pools would compete for the same cores, which makes both many times slower.
 
 A training step on a CPU allocates and frees gigabytes. By default glibc returns large tensors to the kernel, which
 clears every page again in the next step; that takes a third of the step's time. Instead, a single arena keeps freed

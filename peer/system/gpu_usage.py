@@ -1,8 +1,8 @@
 """Detection of other programs that compute on the peer's GPU, with NVIDIA's NVML.
 
-A program counts if it uses the multiprocessors, so a desktop that only shows windows does not, nor does a program that
-only holds memory. Where NVML has no utilization by process, any program with a compute context counts. Without NVML, on
-other devices, and in a container, whose /proc hides other processes, no program is detected.
+A program counts if it uses the streaming multiprocessors. An idle desktop or a program that only holds memory does not.
+If NVML does not report per-process utilization, any program with a compute context counts. Nothing is detected without
+NVML, on other devices, or in a container that hides other processes.
 """
 
 from __future__ import annotations

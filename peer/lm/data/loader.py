@@ -51,7 +51,7 @@ class Mixture:
     """Interleaves sources by smooth weighted round-robin.
 
     For every sequence, each source is credited its share in `Cursor.owed`; the one with the most credit is read and
-    pays 1. The share of an unavailable source goes to the others and is not made up later.
+    pays 1. The share of an unavailable source is redistributed, and is not compensated for later.
     """
 
     def __init__(self, parts: Iterable[Part]) -> None:

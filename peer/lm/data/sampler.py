@@ -138,7 +138,7 @@ class Sequences:
     def read(
         self, shard: int, place: DataCursor, count: int, given_up: Callable[[], bool] = never
     ) -> tuple[Ints, DataCursor]:
-        """Return the next (count, sequence_length + 1) windows and the position after them, without ever waiting."""
+        """Return the next (count, sequence_length + 1) windows and the position after them. Never blocks."""
         epoch, row, indices = place.epoch, place.row, list[int]()
         while len(indices) < count:
             order = self._sampler.order(shard, epoch)

@@ -270,7 +270,7 @@ def find_files(source: str) -> list[Path]:
         raise ConfigError(f"'{source}' is a pipe or a device, and data is read more than once; write it to a file")
     if path.exists():
         return [path]
-    folder = next(each for each in path.parents if each.is_dir())  # whose name may have brackets
+    folder = next(each for each in path.parents if each.is_dir())  # its name may contain brackets
     matches = glob.glob(str(path.relative_to(folder)), root_dir=folder, recursive=True)
     found = sorted(folder / each for each in matches if (folder / each).is_file())
     if not found:

@@ -41,7 +41,8 @@ class Documents:
     """The documents of a source. ``find_units`` is called on first use, since it may need the network.
 
     `ShardSampler` distributes the units over the shards. If there are fewer units than shards, each unit is split into
-    parts, one row to each in turn. A shard's documents are concatenated, each followed by the end-of-text token, and
+    parts by assigning rows round-robin. A shard's documents are concatenated, each followed by the end-of-text token,
+    and
     cut into windows of sequence_length + 1 tokens, which overlap by one. Whether a document is held out depends on a
     hash of its text, so it is the same on every peer. Conversations are packed whole instead of being cut.
     """

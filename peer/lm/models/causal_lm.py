@@ -146,7 +146,7 @@ def trained_parameters(model: torch.nn.Module) -> dict[str, Tensor]:
 def fixed_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
     """Return a model's frozen parameters and persistent buffers, without copying."""
     frozen = {name: weight.detach() for name, weight in model.named_parameters() if not weight.requires_grad}
-    kept = model.state_dict(keep_vars=True)  # the buffers that are not in it follow from the config
+    kept = model.state_dict(keep_vars=True)  # other buffers are derived from the config
     return frozen | {name: buffer for name, buffer in model.named_buffers() if name in kept}
 
 

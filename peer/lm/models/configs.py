@@ -15,7 +15,7 @@ CONFIG_SIZE_BYTES = 1 << 18
 """Maximum size of a config.json."""
 
 _BIDIRECTIONAL = ("xlm", "xlnet")
-"""Types that transformers lists as causal although every position sees the later ones too."""
+"""Model types that transformers lists as causal although their attention is bidirectional."""
 
 _NOT_ARCHITECTURE = ("_name_or_path", "dtype", "torch_dtype", "transformers_version")
 """Provenance keys, which must not affect the run id."""
@@ -26,7 +26,7 @@ _KERNELS = ("attn_implementation", "attn_implementation_internal", "experts_impl
 
 
 GPT2_TOKENS = 50257
-"""Size of GPT-2's vocabulary, whose last token ends a text."""
+"""Size of GPT-2's vocabulary, whose last token is the end-of-text token."""
 
 BASELINE = "gpt2-124m"
 """The preset that keeps the original GPT-2 recipe, for comparisons."""

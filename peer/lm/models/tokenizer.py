@@ -182,7 +182,7 @@ def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | 
     if name == "bytes":
         return Tokenizer(_byte_level(_bytes(), use_regex=False), END_OF_TEXT, name)
     if name == "gpt2":
-        # By hand, since transformers' GPT2TokenizerFast silently makes an empty tokenizer of these two files.
+        # Built manually, since GPT2TokenizerFast silently creates an empty tokenizer from these two files.
         model = models.BPE.from_file(str(_ASSETS / "encoder.json"), str(_ASSETS / "vocab.bpe"))
         return Tokenizer(_byte_level(model, use_regex=True), END_OF_TEXT, name)
     path = Path(name)
@@ -210,7 +210,7 @@ def read_files(path: Path) -> dict[str, bytes]:
 
 
 def last_gap(text: str) -> int:
-    """Return the last word end, where splitting does not change the tokens; the text's length if none is near."""
+    """Return the last word boundary, where a split does not change the tokens; the text's length if none is near."""
     found = _LAST_GAP.match(text, max(0, len(text) - _PIECE))
     return found.end() if found else len(text)
 

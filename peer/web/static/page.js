@@ -6,7 +6,7 @@ const find = (selector) => document.querySelector(selector);
 let shown = {};
 let last = "";
 
-/** Texts are set only where they change, and never as markup: many of them come from other peers. */
+/** Set an element's text if it has changed. It is never parsed as HTML, since it may come from other peers. */
 function write(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
