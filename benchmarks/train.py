@@ -190,7 +190,7 @@ def measure_page(model: str, inner_steps: int, folder: Path) -> dict[str, Any]:
                 time.sleep(POLL_S)
             return found
 
-        browser.get(wait_for(lambda: re.findall(r"the page is at (\S+)", child.log.read_text()))[0])
+        browser.get(wait_for(lambda: re.findall(r"dashboard at (\S+)", child.log.read_text()))[0])
         page = next(each for each in psutil.Process(child.process.pid).children() if "web" in each.cmdline())
         chromium = psutil.Process(browser.service.process.pid)
         wait_for(lambda: len(rounds_of(folder)) >= WARM_UP_ROUNDS)

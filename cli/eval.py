@@ -101,4 +101,4 @@ def command(
     click.echo(f"  perplexity     {result.perplexity:.3f}")
     click.echo(f"  bits per byte  {result.bits_per_byte:.4f}")
     whole = f" of {result.of:,}" if result.of - result.tokens > length else ""
-    click.echo(f"  read           {result.tokens:,}{whole} tokens, {size(result.bytes)}, {length} at a time")
+    click.echo(f"  evaluated      {result.tokens:,}{whole} tokens, {size(result.bytes)}, in windows of {length}")

@@ -24,14 +24,14 @@ def find_problem(home: Home, now_s: float) -> str | None:
     """
     found, holder = read_status(home, now_s), home.holder()
     if holder is None or not holder.live:
-        return "no daemon runs here"
+        return "no daemon is running"
     if not holder.run_id:  # only a bootstrap node has one
         up = home.address.exists() and home.address.stat().st_mtime >= holder.started
         return None if up else "the node is not up yet"
     if found.paused:
         return None
     if not found.started:
-        return "the peer has not begun to train yet"
+        return "the peer has not started training yet"
     silent_s = now_s - datetime.fromisoformat(found.last_event).timestamp()
     if silent_s > max(STALL_TIMEOUT_S, STALL_ROUNDS * (found.round_s or 0.0)):
         return f"the peer has logged nothing for {silent_s:.0f} seconds"

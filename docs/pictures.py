@@ -45,9 +45,9 @@ def main() -> None:
         swarm.join("cleo")
         home = Home(swarm.folder / "anna")
         reader = HomeReader(home)
-        swarm.until(lambda: "the page is at" in swarm.log("anna"), 3600)
+        swarm.until(lambda: "dashboard at" in swarm.log("anna"), 3600)
         swarm.until(lambda: reader.read().round >= TAKEN_AT, 3600)
-        photograph_page(re.findall(r"the page is at (\S+)", swarm.log("anna"))[0])
+        photograph_page(re.findall(r"dashboard at (\S+)", swarm.log("anna"))[0])
         photograph_top(home, reader)
 
 

@@ -211,7 +211,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def shard(self) -> int:
-        """This peer's data shard, in ``range(Run.shards)``. It changes if another live peer uses the same one."""
+        """The data shard to read, in ``range(Run.shards)``. It changes if another live peer uses the same one."""
         return self._replica.state.shard
 
     @property

@@ -54,7 +54,7 @@ class FrameReader:
     def add(self, payload: bytes) -> None:
         """Add the next frame's payload; raises `ProtocolError` if it is empty or exceeds the remaining size."""
         if not 0 < len(payload) <= min(FRAME_BYTES, self._missing_bytes):
-            raise ProtocolError("oversized", f"a frame of {len(payload)} bytes, but {self._missing_bytes} remain")
+            raise ProtocolError("oversized", f"got a frame of {len(payload)} bytes; {self._missing_bytes} remain")
         self._missing_bytes -= len(payload)
         view = memoryview(payload)
         while view:

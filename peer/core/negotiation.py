@@ -107,7 +107,7 @@ def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Re
 def _check_format(offer: Offer) -> Refusal | None:
     """Reject out-of-range values."""
     faults = [
-        f"{field} has {len(text)} characters, 1 to {MAX_TEXT_LENGTH} printable ones are allowed"
+        f"{field} has {len(text)} characters; expected 1 to {MAX_TEXT_LENGTH} printable ones"
         for field in ("run_id", "init_hash", "peer_id", "codec")
         if not 1 <= len(text := getattr(offer, field)) <= MAX_TEXT_LENGTH or not (text.isascii() and text.isprintable())
     ]
@@ -138,7 +138,7 @@ def _check_match(offer: Offer, own: LocalState) -> Refusal | None:
     lag = offer.round - own.round
     if abs(lag) > own.max_lag:
         side = "this peer" if lag > 0 else "the initiator"
-        detail = f"the offer is at round {offer.round}, this peer at {own.round}, max_lag is {own.max_lag}"
+        detail = f"the offer is at round {offer.round} and this peer at round {own.round} (max_lag is {own.max_lag})"
         return Refusal("lag", f"{detail}; {side} has to catch up")
     return None
 
@@ -178,7 +178,7 @@ def check_norm(norm: float, model_norm: float) -> Refusal | None:
     such models. Neither side applies a refused delta. See also `peer.core.clipping`.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
-        return Refusal("non-finite", "the delta has NaN or infinity; it was discarded")
+        return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")
     if norm > 2 * model_norm:
         detail = f"delta norm {norm:.3g} exceeds 2 × that of the model, {model_norm:.3g}; it was discarded"
         return Refusal("proportion", detail)
@@ -292,7 +292,7 @@ def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, Codec
     """Plan a round's exchanges for the run's `codec`. `costs` lists the allowed codecs, most accurate first."""
     # The budget covers both directions, hence the factor of 2.
     allowed = 2 * limits.share * limits.bits_per_s * limits.round_s / 8
-    exchanges, reason = float(limits.max_exchanges), "that is the run's target"
+    exchanges, reason = float(limits.max_exchanges), "the run's target"
     for most, why in (
         (_ratio(LATENCY_SHARE * limits.round_s, limits.waiting_s), "more would not fit into a round"),
         (_ratio(STALL_SHARE * limits.round_s, limits.stall_s), "more would slow training down"),
@@ -312,7 +312,7 @@ def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, Codec
         )
         exchanges = _round_down(affordable[spec] / budget)
     if exchanges < (fewest := min(MIN_FREQUENCY, limits.max_exchanges)):
-        exchanges, reason = fewest, "that is the minimum at any bandwidth"
+        exchanges, reason = fewest, "the minimum at any bandwidth"
     plan = ExchangePlan(exchanges, spec, budget, allowed)
     if spec != next(iter(affordable)) and budget * exchanges <= affordable[spec]:
         plan = _add_upgrades(plan, limits, costs)
@@ -349,13 +349,13 @@ def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, Cod
     cost, ladder = costs[plan.codec], list(costs)
     is_whole = plan.budget_bytes >= cost.whole_bytes
     content = (
-        f"all of the model in codec {plan.codec}"
+        f"the whole model in codec {plan.codec}"
         if cost.min_bytes == cost.whole_bytes
         else f"{plan.budget_bytes / 1e6:.3g} MB of the model"
     )
     bytes_left = plan.round_bytes - (plan.exchanges - plan.upgrades) * plan.budget_bytes
     if plan.upgrades:
-        content += f" or, {plan.upgrades} of them, all of it in codec {plan.upgrade_codec}"
+        content += f", except for {plan.upgrades} with the whole model in codec {plan.upgrade_codec}"
         bytes_left -= plan.upgrades * costs[plan.upgrade_codec].whole_bytes
     if limits.budget_bytes is None and not (is_whole and plan.codec == ladder[0]):
         next_bytes = costs[ladder[ladder.index(plan.codec) - 1]].whole_bytes if is_whole else plan.budget_bytes + 1
@@ -366,7 +366,7 @@ def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, Cod
     share = f"the limit of {bandwidth}" if limits.limited else f"{limits.share:.0%} of {bandwidth}"
     return (
         f"{share} for a round of {limits.round_s:.3g} s is {size(plan.round_bytes / 2)} each way: "
-        f"{plan.exchanges:.3g} exchange{'' if plan.exchanges == 1 else 's'}, as {reason}, with {content}"
+        f"{plan.exchanges:.3g} exchange{'' if plan.exchanges == 1 else 's'} ({reason}), each with {content}"
     )
 
 

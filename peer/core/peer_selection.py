@@ -122,7 +122,7 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
         if round > top:
             return Refusal("lag", f"it reports round {round}, and the median of all peers is {middle}")
         if round < top - max_lag:
-            return Refusal("lag", f"it is at round {round}, {top - round} behind the others' {top}")
+            return Refusal("lag", f"it is at round {round}, while the others are at round {top}")
         return None
 
     return [(member, check(member.round)) for member in _most_advanced_first(found, own_id)]
@@ -320,7 +320,7 @@ def _too_far(members: Sequence[Member], round: int, max_lag: int) -> Refusal:
     nearest = min((member.round for member in members), key=lambda other: abs(other - round))
     advice = "this peer has to catch up" if nearest > round else "they have to catch up"
     detail = (
-        f"the nearest of {len(members)} live peers is at round {nearest}, this one at {round}, max_lag is {max_lag}"
+        f"the nearest of {len(members)} live peers is at round {nearest} and this one at {round} (max_lag is {max_lag})"
     )
     return Refusal("lag", f"{detail}; {advice}")
 

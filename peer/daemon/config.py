@@ -105,7 +105,7 @@ class Config(SwarmConfig):
         home = Home(cls.of({"home": given.get("home", values["home"])}).home)
         written = _read(home.config)
         if {"run", "link"} & given.keys():
-            for key in ("run", "link", "model", "inner", "lora", "tokens", "epochs", "duration"):  # they name another run
+            for key in ("run", "link", "model", "inner", "lora", "tokens", "epochs", "duration"):  # for another run
                 written.pop(key, None)
         if not {"run", "model"} & {*written, *given} and os.path.exists(home.manifest):
             values["run"] = home.manifest

@@ -45,7 +45,7 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
         options: Command line options to remember.
 
     Raises:
-        ConfigError: If the options are invalid, or the hub refuses a dataset that the user has specified.
+        ConfigError: If the options are invalid, or the Hub refuses a dataset that the user has specified.
     """
     home = Home(config.home)
     if config.link is not None or config.lora or home.manifest.exists():
@@ -77,7 +77,7 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
         f"{rule}\nDEMO ONLY: dataset {names} cannot be reached ({problem}).\n"
         f"Training {ROUNDS} short rounds on the bundled novel Moby-Dick instead; the model will not be useful.\n"
         f"The demo is a separate run in '{demo.path}', which you can delete afterwards.\n"
-        f"For the real run, repeat this command when the hub is reachable, or pass local text with --data.\n{rule}"
+        f"For the real run, repeat this command when the Hub is reachable, or pass local text with --data.\n{rule}"
     )
     config = replace(config, tokens=None, epochs=None, duration=None)
     return replace(config, home=demo.path, run=demo.manifest, data=(), inner=None, compile=bool(config.compile))

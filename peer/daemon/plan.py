@@ -72,8 +72,8 @@ class PlanReporter:
         own, others = progress.work_per_s, progress.others_per_s
         if not self._reported_time:
             self._reported_time = True
-            swarm = f"; with the current swarm {self._describe_forecast(own + others)}" if others else ""
-            logger.info(f"expected on this machine alone ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
+            swarm = f"; with the current swarm: {self._describe_forecast(own + others)}" if others else ""
+            logger.info(f"time left on this machine alone ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
             if not self._run.is_pretrained:  # no preset could replace it
                 self._warn_if_slow()
         epochs = self._forecast(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
@@ -112,7 +112,7 @@ class PlanReporter:
     def _describe_forecast(self, tokens_per_s: float) -> str:
         (left_s, tokens), corpus = self._forecast(tokens_per_s), self._info.dataset_size
         epochs = f" ({tokens / corpus:,.2f} epochs)" if corpus else ""
-        return f"{duration(left_s)} until the end, at {quantity(tokens)} tokens{epochs}"
+        return f"{duration(left_s)}, ending at {quantity(tokens)} tokens{epochs}"
 
     def _warn_if_slow(self) -> None:
         run, step_s = self._run, self._optimizer.progress.step_s
@@ -123,5 +123,5 @@ class PlanReporter:
             command = shlex.join(["peer", "join", "--model", preset, *options, "--home", f"{self._config.home}-small"])
             logger.warning(
                 f"this machine is too slow for {run.model}: {counted(max(1, int(run.round_seconds / step_s)), 'step')} "
-                f"per round, where a GPU takes hundreds. Try a smaller model: {command}"
+                f"per round, compared with hundreds on a GPU. Try a smaller model: {command}"
             )

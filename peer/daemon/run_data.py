@@ -135,7 +135,7 @@ def select_data(config: Config, run: Manifest) -> DataSources:
     """Return the sources that a peer trains and validates on.
 
     If `config.data` names copies of the run's files, the peer trains on the run's corpus, with the run's weights and
-    columns. Any other `config.data` is the peer's own data. The run's hub datasets are read at the run's commits.
+    columns. Any other `config.data` is the peer's own data. The run's Hub datasets are read at the run's commits.
 
     Raises:
         MissingData: If the peer has nothing to train on.

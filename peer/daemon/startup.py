@@ -149,7 +149,7 @@ def _check_length(config: Config, run: Manifest, home: Home) -> None:
                 f". Its organizer can change it: peer run amend --tokens TOTAL{home.option}" if run.organizer else ""
             )
             raise ConfigError(
-                f"--{name} sets the length of a new run, but run {run.name} has one already; omit it, or leave the "
+                f"--{name} sets the length of a new run, but run {run.name} already exists; omit it, or leave the "
                 f"run early with --rounds N{amend}"
             )
 

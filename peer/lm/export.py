@@ -257,7 +257,7 @@ def swarm_weights(run: Manifest, count: int, config: SwarmConfig, home: Home | N
 
 
 def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None:
-    """Get the base model of a LoRA run, if it is not on this machine: from the hub, else from peers."""
+    """Get the base model of a LoRA run, if it is not on this machine: from the Hub, else from peers."""
     if (settings := run.lora) is None:
         return
     folder, total = run.base_cache, size(settings.size_bytes)

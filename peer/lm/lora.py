@@ -38,7 +38,7 @@ class LoraConfig:
     Attributes:
         rank: Rank of the adapters.
         alpha: Their output is scaled by ``alpha / rank``.
-        base: The base model as hf:OWNER/NAME@COMMIT; empty if it is not on the hub.
+        base: The base model as hf:OWNER/NAME@COMMIT; empty if it is not on the Hub.
         files: Name, size in bytes and SHA-256 of each of its files.
     """
 
@@ -49,7 +49,7 @@ class LoraConfig:
 
     @classmethod
     def for_base(cls, init: Path, rank: int) -> LoraConfig:
-        """Return the settings for the base model in a folder or on the hub."""
+        """Return the settings for the base model in a folder or on the Hub."""
         folder = hub.local_folder(init)
         base = f"{str(init).partition('@')[0]}@{folder.name}" if hub.is_on_hub(init) else ""
         return cls(rank=rank, base=base, files=_hash_files(folder))
@@ -65,9 +65,9 @@ class LoraConfig:
         return torch.float32 if self.size_bytes <= MAX_FLOAT32_BYTES else torch.bfloat16
 
     def find_base(self, cache: Path, init: Path | None = None) -> Path:
-        """Return a folder with the verified base model: `cache`, into which `init` is linked, or else the hub's copy.
+        """Return a folder with the verified base model: `cache`, into which `init` is linked, or else the Hub's copy.
 
-        Peers serve only `cache`. A manifest therefore cannot make them pass on a model that their hub account can read.
+        Peers serve only `cache`. A manifest therefore cannot make them pass on a model that their Hub account can read.
 
         Raises:
             PeerError: If the model is not available, or its checksums do not match.

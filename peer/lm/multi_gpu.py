@@ -215,7 +215,7 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
         model = causal_lm.build_model(task.config, seed=0)
     gradients = GradientAccumulator(model, backend, task.batch, task.length)
     parameters = list(causal_lm.trained_parameters(model).values())
-    logger.info("process %d of this peer computes on %s", workers.rank, backend)
+    logger.info("process %d of this peer is using %s", workers.rank, backend)
     while True:
         header = json.loads(workers.broadcast_bytes())
         windows = np.frombuffer(workers.broadcast_bytes(), np.int64).reshape(header["count"], -1)

@@ -129,7 +129,7 @@ class Trainer:
         if self._failed_updates > MAX_FAILED_UPDATES:
             raise memory_error(self.device, "the optimizer step")
         if self._failed_updates:
-            logger.warning("out of memory in the optimizer: step skipped; anchor and outer momentum are on the CPU now")
+            logger.warning("out of memory in the optimizer; skipping the step and offloading state to the CPU")
             optimizer.offload()
             self._reset_scaler()
 

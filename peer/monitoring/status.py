@@ -256,7 +256,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
         status.uptime_s = max(0.0, (time.time() if now_s is None else now_s) - holder.started)
         if status.paused is None and (asked_s := home.paused_s) is not None:
             asked = datetime.fromtimestamp(asked_s).astimezone().isoformat(timespec="seconds")
-            status.paused = Incident("paused", "peer pause was called; the peer is about to leave", asked)
+            status.paused = Incident("paused", "a pause was requested, and the peer is about to leave", asked)
         if error := files.disk_error(home.path):  # the daemon may be unable to log this alarm
             status.alarms = {"saving": f"nothing can be saved: {error}", **status.alarms}
     else:

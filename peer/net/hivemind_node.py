@@ -400,7 +400,7 @@ def _limited_protocol(base: Any) -> Any:
     @functools.wraps(base.rpc_find)  # hivemind reads its annotations
     async def rpc_find(self: Any, request: Any, context: Any) -> Any:
         if len(request.keys) > MAX_REQUESTED_KEYS:
-            raise ValueError(f"{len(request.keys)} keys are requested, {MAX_REQUESTED_KEYS} are allowed")
+            raise ValueError(f"{len(request.keys)} keys were requested; the limit is {MAX_REQUESTED_KEYS}")
         return await base.rpc_find(self, request, context)
 
     async def call_find(self: Any, peer: Any, keys: Any) -> Any:

@@ -214,9 +214,9 @@ class InternetNetwork:
         if found.addresses and is_own and found.expires_s > self._last_expiry_s:
             where = ", ".join(map(location_of, found.addresses))
             raise ConfigError(
-                f"Another daemon, at {where}, uses this peer's identity: each needs a home of its own, so move "
-                f"{self._last_file.with_name(FILE_NAME)} away to start with a new identity. If that one has just "
-                "ended, wait a minute."
+                f"Another daemon at {where} uses this peer's identity. Each daemon needs its own key; move "
+                f"{self._last_file.with_name(FILE_NAME)} away to start with a new identity. If the other daemon has "
+                "just exited, wait a minute."
             )
 
     def open_record(self, signed: bytes) -> Member | None:

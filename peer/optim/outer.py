@@ -57,7 +57,7 @@ class OuterConfig:
         """Return the outer settings and the inner learning rate multiplier, adapted to the swarm.
 
         The swarm's batch is 1 / share times this peer's, which allows steps that are 1 / √share times as large. The
-        less often peers average, the more of that gain comes from outer momentum. A single peer keeps the base settings.
+        less often peers average, the more of that gain comes from outer momentum. A single peer is unaffected.
 
         Args:
             share: This peer's share of the swarm's work, above 0 and at most 1.

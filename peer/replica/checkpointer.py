@@ -183,9 +183,9 @@ class Checkpointer:
         if last is None:
             stands = "there is no checkpoint yet"
         else:
-            stands = f"the checkpoint of round {last.round}, {duration(max(0.0, time.time() - last.time))} old, remains"
+            stands = f"the checkpoint of round {last.round}, {duration(max(0.0, time.time() - last.time))} old, is kept"
         why = files.disk_error_advice(error, self._home, checkpoint.size_of(state))
-        detail = f"nothing can be saved: {why}; retrying every round; until then {stands}"
+        detail = f"nothing can be saved: {why}; retrying every round; {stands}"
         self._events.write(Alarm("saving", True, detail))
 
 

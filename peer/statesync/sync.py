@@ -372,7 +372,7 @@ class StateSync:
             )
         outcome = {
             "replace": f"continuing at round {decision.round} with",
-            "rejoin": f"moving to the swarm's round {decision.round} without",
+            "rejoin": f"moving to the swarm's round {decision.round} without adopting",
             "keep": "rejected",
         }[decision.action]
         detail = f"{outcome} the weights of peer {donor[:8]}: {decision.detail}"

@@ -66,8 +66,8 @@ class Availability:
         next_month = (today.replace(day=1) + timedelta(days=31)).replace(day=1)
         return Refusal(
             "quota",
-            f"the month's {exact_size(limit_bytes)} are used up; it resumes on {next_month}, or when started with a "
-            "larger --quota",
+            f"the monthly quota of {exact_size(limit_bytes)} is used up; training resumes on {next_month}, or after a "
+            "restart with a larger --quota",
         )
 
 

@@ -139,7 +139,7 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
                     detail = f"cannot listen at {host}, port {each} ({why}); use another --port or --host"
                     raise ConfigError(detail) from error
         name = own_host() if host in ("0.0.0.0", "::") else host
-        logger.info(f"the page is at http://{format_address(name, runner.addresses[0][1])}/{token and token + '/'}")
+        logger.info(f"dashboard at http://{format_address(name, runner.addresses[0][1])}/{token and token + '/'}")
         await page.run()
     finally:
         await runner.cleanup()

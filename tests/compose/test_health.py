@@ -59,8 +59,8 @@ def test_a_peer_that_trains_or_waits_is_healthy(home: Home, silent_s: float, log
 @pytest.mark.parametrize(
     ("silent_s", "logged", "reason"),
     [
-        (5, (), "not begun to train"),
-        (5, (replace(STARTED, pid=os.getpid() + 1), ROUND), "not begun to train"),
+        (5, (), "not started training"),
+        (5, (replace(STARTED, pid=os.getpid() + 1), ROUND), "not started training"),
         (STALL_TIMEOUT_S + 1, (STARTED,), "nothing for 301 seconds"),
         (601, (STARTED, replace(ROUND, seconds=60.0)), "nothing for 601 seconds"),
     ],
@@ -73,7 +73,7 @@ def test_a_peer_that_hangs_is_unhealthy(home: Home, silent_s: float, logged: tup
 def test_a_daemon_that_has_ended_is_unhealthy(home: Home, tmp_path: Path) -> None:
     with Home(tmp_path / "other").lock("run", "peer"):
         log(Home(tmp_path / "other"), 5, STARTED, ROUND)
-    assert find_problem(Home(tmp_path / "other"), NOW_S) == "no daemon runs here"
+    assert find_problem(Home(tmp_path / "other"), NOW_S) == "no daemon is running"
     with pytest.raises(ConfigError, match="no daemon has run"):
         find_problem(Home(tmp_path / "never"), NOW_S)
 

@@ -89,7 +89,7 @@ def with_cpu_cost(s_per_byte: float) -> Mapping[str, CodecCost]:
 
 
 def reason(planned: ExchangePlan) -> str:
-    return planned.why.partition(", as ")[2].partition(", with ")[0]
+    return planned.why.partition(" (")[2].partition("), each with ")[0]
 
 
 def planned_bytes(planned: ExchangePlan, costs: Mapping[str, CodecCost]) -> float:
@@ -127,7 +127,7 @@ def test_exchanges_take_no_more_than_their_share_of_the_bandwidth(
     if planned_bytes(planned, costs) > allowed * (1 + 1e-9):
         assert planned.exchanges == MIN_FREQUENCY
         assert planned.budget_bytes == costs["rank-int4"].min_bytes
-        assert reason(planned) == "that is the minimum at any bandwidth"
+        assert reason(planned) == "the minimum at any bandwidth"
 
 
 @given(any_limits, any_costs())
@@ -194,27 +194,27 @@ def test_the_plan_for_gpt_125m_at_each_bandwidth(
 @pytest.mark.parametrize(
     ("limits", "s_per_byte", "why"),
     [
-        (LIMITS, 0.0, "that is the run's target"),
+        (LIMITS, 0.0, "the run's target"),
         (replace(LIMITS, waiting_s=12.0), 0.0, "more would not fit into a round"),
         (replace(LIMITS, stall_s=0.4), 0.0, "more would slow training down"),
         (LIMITS, 1e-3, "more would take too much CPU time"),
         (replace(LIMITS, bits_per_s=10 * KBIT_PER_S), 0.0, "more would exceed the bandwidth"),
-        (replace(LIMITS, bits_per_s=100.0), 0.0, "that is the minimum at any bandwidth"),
+        (replace(LIMITS, bits_per_s=100.0), 0.0, "the minimum at any bandwidth"),
     ],
 )
 def test_the_plan_says_what_limits_it(limits: ResourceLimits, s_per_byte: float, why: str) -> None:
     planned = plan_for(limits, costs=with_cpu_cost(s_per_byte))
     assert reason(planned) == why
-    assert (planned.exchanges < limits.max_exchanges) == (why != "that is the run's target")
+    assert (planned.exchanges < limits.max_exchanges) == (why != "the run's target")
 
 
 def test_the_plan_says_what_it_was_made_from() -> None:
     assert plan_for(LIMITS).why == (
         "50% of 20 Mbit/s for a round of 120 s is 150.0 MB each way: "
-        "8 exchanges, as that is the run's target, with 37.5 MB of the model (size limited by bandwidth)"
+        "8 exchanges (the run's target), each with 37.5 MB of the model (size limited by bandwidth)"
     )
-    assert plan_for(replace(LIMITS, bits_per_s=10 * GBIT_PER_S)).why.endswith("all of the model in codec none")
-    assert "7 of them, all of it in codec int4" in plan_for(replace(LIMITS, bits_per_s=100 * MBIT_PER_S)).why
+    assert plan_for(replace(LIMITS, bits_per_s=10 * GBIT_PER_S)).why.endswith("the whole model in codec none")
+    assert "7 with the whole model in codec int4" in plan_for(replace(LIMITS, bits_per_s=100 * MBIT_PER_S)).why
 
 
 @pytest.mark.parametrize(
@@ -347,7 +347,7 @@ def test_a_good_offer_is_accepted(changes: dict[str, Any]) -> None:
         ({"run_id": ""}, "malformed", "run_id has 0 characters"),
         ({"init_hash": ""}, "malformed", "init_hash has 0 characters"),
         ({"peer_id": "x" * 129}, "malformed", "peer_id has 129 characters"),
-        ({"peer_id": "a\x1b[2J"}, "malformed", "peer_id has 5 characters, 1 to 128 printable"),
+        ({"peer_id": "a\x1b[2J"}, "malformed", "peer_id has 5 characters; expected 1 to 128 printable"),
         ({"peer_id": "ä"}, "malformed", "peer_id"),
         ({"codec": ""}, "malformed", "codec has 0 characters"),
         ({"exchange_id": bytes(15)}, "malformed", "exchange_id has 15 bytes, not 16"),
@@ -363,8 +363,8 @@ def test_a_good_offer_is_accepted(changes: dict[str, Any]) -> None:
         ({"init_hash": "other"}, "init-hash", "restart from"),
         ({"codec": "none"}, "codec", "has codec none, the run uses rank4-int8"),
         ({"codec": "x" * 100}, "codec", "has codec " + "x" * 32 + ","),
-        ({"round": 14}, "lag", "at round 14, this peer at 10, max_lag is 3; this peer has to catch up"),
-        ({"round": 6}, "lag", "at round 6, this peer at 10, max_lag is 3; the initiator has to catch up"),
+        ({"round": 14}, "lag", "round 14 and this peer at round 10 (max_lag is 3); this peer has to catch up"),
+        ({"round": 6}, "lag", "round 6 and this peer at round 10 (max_lag is 3); the initiator has to catch up"),
     ],
 )
 def test_an_offer_is_refused_with_its_reason(changes: dict[str, Any], reason: str, quoted: str) -> None:

@@ -79,7 +79,7 @@ def test_weights_of_peers_a_few_rounds_apart_fit_into_one_average(rounds: tuple[
 def test_peers_too_far_from_the_median_are_refused_with_the_reason() -> None:
     found = {member.round: refusal for member, refusal in peers_near_median(at_rounds(50, 5, 6, 1), "me", 3)}
     assert found[50] == Refusal("lag", "it reports round 50, and the median of all peers is 5")
-    assert found[1] == Refusal("lag", "it is at round 1, 5 behind the others' 6")
+    assert found[1] == Refusal("lag", "it is at round 1, while the others are at round 6")
 
 
 def chosen(
@@ -158,7 +158,7 @@ def test_beyond_the_capacity_the_backoff_that_ends_first_is_dropped() -> None:
         (
             [replace(ANNA, round=9), replace(BEN, round=20)],
             "lag",
-            "nearest of 2 live peers is at round 9, this one at 5",
+            "nearest of 2 live peers is at round 9 and this one at 5",
         ),
         ([replace(ANNA, round=9)], "lag", "this peer has to catch up"),
         ([replace(ANNA, round=1)], "lag", "they have to catch up"),

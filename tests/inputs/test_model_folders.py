@@ -103,11 +103,11 @@ def test_a_model_that_the_hub_does_not_have_is_refused_and_an_unreachable_hub_is
         raise {"no/model": RepositoryNotFoundError("404", response=answer), "no/hub": OSError("no route")}[name]
 
     monkeypatch.setattr("huggingface_hub.snapshot_download", download)
-    with pytest.raises(ConfigError, match=r"the hub has no model 'no/model' \(404\); check its name"):
+    with pytest.raises(ConfigError, match=r"the Hub has no model 'no/model' \(404\); check its name"):
         hub.local_folder(Path("hf:no/model"))
-    with pytest.raises(Unreachable, match=r"'no/hub' cannot be downloaded from the hub: no route; try again"):
+    with pytest.raises(Unreachable, match=r"'no/hub' cannot be downloaded from the Hub: no route; try again"):
         hub.local_folder(Path("hf:no/hub"))
-    with pytest.raises(ConfigError, match="is not a valid hub model; use hf:OWNER/NAME"):
+    with pytest.raises(ConfigError, match="is not a valid Hub model; use hf:OWNER/NAME"):
         hub.local_folder(Path("hf:a/b/c"))
 
 

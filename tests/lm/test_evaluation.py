@@ -154,7 +154,7 @@ def test_the_result_is_printed_in_lines(home: Home) -> None:
     lines = run(home.path, "--tokens", "1000").stdout.splitlines()
     assert lines[0] == "run gpt-nano at round 4, on the validation set of moby-dick:"
     assert [line.split("  ")[1] for line in lines[1:]] == ["loss", "perplexity", "bits per byte", "read"]
-    assert "896 of 60,249 tokens, 896 B, 128 at a time" in lines[-1]
+    assert "896 of 60,249 tokens, 896 B, in windows of 128" in lines[-1]
 
 
 def test_a_folder_without_a_model_is_an_error(home: Home, tmp_path: Path) -> None:

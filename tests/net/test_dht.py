@@ -182,7 +182,7 @@ async def test_a_request_for_too_many_keys_is_refused(start: StartNode) -> None:
     request = import_hivemind("dht.protocol").dht_pb2.FindRequest(keys=[bytes(20)] * 64, peer=protocol.node_info)
     assert len((await stub.rpc_find(request, timeout=10.0)).results) == 64
     request.keys.append(bytes(20))
-    with pytest.raises(Exception, match="65 keys are requested, 64 are allowed"):
+    with pytest.raises(Exception, match="65 keys were requested; the limit is 64"):
         await stub.rpc_find(request, timeout=10.0)
 
 

@@ -88,7 +88,9 @@ def test_hours_are_those_of_the_local_clock(home: Home, hours: str, time: str, d
 )
 def test_a_peer_that_has_used_up_its_quota_waits_for_the_next_month(home: Home, now: datetime, first: str) -> None:
     assert availability(home, used_bytes=199_999_999_999, used=now, quota=200 * 10**9).check(now) is None
-    detail = f"the month's 200 GB are used up; it resumes on {first}, or when started with a larger --quota"
+    detail = (
+        f"the monthly quota of 200 GB is used up; training resumes on {first}, or after a restart with a larger --quota"
+    )
     one = availability(home, used_bytes=200 * 10**9, used=now, quota=200 * 10**9)
     assert one.check(now) == Refusal("quota", detail)
     assert one.check(datetime.fromisoformat(first)) is None

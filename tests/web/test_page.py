@@ -57,8 +57,8 @@ def browser() -> Iterator[Any]:
 
 def address(processes: Processes, name: str) -> str:
     """Return the URL of the page that a process serves."""
-    processes.until(lambda: "the page is at" in processes.log(name))
-    return str(re.findall(r"the page is at (\S+)", processes.log(name))[0])
+    processes.until(lambda: "dashboard at" in processes.log(name))
+    return str(re.findall(r"dashboard at (\S+)", processes.log(name))[0])
 
 
 @pytest.fixture

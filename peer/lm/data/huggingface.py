@@ -23,7 +23,7 @@ from peer.lm.data.source import File, Format, HubDataset, content_by_name
 from peer.lm.models.hub import REQUEST_TIMEOUT_S, network_errors, reason
 
 RATE_WINDOW_S = 300
-"""Length of the hub's rate limit window, and the pause after a 429 response that does not name one."""
+"""Length of the Hub's rate limit window, and the pause after a 429 response that does not name one."""
 
 _MAX_PAUSE_S = 3600
 _MAX_LISTING_BYTES = 64 << 20
@@ -36,17 +36,17 @@ _TRAIN_NAMES = (
     r"(^|[-._ \d/])train(ing)?[-._ \d]",
     r"^(?!(.*[-._ \d/])?(val(id(ation)?)?|dev|test(ing)?|eval(uation)?)[-._ \d/])",
 )
-"""The hub's naming conventions for the training split of a dataset without subsets, in order of precedence."""
+"""The Hub's naming conventions for the training split of a dataset without subsets, in order of precedence."""
 
 _METADATA = re.compile(r"(^|/)(\.|__|README\.md$|(config|dataset_infos?|dataset_dict)\.json$)")
 
 
 class RateLimited(SourceUnavailable):
-    """The hub is reachable, but has asked this machine to wait."""
+    """The Hub is reachable, but has asked this machine to wait."""
 
 
 class AccessDenied(SourceUnavailable):
-    """The hub has no such dataset or commit, or requires a login for it."""
+    """The Hub has no such dataset or commit, or requires a login for it."""
 
 
 class _Split(BaseModel):
@@ -71,7 +71,7 @@ class _Entry(BaseModel):
 
 
 class Listing(BaseModel):
-    """The hub's description of one commit of a dataset."""
+    """The Hub's description of one commit of a dataset."""
 
     sha: str = Field(pattern="^[0-9a-f]{40}$")
     siblings: list[_Entry]
@@ -79,7 +79,7 @@ class Listing(BaseModel):
 
 
 class HubClient:
-    """Sends requests to the hub. A process has one client, because rate and traffic limits apply to all its sources."""
+    """Sends requests to the Hub. A process has one client, because rate and traffic limits apply to all its sources."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock, self._resume_s = clock, clock()
@@ -103,11 +103,11 @@ class HubClient:
                 found = Listing.model_validate_json(self.get(f"api/datasets/{name}/revision/{revision}?blobs=true"))
             except AccessDenied as error:
                 raise ConfigError(
-                    f"the hub does not provide dataset '{dataset}' ({error}); check its name, and log in with "
+                    f"the Hub does not provide dataset '{dataset}' ({error}); check its name, and log in with "
                     "`hf auth login` if it is gated or private"
                 ) from error
             except ValidationError as error:
-                raise SourceUnavailable(f"the hub or a proxy sent an invalid listing: {reason(error)}") from error
+                raise SourceUnavailable(f"the Hub or a proxy sent an invalid listing: {reason(error)}") from error
             self._listings[name, revision] = self._listings[name, found.sha] = found
         return self._listings[name, revision]
 
@@ -132,7 +132,7 @@ class HubClient:
         except network_errors() as error:
             raise SourceUnavailable(reason(error)) from error
         if span and len(body) != len(span):
-            raise SourceUnavailable("the hub or a proxy did not send the requested byte range")
+            raise SourceUnavailable("the Hub or a proxy did not send the requested byte range")
         return body
 
     def _check_status(self, response: Any) -> None:
@@ -148,7 +148,7 @@ class HubClient:
 
     def _check_rate_limit(self) -> None:
         if (wait_s := self._resume_s - self._clock()) > 0:
-            raise RateLimited(f"the hub's rate limit is reached for {wait_s:.0f} s; `hf auth login` raises the limit")
+            raise RateLimited(f"the Hub's rate limit is reached for {wait_s:.0f} s; `hf auth login` raises the limit")
 
 
 client = HubClient()
@@ -187,7 +187,7 @@ def hub_files(dataset: HubDataset) -> list[File]:
 
     Raises:
         ConfigError: If the dataset or subset does not exist, needs a login, or has no readable files.
-        SourceUnavailable: If the hub or its file servers are unreachable.
+        SourceUnavailable: If the Hub or its file servers are unreachable.
     """
     listing = client.listing(dataset)
     data = {}
@@ -222,7 +222,7 @@ def _select_subset(dataset: HubDataset, card: _Card) -> _Subset:
 
 
 def _training_split(subset: _Subset, names: Sequence[str]) -> list[str]:
-    """Select files by the globs in the dataset card or, without any, by the hub's naming conventions."""
+    """Select files by the globs in the dataset card or, without any, by the Hub's naming conventions."""
     from fsspec.utils import glob_translate
 
     globs: list[str] = []

@@ -254,7 +254,7 @@ def _unreachable_if_lost(source: Source) -> Iterator[None]:
 
 
 def pin_commit(source: Source) -> str:
-    """Return a hub source with its latest commit, unless it names one; raises `ConfigError` and `Unreachable`."""
+    """Return a Hub source with its latest commit, unless it names one; raises `ConfigError` and `Unreachable`."""
     if source.dataset is None or source.dataset.commit:
         return source.written
     with _unreachable_if_lost(source):
@@ -274,7 +274,7 @@ def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | 
 
     Raises:
         ConfigError: If a source is missing or unreadable.
-        Unreachable: If the hub cannot be reached.
+        Unreachable: If the Hub cannot be reached.
     """
     loader = SourceLoader(tokenizer, sequence_length, shards=1, seed=0, cache=cache)
     return sum(loader.count_tokens(each) for each in naming.parse(sources))

@@ -85,7 +85,7 @@ class Source:
             raise ConfigError("data is empty; specify a text file, a folder, a glob, hf:OWNER/NAME, or moby-dick")
         if where.startswith(HUB) and not _DATASET.fullmatch(where):
             raise ConfigError(
-                f"data '{where}' is not a valid hub dataset; use hf:OWNER/NAME[@COMMIT][:SUBSET], such as "
+                f"data '{where}' is not a valid Hub dataset; use hf:OWNER/NAME[@COMMIT][:SUBSET], such as "
                 "hf:HuggingFaceFW/fineweb-edu:sample-10BT"
             )
         return cls(name, where, column["column"] if column else "", weight, text)
@@ -117,12 +117,12 @@ class Source:
 
     @property
     def dataset(self) -> HubDataset | None:
-        """The dataset, if the source is on the hub."""
+        """The dataset, if the source is on the Hub."""
         found = _DATASET.fullmatch(self.where)
         return HubDataset(found["dataset"], found["subset"] or "", found["commit"] or "") if found else None
 
     def at_commit(self, commit: str) -> str:
-        """Return a hub source at another commit ("": the latest); other sources are unchanged."""
+        """Return a Hub source at another commit ("": the latest); other sources are unchanged."""
         return self.moved(str(replace(self.dataset, commit=commit))) if self.dataset else self.written
 
 
@@ -262,7 +262,7 @@ def find_files(source: str) -> list[Path]:
     if (named := Source(source, source)).pin:
         raise ConfigError(f"the run trains on {named.label}; pass the path of a copy with --data")
     if named.dataset:
-        raise ConfigError(f"data '{source}' is on the hub, but this command needs local text; use a file or moby-dick")
+        raise ConfigError(f"data '{source}' is on the Hub, but this command needs local text; use a file or moby-dick")
     path = Path(source).expanduser()
     if path.is_dir():
         return _list_folder(path)

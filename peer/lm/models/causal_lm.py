@@ -233,7 +233,7 @@ def weights_hash_of_folder(folder: Path, config: dict[str, Any]) -> str:
 
 
 def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torch.float32) -> nn.Module:
-    """Load a model onto the CPU in `dtype`, from a transformers folder (optionally sharded) or from the hub.
+    """Load a model onto the CPU in `dtype`, from a transformers folder (optionally sharded) or from the Hub.
 
     Raises:
         ConfigError: If a tensor is pickled, quantized, missing, unexpected, of the wrong shape or not finite.

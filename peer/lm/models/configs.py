@@ -22,7 +22,7 @@ _NOT_ARCHITECTURE = ("_name_or_path", "dtype", "torch_dtype", "transformers_vers
 
 
 _KERNELS = ("attn_implementation", "attn_implementation_internal", "experts_implementation", "use_kernels")
-"""Suffixes of keys that select kernels, which transformers may download from the hub."""
+"""Suffixes of keys that select kernels, which transformers may download from the Hub."""
 
 
 GPT2_TOKENS = 50257

@@ -22,17 +22,17 @@ logger = logging.getLogger(__name__)
 
 
 def is_on_hub(folder: str | Path) -> bool:
-    """Return whether `folder` names a model on the hub instead of a local path."""
+    """Return whether `folder` names a model on the Hub instead of a local path."""
     return str(folder).startswith(HUB)
 
 
 @cache
 def local_folder(folder: Path) -> Path:
-    """Return a model's local folder, downloading a hub model to the Hugging Face cache if necessary.
+    """Return a model's local folder, downloading a Hub model to the Hugging Face cache if necessary.
 
     Raises:
         ConfigError: If the model does not exist, or the folder contains a broken symlink.
-        Unreachable: If the hub cannot be reached.
+        Unreachable: If the Hub cannot be reached.
     """
     if not is_on_hub(folder):
         if folder.is_file():
@@ -42,7 +42,7 @@ def local_folder(folder: Path) -> Path:
         return folder
     name = _NAME.fullmatch(str(folder))
     if name is None:
-        raise ConfigError(f"'{folder}' is not a valid hub model; use hf:OWNER/NAME, such as hf:openai-community/gpt2")
+        raise ConfigError(f"'{folder}' is not a valid Hub model; use hf:OWNER/NAME, such as hf:openai-community/gpt2")
     import huggingface_hub
     from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
 
@@ -58,7 +58,7 @@ def local_folder(folder: Path) -> Path:
         )
     except (GatedRepoError, RepositoryNotFoundError, HFValidationError) as error:
         raise ConfigError(
-            f"the hub has no model '{name[1]}' ({reason(error)}); check its name, and log in with `hf auth login` if "
+            f"the Hub has no model '{name[1]}' ({reason(error)}); check its name, and log in with `hf auth login` if "
             "it is gated or private"
         ) from error
     except network_errors() as error:
@@ -67,14 +67,14 @@ def local_folder(folder: Path) -> Path:
                 f"this machine cannot store model '{name[1]}' ({reason(error)}); set HF_HOME to a folder with space"
             ) from error
         raise Unreachable(
-            f"model '{name[1]}' cannot be downloaded from the hub: {reason(error)}; try again, or use a folder"
+            f"model '{name[1]}' cannot be downloaded from the Hub: {reason(error)}; try again, or use a folder"
         ) from error
     return Path(found)
 
 
 @cache
 def set_request_timeout() -> None:
-    """Apply `REQUEST_TIMEOUT_S` to all hub requests, many of which have no timeout by default."""
+    """Apply `REQUEST_TIMEOUT_S` to all Hub requests, many of which have no timeout by default."""
     import huggingface_hub
 
     def set_timeout(request: Any) -> None:

@@ -46,8 +46,8 @@ def test_a_dataset_of_the_hub_has_a_name_and_may_have_a_subset() -> None:
         (["a@-1"], "has the weight -1;"),
         (["a@1.2.3"], r"has the weight 1\.2\.3;"),
         (["a@1e400"], "has the weight 1e400;"),
-        (["hf:thing"], "is not a valid hub dataset; use hf:OWNER/NAME"),
-        (["hf:a/b:"], "is not a valid hub dataset"),
+        (["hf:thing"], "is not a valid Hub dataset; use hf:OWNER/NAME"),
+        (["hf:a/b:"], "is not a valid Hub dataset"),
         (["a", "b", "a@2"], "data 'a' is listed twice; list it once, with a weight: 'a@2'"),
     ],
 )
