@@ -81,7 +81,7 @@ SETTINGS = {
         "--listen IP": "Local address to listen on.  [default: all]",
         "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected.",
         "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",
-        "--relay/--no-relay": "Relay for peers behind NAT, with at most a quarter of the upload limit.  [default: on]",
+        "--relay/--no-relay": "Relay traffic for peers behind NAT, using up to 25% of the upload limit.  [default: on]",
         "--lan/--no-lan": "Discover peers on the local network (mDNS).  [default: on]",
         "--guard": "Revert any delta that raises the validation loss by over 5%.  [default: test only suspicious ones]",
     },
@@ -96,7 +96,7 @@ SETTINGS = {
         "--rounds N": "Leave after N rounds, without changing the length of the run.",
     },
     "This machine": {
-        "--device NAME[,...]": "cpu, cuda, cuda:1 or mps; several devices share each batch.  [default: auto]",
+        "--device NAME[,...]": "Device: cpu, cuda, cuda:1 or mps. Several devices split each batch.  [default: auto]",
         "--dtype auto|bf16|fp16|fp32": "Compute precision; trained weights are always fp32.  [default: auto]",
         "--compile/--no-compile": "Use torch.compile, which adds a minute at startup.  [default: on NVIDIA GPUs]",
         "--home FOLDER": f"Data directory of the peer, with its key, checkpoints and log.  [default: {HOME}]",

@@ -21,7 +21,7 @@ from .main import INTERRUPTED
 
 ALGORITHMS = {
     "peerloom": "Asynchronous pairwise gossip averaging with Nesterov momentum, as in `peer join`.",
-    "gasloc": "As published: averages results with one or two partners after each round, η 0.8, γ 0.7.",
+    "gasloc": "GASLoC as published: averages results with one or two partners after each round, η 0.8, γ 0.7.",
     "diloco": "All-reduce of local updates after each round, Nesterov momentum, η 0.7, γ 0.9.",
     "dadam": "Decentralized Adam: averages the weights from before the round, without momentum.",
     "noloco": "Random pairs average local updates and anchors after each round, η 0.7, μ 0.5.",
@@ -63,7 +63,7 @@ class Simulate(Command, click.Group):
     default="peerloom",
     metavar="NAME",
     show_default=True,
-    help="The algorithm; all are listed below.",
+    help="Algorithm to simulate; see below.",
 )
 @option("--peers", type=int, default=8, metavar="N", show_default=True, help="Number of peers.")
 @option("--exchanges", type=int, metavar="N", help="Exchanges per round.  [default: the run's]")
@@ -134,7 +134,8 @@ def command(ctx: click.Context, /, **flags: Any) -> None:
     """Simulate a swarm of virtual peers in one process, with the code that the daemon runs, on a virtual clock.
 
     Prints a table of the measurements; results.json and plots are written to a folder. Results are reproducible for a
-    given seed. Ctrl-C ends the simulation after the round and keeps its results; a second one ends it immediately.
+    given seed. Ctrl-C ends the simulation after the current round and keeps its results; a second one ends it
+    immediately.
     """
     if ctx.invoked_subcommand is None:
         _simulate(**flags)

@@ -38,7 +38,7 @@ The tutorial is in docs/tutorial.md."""
 @settings("run", "init", "data")
 @option("--rounds", type=int, metavar="N", help="Number of rounds.  [default: the run's]")
 @option("--home", metavar="FOLDER", help="New folder for the homes of all peers.  [default: a temporary folder]")
-@option("--device", default="auto", metavar="NAME", help="Shared by all peers: auto, cpu, cuda, cuda:1 or mps.")
+@option("--device", default="auto", metavar="NAME", help="Device for all peers: auto, cpu, cuda, cuda:1 or mps.")
 @option("--json", is_flag=True, help="Print the validation losses and the divergence as one JSON object.")
 @activity("preparing the swarm")
 def command(peers: int, model: str | None, home: str | None, json: bool, **flags: Any) -> None:

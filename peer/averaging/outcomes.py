@@ -76,7 +76,7 @@ class ExchangeStats:
         self._log(exchange)
         if self._divergence.add(exchange.divergence):
             warning, divergence = self._divergence.warning, self._divergence.median or 0.0
-            detail = warning or f"the peers' weights have converged to {divergence:.0%} apart"
+            detail = warning or f"the divergence has fallen to {divergence:.0%}"
             self._log(Alarm("divergence", warning is not None, detail, divergence, ALARM_ON))
 
     def kept(self, partner: str) -> None:

@@ -40,8 +40,8 @@ RELAYED_BITS_PER_S = 1e6
 """Assumed rate of a relayed connection; low, to limit the load on relays."""
 
 UNEVEN_RATIO = 1.5
-"""The initiator of a quantized whole model uploads twice as much as the responder. A peer that has received this many
-times what it sent offers its next exchange early, so that the roles alternate."""
+"""The initiator of a quantized whole model uploads twice as much as the responder. If a peer's download exceeds its
+upload by this factor, it offers its next exchange early, so that the roles alternate."""
 
 NEWEST_WEIGHT = 0.25
 """Weight of the newest measurement in a running mean."""

@@ -88,7 +88,7 @@ class ThroughputEstimator:
 
 
 def _higher_rate(known: float | None, since: tuple[float, int], now_s: float, acked_bytes: int) -> float | None:
-    """Return the maximum of the known rate and that of a period, given as (start, bytes acknowledged then)."""
+    """Return the maximum of the known rate and a period's rate. A period is (start time, acknowledged bytes)."""
     rate = 8 * (acked_bytes - since[1]) / (now_s - since[0])
     return known if rate <= 0 else max(known or 0.0, rate)
 

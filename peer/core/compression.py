@@ -16,7 +16,7 @@ as wide as D, which the receiver completes with its own numbers (modulo quantiza
 `peer.core.quantization`.
 
 Both sides compute C from the rounded values that were sent, so they hold the same C, bit for bit. Only b computes a QR
-decomposition, and only a solves a linear system: the results of these differ between machines.
+decomposition, and only a solves a linear system: these results are machine-dependent.
 """
 
 from __future__ import annotations
@@ -213,7 +213,7 @@ ReadTensor = Callable[[Callable[[Tensor], Tensor]], Tensor]
 """Apply a function to a parameter's live tensor while updates are blocked, and return the result."""
 
 RIDGE = 1e-4
-"""Added to the diagonal of P̂ᵀ P̂, which is about 1, so that columns of P̂ that are nearly equal do not count twice."""
+"""Ridge term for P̂ᵀ P̂, whose diagonal is about 1. It keeps nearly equal columns of P̂ from counting twice."""
 
 OUTSIDE = 2.0
 """Expected size of Z's columns relative to P's estimate: P only sees the part of D that Q covers."""
@@ -311,7 +311,7 @@ _TINY = 1e-9
 
 @dataclass(frozen=True)
 class TensorDelta:
-    """C of one slice: left (rows × rank) times right (columns × rank) transposed; for rank 0 left (rows × columns).
+    """The delta C of one slice: left (rows × rank) times right (columns × rank) transposed, or left alone at rank 0.
 
     `std` (rank,) is the standard deviation of each column of P = D Q, as measured by the responder.
     """
@@ -369,7 +369,7 @@ class TensorDelta:
 
 @dataclass(frozen=True)
 class ModelDelta:
-    """C of a whole model. The initiator adds −w C, the responder +w C, so the mean over all peers does not change."""
+    """The delta C of a whole model. The initiator adds −w C and the responder +w C, which preserves the mean."""
 
     tensors: tuple[TensorDelta, ...]
 
@@ -395,12 +395,12 @@ class ModelDelta:
 
 WRAP_RATIO = 0.85
 WRAP_FACTOR = 4.0
-"""A measured difference above WRAP_RATIO times that of random remainders has probably wrapped around: it is assumed to
-be WRAP_FACTOR times as large as these.
+"""Wraparound detection. A standard deviation above WRAP_RATIO times that of uniformly random remainders has probably
+wrapped around, and is replaced with WRAP_FACTOR times that of random remainders.
 """
 
 MIN_STEP = 2.0**-21
-"""Smallest step of a grid relative to the largest value: float32 has two more bits than that."""
+"""Minimum grid step relative to the largest value, two bits above the resolution of float32."""
 
 MIN_STD = 0.25
 """Smallest expected std of a column relative to that of the largest one (`with_floor`)."""

@@ -7,7 +7,7 @@ Of the N_t weights of a tensor t, n_t are in the sample:
     divergence    =  √½ ‖w_a − w_b‖ / (½ ‖w_a‖ + ½ ‖w_b‖)
 
 ½ ‖w_a − w_b‖² is the sample variance of two models around their mean. In a swarm of n peers the root mean square of
-the divergence over all pairs is √(n / (n − 1)) times the peers' distance from their mean, over the mean's norm.
+the divergence over all pairs is √(n / (n − 1)) times the peers' distance from their mean, relative to its norm.
 
 The estimate of the squared distance is unbiased. The divergence has a standard error of ½ √((κ − 1) / n) if the
 differences have kurtosis κ: 2 % for normally distributed ones, 3 to 10 % between real models (docs/algorithms.md).
@@ -71,7 +71,7 @@ class WeightSample:
         return np.asarray(values, np.float32)
 
     def divergence(self, ours: Floats, theirs: Floats) -> float:
-        """Return √½ ‖w_a − w_b‖ over the mean of both norms."""
+        """Return √½ ‖w_a − w_b‖ divided by the mean of both norms."""
         norms = self._norm(ours) + self._norm(theirs)
         return math.sqrt(2) * self._norm(ours.astype(np.float64) - theirs) / norms if norms else 0.0
 

@@ -163,7 +163,7 @@ class ExchangeProtocol:
 
     @property
     def divergence(self) -> float | None:
-        """Distance of the models before the exchange (`peer.core.divergence`), once the partner has sent its sample."""
+        """The models' divergence before the exchange (`peer.core.divergence`), once the partner's sample arrives."""
         if self._own_sample is None or self._partner_sample is None:
             return None
         return self._sample.divergence(self._own_sample, self._partner_sample)

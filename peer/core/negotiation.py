@@ -55,8 +55,8 @@ CPU_SHARE_WITH_GPU = 0.5
 """The corresponding limit for a peer that trains on a GPU. It leaves time for the transfer."""
 
 LOW_RANK_SHARE = 1 / 3
-"""Size of a low-rank exchange, relative to its largest one, beyond which upgrades are preferred to higher ranks: the
-CPU time grows with the square of the rank, while each additional direction captures less of the difference."""
+"""Fraction of the maximum low-rank size above which upgrades are preferred to higher ranks. CPU time grows with the
+square of the rank, while each additional direction captures less of the difference."""
 
 MIN_EXCHANGES = 2
 """Latency and stalls never reduce the exchanges per round below this number."""
@@ -165,7 +165,7 @@ def check_answer(answer: Answer, codecs: Sequence[str]) -> Refusal | None:
 def _invalid_terms(message: Offer | Answer) -> list[str]:
     faults = []
     if not 0 < message.weight <= MAX_WEIGHT:  # refuses NaN too
-        faults.append(f"weight {message.weight:g} is not above 0 and at most {MAX_WEIGHT:g}")
+        faults.append(f"weight {message.weight:g} must be above 0 and at most {MAX_WEIGHT:g}")
     if message.budget_bytes < 1:
         faults.append("budget_bytes is 0")
     return faults

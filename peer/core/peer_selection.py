@@ -32,7 +32,7 @@ FIRST_BAN_S, LONGEST_BAN_S = 30.0, 86_400.0
 """The first ban is short, since an honest peer's deltas can also be harmful after a period of training alone."""
 
 MIN_PREFERENCE, MAX_PREFERENCE = 1 / 64, 4.0
-"""Bounds on a partner's relative weight in the choice, so that none is starved, flooded, or gains much by lying."""
+"""Bounds on a partner's relative selection weight. They prevent starvation and overload, and limit false claims."""
 
 RELAYED_EVERY = 8
 """One in this many exchanges may use a relayed partner even if others exist, since its route may have changed."""
@@ -67,9 +67,9 @@ class Member:
         addresses: "KEY@host:port" or, through a relay, "KEY@host:port/RELAY KEY", best first. Empty once it has left.
         expires_s: Expiry of the record in Unix time.
         node: Multiaddr of its DHT node; empty if unknown.
-        swarm_size: Its estimate of the number of live peers.
+        swarm_size: The peer's estimate of the number of live peers.
         signed: The serialized record, for forwarding.
-        version: Its software version. If that is incompatible, only the record's envelope was parsed.
+        version: The peer's version. If it is incompatible, only the record's envelope was parsed.
     """
 
     run_id: str
@@ -326,6 +326,6 @@ def _too_far(members: Sequence[Member], round: int, max_lag: int) -> Refusal:
 
 
 def choose_shard(peer_id: str, shards: int, taken: Collection[int]) -> int:
-    """Return the first free shard, starting at one derived from the peer id, which is also the fallback."""
+    """Return the first free shard at or after an index derived from the peer id, or that index if none is free."""
     first = zlib.crc32(peer_id.encode())
     return next((at % shards for at in range(first, first + shards) if at % shards not in taken), first % shards)

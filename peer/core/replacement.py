@@ -131,7 +131,7 @@ class SwarmView:
         best: This peer's lowest validation loss so far. A slightly better model from an earlier round has to beat it,
             since the loss rises for a while whenever the learning rate does.
         is_returning: Whether this peer is not training yet. In a tie it then yields to the round of those that are.
-        is_overdue: Whether this peer has been away from the swarm's round for long. Until then, it gives the others
+        is_overdue: Whether this peer has been away from the swarm's round too long. Until then, it gives the others
             time to adopt its weights if they are better; afterwards it rejoins, and averaging merges the models.
         can_measure: Whether this peer has a function that measures the loss.
     """
@@ -334,7 +334,7 @@ def _goes_by_claims(view: SwarmView, other: StateSummary) -> bool:
 
 
 def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
-    """Order two models that cannot be averaged: by clearly more work, then by round, then by initial weights."""
+    """Rank two models that cannot be averaged: by work if it differs clearly, then round, then initial weights."""
     is_near = limits.are_near(one.round, other.round)
     if is_near and not have_different_inits(one, other):
         return False
@@ -353,7 +353,7 @@ def _is_behind(one: StateSummary, other: StateSummary, limits: RoundLimits) -> b
 
 
 def _best_case(summary: StateSummary, limits: RoundLimits) -> Validation | None:
-    """Return a peer's validation as if the loss had fallen as 1 / round since the measurement became stale."""
+    """Extrapolate a peer's stale validation loss, assuming that it decays as 1 / round."""
     if (found := summary.validation) is None:
         return None
     return replace(found, loss=found.loss * min(1.0, (found.round + limits.max_lag + 1) / (summary.round + 1)))

@@ -37,7 +37,7 @@ class State:
         inner: State of the inner optimizer, as slot → parameter name → value. Only in checkpoints and downloads.
         round: Completed outer steps.
         step: Inner steps that this peer has taken.
-        work: The work in these steps, in `Run.unit`.
+        work: Work done in these steps, in `Run.unit`.
         shard: The part of the data that this peer reads.
         init_hash: `hash_model` of the initial model. Only peers with the same one average their weights.
         fixed: The model's frozen parameters.

@@ -44,7 +44,7 @@ def bound_weight(claimed: float) -> float:
 
 
 def partner_pull(own: float, partner: float) -> float:
-    """Return how far a partner moves this peer, relative to one of equal work weight: between 0 and 2.
+    """Return the scale (0 to 2) of this peer's side of a delta, which is 1 for a partner of equal work weight.
 
     Since ``a * partner_pull(a, b) == b * partner_pull(b, a)``, any delta preserves the weighted mean.
     """

@@ -45,22 +45,22 @@ from peer.errors import ProtocolError
 # ------------------------------------------------------------------ warm starts
 
 NARROWING = 4.0
-"""Factor by which the range of the grid shrinks with every exchange that measured no difference."""
+"""Factor by which the grid's range shrinks after each exchange that measures no difference."""
 
 MIN_RANGE = 1e-3
-"""Range below which a difference that is not measured is assumed to be zero."""
+"""Grid range below which an unresolved difference is assumed to be zero."""
 
 FADING = 0.5
 """Decay factor of an expected difference after a smaller measurement; the next partner may be further away."""
 
 MIN_SIZE = 0.1
-"""Smallest expected difference in any direction relative to the largest one: small ones may grow."""
+"""Lower bound on a direction's expected difference relative to the largest one, since small ones may grow."""
 
 FLOOR = 0.1
 """ε: weight of the known directions relative to Mᵀ M, whose mean eigenvalue counts as 1."""
 
 TINY = 1e-12
-"""Added to that weight, so that the known directions remain as they are while M is zero."""
+"""Absolute term added to that weight, which preserves the known directions while M is zero."""
 
 GROWTH = 1.15
 """Factor by which an expected energy grows with every exchange that did not measure it."""

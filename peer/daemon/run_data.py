@@ -93,7 +93,7 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
     Args:
         config: The options that define the run.
         run: The run.
-        sources: Its corpus at this machine's paths.
+        sources: The run's corpus at this machine's paths.
         cache: Folder for tokenized text.
 
     Raises:

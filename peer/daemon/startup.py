@@ -37,7 +37,7 @@ def open_run(
 
     Args:
         config: Settings of the daemon.
-        home: Its data directory, which must exist.
+        home: The data directory, which must exist.
         options: Command line options to remember.
         has_started: Whether the daemon has started to train. A `ConfigError` before that restores the previous run
             and settings, so that a mistyped option or an unusable corpus does not persist.
@@ -85,7 +85,7 @@ def requested_run(config: Config) -> Manifest:
 
 
 def _hash_request(config: Config) -> str:
-    """Return a hash of what the user specified about the run, without defaults; files count by their content."""
+    """Hash the run options that the user specified, excluding defaults. Files are hashed by content."""
 
     def resolve(model: str, base: Path | None = None) -> object:
         return model if model in ("", *configs.preset_names()) else configs.resolve_config(model, base)
@@ -126,7 +126,7 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
 
 
 def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
-    """Return a new run on --data, organized by this home, unless --data only supplies the corpus of a shared run."""
+    """Create and sign a new run that trains on --data, unless --data only supplies the corpus of a shared run."""
     data = select_data(config, run)
     run = plan_length(config, run, data.train, home.cache)
     if data.train == data.corpus and (config.run is not None or config.init is None):

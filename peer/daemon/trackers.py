@@ -1,6 +1,6 @@
 """Forward events to Prometheus, TensorBoard, and Weights & Biases.
 
-TensorBoard and Weights & Biases run in a thread each, and never delay or stop training.
+TensorBoard and Weights & Biases run in separate threads, and never delay or stop training.
 """
 
 from __future__ import annotations

@@ -77,7 +77,9 @@ def _installation_advice(gpu: torch.device) -> str:
     if torch.cuda.is_available() and torch.cuda.get_device_capability(gpu) < _CUDA_13_CAPABILITY:
         return f"install the build for older GPUs: {cuda_12}"
     if torch.version.cuda and not torch.cuda.is_available():
-        return f"update the NVIDIA driver for CUDA {torch.version.cuda}, or install the build for older ones: {cuda_12}"
+        return (
+            f"update the NVIDIA driver for CUDA {torch.version.cuda}, or install the build for older drivers: {cuda_12}"
+        )
     return f"install a current build for CUDA: {install} --force-reinstall torch"
 
 

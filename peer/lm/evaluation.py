@@ -38,7 +38,7 @@ class Evaluation:
     Attributes:
         loss: Mean over the predicted tokens, in nats.
         tokens: Number of predicted tokens.
-        of: Number of labeled tokens in the data.
+        of: Total number of labeled tokens in the data.
         bytes: UTF-8 size of the predicted tokens, excluding special tokens.
     """
 

@@ -108,7 +108,7 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
 
     Args:
         home: The peer's home.
-        run: Its run.
+        run: The home's run.
         name: See `peer.storage.checkpoint.select`; by default the latest readable checkpoint.
     """
     parts = checkpoint.MODEL_PARTS
@@ -163,7 +163,7 @@ class WeightsAverager:
                 continue
             await asyncio.to_thread(mean.add, state.weights, self._work_weight(member))
             peers.append(PeerWeights(member.peer_id, state.round, tokens))
-            logger.info(f"peer {member.peer_id[:8]} sent its weights of round {state.round} ({len(peers)} of {count})")
+            logger.info(f"peer {member.peer_id[:8]} sent weights from round {state.round} ({len(peers)} of {count})")
             first = first or state
         if first is None:
             why = "; ".join(f"{peer_id[:8]}: {detail}" for peer_id, detail in self._refused.items())
@@ -257,7 +257,7 @@ def swarm_weights(run: Manifest, count: int, config: SwarmConfig, home: Home | N
 
 
 def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None:
-    """Get the base model of a LoRA run, if it is not on this machine: from the Hub, else from peers."""
+    """Get the base model of a LoRA run, if it is not on this machine: from the Hub, or otherwise from peers."""
     if (settings := run.lora) is None:
         return
     folder, total = run.base_cache, size(settings.size_bytes)

@@ -37,7 +37,7 @@ class LoraConfig:
 
     Attributes:
         rank: Rank of the adapters.
-        alpha: Their output is scaled by ``alpha / rank``.
+        alpha: The adapters' output is scaled by ``alpha / rank``.
         base: The base model as hf:OWNER/NAME@COMMIT; empty if it is not on the Hub.
         files: Name, size in bytes and SHA-256 of each of its files.
     """

@@ -72,7 +72,7 @@ class DataConfig:
 
     @property
     def pins(self) -> list[source.Pin]:
-        """The files in the corpus of which each peer needs a copy."""
+        """The corpus files that each peer needs locally."""
         return [each.pin for each in source.parse(self.corpus) if each.pin]
 
     @property
@@ -258,7 +258,7 @@ class Manifest(Run):
             raise ConfigError("a manifest that names a model cannot have a task; remove that key")
         if run.data.sequence_length > _positions(run.config):
             raise ConfigError(
-                f"data.sequence_length is {run.data.sequence_length}, but the model has only {_positions(run.config)}"
+                f"data.sequence_length is {run.data.sequence_length}, but the model's limit is {_positions(run.config)}"
             )
         source.parse(run.data.corpus)
         return run
@@ -352,7 +352,7 @@ class Manifest(Run):
         return base | {name: path.parent / name for name in tokenizer.COMPANIONS} | {tokenizer.FILE: path}
 
     def to_portable_toml(self) -> str:
-        """Return the manifest for a folder that also holds the run's tokenizer, and may be moved."""
+        """Return a relocatable manifest for a folder that also holds the run's tokenizer."""
         return (self if self.tokenizer in tokenizer.SHIPPED else replace(self, tokenizer=tokenizer.FILE)).to_toml()
 
     def _definition(self) -> dict[str, Any]:

@@ -62,7 +62,7 @@ def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes
     """Return the part of `sizes` to offload so that the rest and `needed_bytes` fit into the free GPU memory."""
     total = needed_bytes + sum(sum(each.values()) for each in sizes.values())
     missing, moved = total - gpu_bytes, dict[str, list[str]]()
-    reason = f"training takes {size(total)}, and the GPU has {size(gpu_bytes)} free"
+    reason = f"training needs {size(total)}, and the GPU has {size(gpu_bytes)} free"
     for part in ("momentum", "anchor", "inner"):
         before = missing
         for name, size_bytes in sizes.get(part, {}).items():

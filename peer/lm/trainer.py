@@ -155,7 +155,7 @@ class ValidationSet:
     """A trainer's ``eval_fn``. Its data is read in a thread, so that a remote source does not delay training.
 
     Args:
-        trainer: Its last training batch substitutes for the validation set until that is available.
+        trainer: The trainer, whose last batch is used until the validation set is available.
         read: Returns (sequences, length + 1) token ids. It is called again after it has raised `Unreachable`.
         retry_s: Minimum time between two attempts.
     """

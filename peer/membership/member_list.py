@@ -73,7 +73,7 @@ def require_compatible(members: Sequence[Member]) -> None:
 
 
 def _foreign_version(members: Sequence[Member]) -> Version | None:
-    """Return the median version of the live members; None if there is none, or one of them is compatible."""
+    """Return the median version of the live members, or None if there are none or any is compatible."""
     versions = [member.version for member in members if member.addresses]
     return median_low(versions) if versions and not any(each.is_compatible for each in versions) else None
 

@@ -194,7 +194,7 @@ class ExchangeDone(Event):
     rtt_s: round-trip time of the offer in seconds, null for the responder
     up_bits_per_s: highest measured upload rate in bits per second, null if it could not be measured
     delta_norm: L2 norm of the delta
-    divergence: distance of the two peers' weights from their mean before the exchange, over the mean's norm; null
+    divergence: distance of the two peers' weights from their mean before the exchange, relative to its norm; null
         if it was not measured
     exchange_id: 32 hexadecimal digits, the same on both sides
     """

@@ -159,7 +159,7 @@ KEYS_AT_ONCE = 64
 
 MAX_KNOWN = 32
 MERGE_PEERS = 2
-"""Known nodes outside the routing table that are tried in each interval, so that a divided network merges again."""
+"""Number of known nodes outside the routing table to try per interval, so that network partitions heal."""
 
 JOIN_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 15.0

@@ -252,7 +252,7 @@ class InternetNetwork:
     # ------------------------------------------------------------------ relays
 
     async def _relays(self) -> list[str]:
-        """Return the addresses of peers that can be dialled and relay."""
+        """Return the addresses of reachable peers that act as relays."""
         members = await self._dht.members(RELAYS)
         found = [address for member in members if member.peer_id != self.peer_id for address in member.addresses]
         return [address for address in found if split_relay(address)[1] is None]

@@ -37,7 +37,7 @@ RELAYS = 2
 """Number of simultaneous relay registrations per IP version."""
 
 ROUTE_PROBES = {4: "198.51.100.1", 6: "2001:db8::1"}
-"""IP version → an address that is reserved for documentation, so outside every local network."""
+"""IP version → an address that is reserved for documentation, and therefore outside every local network."""
 
 LEASE = timedelta(hours=1)
 GATEWAY_SEARCH_S, MAPPING_TIMEOUT_S = 3, 10.0

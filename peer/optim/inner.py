@@ -124,7 +124,7 @@ def check_schedule(schedule: ScheduleConfig, rounds: int) -> Refusal | None:
     warmup, decay = schedule.warmup_rounds, schedule.decay_rounds
     if schedule.kind == "cosine" and warmup >= rounds:
         return Refusal(
-            "warmup", f"warmup_rounds {warmup:g} leaves nothing of {rounds} rounds; shorten it under [schedule]"
+            "warmup", f"warmup_rounds {warmup:g} must be less than {rounds} rounds; shorten it under [schedule]"
         )
     if schedule.kind == "wsd" and warmup + decay > rounds:
         return Refusal(

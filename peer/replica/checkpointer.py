@@ -31,7 +31,7 @@ WRITE_BYTES_PER_S = 140e9 / 86_400
 """Average write rate, 140 GB per day, which limits the wear of an SSD."""
 
 BURST_S = 1200.0
-"""The unused write budget of this much time can be spent at once, so short runs of small models save every round."""
+"""Burst allowance of the write budget, in seconds. It lets short runs of small models save every round."""
 
 MAX_WAIT_S = 3600.0
 """Maximum delay of a checkpoint due to the write budget."""

@@ -301,7 +301,7 @@ class Replica:
         """Continue from another state, but keep this peer's own counters and position in the data.
 
         Args:
-            state: Its tensors are copied.
+            state: The state to continue from. Its tensors are copied.
             missed_rounds: Rounds by which its tensors lag behind ``state.round``; replayed with momentum only.
         """
         own = self.state

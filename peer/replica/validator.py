@@ -79,7 +79,7 @@ class Validator:
         return (self._now() - self._ended_s) * VALIDATION_SHARE >= self._took_s
 
     def batch_losses(self, max_batches: int | None = None, cancelled: Callable[[], bool] = bool) -> list[float]:
-        """Return the model's losses on the first batches; raises `Cancelled` if `cancelled` is true after one."""
+        """Return the model's losses on the first batches; raises `Cancelled` if `cancelled` returns True."""
         losses = []
         torch.clear_autocast_cache()  # it would hide a change of the weights
         with self._eval_mode(), torch.no_grad():
@@ -168,7 +168,7 @@ LOSS_JUMP = 0.2
 """All deltas are checked once a round's training loss is 20 % above the lowest of the recent rounds."""
 
 ROUNDS = 16
-"""Number of recent rounds that a loss is compared with, and of rounds for which deltas are checked after a jump."""
+"""Window of rounds for detecting a loss spike. All deltas are checked for as many rounds after one."""
 
 logger = logging.getLogger(__name__)
 

@@ -248,7 +248,7 @@ class Grid:
         runs = [each for run in file.run for each in _combinations(toml.merge(file.common, run))]
         labels = [run.label for run, _ in runs]
         if len({folder_name(label).casefold() for label in labels}) < len(labels):
-            raise ConfigError(f"labels must differ in letters or digits, but got {', '.join(map(repr, labels))}")
+            raise ConfigError(f"labels must be unique, ignoring punctuation; got {', '.join(map(repr, labels))}")
         references = {run.label: run.reference or file.reference or labels[0] for run, _ in runs}
         if unknown := {*references.values()} - {*labels}:
             raise ConfigError(

@@ -147,7 +147,7 @@ class Change:
 
 
 def churn(spec: str, peers: int, round_s: float, rounds: int, seed: int) -> tuple[Change, ...]:
-    """Return the changes of a rate (a number, see `churn_by_rate`) or of a trace (a path, see `churn_by_trace`)."""
+    """Return join and leave events, generated from a rate (`churn_by_rate`) or read from a file (`churn_by_trace`)."""
     try:
         rate = float(spec)
     except ValueError:
@@ -156,7 +156,7 @@ def churn(spec: str, peers: int, round_s: float, rounds: int, seed: int) -> tupl
 
 
 def churn_by_rate(rate: float, peers: int, round_s: float, rounds: int, seed: int) -> tuple[Change, ...]:
-    """Return random changes up to round_s × rounds, sorted by time.
+    """Return random join and leave events up to round_s × rounds, sorted by time.
 
     `rate` is the probability that an online peer leaves within one round. Online and offline periods
     are exponentially distributed. The last peer never leaves.
@@ -182,9 +182,9 @@ def churn_by_rate(rate: float, peers: int, round_s: float, rounds: int, seed: in
 
 
 def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
-    """Read changes from a text file with lines such as "60 2 leave" (seconds, peer, leave or join); # begins a comment.
+    """Read events from a text file with lines such as "60 2 leave" (seconds, peer, leave or join); # begins a comment.
 
-    A peer whose first change is a join is absent at the start. Raises `ConfigError` with the number of the line.
+    A peer whose first change is a join is absent at the start. Raises `ConfigError` with the line number.
     """
     lines = list(_lines(path, peers))
     first = {change.peer: change for _, change in reversed(lines)}

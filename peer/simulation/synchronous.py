@@ -47,7 +47,7 @@ class Synchronous:
         self._joined = set(world.present)
 
     def simulate_round(self, number: int) -> float | None:
-        """Simulate round `number` (from 0); return the mean training loss, None without any peer."""
+        """Simulate round `number` (from 0); return the mean training loss, or None if no peer is online."""
         world, present = self._world, self._world.present
         for peer in set(present) - self._joined:
             world.peers[peer].replica.catch_up(world.peers[min(self._joined)].serve_state()[0])

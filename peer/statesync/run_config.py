@@ -38,7 +38,7 @@ PIECE_BYTES = 1 << 20
 MAX_READERS = 8
 
 SEARCH_S, POLL_S = 60.0, 1.0
-"""Timeout for finding a peer that serves the definition, and the interval of reading the DHT meanwhile."""
+"""Timeout for finding a peer that serves the definition, and the DHT polling interval."""
 
 _BUSY = Refusal("busy", "this peer is busy serving the run's definition; retry later")
 
@@ -144,7 +144,7 @@ async def _fetch_from(fetch: FetchFile, run_id: str, kind: type[RunT], folder: P
     run = await kind.from_definition(parse_run_config(text), fetch, folder)
     if run.run_id != run_id:
         raise ConfigError(
-            f"this version of peerloom computes the id {run.run_id} for run {run_id}; use the version of the others"
+            f"this version of peerloom computes the id {run.run_id} for run {run_id}; use the other peers' version"
         )
     if run.organizer:
         run = replace(run, signature=(await fetch(SIGNATURE, SIGNATURE_BYTES)).hex())

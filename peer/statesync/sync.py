@@ -56,7 +56,7 @@ MAX_BUSY_S = 3600.0
 """Time that a peer without trained weights waits for busy donors. Other peers retry while training."""
 
 DOWNLOAD_TIMEOUT_S, MIN_BITS_PER_S = 300.0, 1e6
-"""Download timeout: this duration plus the transfer time at this rate. It doubles whenever it is missed,
+"""Download timeout: this duration plus the transfer time at this rate. It doubles whenever it expires,
 since this peer's own connection may be the slow one."""
 
 PROGRESS_S = 2.0

@@ -248,7 +248,7 @@ def _verify(file: Path, metadata: dict[str, Any], checksum: bool = True) -> int:
     try:
         size_bytes = file.stat().st_size
         if size_bytes != expected["size_bytes"]:
-            raise DamagedCheckpoint(file.parent, f"{file.name} has {size_bytes} bytes of {expected['size_bytes']}")
+            raise DamagedCheckpoint(file.parent, f"{file.name} has {size_bytes} bytes, not {expected['size_bytes']}")
         if checksum and _file_digest(file) != expected["sha256"]:
             raise DamagedCheckpoint(file.parent, f"{file.name}: checksum mismatch")
     except OSError as error:

@@ -45,7 +45,7 @@ def write_atomically(path: Path, data: bytes, lasting: bool = True, private: boo
 
     Args:
         path: The file.
-        data: Its new content.
+        data: The new content.
         lasting: Call fsync, so that the file survives a power failure.
         private: Make it readable by its owner only.
     """

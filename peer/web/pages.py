@@ -93,7 +93,7 @@ class HomePage:
 
 
 def _validation(status: Status) -> tuple[str, str]:
-    """Return the value and the note of the tile."""
+    """Return the value and the caption of the validation tile."""
     if (last := status.validation) is None:
         return "-", "not measured yet"
     return f"{last.loss:.3f}", f"best {last.best_loss:.3f} at round {last.best_round:,}"

@@ -1,6 +1,6 @@
 """Text generation for the dashboard, and the samples saved in a home.
 
-Each text comes from its own `peer generate` process, which keeps torch and the model out of the web server.
+Each prompt runs in a separate `peer generate` process, which keeps torch and the model out of the web server.
 """
 
 from __future__ import annotations

@@ -135,7 +135,7 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
     ("max_upload = 20", {}, "config.toml': max_upload: '20' is not a rate; write bit/s with a unit"),
     ("", {"max_download": "2.5 MB/s"}, "^max_download: '2.5 MB/s' is not a rate"),
     ("", {"quota": "200"}, "^quota: '200' is not a size; write bytes with their unit, such as 200GB"),
-    ("", {"hours": "7:00-7:00"}, "^hours: '7:00-7:00' ends where it begins; change the end, or omit hours"),
+    ("", {"hours": "7:00-7:00"}, "^hours: '7:00-7:00' is an empty range; change the end, or omit hours"),
     ("share = 0.0", {}, "config.toml': share is 0.0; it should be greater than or equal to 0.01"),
     ("", {"share": float("nan")}, "share is NaN; it should be a finite number"),
     ("", {"device": "gpu"}, "^device: 'gpu' is not allowed; expected auto, cpu"),

@@ -31,7 +31,7 @@ SIZES = {"momentum": {"a": 32, "b": 8}, "anchor": {"a": 32, "b": 8}, "inner": {"
 @pytest.mark.parametrize(
     ("gpu", "host", "moved", "missing", "why"),
     [
-        (260, 900, {}, 0, "training takes 260 B, and the GPU has 260 B free"),
+        (260, 900, {}, 0, "training needs 260 B, and the GPU has 260 B free"),
         (259, 900, {"momentum": "a"}, 0, "free; 32 B of momentum are offloaded to the CPU"),
         (220, 900, {"momentum": "ab"}, 0, "free; 40 B of momentum are offloaded to the CPU"),
         (219, 900, {"momentum": "ab", "anchor": "a"}, 0, "CPU; 32 B of anchor are offloaded to the CPU"),

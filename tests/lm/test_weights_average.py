@@ -56,7 +56,7 @@ async def test_the_average_is_the_mean_of_the_models_with_their_divergence() -> 
     assert found.divergence == pytest.approx((sum(distances) / 3 / size) ** 0.5, rel=1e-5)
     assert set(names(found)) == {"ann", "ben", "cat"}
     assert {(each.round, each.tokens) for each in found.peers} == {(10, 30)}
-    assert len([message for message in messages if "sent its weights of round 10" in message]) == 3
+    assert len([message for message in messages if "sent weights from round 10" in message]) == 3
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,7 @@ def test_the_factor_rises_to_1_then_falls_to_the_floor_without_a_jump(
 @pytest.mark.parametrize(
     ("schedule", "rounds", "reason", "quoted"),
     [
-        (ScheduleConfig("cosine", 10, 0, 0), 10, "warmup", "leaves nothing of 10 rounds"),
+        (ScheduleConfig("cosine", 10, 0, 0), 10, "warmup", "must be less than 10 rounds"),
         (ScheduleConfig("wsd", 6, 5, 0), 10, "decay", "warmup_rounds 6 and decay_rounds 5 exceed 10 rounds"),
     ],
 )

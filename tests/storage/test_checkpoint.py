@@ -228,7 +228,7 @@ def test_damaged_checkpoint_is_skipped_or_loads_exactly(two: Path, file: str, po
 @pytest.mark.parametrize(
     ("damage", "words"),
     [
-        (lambda path: os.truncate(path / "weights.safetensors", 8), "weights.safetensors has 8 bytes of "),
+        (lambda path: os.truncate(path / "weights.safetensors", 8), "weights.safetensors has 8 bytes, not "),
         (lambda path: flip_bit(path / "weights.safetensors", -1), "checksum mismatch"),
         (lambda path: (path / "weights.safetensors").unlink(), "weights.safetensors: No such file or directory"),
         (lambda path: (path / "state.json").unlink(), "state.json: No such file or directory"),

@@ -302,7 +302,7 @@ TABLES_OPENED, TABLE_BYTES_OPENED = 64, 8 << 30
 """Up to this many Parquet files and bytes, all footers are read at the start, and each row group is a unit."""
 
 TABLE_UNIT_BYTES = 32 << 20
-"""Size of the units of a larger Parquet source, which follow from the file sizes alone."""
+"""Unit size for larger Parquet sources, which are split by file size without reading their footers."""
 
 _ROWS_TRIED = 100
 

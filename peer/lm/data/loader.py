@@ -165,7 +165,7 @@ class SourceLoader:
         return Mixture([self._part(each) for each in naming.parse(names)])
 
     def read(self, name: str, max_tokens: int) -> Tokens:
-        """Return a source's tokens without a validation split; only the first ``max_tokens`` of a large one."""
+        """Return a source's tokens without a validation split. Large sources are truncated to ``max_tokens``."""
         source = Source.parse(name)
         files = _local_files(source)
         if paths := _token_paths(files):

@@ -34,7 +34,7 @@ def generate_text(
 
     Args:
         model: A causal language model.
-        tokenizer: Its tokenizer. If it has a chat format, the prompt is a user's message and the result the answer.
+        tokenizer: The model's tokenizer. If it has a chat format, the prompt is treated as a user's message.
         prompt: The text to complete; empty to start a new document.
         context: Context length, at least 2. When it is full, the older half is dropped.
         tokens: Maximum number of new tokens.

@@ -38,7 +38,7 @@ class NextTokenLoss:
 
     Args:
         model: A causal language model of transformers.
-        compiled: Whether to use ``torch.compile``. The loop over chunks stays outside, so it is not unrolled.
+        compiled: Whether to use ``torch.compile``. The loop over chunks is not compiled, to avoid unrolling it.
     """
 
     def __init__(self, model: nn.Module, compiled: bool = False) -> None:
