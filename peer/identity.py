@@ -55,12 +55,12 @@ class Identity:
         except FileNotFoundError:
             return cls._create(path)
         except OSError as error:
-            raise ConfigError(f"cannot read {path}: {error.strerror}; make it readable, or move it away") from error
+            raise ConfigError(f"cannot read {path}: {error.strerror}; make it readable, or rename it") from error
         except (ValueError, TypeError, UnsupportedAlgorithm):
             key = None
         if not isinstance(key, Ed25519PrivateKey):
             loss = "the peer gets a new identity" if name == FILE_NAME else "its runs can no longer be amended"
-            raise ConfigError(f"{path} is not an Ed25519 key; restore it from a copy, or move it away, and {loss}")
+            raise ConfigError(f"{path} is not an Ed25519 key; restore it from a backup, or rename it (then {loss})")
         with suppress(OSError):  # file system without owners, or read-only
             path.chmod(0o600)
         return cls(key.private_bytes_raw())

@@ -84,7 +84,7 @@ def test_a_file_without_a_valid_key_is_refused_and_not_changed(tmp_path: Path, c
     with pytest.raises(ConfigError) as caught:
         Identity.load(tmp_path)
     assert str(path) in str(caught.value)
-    assert "move it away" in str(caught.value)
+    assert "or rename it" in str(caught.value)
     assert path.read_bytes() == content
 
 

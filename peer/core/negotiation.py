@@ -373,7 +373,7 @@ def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, Cod
 def codec_within_budget(
     plan: ExchangePlan, costs: Mapping[str, CodecCost], bits_per_s: float, round_s: float, used: Sequence[str] = ()
 ) -> tuple[str, int]:
-    """Return codec and byte budget of the next exchange, so that it takes at most `EXCHANGE_SHARE` of a round.
+    """Return the next exchange's codec and byte budget, so that it takes at most `EXCHANGE_SHARE` of a round.
 
     Args:
         costs: Costs of the allowed codecs, most accurate first.

@@ -83,7 +83,7 @@ class PlanReporter:
             logger.warning(
                 f"this run will make about {epochs:,.0f} passes over its corpus, so the model may memorize it; start "
                 f"a run with more data or with --epochs {DEFAULT_EPOCHS}"
-                + (f", or as its organizer end this one early: {finish}" if self._run.organizer else "")
+                + (f". Its organizer can also end it early: {finish}" if self._run.organizer else "")
             )
 
     def describe_progress(self) -> str:

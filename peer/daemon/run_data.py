@@ -54,7 +54,7 @@ class DataSources:
 
 
 def pin_files(where: str) -> Pin:
-    """Return name, size and fingerprint of a file, folder or glob; raises `ConfigError` if it cannot be read."""
+    """Return the name, size and fingerprint of a file, folder or glob; raises `ConfigError` if it cannot be read."""
     try:
         sizes = {path: path.stat().st_size for path in find_files(where)}
         digest, total = hashlib.sha256(",".join(map(str, sizes.values())).encode()), sum(sizes.values())

@@ -92,7 +92,7 @@ def memory_error(device: torch.device, purpose: str) -> ConfigError:
 
 
 def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None) -> Backend:
-    """Return device and precision; raises `ConfigError` as `choose_device` does.
+    """Return the device and precision; raises `ConfigError` as `choose_device` does.
 
     Args:
         name: Device name.

@@ -235,8 +235,8 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
     run = client_session(options, lambda network: fetch_run_config(network, link.run_id, Manifest, folder))
     if run.data.paths:
         raise ConfigError(
-            f"run {run.run_id} ({run.name}) asks to read {run.data.paths[0]!r} on this machine, which a join link may "
-            "not do; ask its organizer to create it with: peer run new"
+            f"run {run.run_id} ({run.name}) refers to the local path {run.data.paths[0]!r}, which is not allowed for "
+            "a join link; ask its organizer to create it with: peer run new"
         )
     if run.organizer != link.organizer:
         raise ConfigError(f"the link does not match the organizer of run {run.run_id}; ask for a new link")

@@ -153,7 +153,7 @@ class GradientAccumulator:
         self._stable_steps, self._growth_steps = 0, 2 * self._growth_steps
         if self.micro_batch > 1:
             self.micro_batch //= 2
-            logger.info("low on memory: micro-batches of %d sequences for now, same batch size", self.micro_batch)
+            logger.info("low on memory: reducing the micro-batch size to %d for now", self.micro_batch)
         elif not self._checkpointing and getattr(self.model, "supports_gradient_checkpointing", False):
             self._set_checkpointing(True)
             logger.info("low on memory: using gradient checkpointing for now, which is slower")

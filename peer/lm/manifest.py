@@ -201,8 +201,8 @@ class Manifest(Run):
             run = replace(run, config=configs.resolve_config(model)) if model else run
             if run.data.paths:
                 raise ConfigError(
-                    f"'{folder / RUN_FILE}' asks to read {run.data.paths[0]!r} on this machine; move that manifest "
-                    "away, and specify the data with --data"
+                    f"'{folder / RUN_FILE}' refers to the local path {run.data.paths[0]!r}; rename that manifest, "
+                    "and specify the data with --data"
                 )
         else:
             run = cls.from_folder(folder, model)

@@ -132,7 +132,7 @@ def location_of(address: str) -> str:
 
 
 def parse_peer(address: str) -> tuple[bytes, str, int]:
-    """Parse "KEY@host:port"; raises `InvalidAddress`. Returns public key, host without brackets, and port."""
+    """Parse "KEY@host:port"; raises `InvalidAddress`. Returns the key, unbracketed host and port."""
     key, _, location = address.partition("@")
     if not _PUBLIC_KEY.fullmatch(key):
         raise InvalidAddress(f"{address[:80]!r} is not KEY@host:port")
@@ -151,7 +151,7 @@ def format_address(host: str, port: int) -> str:
 
 
 def format_transport(host: str, port: int) -> str:
-    """Return host and TCP port as the first part of a multiaddr."""
+    """Return the host and TCP port as the first part of a multiaddr."""
     version = ip_version(host)
     kind = "dns" if version is None else f"ip{version}"
     return f"/{kind}/{host}/tcp/{port}"

@@ -185,7 +185,7 @@ async def connect(own: socket.socket, host: str, port: int, timeout_s: float) ->
 
 
 async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Return reader and writer of a connected socket, which is closed if this task is cancelled."""
+    """Return the reader and writer of a connected socket, which is closed if this task is cancelled."""
     opening = asyncio.ensure_future(asyncio.open_connection(sock=connected))  # immediate; cancellation would leak it
     try:
         return await asyncio.shield(opening)

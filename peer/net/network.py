@@ -126,7 +126,7 @@ class InternetNetwork:
             self._last_expiry_s = float(self._last_file.read_text("ascii"))
 
     async def start(self, serve: Serve) -> None:
-        """Start gRPC server and DHT; raises `ConfigError` for a port in use, `Unreachable` if p2pd does not start."""
+        """Start the gRPC server and the DHT; raises `ConfigError` for a port in use, `Unreachable` if p2pd fails."""
         async with AsyncExitStack() as undo:
             undo.push_async_callback(self.close)
             port, dht_port = self._ports if any(self._ports) else await asyncio.to_thread(load_ports, self._home)
@@ -214,8 +214,8 @@ class InternetNetwork:
         if found.addresses and is_own and found.expires_s > self._last_expiry_s:
             where = ", ".join(map(location_of, found.addresses))
             raise ConfigError(
-                f"Another daemon at {where} uses this peer's identity. Each daemon needs its own key; move "
-                f"{self._last_file.with_name(FILE_NAME)} away to start with a new identity. If the other daemon has "
+                f"Another daemon at {where} uses this peer's identity. Each daemon needs its own key; rename "
+                f"{self._last_file.with_name(FILE_NAME)} to start with a new identity. If the other daemon has "
                 "just exited, wait a minute."
             )
 

@@ -132,7 +132,7 @@ def allreduce_bytes(n: int, size_bytes: float) -> float:
 # ---------------------------------------------------------------- churn
 
 AWAY_ROUNDS = 5.0
-"""Mean time that a peer is away, in rounds."""
+"""Mean time that a peer is offline, in rounds."""
 
 _WORDS = {"leave": False, "join": True}
 

@@ -147,7 +147,7 @@ def row(label: str, results: Mapping[int, Result], reference: str, references: M
 
 
 def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]]) -> float | None:
-    """Return the time that one peer needs alone for a run's final loss, divided by the run's time.
+    """Return the time that a single peer needs to reach a run's final loss, divided by the run's time.
 
     The baselines are the grid's complete runs of plain training ("ddp" on one peer) with the same model and seeds. The
     best one of each duration counts, and the logarithm of the time is interpolated between them.
@@ -193,7 +193,7 @@ def seconds_until(points: Sequence[Point], loss: float) -> float | None:
 LEGEND = (
     "The validation loss is that of the averaged weights, ± its standard deviation over seeds. The reference is "
     "'{reference}' unless another one is given in brackets. 'sent' is a peer's upload per round, relative to the "
-    "float32 model. The speed-up is the time that a single peer needs for the same loss, divided by this run's time."
+    "float32 model. The speed-up is the time that a single peer needs to reach the same loss, divided by this run's."
 )
 
 

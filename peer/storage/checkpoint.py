@@ -289,7 +289,7 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
         if paths == checkpoint_paths(home / "checkpoints"):  # otherwise a daemon has replaced them meanwhile
             raise ConfigError(
                 f"none of the checkpoints in '{home / 'checkpoints'}' can be read: {'; '.join(warnings)}; "
-                "put a good copy there, or move that folder away to start over"
+                "restore a backup, or rename that folder to start over"
             )
     return None
 

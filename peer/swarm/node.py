@@ -358,7 +358,7 @@ class Node:
         """Wait briefly for a bootstrap node to respond."""
         end_s = time.monotonic() + BOOTSTRAP_TIMEOUT_S
         if self._network.is_isolated:
-            logger.info("No bootstrap could be reached; trying again for %.0f s", BOOTSTRAP_TIMEOUT_S)
+            logger.info("No bootstrap node is reachable; retrying for %.0f s", BOOTSTRAP_TIMEOUT_S)
         while self._network.is_isolated and time.monotonic() < end_s:  # noqa: ASYNC110
             await asyncio.sleep(TICK_S)
         return True
@@ -366,9 +366,9 @@ class Node:
     def _log_link(self) -> None:
         """Log the join command, unless other peers can reuse the link that this peer joined with."""
         if self._config.link is None or self._network.is_isolated:
-            why = "Peers" if self._config.bootstrap else "No bootstrap was given; peers"
+            why = "Peers" if self._config.bootstrap else "No bootstrap node was given; peers"
             if self._config.bootstrap and self._network.is_isolated:
-                why = "No bootstrap could be reached (still retrying), so this peer starts a swarm of its own; peers"
+                why = "No bootstrap node is reachable (still retrying), so this peer starts its own swarm; peers"
             logger.info("%s elsewhere join with:\n  %s", why, self._info.join_command.format(self.link))
 
     # ------------------------------------------------------------------ an active period

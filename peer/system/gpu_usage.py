@@ -90,7 +90,7 @@ def installed_gpus() -> list[str]:
 
 
 def process_name(pid: int) -> str:
-    """Return name and id of a process: "blender (process 1234)"."""
+    """Return the name and id of a process, such as "blender (process 1234)"."""
     try:
         return f"{psutil.Process(pid).name()} (process {pid})"
     except psutil.Error:

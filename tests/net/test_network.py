@@ -141,7 +141,7 @@ async def test_a_copied_home_is_refused_while_the_first_one_is_used(start: Start
     assert await first.publish(record_of(first))  # as it does every few seconds
     second = await start("second", bootstraps=bootstraps)
     with pytest.raises(
-        ConfigError, match=rf"at {location_of(first.addresses[0])} uses this peer's identity\. .* move "
+        ConfigError, match=rf"at {location_of(first.addresses[0])} uses this peer's identity\. .* rename "
     ):
         await second.members("run")
     assert [member.addresses for member in await first.members("run")] == [first.addresses]

@@ -245,7 +245,7 @@ def test_when_no_checkpoint_can_be_read_the_error_says_why_and_what_to_do(
         checkpoint.load(tmp_path, RUN)
     assert str(caught.value).startswith(f"none of the checkpoints in '{tmp_path / 'checkpoints'}' can be read: ")
     assert words in str(caught.value)
-    assert "move that folder away" in str(caught.value)
+    assert "rename that folder" in str(caught.value)
     assert sorted(tmp_path.rglob("*")) == before
 
 

@@ -63,7 +63,7 @@ def test_a_daemon_without_a_reachable_bootstrap_starts_a_swarm_that_others_join_
     swarm.join("ann")
     swarm.until(lambda: "peer join" in swarm.log("ann"))
     (link,) = re.findall(r"peer join (peerloom:\w+)\n", swarm.log("ann"))
-    assert "No bootstrap could be reached" in swarm.log("ann")
+    assert "No bootstrap node is reachable" in swarm.log("ann")
     swarm.until(lambda: swarm.events("ann", "round"))
     swarm.start("ben", "join", link, "--device", "cpu", "--home", swarm.folder / "ben")
     swarm.wait_for_exchanges("ann", "ben")

@@ -167,7 +167,7 @@ def test_a_run_from_an_export_keeps_its_data_optimizer_and_batch_size() -> None:
     assert (new.data, new.inner, new.outer) == (old.data, old.inner, old.outer)
     assert new.init_hash and organizer_key(Home("ben"), new)
     Path("out/run.toml").write_text(RUN.with_corpus(["plays.txt"]).to_toml())
-    with pytest.raises(ConfigError, match="asks to read"):
+    with pytest.raises(ConfigError, match="refers to the local path"):
         start("cat", "--init out")
 
 
@@ -258,5 +258,5 @@ def test_a_killed_process_and_a_volunteer_train_on_the_data_of_the_run(processes
 def test_a_join_link_cannot_make_a_volunteer_read_a_path(processes: Processes) -> None:
     Path("t.toml").write_text(RUN.with_corpus(["code.txt"]).sign(Identity.generate()).to_toml())
     link = start_process(processes, "eve", "--run", "t.toml", *LOCAL)
-    assert "asks to read" in run_peer("join", link, "--home", "ben", *LOCAL, status=1).stderr
+    assert "refers to the local path" in run_peer("join", link, "--home", "ben", *LOCAL, status=1).stderr
     assert not Path("ben/run.toml").exists()
