@@ -64,7 +64,7 @@ def parse_duration(text: str) -> float:
 
 
 def quantity(count: float) -> str:
-    """Return a count with three digits, as `parse_count` reads it: "2.5B"."""
+    """Return a count with three significant digits, as `parse_count` reads it: "2.5B"."""
     count = float(f"{count:.3g}")
     return next((f"{count / power:g}{suffix}" for suffix, power in _COUNTS.items() if count >= power), "0")
 
@@ -112,7 +112,7 @@ def rate(bits_per_s: float) -> str:
 
 
 def percent(share: float) -> str:
-    """Return a ratio as a percentage with two digits: "0.79 %", "12 %"."""
+    """Return a ratio as a percentage with two significant digits: "0.79 %", "12 %"."""
     digits = 0 if share >= 0.1 else 1 if share >= 0.01 else 2
     return f"{100 * share:.{digits}f} %"
 

@@ -1,7 +1,7 @@
 """Divergence: how far apart two models are, estimated from a random sample of their weights.
 
 Both peers of an exchange derive the same positions from its id, and send each other the weights at these positions.
-Of the N_t weights of a tensor t, n_t are in the sample:
+The sample has n_t of the N_t weights of tensor t:
 
     ‖w_a − w_b‖²  ≈  Σ_t (N_t / n_t) Σ_i (a_i − b_i)²            i: positions in tensor t
     divergence    =  √½ ‖w_a − w_b‖ / (½ ‖w_a‖ + ½ ‖w_b‖)

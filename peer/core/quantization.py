@@ -1,22 +1,22 @@
 """Blockwise and modulo quantization of floating-point tensors.
 
-**In blocks** (`encode`, `decode`), for values without a reference. 64 numbers share a bfloat16 scale s, chosen so that
-nothing is clipped:
+**Blockwise quantization** (`encode`, `decode`) is used for values without a reference. Each block of 64 values shares a
+bfloat16 scale s, chosen so that nothing is clipped:
 
     sent: s and k = round(x / s)          decoded: s k
 
 For normally distributed numbers the error is 0.6 % (int8) or 11 % (int4) of a block's root mean square. Decoding is one
 multiplication, exact in IEEE arithmetic, so every machine decodes the same.
 
-**Modulo a grid** (`encode_remainders`, `decode_difference`), for numbers x of which the receiver holds nearly equal
-ones, x', after Moniqua (Lu, De Sa, ICML 2020). A grid has steps of size s, and only the remainder modulo L = 2^bits is
-sent:
+**Modulo quantization** (`encode_remainders`, `decode_difference`) follows Moniqua (Lu, De Sa, ICML 2020). It is used
+when the receiver holds values x' that are close to x. Values are rounded to a grid with step size s, and only the
+remainder modulo L = 2^bits is sent:
 
     k = ⌊x / s + ½⌋                       sent: k mod L
     c = (k − k') mod L, from −L/2 to L/2 − 1
     d = β s c                             estimate of x − x'
 
-A difference below s (L/2 − 1) has an error below s, and none on average over where x lies between two grid points. A
+For a difference below s (L/2 − 1), the error is below s, and is zero on average over the position of x on the grid. A
 larger one wraps around: then d is unrelated to it, but at most s L/2.
 
 On a grid that is far wider than the difference, c is mostly rounding noise. The shrinkage factor β of the optimal

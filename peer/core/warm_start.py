@@ -1,6 +1,6 @@
 """Warm starts: the expected difference in the next exchange, and the allocation of ranks to tensors.
 
-**Warm start** of a tensor: the directions in which the last exchanges found differences, and how large these were. The
+A tensor's **warm start** holds the directions and magnitudes of the differences that recent exchanges found. The
 next exchange, with any partner, begins its power iteration there (`peer.core.compression`). A peer differs from others
 mostly along its own recent updates, so the initiator first rotates the known directions Q₀ by a step of power iteration
 on its own outer momentum M (m × n), to Q = orth(Mᵀ M Q₀ + ε ‖M‖² / n Q₀). With the second term, directions in which M

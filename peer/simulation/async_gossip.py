@@ -43,7 +43,7 @@ VALIDATION_TOKENS = 1024
 """Size of the validation set on which a peer checks deltas and donors."""
 
 POLLS = 4
-"""Peers read each other's records this often per round, and check their schedule this often per planned exchange."""
+"""Number of record refreshes per round, and of schedule checks per planned exchange."""
 
 
 class AsyncGossip:

@@ -1,7 +1,7 @@
 """Synchronous methods: GASLoC as published, DiLoCo, local DAdam, NoLoCo, and data-parallel training.
 
-At the end of a round a peer i averages over a neighbourhood N, which contains itself. x is the weights at the beginning
-of the round, y those after its inner steps:
+At the end of a round a peer i averages over a neighbourhood N, which contains itself. x denotes the weights at the
+start of the round, and y those after its inner steps:
 
     GASLoC   G_i = mean(x_i − y_j) ;   x_i ← Out(x_i, G_i)       Nesterov momentum; arXiv 2606.11081, algorithm 1
     DiLoCo   the same, where N is all peers

@@ -265,7 +265,7 @@ def _file_digest(path: Path) -> str:
 
 
 def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheckpoint | None:
-    """`read` the state to resume from: the latest readable checkpoint; None if there are no checkpoints.
+    """Load the latest readable checkpoint to resume from; return None if there are no checkpoints.
 
     Copies of best and replaced weights are used only if no regular checkpoint can be read.
 

@@ -124,7 +124,7 @@ def core_count() -> int:
 
 
 def exit_with_parent() -> None:
-    """Send SIGTERM to this process when its standard input ends, a pipe that only its parent holds open.
+    """Send SIGTERM to this process at EOF on standard input, which is a pipe that only its parent holds open.
 
     The kernel's parent-death signal exists only on Linux, and depends on the parent's thread instead of its process.
     """
