@@ -160,7 +160,7 @@ def test_a_corpus_is_one_source_or_a_list() -> None:
         ("[]", r"data.corpus is \[\]; .*at least 1 item"),
         ('""', "data is empty"),
         ('["a", "a@2"]', "data 'a' is listed twice"),
-        ('"hf:thing"', "data 'hf:thing' is not a valid hub dataset"),
+        ('"hf:thing"', "data 'hf:thing' is not a valid Hub dataset"),
         ("3", "data.corpus is 3; .*tuple"),
     ],
 )
