@@ -153,7 +153,7 @@ def test_a_folder_that_only_transformers_has_written_is_evaluated_too(exported: 
 def test_the_result_is_printed_in_lines(home: Home) -> None:
     lines = run(home.path, "--tokens", "1000").stdout.splitlines()
     assert lines[0] == "run gpt-nano at round 4, on the validation set of moby-dick:"
-    assert [line.split("  ")[1] for line in lines[1:]] == ["loss", "perplexity", "bits per byte", "read"]
+    assert [line.split("  ")[1] for line in lines[1:]] == ["loss", "perplexity", "bits per byte", "evaluated"]
     assert "896 of 60,249 tokens, 896 B, in windows of 128" in lines[-1]
 
 
