@@ -78,7 +78,7 @@ class ThroughputEstimator:
         if acked_bytes > self._acked_bytes and now_s > self._since[0]:  # other messages acknowledge nothing new
             self._acked_bytes = acked_bytes
             self.bound = _higher_rate(self.bound, self._since, now_s, acked_bytes)
-            # it takes some round trips until a queue shows
+            # a queue is only detectable after a few round trips
             min_s = MIN_PERIOD_S + 2 * QUEUED_ROUND_TRIPS * self._round_trip_s
             since = self._saturated_since
             if since and now_s - since[0] >= min_s and acked_bytes - since[1] >= MIN_BYTES:
@@ -88,7 +88,7 @@ class ThroughputEstimator:
 
 
 def _higher_rate(known: float | None, since: tuple[float, int], now_s: float, acked_bytes: int) -> float | None:
-    """Return the maximum of the known rate and that of a period, given as (start, bytes acknowledged then)."""
+    """Return the maximum of the known rate and a period's rate. A period is (start time, acknowledged bytes)."""
     rate = 8 * (acked_bytes - since[1]) / (now_s - since[0])
     return known if rate <= 0 else max(known or 0.0, rate)
 

@@ -2,8 +2,9 @@
 
 All decisions are local and follow from records, counters and a time that are passed in.
 
-Partner choice: of the live peers within max_lag rounds that have not just failed, the one with the largest product of
-work weight and number of exchanges since the last one with it. Ties are broken at random.
+The candidates for an exchange are the live peers within max_lag rounds that have not failed recently. Each is scored by
+its work weight times the number of exchanges since it was last chosen. The highest score wins; ties are broken at
+random.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ FIRST_BAN_S, LONGEST_BAN_S = 30.0, 86_400.0
 """The first ban is short, since an honest peer's deltas can also be harmful after a period of training alone."""
 
 MIN_PREFERENCE, MAX_PREFERENCE = 1 / 64, 4.0
-"""Bounds on a partner's relative weight in the choice, so that none is starved, flooded, or gains much by lying."""
+"""Bounds on a partner's relative selection weight. They prevent starvation and overload, and limit false claims."""
 
 RELAYED_EVERY = 8
 """One in this many exchanges may use a relayed partner even if others exist, since its route may have changed."""
@@ -66,9 +67,9 @@ class Member:
         addresses: "KEY@host:port" or, through a relay, "KEY@host:port/RELAY KEY", best first. Empty once it has left.
         expires_s: Expiry of the record in Unix time.
         node: Multiaddr of its DHT node; empty if unknown.
-        swarm_size: Its estimate of the number of live peers.
+        swarm_size: The peer's estimate of the number of live peers.
         signed: The serialized record, for forwarding.
-        version: Its software version. If that is incompatible, only the record's envelope was parsed.
+        version: The peer's version. If it is incompatible, only the record's envelope was parsed.
     """
 
     run_id: str
@@ -111,8 +112,7 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
     """Return the reachable peers, most advanced first, each with any reason to exclude it from an average.
 
     The reference is the most advanced peer that is at most max_lag rounds ahead of the median, so that a dishonest
-    minority cannot set it; the others may be up to max_lag rounds behind that peer. Ties are in an order that depends
-    on own_id.
+    minority cannot set it; the others may be up to max_lag rounds behind that peer. Ties are broken by own_id.
     """
     found = [member for member in members if member.addresses]
     middle = median_round(found, 0)
@@ -122,7 +122,7 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
         if round > top:
             return Refusal("lag", f"it reports round {round}, and the median of all peers is {middle}")
         if round < top - max_lag:
-            return Refusal("lag", f"it is at round {round}, {top - round} behind the others' {top}")
+            return Refusal("lag", f"it is at round {round}, while the others are at round {top}")
         return None
 
     return [(member, check(member.round)) for member in _most_advanced_first(found, own_id)]
@@ -188,7 +188,7 @@ class PeerScores:
         self._backoffs: dict[str, Backoff] = {}
         self._exchanges = 0
         self._last_exchanges: dict[str, int] = {}
-        self._relayed: dict[str, None] = {}  # a set that keeps its order
+        self._relayed: dict[str, None] = {}  # an ordered set
 
     def record_exchange(self, peer_id: str) -> None:
         """Record a completed exchange, even if its delta is later reverted."""
@@ -320,12 +320,12 @@ def _too_far(members: Sequence[Member], round: int, max_lag: int) -> Refusal:
     nearest = min((member.round for member in members), key=lambda other: abs(other - round))
     advice = "this peer has to catch up" if nearest > round else "they have to catch up"
     detail = (
-        f"the nearest of {len(members)} live peers is at round {nearest}, this one at {round}, max_lag is {max_lag}"
+        f"the nearest of {len(members)} live peers is at round {nearest} and this one at {round} (max_lag is {max_lag})"
     )
     return Refusal("lag", f"{detail}; {advice}")
 
 
 def choose_shard(peer_id: str, shards: int, taken: Collection[int]) -> int:
-    """Return the first free shard, starting at one derived from the peer id, which is also the fallback."""
+    """Return the first free shard at or after an index derived from the peer id, or that index if none is free."""
     first = zlib.crc32(peer_id.encode())
     return next((at % shards for at in range(first, first + shards) if at % shards not in taken), first % shards)

@@ -37,7 +37,7 @@ class State:
         inner: State of the inner optimizer, as slot → parameter name → value. Only in checkpoints and downloads.
         round: Completed outer steps.
         step: Inner steps that this peer has taken.
-        work: The work in these steps, in `Run.unit`.
+        work: Work done in these steps, in `Run.unit`.
         shard: The part of the data that this peer reads.
         init_hash: `hash_model` of the initial model. Only peers with the same one average their weights.
         fixed: The model's frozen parameters.
@@ -179,7 +179,7 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def l2_norm(tensor: Tensor) -> float:
-    """Return the L2 norm, added up row by row: one float32 sum over a whole embedding is off by 1e-3."""
+    """Return the L2 norm, accumulated by row, since a single float32 sum over an embedding is off by 1e-3."""
     rows = torch.linalg.vector_norm(tensor, dim=-1).cpu()  # MPS has no float64
     return float(torch.linalg.vector_norm(rows, dtype=torch.float64))
 

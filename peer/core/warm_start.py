@@ -1,6 +1,6 @@
 """Warm starts: the expected difference in the next exchange, and the allocation of ranks to tensors.
 
-**Warm start** of a tensor: the directions in which the last exchanges found differences, and how large these were. The
+A tensor's **warm start** holds the directions and magnitudes of the differences that recent exchanges found. The
 next exchange, with any partner, begins its power iteration there (`peer.core.compression`). A peer differs from others
 mostly along its own recent updates, so the initiator first rotates the known directions Q₀ by a step of power iteration
 on its own outer momentum M (m × n), to Q = orth(Mᵀ M Q₀ + ε ‖M‖² / n Q₀). With the second term, directions in which M
@@ -45,22 +45,22 @@ from peer.errors import ProtocolError
 # ------------------------------------------------------------------ warm starts
 
 NARROWING = 4.0
-"""Factor by which the range of the grid shrinks with every exchange that measured no difference."""
+"""Factor by which the grid's range shrinks after each exchange that measures no difference."""
 
 MIN_RANGE = 1e-3
-"""Range below which a difference that is not measured is assumed to be zero."""
+"""Grid range below which an unresolved difference is assumed to be zero."""
 
 FADING = 0.5
 """Decay factor of an expected difference after a smaller measurement; the next partner may be further away."""
 
 MIN_SIZE = 0.1
-"""Smallest expected difference in any direction relative to the largest one: small ones may grow."""
+"""Lower bound on a direction's expected difference relative to the largest one, since small ones may grow."""
 
 FLOOR = 0.1
 """ε: weight of the known directions relative to Mᵀ M, whose mean eigenvalue counts as 1."""
 
 TINY = 1e-12
-"""Added to that weight, so that the known directions remain as they are while M is zero."""
+"""Absolute term added to that weight, which preserves the known directions while M is zero."""
 
 GROWTH = 1.15
 """Factor by which an expected energy grows with every exchange that did not measure it."""
@@ -240,7 +240,7 @@ class Allocation:
 
     def __init__(self, shapes: Mapping[str, Sequence[int]], codec: Codec) -> None:
         self.codec = codec
-        self._shapes = {name: tuple(shape) for name, shape in shapes.items() if prod(shape)}  # nothing to exchange else
+        self._shapes = {name: tuple(shape) for name, shape in shapes.items() if prod(shape)}  # skip empty tensors
         self._max_ranks = {name: _max_rank(shape) for name, shape in self._shapes.items()}
         self._slices: dict[tuple[str, int], TensorSlice] = {}
         self.whole_bytes = sum(_bytes(self._slice(name, self._max_ranks[name])) for name in self._shapes)

@@ -29,7 +29,7 @@ DEFAULT_EPOCHS = 4
 """Up to four passes, repeated data is almost as useful as new data (Muennighoff et al., arXiv:2305.16264)."""
 
 BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
-"""A fingerprint covers all bytes of a source up to the product, 256 MiB, and evenly spaced blocks of a larger one."""
+"""Blocks per fingerprint, and their size. A source larger than their total of 256 MiB is sampled evenly."""
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ class DataSources:
 
 
 def pin_files(where: str) -> Pin:
-    """Return name, size and fingerprint of a file, folder or glob; raises `ConfigError` if it cannot be read."""
+    """Return the name, size and fingerprint of a file, folder or glob; raises `ConfigError` if it cannot be read."""
     try:
         sizes = {path: path.stat().st_size for path in find_files(where)}
         digest, total = hashlib.sha256(",".join(map(str, sizes.values())).encode()), sum(sizes.values())
@@ -96,7 +96,7 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
     Args:
         config: The options that define the run.
         run: The run.
-        sources: Its corpus at this machine's paths.
+        sources: The run's corpus at this machine's paths.
         cache: Folder for tokenized text.
 
     Raises:
@@ -141,7 +141,7 @@ def select_data(config: Config, run: Manifest) -> DataSources:
     """Return the sources that a peer trains and validates on.
 
     If `config.data` names copies of the run's files, the peer trains on the run's corpus, with the run's weights and
-    columns. Any other `config.data` is the peer's own data. The run's hub datasets are read at the run's commits.
+    columns. Any other `config.data` is the peer's own data. The run's Hub datasets are read at the run's commits.
 
     Raises:
         MissingData: If the peer has nothing to train on.

@@ -110,7 +110,7 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
 
     Args:
         home: The peer's home.
-        run: Its run.
+        run: The home's run.
         name: See `peer.storage.checkpoint.select`; by default the latest readable checkpoint.
     """
     parts = checkpoint.MODEL_PARTS
@@ -163,14 +163,14 @@ class WeightsAverager:
             if first is not None and (far or state.init_hash != first.init_hash):
                 self._refuse(member.peer_id, OTHER_MODEL)
                 others.append(member.peer_id)
-                if len(others) > len(peers):  # outvoted: start again with these
+                if len(others) > len(peers):  # outvoted: restart from these weights
                     self._refused |= {peer.peer_id: OTHER_MODEL for peer in peers}
                     self._tried -= set(others)
                     mean, peers, others, first = WeightSpread(), [], [], None
                 continue
             await asyncio.to_thread(mean.add, state.weights, self._work_weight(member))
             peers.append(PeerWeights(member.peer_id, state.round, tokens))
-            logger.info(f"peer {member.peer_id[:8]} sent its weights of round {state.round} ({len(peers)} of {count})")
+            logger.info(f"peer {member.peer_id[:8]} sent weights from round {state.round} ({len(peers)} of {count})")
             first = first or state
         if first is None:
             why = "; ".join(f"{peer_id[:8]}: {detail}" for peer_id, detail in self._refused.items())
@@ -242,8 +242,8 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
     run = client_session(options, lambda network: fetch_run_config(network, link.run_id, Manifest, folder))
     if run.data.paths:
         raise ConfigError(
-            f"run {run.run_id} ({run.name}) asks to read {run.data.paths[0]!r} on this machine, which a join link may "
-            "not do; ask its organizer to create it with: peer run new"
+            f"run {run.run_id} ({run.name}) refers to the local path {run.data.paths[0]!r}, which is not allowed for "
+            "a join link; ask its organizer to create it with: peer run new"
         )
     if run.organizer != link.organizer:
         raise ConfigError(f"the link does not match the organizer of run {run.run_id}; ask for a new link")
@@ -264,7 +264,7 @@ def swarm_weights(run: Manifest, count: int, config: SwarmConfig, home: Home | N
 
 
 def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None:
-    """Get the base model of a LoRA run, if it is not on this machine: from the hub, else from peers."""
+    """Get the base model of a LoRA run, if it is not on this machine: from the Hub, or otherwise from peers."""
     if (settings := run.lora) is None:
         return
     folder, total = run.base_cache, size(settings.size_bytes)

@@ -45,7 +45,7 @@ MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1
 NOT_A_LANGUAGE_MODEL = "this run belongs to a program that uses peer.Swarm; train or load its model with that program"
 
 FINE_TUNING_LR = 0.1
-"""Share of the preset's learning rate for a run that starts from trained weights, which the full rate would destroy."""
+"""Share of the preset's learning rate for a run that starts from trained weights, which the full rate would degrade."""
 
 LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3.0, 4, 1024, 60.0
 """Defaults of a LoRA run."""
@@ -72,7 +72,7 @@ class DataConfig:
 
     @property
     def pins(self) -> list[source.Pin]:
-        """The files in the corpus of which each peer needs a copy."""
+        """The corpus files that each peer needs locally."""
         return [each.pin for each in source.parse(self.corpus) if each.pin]
 
     @property
@@ -201,8 +201,8 @@ class Manifest(Run):
             run = replace(run, config=configs.resolve_config(model)) if model else run
             if run.data.paths:
                 raise ConfigError(
-                    f"'{folder / RUN_FILE}' asks to read {run.data.paths[0]!r} on this machine; move that manifest "
-                    "away, and specify the data with --data"
+                    f"'{folder / RUN_FILE}' refers to the local path {run.data.paths[0]!r}; rename that manifest, "
+                    "and specify the data with --data"
                 )
         else:
             run = cls.from_folder(folder, model)
@@ -258,7 +258,7 @@ class Manifest(Run):
             raise ConfigError("a manifest that names a model cannot have a task; remove that key")
         if run.data.sequence_length > _positions(run.config):
             raise ConfigError(
-                f"data.sequence_length is {run.data.sequence_length}, but the model has only {_positions(run.config)}"
+                f"data.sequence_length is {run.data.sequence_length}, but the model's limit is {_positions(run.config)}"
             )
         source.parse(run.data.corpus)
         return run
@@ -328,7 +328,7 @@ class Manifest(Run):
 
     @property
     def base_cache(self) -> Path:
-        """Folder for the base model of a LoRA run. Each run has its own, so that no other run can have it served."""
+        """Folder for the base model of a LoRA run. It is per run, so that it is never served to another run."""
         return Path(constants.HF_ASSETS_CACHE) / "peerloom" / self.run_id
 
     def build_on_meta(self) -> nn.Module:
@@ -352,7 +352,7 @@ class Manifest(Run):
         return base | {name: path.parent / name for name in tokenizer.COMPANIONS} | {tokenizer.FILE: path}
 
     def to_portable_toml(self) -> str:
-        """Return the manifest for a folder that also holds the run's tokenizer, and may be moved."""
+        """Return a relocatable manifest for a folder that also holds the run's tokenizer."""
         return (self if self.tokenizer in tokenizer.SHIPPED else replace(self, tokenizer=tokenizer.FILE)).to_toml()
 
     def _definition(self) -> dict[str, Any]:
@@ -396,7 +396,7 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
     model = configs.preset_of_text(model) or model
     config = configs.resolve_config(model, base) | dict(changes)
     defaults: dict[str, Any] = dict(OMITTED) if table.get("complete") else _preset(model, config, base)
-    if {"inner_steps", "round_seconds"} & table.keys():  # they exclude each other
+    if {"inner_steps", "round_seconds"} & table.keys():  # they are mutually exclusive
         defaults = {key: value for key, value in defaults.items() if key not in ("inner_steps", "round_seconds")}
     if LENGTH_KEYS & table.keys():
         defaults.pop("tokens", None)

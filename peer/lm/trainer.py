@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from peer import Optimizer
 
 MAX_FAILED_UPDATES = 3
-"""Consecutive optimizer steps that may run out of memory."""
+"""Maximum number of consecutive out-of-memory errors in the optimizer."""
 
 VALIDATION_BATCH_TOKENS, MIN_VALIDATION_BATCHES = 1024, 4
 """The validation set is evaluated in several batches, which give the standard error of a change in loss."""
@@ -118,7 +118,7 @@ class Trainer:
         self._scaler.scale(torch.zeros((), device=self.device))
 
     def _try_update(self, optimizer: Optimizer, loss: Tensor) -> None:
-        """Update the weights. On an OOM error, skip the rest of the update, since a retry would repeat a part."""
+        """Update the weights. On an OOM error, skip the rest, since a retry would update some weights twice."""
         try:
             self._update(optimizer, loss)
             self._failed_updates = 0
@@ -129,7 +129,7 @@ class Trainer:
         if self._failed_updates > MAX_FAILED_UPDATES:
             raise memory_error(self.device, "the optimizer step")
         if self._failed_updates:
-            logger.warning("out of memory in the optimizer: step skipped; anchor and outer momentum are on the CPU now")
+            logger.warning("out of memory in the optimizer; skipping the step and offloading state to the CPU")
             optimizer.offload()
             self._reset_scaler()
 
@@ -155,7 +155,7 @@ class ValidationSet:
     """A trainer's ``eval_fn``. Its data is read in a thread, so that a remote source does not delay training.
 
     Args:
-        trainer: Its last training batch substitutes for the validation set until that is available.
+        trainer: The trainer, whose last batch is used until the validation set is available.
         read: Returns (sequences, length + 1) token ids. It is called again after it has raised `Unreachable`.
         retry_s: Minimum time between two attempts.
     """

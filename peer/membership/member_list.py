@@ -73,7 +73,7 @@ def require_compatible(members: Sequence[Member]) -> None:
 
 
 def _foreign_version(members: Sequence[Member]) -> Version | None:
-    """Return the median version of the live members; None if there is none, or one of them is compatible."""
+    """Return the median version of the live members, or None if there are none or any is compatible."""
     versions = [member.version for member in members if member.addresses]
     return median_low(versions) if versions and not any(each.is_compatible for each in versions) else None
 
@@ -223,7 +223,7 @@ class MemberList:
         """Publish and refresh forever, and publish immediately when progress (round, shard) has changed."""
         while True:
             published = progress()
-            await self.refresh()  # before publishing: afterwards a record of a second peer with our key is replaced
+            await self.refresh()  # read first: publishing would overwrite the record of a duplicate peer
             await self.publish(*published, claims())
             await self._write_file()
             self._warn_of_other_versions()

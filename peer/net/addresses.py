@@ -3,7 +3,7 @@
 An address contains the public key of the peer or node that has to answer there. There are three kinds:
 
 peer       "KEY@host:port", with the key in hexadecimal and an IPv6 host in brackets. Records hold "host:port" alone.
-relayed    "KEY@host:port/RELAY KEY": the peer cannot be dialled, but invited at the relay at host:port.
+relayed    "KEY@host:port/RELAY KEY": the peer is only reachable through the relay at host:port.
 DHT node   a multiaddr such as /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW… (https://multiformats.io/multiaddr).
 
 A join link encodes everything needed to join a run:
@@ -132,7 +132,7 @@ def location_of(address: str) -> str:
 
 
 def parse_peer(address: str) -> tuple[bytes, str, int]:
-    """Parse "KEY@host:port"; raises `InvalidAddress`. Returns public key, host without brackets, and port."""
+    """Parse "KEY@host:port"; raises `InvalidAddress`. Returns the key, unbracketed host and port."""
     key, _, location = address.partition("@")
     if not _PUBLIC_KEY.fullmatch(key):
         raise InvalidAddress(f"{address[:80]!r} is not KEY@host:port")
@@ -151,7 +151,7 @@ def format_address(host: str, port: int) -> str:
 
 
 def format_transport(host: str, port: int) -> str:
-    """Return host and TCP port as the first part of a multiaddr."""
+    """Return the host and TCP port as the first part of a multiaddr."""
     version = ip_version(host)
     kind = "dns" if version is None else f"ip{version}"
     return f"/{kind}/{host}/tcp/{port}"

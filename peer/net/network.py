@@ -126,7 +126,7 @@ class InternetNetwork:
             self._last_expiry_s = float(self._last_file.read_text("ascii"))
 
     async def start(self, serve: Serve) -> None:
-        """Start gRPC server and DHT; raises `ConfigError` for a port in use, `Unreachable` if p2pd does not start."""
+        """Start the gRPC server and the DHT; raises `ConfigError` for a port in use, `Unreachable` if p2pd fails."""
         async with AsyncExitStack() as undo:
             undo.push_async_callback(self.close)
             port, dht_port = self._ports if any(self._ports) else await asyncio.to_thread(load_ports, self._home)
@@ -214,9 +214,9 @@ class InternetNetwork:
         if found.addresses and is_own and found.expires_s > self._last_expiry_s:
             where = ", ".join(map(location_of, found.addresses))
             raise ConfigError(
-                f"Another daemon, at {where}, uses this peer's identity: each needs a home of its own, so move "
-                f"{self._last_file.with_name(FILE_NAME)} away to start with a new identity. If that one has just "
-                "ended, wait a minute."
+                f"Another daemon at {where} uses this peer's identity. Each daemon needs its own key; rename "
+                f"{self._last_file.with_name(FILE_NAME)} to start with a new identity. If the other daemon has "
+                "just exited, wait a minute."
             )
 
     def open_record(self, signed: bytes) -> Member | None:
@@ -238,7 +238,7 @@ class InternetNetwork:
         return await self._traversal.dial(address, timeout_s)
 
     async def close(self) -> None:
-        """Close streams and DHT."""
+        """Close all streams and the DHT node."""
         tasks, self._tasks = self._tasks, []
         await cancel_tasks(tasks)
         await self._monitor.close()
@@ -252,7 +252,7 @@ class InternetNetwork:
     # ------------------------------------------------------------------ relays
 
     async def _relays(self) -> list[str]:
-        """Return the addresses of peers that can be dialled and relay."""
+        """Return the addresses of reachable peers that act as relays."""
         members = await self._dht.members(RELAYS)
         found = [address for member in members if member.peer_id != self.peer_id for address in member.addresses]
         return [address for address in found if split_relay(address)[1] is None]

@@ -1,7 +1,7 @@
 """Synchronous methods: GASLoC as published, DiLoCo, local DAdam, NoLoCo, and data-parallel training.
 
-At the end of a round a peer i averages over a neighbourhood N, which contains itself. x is the weights at the beginning
-of the round, y those after its inner steps:
+At the end of a round a peer i averages over a neighbourhood N, which contains itself. x denotes the weights at the
+start of the round, and y those after its inner steps:
 
     GASLoC   G_i = mean(x_i − y_j) ;   x_i ← Out(x_i, G_i)       Nesterov momentum; arXiv 2606.11081, algorithm 1
     DiLoCo   the same, where N is all peers
@@ -47,7 +47,7 @@ class Synchronous:
         self._joined = set(world.present)
 
     def simulate_round(self, number: int) -> float | None:
-        """Simulate round `number` (from 0); return the mean training loss, None without any peer."""
+        """Simulate round `number` (from 0); return the mean training loss, or None if no peer is online."""
         world, present = self._world, self._world.present
         for peer in set(present) - self._joined:
             world.peers[peer].replica.catch_up(world.peers[min(self._joined)].serve_state()[0])
@@ -147,7 +147,7 @@ def neighbourhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> d
 
 @torch.no_grad()
 def average_results(states: Sequence[State], near: Mapping[int, Neighbourhood], of_anchors: bool = False) -> None:
-    """Replace each peer's weights by the mean over its neighbourhood, in place.
+    """Replace each peer's weights with the mean over its neighbourhood, in place.
 
     With `of_anchors`, average the weights at the beginning of the round instead, and add the peer's own local update.
     """

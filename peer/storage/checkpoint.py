@@ -248,7 +248,7 @@ def _verify(file: Path, metadata: dict[str, Any], checksum: bool = True) -> int:
     try:
         size_bytes = file.stat().st_size
         if size_bytes != expected["size_bytes"]:
-            raise DamagedCheckpoint(file.parent, f"{file.name} has {size_bytes} bytes of {expected['size_bytes']}")
+            raise DamagedCheckpoint(file.parent, f"{file.name} has {size_bytes} bytes, not {expected['size_bytes']}")
         if checksum and _file_digest(file) != expected["sha256"]:
             raise DamagedCheckpoint(file.parent, f"{file.name}: checksum mismatch")
     except OSError as error:
@@ -265,7 +265,7 @@ def _file_digest(path: Path) -> str:
 
 
 def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheckpoint | None:
-    """`read` the state to resume from: the latest readable checkpoint; None if there are no checkpoints.
+    """Load the latest readable checkpoint to resume from; return None if there are no checkpoints.
 
     Copies of best and replaced weights are used only if no regular checkpoint can be read.
 
@@ -289,7 +289,7 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
         if paths == checkpoint_paths(home / "checkpoints"):  # otherwise a daemon has replaced them meanwhile
             raise ConfigError(
                 f"none of the checkpoints in '{home / 'checkpoints'}' can be read: {'; '.join(warnings)}; "
-                "put a good copy there, or move that folder away to start over"
+                "restore a backup, or rename that folder to start over"
             )
     return None
 

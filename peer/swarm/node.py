@@ -2,8 +2,8 @@
 
     wait until available ─► connect ─► find a state ─► [ train ∥ average ∥ follow the swarm ∥ publish ] ─► leave ─► …
 
-An active period, the part in brackets, ends when the run is over, when the peer is asked to stop, or when its owner or
-the run's organizer does not let it take part. The node never changes the model itself. It posts jobs to the replica's
+An active period, the part in brackets, ends when the run is over, when the peer is asked to stop, or when the user's
+settings or the access list exclude it. The node never changes the model itself. It posts jobs to the replica's
 queue, and the training thread runs them in `Node.wait_for_turn`, where it also blocks outside an active period.
 """
 
@@ -128,7 +128,7 @@ class Node:
         self.wait_for_turn()
         was_stopped_early = self._main.done() and not (self._is_closing or self.replica.revision)
         if was_stopped_early and (loaded := checkpoint.load(home.path, run.run_id)):
-            self.replica.load_state(loaded.state)  # the caller may go on to export its model
+            self.replica.load_state(loaded.state)  # the caller may export its model afterwards
 
     def wait_for_turn(self) -> None:
         """Run the queued jobs, and block until this peer may train or has left; raises the error that ended it."""
@@ -358,7 +358,7 @@ class Node:
         """Wait briefly for a bootstrap node to respond."""
         end_s = time.monotonic() + BOOTSTRAP_TIMEOUT_S
         if self._network.is_isolated:
-            logger.info("No bootstrap could be reached; trying again for %.0f s", BOOTSTRAP_TIMEOUT_S)
+            logger.info("No bootstrap node is reachable; retrying for %.0f s", BOOTSTRAP_TIMEOUT_S)
         while self._network.is_isolated and time.monotonic() < end_s:  # noqa: ASYNC110
             await asyncio.sleep(TICK_S)
         return True
@@ -366,9 +366,9 @@ class Node:
     def _log_link(self) -> None:
         """Log the join command, unless other peers can reuse the link that this peer joined with."""
         if self._config.link is None or self._network.is_isolated:
-            why = "Peers" if self._config.bootstrap else "No bootstrap was given; peers"
+            why = "Peers" if self._config.bootstrap else "No bootstrap node was given; peers"
             if self._config.bootstrap and self._network.is_isolated:
-                why = "No bootstrap could be reached (still retrying), so this peer starts a swarm of its own; peers"
+                why = "No bootstrap node is reachable (still retrying), so this peer starts its own swarm; peers"
             logger.info("%s elsewhere join with:\n  %s", why, self._info.join_command.format(self.link))
 
     # ------------------------------------------------------------------ an active period

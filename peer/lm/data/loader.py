@@ -51,7 +51,7 @@ class Mixture:
     """Interleaves sources by smooth weighted round-robin.
 
     For every sequence, each source is credited its share in `Cursor.owed`; the one with the most credit is read and
-    pays 1. The share of an unavailable source goes to the others and is not made up later.
+    pays 1. The share of an unavailable source is redistributed, and is not compensated for later.
     """
 
     def __init__(self, parts: Iterable[Part]) -> None:
@@ -165,7 +165,7 @@ class SourceLoader:
         return Mixture([self._part(each) for each in naming.parse(names)])
 
     def read(self, name: str, max_tokens: int) -> Tokens:
-        """Return a source's tokens without a validation split; only the first ``max_tokens`` of a large one."""
+        """Return a source's tokens without a validation split. Large sources are truncated to ``max_tokens``."""
         source = Source.parse(name)
         files = _local_files(source)
         if paths := _token_paths(files):
@@ -254,7 +254,7 @@ def _unreachable_if_lost(source: Source) -> Iterator[None]:
 
 
 def pin_commit(source: Source) -> str:
-    """Return a hub source with its latest commit, unless it names one; raises `ConfigError` and `Unreachable`."""
+    """Return a Hub source with its latest commit, unless it names one; raises `ConfigError` and `Unreachable`."""
     if source.dataset is None or source.dataset.commit:
         return source.written
     with _unreachable_if_lost(source):
@@ -274,7 +274,7 @@ def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | 
 
     Raises:
         ConfigError: If a source is missing or unreadable.
-        Unreachable: If the hub cannot be reached.
+        Unreachable: If the Hub cannot be reached.
     """
     loader = SourceLoader(tokenizer, sequence_length, shards=1, seed=0, cache=cache)
     return sum(loader.count_tokens(each) for each in naming.parse(sources))

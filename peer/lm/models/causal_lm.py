@@ -146,7 +146,7 @@ def trained_parameters(model: torch.nn.Module) -> dict[str, Tensor]:
 def fixed_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
     """Return a model's frozen parameters and persistent buffers, without copying."""
     frozen = {name: weight.detach() for name, weight in model.named_parameters() if not weight.requires_grad}
-    kept = model.state_dict(keep_vars=True)  # the buffers that are not in it follow from the config
+    kept = model.state_dict(keep_vars=True)  # other buffers are derived from the config
     return frozen | {name: buffer for name, buffer in model.named_buffers() if name in kept}
 
 
@@ -233,7 +233,7 @@ def weights_hash_of_folder(folder: Path, config: dict[str, Any]) -> str:
 
 
 def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torch.float32) -> nn.Module:
-    """Load a model onto the CPU in `dtype`, from a transformers folder (optionally sharded) or from the hub.
+    """Load a model onto the CPU in `dtype`, from a transformers folder (optionally sharded) or from the Hub.
 
     Raises:
         ConfigError: If a tensor is pickled, quantized, missing, unexpected, of the wrong shape or not finite.
