@@ -68,7 +68,7 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
     metavar="NAME|all",
     help="Unset an option that the home remembers from earlier starts, such as hours or data; may be repeated.",
 )
-@activity("connecting to the swarm")
+@activity("preparing to train")
 def command(**flags: Any) -> None:
     """Join a swarm and train a model with it, until the run ends or Ctrl-C.
 
@@ -169,7 +169,7 @@ def _round(record: Record) -> str:
     loss = _loss(record["loss"])
     rate = record["tokens"] / record["seconds"] if record["seconds"] else 0.0
     return (
-        f"round {record['round']}: loss {loss}, {record['steps']} steps at {rate:,.0f} tokens/s, "
+        f"round {record['round']}: loss {loss}, {counted(record['steps'], 'step')} at {rate:,.0f} tokens/s, "
         f"{counted(record['peers'], 'peer')}, {counted(record['exchanges'], 'exchange')}"
         f"{_peer(record['partner'], ', last with ')}, {size(record['bytes_sent'])} sent"
     )

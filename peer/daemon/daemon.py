@@ -172,7 +172,7 @@ def _run_daemon(config: Config, on_event: Callable[[Record], None], options: Map
 
 async def _run_until_signal(daemon: Daemon) -> Stop:
     def leave() -> None:
-        logger.info("leaving the swarm: finishing the step and saving; interrupt again to force")
+        logger.info("leaving the swarm and saving completed steps; interrupt again to force")
         daemon.stop()
 
     with on_shutdown_signal(leave):

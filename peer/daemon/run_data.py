@@ -120,7 +120,7 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
     table = toml.parse(toml.read(config.run)) if config.run else {}
     if any(config.length):
         run = run.with_length(*config.length)
-    if run.epochs and (config.data or not run.tokens):
+    if run.epochs and (not run.tokens or (config.data and "tokens" not in table)):
         return replace(run, tokens=tokens_in(run.epochs)).check()
     has_own_corpus = config.data or "corpus" in table.get("data", {})
     if any(config.length) or LENGTH_KEYS & table.keys() or is_pinned or not has_own_corpus:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import shutil
@@ -270,7 +271,7 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
     folder, total = run.base_cache, size(settings.size_bytes)
 
     def stored_bytes() -> int:
-        return sum(each.lstat().st_size for each in folder.iterdir())
+        return sum(each.lstat().st_size for each in folder.iterdir() if not each.is_symlink())
 
     async def download(network: Network) -> None:
         for name, size_bytes, sha256 in settings.files:
@@ -281,8 +282,7 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
             settings.find_base(folder)
         return
     except PeerError as error:
-        reason = error if settings.base else "no local copy was given with --init"
-        logger.info("downloading the base model (%s) from peers to '%s', outside any quota: %s", total, folder, reason)
+        logger.info("downloading the base model (%s) from peers to '%s', outside any quota: %s", total, folder, error)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(folder).free < settings.size_bytes - stored_bytes():
@@ -306,7 +306,7 @@ def _client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> Cl
 
 def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = False) -> None:
     """Write the model, or only its LoRA adapter unless `merge` is set; raises as `write_hf_folder`."""
-    texts = {CARD_FILE: _model_card(found, run), RUN_FILE: run.to_portable_toml()}
+    texts = {CARD_FILE: _model_card(found, run, merge), RUN_FILE: run.to_portable_toml()}
     words = run.load_tokenizer()
     if run.lora is None:
         write_hf_folder(found.weights, run.config, words, out, texts)
@@ -444,14 +444,16 @@ def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
     return model
 
 
-def _model_card(found: ModelSource, run: Manifest) -> str:
+def _model_card(found: ModelSource, run: Manifest, merge: bool) -> str:
     """Return the model card in Markdown."""
     method = f"LoRA of rank {run.lora.rank} on {run.lora.base or 'a local model'}" if run.lora else "all weights"
     sources = (Path(each.label).name if each.local else each.label for each in source.parse(run.data.corpus))
     data = " ".join(", ".join(sources).replace("`", "'").split())  # must stay inside of its code span
     peers = "\n".join(f"| `{peer.peer_id}` | {peer.round} | {peer.tokens:,} |" for peer in found.peers)
+    base = run.lora.base.removeprefix(hub.HUB).partition("@")[0] if run.lora else ""
     return f"""---
-library_name: transformers
+library_name: {"peft" if run.lora and not merge else "transformers"}
+base_model: {json.dumps([base] if base else [])}
 pipeline_tag: text-generation
 tags: [peerloom, {run.config["model_type"]}]
 ---

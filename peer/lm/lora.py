@@ -75,7 +75,7 @@ class LoraConfig:
         if _hash_files(cache) == self.files:
             return cache
         if not (init or self.base):
-            raise ConfigError("the base model is missing or has changed; repeat peer join, with --init if you have it")
+            raise ConfigError("the base model has no intact local copy; if you have one, run peer join with --init")
         folder = hub.local_folder(init or Path(self.base))
         if _hash_files(folder) != self.files:
             raise ConfigError(f"checksum mismatch: '{folder}' is not the run's base model; change or omit --init")

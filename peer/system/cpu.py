@@ -22,8 +22,8 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-NICE_LEVEL, LOWEST_NICE_LEVEL = 10, 19
-"""Nice levels of CPU training threads and of background threads."""
+NICE_LEVEL = 10
+"""Nice level of threads that train on the CPU."""
 
 
 def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
@@ -36,23 +36,11 @@ def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
     return future
 
 
-def lower_priority(level: int = NICE_LEVEL) -> None:
+def lower_priority() -> None:
     """Lower the CPU priority of this thread and of those that it starts. Only Linux has per-thread priorities."""
     if sys.platform == "linux":
         thread = threading.get_native_id()
-        os.setpriority(os.PRIO_PROCESS, thread, max(level, os.getpriority(os.PRIO_PROCESS, thread)))
-
-
-async def run_uncancellable(work: Callable[[], T]) -> T:
-    """Run short work in a thread of the loop's pool. A cancelled caller still waits until it is done."""
-    working = asyncio.ensure_future(asyncio.to_thread(work))
-    try:
-        return await asyncio.shield(working)
-    except asyncio.CancelledError:
-        await asyncio.wait({working})
-        if not working.cancelled():
-            working.exception()
-        raise
+        os.setpriority(os.PRIO_PROCESS, thread, max(NICE_LEVEL, os.getpriority(os.PRIO_PROCESS, thread)))
 
 
 def use_one_executor_thread(loop: asyncio.AbstractEventLoop) -> None:

@@ -166,6 +166,18 @@ def test_a_run_for_three_peers_is_three_times_as_long() -> None:
         invoke(f"run new {peers}.toml --init '{BASE}' --lora 4 --data {CORPUS} --peers {peers} --home home")
     one, three = Manifest.load(Path("1.toml")), Manifest.load(Path("3.toml"))
     assert one.tokens and (three.peers, three.tokens) == (3, 3 * one.tokens)
+    invoke("run new preset.toml --model gpt-nano --peers 3 --home home")
+    assert Manifest.load(Path("preset.toml")).peers == 3
+
+
+def test_edited_token_budget_overrides_the_epochs() -> None:
+    lora_run(tiny())
+    options = f"--init '{BASE}' --data {CORPUS} --home home"
+    invoke(f"run new a.toml --lora 4 {options}")
+    edited = replace(Manifest.load(Path("a.toml")), tokens=768, organizer="", signature="")
+    Path("a.toml").write_text(edited.to_toml())
+    invoke(f"run new b.toml --run a.toml {options}")
+    assert edited.epochs and Manifest.load(Path("b.toml")).tokens == 768
 
 
 @pytest.mark.parametrize(("planned", "override"), [(3, None), (9, 1)])

@@ -57,7 +57,7 @@ def saved_weight(home: Path, name: str) -> float:
 
 
 def count_parameters(model: str) -> int:
-    return causal_lm.parameter_count(causal_lm.build_on_meta(Manifest.preset(model).config))
+    return sum(each.numel() for each in causal_lm.build_on_meta(Manifest.preset(model).config).parameters())
 
 
 def save_for_a_day(size_bytes: int, seconds: float = 0.0) -> list[int]:

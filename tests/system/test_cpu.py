@@ -1,4 +1,4 @@
-"""`peer.system.cpu`: torch thread counts, thread priorities, and waiting for work after cancellation."""
+"""`peer.system.cpu`: torch thread counts and thread priorities."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from peer.system.cpu import lower_priority, run_in_thread, run_uncancellable, use_one_executor_thread
+from peer.system.cpu import lower_priority, run_in_thread, use_one_executor_thread
 
 
 def torch_threads() -> tuple[int, int]:
@@ -59,22 +59,3 @@ async def test_only_the_calling_threads_priority_is_lowered_and_never_raised(mon
     before = os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
     assert await run_in_thread("training", priorities) == [10, 15]
     assert os.getpriority(os.PRIO_PROCESS, threading.get_native_id()) == before
-
-
-async def test_a_cancelled_caller_waits_until_the_work_is_done() -> None:
-    begun, gate, done = threading.Event(), threading.Event(), threading.Event()
-
-    def work() -> None:
-        begun.set()
-        assert gate.wait(60)
-        done.set()
-
-    task = asyncio.create_task(run_uncancellable(work))
-    await asyncio.to_thread(begun.wait, 60)
-    task.cancel()
-    for _ in range(10):
-        await asyncio.sleep(0)
-    assert not task.done()
-    gate.set()
-    await asyncio.wait({task})
-    assert task.cancelled() and done.is_set()

@@ -380,7 +380,7 @@ def _has_text(unit: Unit) -> bool:
                 return True
     if reason:
         raise ConfigError(
-            f"cannot use the first rows of {unit.name}: {reason}; select the field as in SOURCE#body, or convert the "
-            'file to JSON Lines with one {"text": ...} or {"messages": [...]} per line'
+            f"cannot use the first rows of {unit.name}: {reason}. Fix these rows, select another field as in "
+            'SOURCE#body, or use JSON Lines with one {"text": ...} or {"messages": [...]} per line'
         )
     return False

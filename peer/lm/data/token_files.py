@@ -23,7 +23,7 @@ from peer.lm.data.formats import READ_ERRORS, RowFilter, TextField, units
 from peer.lm.data.sampler import Tokens, check_ids
 from peer.lm.data.source import BUILT_IN as BUILT_IN
 from peer.lm.data.source import File, Format, find_files, local_file, unreadable
-from peer.lm.models.chat import START, has_conversations, pack_array, token_ids
+from peer.lm.models.chat import START, count_labels, has_conversations, pack_array, token_ids
 from peer.lm.models.tokenizer import Tokenizer, last_gap
 from peer.system import files as system_files
 
@@ -67,9 +67,11 @@ def load_corpus(
         return Corpus(tokens[:cut], tokens[cut:])
     if not length:
         raise ConfigError(f"data '{source}' has conversations, which this command does not support; use plain text")
-    too_long = np.diff(np.flatnonzero(tokens & START), append=len(tokens)) > length
-    if too_long.any():
-        logger.warning(f"data '{source}': {too_long.sum()} of {len(too_long)} conversations are cut to {length} tokens")
+    starts = np.flatnonzero(tokens & START)
+    if len(too_long := starts[np.diff(starts, append=len(tokens)) > length]):
+        dropped = sum(not count_labels(tokens[None, start : start + length]) for start in too_long)
+        counts = f"{len(too_long) - dropped} are truncated and {dropped} dropped"
+        logger.warning(f"data '{source}': of {len(starts)} conversations, {counts} for exceeding {length} tokens")
     tokens = pack_array(tokens, length)
     windows = len(tokens) // length
     cut = (windows - max(2, int(windows * HELDOUT_SHARE))) * length  # the loss guard needs two windows
@@ -97,6 +99,8 @@ def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, field: Text
                     buffer += tokens.tobytes()
             except READ_ERRORS as error:
                 raise unreadable(file.name, error) from error
+        if (skipped := row_filter.skipped["rows"]) > 1:
+            logger.warning(f"data '{name}': skipped {skipped:,} rows in total")
         return np.frombuffer(buffer, tokenizer.dtype)
 
     return cached_tokens(f"{fingerprint(paths)} {field.name}", read, tokenizer, cache)

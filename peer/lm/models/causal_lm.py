@@ -133,11 +133,6 @@ def loss(model: Callable[..., Any], inputs: Tensor, targets: Tensor) -> Tensor:
     return functional.cross_entropy(logits.float().flatten(0, 1), targets.flatten())
 
 
-def parameter_count(model: torch.nn.Module) -> int:
-    """Count a model's parameters; tied ones count once."""
-    return sum(parameter.numel() for parameter in model.parameters())
-
-
 def trained_parameters(model: torch.nn.Module) -> dict[str, Tensor]:
     """Return the trainable parameters by name, without copying; tied parameters appear once."""
     return {name: weight for name, weight in model.named_parameters() if weight.requires_grad}

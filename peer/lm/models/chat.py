@@ -95,7 +95,7 @@ class ChatFormat:
                 raise ValueError("the model's chat format has no system prompt")
             text, roles = contents.pop(0).join(self.system), roles[1:]
         if not roles or roles != ["user", "assistant"] * (len(roles) // 2):
-            raise ValueError("messages must alternate between user and assistant, and end with the assistant")
+            raise ValueError("roles must alternate between user and assistant (no tool), and end with the assistant")
         if self.rewrites_reasoning and any("</think>" in each for each in contents[1::2]):
             raise ValueError("the model's chat template rewrites <think> blocks")
         for at in range(0, len(contents), 2):
@@ -231,9 +231,7 @@ def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tupl
         window[used : used + len(tokens)] = tokens
         used += len(tokens)
     if dropped == _MAX_DROPPED or not used:
-        raise ConfigError(
-            f"the conversations have no answer in their first {length} tokens; raise data.sequence_length"
-        )
+        raise ConfigError(f"no answer starts within {length} tokens; raise sequence_length in the run's manifest")
     yield window, None
 
 

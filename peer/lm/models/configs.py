@@ -123,8 +123,8 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
             path = path / "config.json"
         if not os.path.isfile(path):
             raise ConfigError(
-                f"unknown model '{model}'; use a preset ({', '.join(_PRESETS)}), a transformers config.json or a "
-                "folder that contains one, or --init hf:OWNER/NAME for a model on the Hugging Face Hub"
+                f"unknown model '{model}'; use --init hf:OWNER/NAME for a model on the Hugging Face Hub, a "
+                f"transformers config.json or its folder, or a preset ({', '.join(_PRESETS)})"
             )
         where, config = str(path), _read(path)
     _check(config, where)

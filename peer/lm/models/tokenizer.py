@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
+import logging
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -19,6 +20,8 @@ from tokenizers import decoders, models, pre_tokenizers
 
 from peer.errors import ConfigError
 from peer.lm.models.chat import START, UNLABELED, ChatFormat, Conversation, Messages
+
+logger = logging.getLogger(__name__)
 
 SHIPPED = ("bytes", "gpt2")
 """Names of the bundled tokenizers."""
@@ -78,6 +81,7 @@ class Tokenizer:
         self.end_of_text: int = vocabulary[end_of_text]
         self.vocabulary_size: int = 1 + max(vocabulary.values())
         self.chat: ChatFormat | None = None
+        self._warned_of_no_template = False
 
     @property
     def dtype(self) -> type[np.unsignedinteger[Any]]:
@@ -129,6 +133,9 @@ class Tokenizer:
                 "the data has conversations, but the run lacks its model's chat format; train on plain text, or create "
                 "the run with --init from a model whose chat template is supported"
             )
+        if not self._warned_of_no_template:
+            self._warned_of_no_template = True
+            logger.warning("the model has no chat template, so conversations are trained as plain text, on all turns")
         return "\n\n".join(f"{each['role']}: {each['content']}" for each in messages)
 
     def decode(self, ids: Iterable[int], skip_special: bool = False) -> str:

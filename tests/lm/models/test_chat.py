@@ -249,3 +249,15 @@ def test_a_trained_model_answers_and_is_scored_without_running_the_template(run:
     assert CliRunner().invoke(generate_cli.command, [*arguments, "--raw"]).stdout.startswith("Who?")
     result = json.loads(CliRunner().invoke(eval_cli.command, [str(out), "--data", path, "--json"]).stdout)
     assert (result["tokens"], result["loss"]) == (5, pytest.approx(gradients.loss(windows), rel=1e-4))
+
+
+def test_lost_chats_and_a_missing_template_are_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    chats = [turns("Q", "A")] * 50 + [turns("Q" * LENGTH, "A")] * 3 + [turns("Q", "A" * LENGTH)] * 2 + [turns("Q")] * 4
+    path = write_chats(tmp_path, *chats)
+    SourceLoader(chat_run(tmp_path, FAMILIES["chatml"][0]).load_tokenizer(), LENGTH, 1, 0, None).open([path]).close()
+    assert "2 are truncated and 3 dropped" in caplog.text and "4 rows in total" in caplog.text
+    plain = load_tokenizer("bytes")
+    assert [plain.chat_text(turns("Q", "A")) for _ in range(2)] == ["user: Q\n\nassistant: A"] * 2
+    assert caplog.text.count("no chat template") == 1

@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from peer.errors import ConfigError
 from peer.lm.models import configs
-from peer.lm.models.causal_lm import build_on_meta, parameter_count
+from peer.lm.models.causal_lm import build_on_meta
 from tests.support.architectures import LLAMA
 
 
@@ -39,13 +40,13 @@ def test_a_preset_is_a_gpt2_of_its_size(
     # Embeddings, then per layer two norms, two d x 3d and d x d, two d x 4d with biases, then the last norm.
     block = 12 * width**2 + 13 * width
     assert (vocabulary + positions) * width + layers * block + 2 * width == count
-    assert parameter_count(build_on_meta(config)) == count
+    assert sum(map(torch.numel, build_on_meta(config).parameters())) == count
 
 
 @pytest.mark.parametrize("millions", [10, 125, 350, 720])
 def test_a_preset_has_the_size_in_its_name(millions: int) -> None:
     model = build_on_meta(configs.resolve_config(f"gpt-{millions}m"))
-    assert parameter_count(model) == pytest.approx(millions * 1e6, rel=0.015)
+    assert sum(map(torch.numel, model.parameters())) == pytest.approx(millions * 1e6, rel=0.015)
 
 
 def test_changing_a_resolved_preset_does_not_change_the_next_one() -> None:
@@ -113,7 +114,7 @@ def test_a_config_file_that_is_not_json_is_refused(tmp_path: Path, content: byte
 
 @pytest.mark.parametrize("given", ["nowhere/config.json", "config.json", "./gpt-nano", "gpt-350", "."])
 def test_a_path_without_a_config_is_refused(tmp_path: Path, given: str) -> None:
-    with pytest.raises(ConfigError, match=f"unknown model '{given}'.*gpt-125m.*--init hf:"):
+    with pytest.raises(ConfigError, match=f"unknown model '{given}'.*--init hf:.*gpt-125m"):
         configs.resolve_config(given, base=tmp_path)
 
 
