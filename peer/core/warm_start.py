@@ -213,7 +213,7 @@ def _faded(old: Tensor | None, new: Tensor) -> Tensor:
 # ------------------------------------------------------------------ rank allocation
 
 VECTOR_SHARE = 1 / 4
-"""Share of the vectors' bytes that counts in the budget of a codec with a fixed rank: vectors are always sent whole."""
+"""Fraction of the vectors' total size that is added to the byte budget of a fixed-rank codec."""
 
 MAX_GROWTH = 4
 """Limit on rank growth per exchange: 25% of the known directions, but at least one."""

@@ -239,7 +239,7 @@ class InboundStream(_GrpcStream):
     async def drain(self) -> None:
         """Discard what the client still sends, until it ends or pauses.
 
-        Otherwise a client that is sending when the call ends would not receive the last messages from here.
+        Otherwise a client that is sending when the call ends would not receive the server's last messages.
         """
         loop = asyncio.get_running_loop()
         end_s = loop.time() + LINGER_S
