@@ -48,7 +48,7 @@ from peer.core.compression import (
     parse_codec,
     tensor_slice,
 )
-from peer.core.state import State, Tensors, offloaded_copy
+from peer.core.state import State, Tensors, offloaded_copy, shapes_of
 from peer.core.warm_start import Allocation, initial_bases, initial_warm_starts
 from peer.daemon.config import Config
 from peer.daemon.setup import set_up_training
@@ -254,7 +254,7 @@ def wait_for_step(replica: Replica) -> None:
 def check_reads(replica: Replica) -> dict[str, Any]:
     """Compare products read during training, and an applied delta, with a CPU reference."""
     view, state = WeightsView(replica.state, replica.lock), replica.state
-    parts = [tensor_slice(name, shape, parse_codec("rank8"), 8) for name, shape in view.shapes.items()]
+    parts = [tensor_slice(name, shape, parse_codec("rank8"), 8) for name, shape in shapes_of(state.weights).items()]
     matrices, first_step, errors = [part for part in parts if part.rank], state.step, []
     while state.step < first_step + STEPS:
         wait_for_step(replica)
@@ -424,8 +424,8 @@ def measure_exchange(replica: Replica) -> dict[str, Any]:
     """Exchange repeatedly with a copy of the model during training, and measure the cost to both."""
     run, state, device = replica.run, replica.state, replica.device
     view, seconds = WeightsView(state, replica.lock), defaultdict[str, float](float)
-    allocation = Allocation(view.shapes, parse_codec(CODEC))
-    starts, exchanges = initial_warm_starts(view.shapes), 0
+    allocation = Allocation(shapes_of(state.weights), parse_codec(CODEC))
+    starts, exchanges = initial_warm_starts(shapes_of(state.weights)), 0
     ranks = allocation.ranks(starts, {})
     parts = allocation.parts(ranks)
 

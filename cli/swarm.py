@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 PROMPT, SAMPLE_TOKENS, TEMPERATURE = "The", 200, 0.5
 NEXT_STEPS = """
 Next, try (in a clone, after `source .venv/bin/activate`):
+  peer swarm --home demo            # repeat this run, and keep its checkpoints
   peer doctor                       # check this machine and its GPU
   peer join --model gpt-10m --web   # start a real run, with a dashboard and a join link for others
 The tutorial is in docs/tutorial.md."""
@@ -56,7 +57,7 @@ def command(peers: int, model: str | None, home: str | None, json: bool, **flags
         if home is None:
             home = tempfile.mkdtemp(prefix="peer-swarm-")
             stack.callback(shutil.rmtree, home, ignore_errors=True)
-        click.echo(f"training {run.name} with {counted(peers, 'peer')}; their homes are in {home}", err=True)
+        click.echo(f"training {run.name} with {counted(peers, 'peer')} in {home}", err=True)
         report = run_swarm(run, peers, Path(home).absolute(), init=config.init, device=config.device)
         if report.failures:
             stack.pop_all()  # keep the logs

@@ -81,6 +81,7 @@ class Run:
 
     Attributes:
         name: Up to 64 letters, digits, dots, dashes or underscores.
+        version: Version of the manifest format.
         rounds: Number of outer steps after which the run ends.
         round_seconds: Duration of a round. Each peer takes as many inner steps as it can in this time.
         inner_steps: Inner steps per round, instead of `round_seconds`. Only suitable for peers of equal speed.
@@ -96,10 +97,14 @@ class Run:
         organizer: Public key that signs the run and its amendments; set by `create_run`.
         signature: The organizer's signature.
         closed: Whether only invited peers may take part.
+        implied: Internal; the defaults that do not affect the run id.
 
     Example:
+        ```pycon
         >>> Run("my-net", rounds=1000, round_seconds=60, task={"lr": 3e-4}).task
         {'lr': 0.0003}
+
+        ```
     """
 
     __pydantic_config__ = toml.CHECKED

@@ -119,16 +119,17 @@ class BaseAverager(ABC):
         """Raise an alarm if this peer is too slow to help, or its connection is too slow for the model."""
         clock, unit, live = self._replica.clock, self._run.unit, self._members.live
         speeds = [each.claims.tokens_per_s for each in live if each.claims.tokens_per_s]
-        if speeds and clock.work_per_s and not self._run.exchange.equal_weights:
-            own, typical = clock.work_per_s, median_low(speeds)
+        if speeds and (own := self._replica.claims.tokens_per_s) and not self._run.exchange.equal_weights:
+            typical = median_low(speeds)
             detail = (
                 f"this peer is too slow to help: {own:.3g} {unit}/s, while a typical peer reaches {typical:.3g}. "
                 "Use a GPU, or join a run with a smaller model"
             )
             self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
         if live and self.link.seen_bits_per_s and clock.round_s:
-            sent, model = self._planner.plan.round_bytes / 2, self._model_bytes
-            needed = rate(8 * ADVISED_UPLOAD_MODELS * model / clock.round_s)
+            round_s = self._run.round_seconds or clock.round_s  # the last round may have been unusually short or long
+            sent, model = self._planner.plan.round_bytes / 2 * round_s / clock.round_s, self._model_bytes
+            needed = rate(8 * ADVISED_UPLOAD_MODELS * model / round_s)
             detail = (
                 f"this peer can upload {size(sent)} per round, too little for a model of {size(model)}, so most of its "
                 f"work is lost. Allow {needed} for exchanges (--max-upload, --share), or join a smaller model's run"
@@ -311,7 +312,7 @@ class BaseAverager(ABC):
             if exchange.role == "initiator" or exchange.pull >= LIGHT_PULL:
                 self._schedule.done(*exchange.bytes)
             self._sent_bytes += exchange.bytes[0]
-            self._stats.done(exchange.event(self._replica.clock.round))
+            self._stats.done(exchange.event(self._replica.clock.round), exchange.pull < LIGHT_PULL)
             self._on_queued(exchange, adding)
         elif refusal is None:
             detail = "this peer left before the partner confirmed that it applied the delta"

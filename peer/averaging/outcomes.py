@@ -38,14 +38,13 @@ QUERY_TIMEOUT_S = 60.0
 
 @dataclass
 class Counts:
-    """Cumulative exchange and byte counts, and the most recent partner."""
+    """Cumulative exchange and byte counts."""
 
     exchanges: int = 0
     declined: int = 0
     failed: int = 0
     bytes_sent: int = 0
     bytes_received: int = 0
-    partner: str | None = None
 
 
 class ExchangeStats:
@@ -66,15 +65,14 @@ class ExchangeStats:
         self._reported = 0
         self._alarms: set[str] = set()
 
-    def done(self, exchange: events.ExchangeDone) -> None:
-        """Record a completed exchange."""
+    def done(self, exchange: events.ExchangeDone, is_light: bool = False) -> None:
+        """Record a completed exchange. A light partner barely affects the average, so it raises no alarm."""
         self._count(exchange.bytes_sent, exchange.bytes_received)
         self.counts.exchanges += 1
-        self.counts.partner = exchange.partner
         self.scores.record_exchange(exchange.partner)
         self._no_partner = ""
         self._log(exchange)
-        if self._divergence.add(exchange.divergence):
+        if self._divergence.add(None if is_light else exchange.divergence):
             warning, divergence = self._divergence.warning, self._divergence.median or 0.0
             detail = warning or f"the divergence has fallen to {divergence:.0%}"
             self._log(Alarm("divergence", warning is not None, detail, divergence, ALARM_ON))

@@ -128,7 +128,7 @@ class DivergenceMonitor:
 
 def _advice(divergence: float) -> str:
     return (
-        f"the peers' weights are {divergence:.0%} apart (alarm at {ALARM_ON:.0%}), so their average may be unusable; "
+        f"the peers' weights drifted {divergence:.0%} apart, so their average may be unusable; "
         "check 'plan' and 'exchanges' in peer status, allow more bandwidth (--share, --max-upload), or download "
         "another peer's state by joining with a new --home"
     )

@@ -67,6 +67,9 @@ DOWNLOAD_S = 150.0
 SLOWEST_BITS_PER_S = 1e6
 """Minimum download rate. The timeout is `DOWNLOAD_S` plus the transfer time at this rate."""
 
+MIN_RELATIVE_WEIGHT = 0.01
+"""Peers with a smaller work weight, relative to the first one averaged, are not worth a download."""
+
 MAX_DISTANCE = 0.5
 """Maximum relative distance from the mean; outliers are excluded. Honest peers are within a few percent."""
 
@@ -155,6 +158,11 @@ class WeightsAverager:
             if member is None:
                 break
             self._tried.add(member.peer_id)
+            if not peers:
+                min_weight = MIN_RELATIVE_WEIGHT * self._work_weight(member)
+            elif self._work_weight(member) < min_weight:
+                self._refuse(member.peer_id, "its share of the work is negligible")
+                continue
             try:
                 state, tokens = await self._download(member)
             except (ProtocolError, Unreachable) as error:

@@ -125,7 +125,7 @@ class Round(Event):
     epoch: estimated passes over the run's corpus by all peers combined, null if its size is unknown
     swarm_tokens: estimated total of training tokens across all peers
     rounds: as in the `start` event
-    work_share: this peer's share of the swarm's work per second, from 0 to 1
+    work_share: this peer's fraction of the swarm's total work weight, from 0 to 1
     """
 
     kind = "round"

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import Any
 
 import torch
@@ -214,6 +214,11 @@ class Replica:
         return self.run.exchange.work_weight(self._mixing * self.clock.recent_work_per_s)
 
     @property
+    def work_share(self) -> float:
+        """The local fraction of the swarm's total work weight, estimated from the claims of a sample."""
+        return self.work_weight / (self.work_weight + self._other_peers * fmean(self._other_weights or [0.0]))
+
+    @property
     def max_plausible_weight(self) -> float:
         """The largest work weight that this peer accepts without evidence."""
         return max_plausible_weight(self.run.exchange.work_weight(self.clock.work_per_s), self._other_weights)
@@ -239,7 +244,7 @@ class Replica:
         believed = [weight if weight <= limit else None for weight in self._other_weights]
         share = own / (own + combined_speed(own, believed, self._other_peers))
         if not self.run.exchange.equal_weights:
-            share = max(share, clock.work_share)  # a slow connection must not increase the step size
+            share = max(share, clock.speed_share)  # a slow connection must not increase the step size
         if self._sent_models < MIN_SENT_MODELS or not clock.step_s:
             self._outer, self._lr_scale = self.run.outer.adapt(1.0, 0.0)
         else:

@@ -136,7 +136,7 @@ class RoundClock:
         return speed if self.run_is_over else speed * min(1.0, (self._stepped_s - self._resumed_s) / self.round_s)
 
     @property
-    def work_share(self) -> float:
+    def speed_share(self) -> float:
         """The fraction of the swarm's throughput that this peer provides; 1 before its first step."""
         own = self.work_per_s
         return own / (own + self.others_per_s) if own else 1.0

@@ -27,7 +27,7 @@ import torch
 from torch import Tensor
 
 from peer.core.divergence import WeightSample
-from peer.core.state import State, is_out_of_memory, shapes_of
+from peer.core.state import State, is_out_of_memory
 from peer.errors import ProtocolError, Unreachable
 from peer.system.signals import defer_interrupt
 
@@ -198,11 +198,6 @@ class WeightsView:
     def __init__(self, state: State, lock: WeightsLock) -> None:
         self._state, self._lock = state, lock
         self._norm, self._norm_round = 0.0, -1
-
-    @property
-    def shapes(self) -> dict[str, tuple[int, ...]]:
-        """Parameter name → shape, in the model's order."""
-        return shapes_of(self._state.weights)
 
     @property
     def sizes(self) -> dict[str, int]:

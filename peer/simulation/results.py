@@ -193,7 +193,8 @@ def seconds_until(points: Sequence[Point], loss: float) -> float | None:
 LEGEND = (
     "The validation loss is that of the averaged weights, ± its standard deviation over seeds. The reference is "
     "'{reference}' unless another one is given in brackets. 'sent' is a peer's upload per round, relative to the "
-    "float32 model. The speed-up is the time that a single peer needs to reach the same loss, divided by this run's."
+    "float32 model. The speed-up is the time that a single peer needs to reach the same loss, divided by this run's. "
+    "It is omitted for baselines ('ddp' on one peer), and for losses outside of their range."
 )
 
 

@@ -27,7 +27,7 @@ Rate = Annotated[float, BeforeValidator(toml.from_text(units.parse_rate))]
 class SwarmConfig:
     """The settings of one peer. The option ``--max-upload`` of `peer join` is the setting ``max_upload``, and so on.
 
-    As arguments of `Swarm` and in `of`, values are written as on the command line: "20Mbit", "50GB", "22:00-07:00".
+    As arguments of `Swarm`, values are written as on the command line: "20Mbit", "50GB", "22:00-07:00".
 
     Attributes:
         link: A join link, whose addresses are added to `bootstrap`.

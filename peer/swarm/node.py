@@ -159,7 +159,7 @@ class Node:
             peers=self.members.count,
             others_loss=median(losses) if losses else None,
             stall_s=self.averager.end_round(replica.lock.take_waited_s()),
-            work_share=replica.clock.work_share,
+            work_share=replica.work_share,
             swarm_tokens=replica.state.tokens,
             epoch=info.epoch(replica.state.tokens),
             micro_batch=info.micro_batch,

@@ -85,7 +85,7 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
     if round_s := status.round_s:
         waits = f"waited {status.stall_s / round_s:.1%} for exchanges, {status.data_wait_s / round_s:.1%} for data"
         yield "speed", f"{throughput(status.tokens_per_s or 0.0)} {status.unit}/s, {round_s:.3g} s per round, {waits}"
-        yield "share", f"{percent(status.work_share)} of the swarm's work, with {other_peers(status.peers)}"
+        yield "share", f"{percent(status.work_share)} of the swarm's effective work, with {other_peers(status.peers)}"
     if status.bad_rows:
         yield "data", f"{counted(status.bad_rows, 'bad row')} skipped"
     yield "exchanges", _exchanges(status)
@@ -139,8 +139,8 @@ SHORT_ID = 8
 
 
 def columns(unit: str) -> tuple[str, ...]:
-    """Return the headings of the peer table; "share" is a peer's fraction of the total throughput."""
-    return "peer", "round", "loss", f"{unit}/s", "share", "uplink", "state"
+    """Return the headings of the peer table; "of total" is a peer's fraction of the total throughput."""
+    return "peer", "round", "loss", f"{unit}/s", "of total", "uplink", "state"
 
 
 def peer_rows(known: PeerList, own: Status | None = None) -> list[tuple[str, ...]]:

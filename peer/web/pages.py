@@ -63,7 +63,7 @@ class HomePage:
             "tiles": [
                 ("round", f"{status.round:,}", f"of {status.rounds or '?'}{describe_epoch(status.epoch)}"),
                 ("validation loss", *_validation(status)),
-                ("speed", throughput(status.tokens_per_s or 0), f"{status.unit}/s, {share} of the swarm"),
+                ("speed", throughput(status.tokens_per_s or 0), f"{status.unit}/s; {share} of the effective work"),
                 ("other peers", f"{others:,}", _describe_sample(known)),
                 ("exchanges", f"{status.exchanges:,}", f"{status.failed:,} failed"),
             ],

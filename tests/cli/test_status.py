@@ -191,7 +191,7 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
         "round": "4 of 200, loss 2.2500",
         "speed": "512 tokens/s, 8 s per round, waited 3.1% for exchanges, 0.0% for data",
         "now": "Training and averaging with other peers.",
-        "share": "12 % of the swarm's work, with 3 other peers",
+        "share": "12 % of the swarm's effective work, with 3 other peers",
         "exchanges": "10 done, 7 declined, 3 failed; reasons: busy 2, silent 1",
         "traffic": "sent 9.0 MB, received 8.0 MB, relayed 0 B, this month 0 B",
         "plan": "half of 20 Mbit/s",

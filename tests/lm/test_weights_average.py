@@ -249,3 +249,11 @@ async def test_manifest_initial_weights_select_the_model() -> None:
     found = await average(hub, 3, run)
     assert names(found) == ["ann"]
     assert any("init-hash: the donor started from weights 'same'" in message for message in messages)
+
+
+async def test_peer_with_negligible_weight_is_not_downloaded() -> None:
+    hub = MemoryHub()
+    donors = await start_donors(hub, ann=10, ben=10, cat=10)
+    for donor, weight in zip(donors, (1000, 100, 1), strict=True):
+        await donor.publish(10, work_weight=weight)
+    assert names(await average(hub, 3)) == ["ann", "ben"] and not donors[2].served

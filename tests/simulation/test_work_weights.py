@@ -168,3 +168,10 @@ def test_an_exceptional_weight_moves_a_peer_only_toward_a_better_model(ratio: fl
     assert own.offer_if_due()
     gossip._run_events([own, liar])
     assert (loss()[0] > 1 + 1e-6) == is_believed
+
+
+def test_shares_sum_to_one_and_account_for_speed_and_bandwidth() -> None:
+    links = Links((Link(), Link(step_s=2), Link(up_mbit=1e-3)))
+    world = make_world(timed(make_experiment("peerloom", 4, "auto", peers=3), 100, 4.0), links)
+    simulate_gossip(world, 5)
+    assert [peer.replica.work_share for peer in world.peers] == pytest.approx([2 / 3, 1 / 3, 0], abs=0.03)

@@ -50,7 +50,7 @@ async def test_page_figures_match_the_commands(home: Home) -> None:
 
 def test_the_page_shows_the_peers_share_of_the_work(home: Home) -> None:
     figures = HomePage(home).figures()
-    assert ("speed", "512", "tokens/s, 25 % of the swarm") in figures["tiles"]
+    assert ("speed", "512", "tokens/s; 25 % of the effective work") in figures["tiles"]
     assert dict(figures["details"])["share"].startswith("25 %")
 
 

@@ -251,9 +251,7 @@ def test_a_trained_model_answers_and_is_scored_without_running_the_template(run:
     assert (result["tokens"], result["loss"]) == (5, pytest.approx(gradients.loss(windows), rel=1e-4))
 
 
-def test_lost_chats_and_a_missing_template_are_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_lost_chats_and_a_missing_template_are_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     chats = [turns("Q", "A")] * 50 + [turns("Q" * LENGTH, "A")] * 3 + [turns("Q", "A" * LENGTH)] * 2 + [turns("Q")] * 4
     path = write_chats(tmp_path, *chats)
     SourceLoader(chat_run(tmp_path, FAMILIES["chatml"][0]).load_tokenizer(), LENGTH, 1, 0, None).open([path]).close()
