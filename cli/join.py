@@ -170,8 +170,8 @@ def _round(record: Record) -> str:
     rate = record["tokens"] / record["seconds"] if record["seconds"] else 0.0
     return (
         f"round {record['round']}: loss {loss}, {counted(record['steps'], 'step')} at {rate:,.0f} tokens/s, "
-        f"{counted(record['peers'], 'peer')}, {counted(record['exchanges'], 'exchange')}"
-        f"{_peer(record['partner'], ', last with ')}, {size(record['bytes_sent'])} sent"
+        f"{counted(record['peers'], 'peer')}, {counted(record['exchanges'], 'exchange')}, "
+        f"{size(record['bytes_sent'])} sent"
     )
 
 

@@ -114,7 +114,6 @@ class Round(Event):
     failed: exchanges failed
     bytes_sent: bytes sent in exchanges
     bytes_received: bytes received in exchanges
-    partner: peer id of the last partner, null before the first exchange
     stall_s: seconds that training waited for exchanges in this round
     micro_batch: sequences per forward pass; smaller than the batch when memory is low
     optimizer_bytes: memory of the inner optimizer's state
@@ -142,7 +141,6 @@ class Round(Event):
     failed: int
     bytes_sent: int
     bytes_received: int
-    partner: str | None
     stall_s: float
     micro_batch: int
     optimizer_bytes: int

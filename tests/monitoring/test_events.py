@@ -88,7 +88,7 @@ def test_an_event_is_one_line_of_json(path: Path) -> None:
 
 def test_non_finite_number_is_written_as_null(path: Path) -> None:
     log = EventLog(path)
-    log.write(events.Round(1, 2, math.nan, 0.1, 3, 1.0, 1.0, 1, 1, 1, 1, 1, 1, None, 0.0, 8, 1, 0.0, 0))
+    log.write(events.Round(1, 2, math.nan, 0.1, 3, 1.0, 1.0, 1, 1, 1, 1, 1, 1, 0.0, 8, 1, 0.0, 0))
     log.close()
     assert [entry["loss"] for entry in event_log.read(path)] == [None]
 

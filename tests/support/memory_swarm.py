@@ -23,7 +23,7 @@ from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.messages import collect_messages
 
 # Training threads keep the priority of concurrent tests; otherwise they take minutes on a busy machine.
-daemon_module.lower_priority = lambda level=0: None  # type: ignore[attr-defined]
+daemon_module.lower_priority = lambda: None  # type: ignore[attr-defined]
 
 T = TypeVar("T")
 DEVICE = os.environ.get("PEER_TEST_DEVICE", "cpu")

@@ -31,7 +31,7 @@ START = events.Start(
     "0.1.0",
 )
 ROUND = events.Round(
-    4, 16, 2.25, 1e-3, 4096, 8.0, 0.5, 3, 10, 5, 2, 9_000_000, 8_000_000, "ab", 0.25, 8, 8_800_000, 0.0, 0, 0
+    4, 16, 2.25, 1e-3, 4096, 8.0, 0.5, 3, 10, 5, 2, 9_000_000, 8_000_000, 0.25, 8, 8_800_000, 0.0, 0, 0
 )
 EXCHANGE = events.ExchangeDone("cd", "initiator", 4, 4, "rank4-int8", 5000, 0.5, 1000, 2000, 0.5, 0.1, 2e7, 0.01)
 WAITING = events.Pause(4, "hours", "training resumes at 22:00")
