@@ -29,7 +29,7 @@ from tests.support.process_swarm import ProcessSwarm
 ROOT = Path(__file__).resolve().parents[1]
 OUT = ROOT / "docs" / "pictures"
 ROUNDS, TAKEN_AT = 120, 100
-SCREEN = (1100, 1165)
+SCREEN = (1100, 826)
 MODEL = {"n_layer": 2, "n_embd": 64, "n_head": 4}
 
 
@@ -52,13 +52,12 @@ def main() -> None:
 
 
 def photograph_page(address: str) -> None:
-    """Write the upper part of the page, in light and dark."""
+    """Write the upper part of the dashboard."""
     with open_browser() as browser:
-        for name, dark in (("page", False), ("page-dark", True)):
-            set_screen(browser, SCREEN, dark, scale=1.5)
-            browser.get(address)
-            time.sleep(3)  # wait for the page to load its data
-            browser.save_screenshot(str(OUT / f"{name}.png"))
+        set_screen(browser, SCREEN, False, scale=1.5)
+        browser.get(address)
+        time.sleep(3)  # wait for the page to load its data
+        browser.save_screenshot(str(OUT / "page.png"))
 
 
 def photograph_top(home: Home, reader: HomeReader) -> None:
