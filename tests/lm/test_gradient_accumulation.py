@@ -100,7 +100,7 @@ def test_gradient_checkpointing_is_enabled_when_one_sequence_does_not_fit() -> N
     accumulator = gradients(RUN)
     accumulator.model.get_submodule("transformer").register_forward_hook(forward)
     assert accumulator.accumulate(WINDOWS) is not None and relative_error(accumulator) < 1e-6
-    assert [line.split(": ")[1][:11] for line in messages] == ["micro-batch", "micro-batch", "using gradi"]
+    assert ["checkpointing" in line for line in messages] == [False, False, True]  # smaller micro-batches come first
     accumulator.begin()
     accumulator.zero_grad()
     assert accumulator.accumulate(WINDOWS) is not None and accumulator.micro_batch == 4  # they fit now

@@ -341,6 +341,7 @@ async def test_a_peer_that_has_caught_up_is_a_donor_for_the_next(tmp_path: Path)
 @pytest.mark.slow
 async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains(tmp_path: Path) -> None:
     run = replace(RUN, rounds=1000, inner_steps=10**6, exchange=replace(RUN.exchange, per_round=0))
+    run = replace(run, inner=replace(run.inner, lr=1e-9))  # otherwise it would outperform the untrained donors
     swarm = MemorySwarm(tmp_path, run)  # where only the donors reach new rounds
     donors = await start_donors(swarm.hub, run, ann=10, ben=10, cat=10)
 
