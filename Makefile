@@ -38,7 +38,7 @@ install: $(VENV)/installed
 test: lint
 	$(PYTEST) -n 2 -m 'not slow'
 
-# Takes about an hour of CPU time, or 40 minutes on two cores.
+# Takes about 90 minutes on two cores, including the container tests.
 test-all: lint
 	$(PYTEST) -n 3 --hypothesis-profile=full  # many tests mostly wait for the network
 

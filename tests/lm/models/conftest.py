@@ -9,10 +9,11 @@ import pytest
 
 
 @pytest.fixture(autouse=True)
-def offline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every connection attempt fail."""
+def offline(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every connection attempt fail, except in slow tests, which may download a model."""
 
     def refuse(*_: Any) -> None:
         raise OSError("no network here")
 
-    monkeypatch.setattr(socket.socket, "connect", refuse)
+    if not request.node.get_closest_marker("slow"):
+        monkeypatch.setattr(socket.socket, "connect", refuse)
