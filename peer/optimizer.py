@@ -163,8 +163,8 @@ class Optimizer(torch.optim.Optimizer):
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
                     self._check_unchanged()
-                    replica.queue.serve()
-                    if replica.clock.round_is_over and replica.check_finite():
+                    replica.queue.serve()  # a peer that pauses or leaves may save here, so it takes no outer step
+                    if replica.is_active and replica.clock.round_is_over and replica.check_finite():
                         self._node.end_round()
         self.poll()
         return result

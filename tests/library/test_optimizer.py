@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -134,6 +135,18 @@ def test_ctrl_c_waits_for_the_outer_step(tmp_path: Path) -> None:
             train(model, opt, range(STEPS))
     assert signal.signal(signal.SIGINT, previous) is signal.default_int_handler
     assert opt.progress.round == 1
+
+
+def test_a_peer_that_leaves_at_the_end_of_a_round_changes_nothing_after_saving(tmp_path: Path) -> None:
+    with open_swarm(tmp_path) as swarm:
+        opt = peer.Optimizer(swarm, model := small_cnn(), optim.AdamW(model.parameters()))
+        train(model, opt, range(2))
+        swarm.stop()
+        while swarm.node.replica.queue._jobs.empty():  # until saving awaits the round's last step
+            time.sleep(0.01)
+        train(model, opt, range(2, 3))
+    saved = checkpoint.select(tmp_path, "latest")
+    assert (saved.step, saved.round) == (3, opt.progress.round)
 
 
 def test_validation_leaves_the_model_and_its_mode_unchanged(tmp_path: Path) -> None:
