@@ -47,7 +47,7 @@ class RoundClock:
         self._run, self._state = run, state
         self._recent_s: list[float] = []
         self._recent_work: list[int] = []
-        self._last_round_s = self._last_round_work = self._others_work = 0.0
+        self._round_s = self._last_round_s = self._last_round_work = self._others_work = 0.0
         self.begin_round()
 
     def begin_round(self, keep_deadline: bool = False) -> None:
@@ -66,8 +66,10 @@ class RoundClock:
         state, due_s, resumed_s = self._state, self._due_s, self._resumed_s
         self._last_round_s, self._last_round_work = self.elapsed_s, self.work
         self.begin_round()
-        self._resumed_s = resumed_s
+        self._resumed_s, self._round_s = resumed_s, self._last_round_s
         if round_s := self._run.round_seconds:
+            if self._began_s >= due_s:  # otherwise the token budget has ended the round
+                self._round_s = max(round_s, self.step_s)
             if self.others_per_s and self.step_s > round_s:
                 missed = max(0, int(min(self._began_s - due_s, 2 * self.step_s) / round_s))
                 state.round, due_s = min(state.round + missed, max(state.round, self.rounds)), due_s + missed * round_s
@@ -143,8 +145,8 @@ class RoundClock:
 
     @property
     def round_s(self) -> float:
-        """Duration of the last round, falling back to the planned or estimated one; 0 before the first step."""
-        return self._last_round_s or self._run.round_seconds or self.step_s * (self._run.inner_steps or 0)
+        """Expected duration of a round; 0 if unknown. It ignores a timed round's delay, which later ones make up."""
+        return self._round_s or self._run.round_seconds or self.step_s * (self._run.inner_steps or 0)
 
     @property
     def elapsed_s(self) -> float:

@@ -30,3 +30,15 @@ def test_rounds_keep_their_pace_with_long_steps_and_while_a_peer_catches_up() ->
             clock.next_round()
             ends.append(now_s)
     assert ends == [12, 21, 30, 42, 51, 60, 72]
+
+
+def test_a_delay_does_not_change_the_round_duration_that_exchanges_are_planned_for() -> None:
+    now_s, ends = 0, []
+    clock = RoundClock(RUN, State({}), lambda: now_s)
+    for now_s in (*range(1, 15), *range(38, 61)):
+        clock.count_step(1)
+        if clock.round_is_over:
+            clock.next_round()
+            ends.append(now_s)
+        assert clock.round_s == RUN.round_seconds
+    assert ends == [10, 38, 39, 40, 50, 60]
