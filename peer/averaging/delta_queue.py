@@ -89,6 +89,6 @@ class DeltaQueue:
         if (fault := adding.exception()) is not None:
             self.fault = self.fault or fault
         elif (refusal := adding.result()) is None:
-            self._stats.kept(exchange.partner)
+            self._stats.scores.reset_failures(exchange.partner)
         else:
             self._stats.taken_back(exchange, refusal)

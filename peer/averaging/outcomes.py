@@ -77,10 +77,6 @@ class ExchangeStats:
             detail = warning or f"the divergence has fallen to {divergence:.0%}"
             self._log(Alarm("divergence", warning is not None, detail, divergence, ALARM_ON))
 
-    def kept(self, partner: str) -> None:
-        """Record that a partner's delta was kept."""
-        self.scores.reset_failures(partner)
-
     def taken_back(self, exchange: Exchange, refusal: Refusal) -> None:
         """Record that the loss guard reverted a delta. Its bytes have already been counted."""
         self._fail(exchange, refusal, 0, 0)
@@ -151,24 +147,14 @@ def _differs(new: ExchangePlan, old: ExchangePlan) -> bool:
     return any(max(pair) > NOTICEABLE * min(pair) for pair in pairs)
 
 
-class OutcomeCache:
-    """The responder's cache of recent exchange outcomes, keyed by exchange id."""
-
-    def __init__(self) -> None:
-        self._applied: OrderedDict[bytes, bool] = OrderedDict()
-
-    def __contains__(self, exchange_id: bytes) -> bool:
-        return exchange_id in self._applied
+class OutcomeCache(OrderedDict[bytes, bool]):
+    """The responder's recent outcomes, as exchange id → whether the delta was applied."""
 
     def add(self, exchange_id: bytes, applied: bool) -> None:
         """Store an outcome, evicting the oldest one if the cache is full."""
-        self._applied[exchange_id] = applied
-        while len(self._applied) > MAX_OUTCOMES:
-            self._applied.popitem(last=False)
-
-    def get(self, exchange_id: bytes) -> bool | None:
-        """Return whether the delta was applied; None for an unknown exchange."""
-        return self._applied.get(exchange_id)
+        self[exchange_id] = applied
+        while len(self) > MAX_OUTCOMES:
+            self.popitem(last=False)
 
 
 def outcome_message(applied: bool | None) -> Message:

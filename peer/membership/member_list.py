@@ -139,11 +139,6 @@ class MemberList:
         return greatest_age_s(self._size.size)
 
     @property
-    def is_isolated(self) -> bool:
-        """Whether bootstrap nodes are configured but no node is reachable."""
-        return self.network.is_isolated
-
-    @property
     def expected_rounds(self) -> int:
         """Median of the live members' `Run.expected_rounds`."""
         states = [member.summary for member in self.live] or [StateSummary()]

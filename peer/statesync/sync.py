@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from peer.core.peer_sampling import is_fresh
+from peer.core.peer_sampling import LIFE_S, is_fresh
 from peer.core.peer_selection import Member, rank_donors
 from peer.core.replacement import RecoveryPolicy, StateSummary, have_different_inits
 from peer.core.state import State, describe_mismatch, shapes_of
@@ -222,7 +222,7 @@ class StateSync:
         for _ in range(SEARCHES):
             if await self.catch_up():
                 return
-            if self._members.is_isolated and not self._members.live:
+            if self._members.network.is_isolated and not self._members.live:
                 break
             await asyncio.sleep(SEARCH_PAUSE_S)
         known = len(self._members.live)
@@ -250,7 +250,7 @@ class StateSync:
     async def poll(self) -> None:
         """Look for a better state during training. Sends nothing unless the other peers' records suggest a donor."""
         await self._follow_rollback()
-        own, live = self._replica.summary, self._members.live
+        own, live = self._replica.summary, self._extrapolate_members()
         # Between models with different initial weights, only current summaries show which one is ahead.
         if not (self._choose_donors(live) or any(have_different_inits(own, each.summary) for each in live)):
             self._pause_s = FIRST_PAUSE_S
@@ -265,11 +265,27 @@ class StateSync:
     async def fetch(self) -> Candidate | None:
         """Download the most promising state that a donor serves, resuming a partial download; None if there is none."""
         self.busy_donors = 0
-        members = await self._update_summaries(self._choose_donors(await self._members.refresh()))
+        await self._members.refresh()
+        members = await self._update_summaries(self._choose_donors(self._extrapolate_members()))
         for donor in self._choose_donors(members):
             if (state := await self._fetch_from(donor)) is not None:
                 return Candidate(state, donor)
         return None
+
+    def _extrapolate_members(self) -> list[Member]:
+        """Return the live members, advanced by the timed rounds since they published their records.
+
+        Partners compare current rounds. With stale ones, a peer that they refuse might never notice its lag.
+        """
+        now_s, round_s, last = self._members.now(), self._run.round_seconds, self._replica.clock.rounds
+
+        def advance(member: Member) -> Member:
+            age_s = max(0.0, now_s + LIFE_S - member.expires_s)
+            rounds = min(round(age_s / round_s), last - member.round) if round_s and member.claims.tokens_per_s else 0
+            summary = replace(member.summary, round=member.round + rounds, age_s=member.summary.age_s + age_s)
+            return member.with_summary(summary) if rounds > 0 else member
+
+        return list(map(advance, self._members.live))
 
     def _choose_donors(self, members: list[Member]) -> list[Member]:
         """Order the donors: the partial download's donor first, and stale or rejected ones last."""
@@ -287,7 +303,7 @@ class StateSync:
 
         Records are several seconds old and outlive their peers. Members that cannot be reached are omitted.
         """
-        live, now_s = self._members.live, self._members.now()
+        live, now_s = self._extrapolate_members(), self._members.now()
         members = list({member.peer_id: member for member in (*first, *self._random.sample(live, len(live)))}.values())
         members.sort(key=lambda member: not is_fresh(member, now_s))  # dead peers must not crowd out a live one
         began_s = time.monotonic()

@@ -95,7 +95,8 @@ class Joiner:
         self.replica, events = ManualReplica(run, weights_of(0)), EventLog(self.home.events)
         self.replica.weights_status, self.replica.is_active = "initial", False
         manager = StateManager(Validator(self.replica, lambda: 1.0, events.write))
-        self.sync = StateSync(MemberList(self.network, run), manager, self.home, events)
+        self.members = MemberList(self.network, run)
+        self.sync = StateSync(self.members, manager, self.home, events)
 
     async def fetch(self) -> Candidate:
         """Download a state, retrying while donors are busy."""
@@ -215,6 +216,27 @@ async def test_the_records_of_dead_peers_do_not_hide_the_last_live_one(tmp_path:
     for donor in dead:
         hub.kill(donor.name)
     assert is_state_of((await Joiner(hub, tmp_path).fetch()).state, alive)
+
+
+@pytest.mark.parametrize(("lag", "downloads"), [(LAG, 0), (LAG + 1, 1)])
+async def test_stale_records_do_not_hide_that_a_peer_lags_too_far_to_average(
+    tmp_path: Path, lag: int, downloads: int
+) -> None:
+    hub, run = MemoryHub(), replace(RUN, inner_steps=None, round_seconds=4.0)
+    donors = await start_donors(hub, run, ann=50, ben=50)
+    hub.records.clear()
+    for donor in donors:
+        await donor.publish(48, age_s=8.0, tokens_per_s=1.0)
+    slow = Joiner(hub, tmp_path, run=run)
+    slow.replica.weights_status = "trained"
+    slow.replica.move_to(50 - lag)
+    await slow.network.start(refuse_calls)
+    await slow.members.refresh()
+    serving = asyncio.create_task(slow.replica.serve_queue(0.01))
+    await slow.sync.poll()
+    serving.cancel()
+    assert len(slow.events("state-sync")) == downloads
+    assert slow.replica.clock.limits.are_near(slow.replica.state.round, 50)
 
 
 async def test_without_a_donor_a_peer_continues_from_its_own_state_and_reports_that(tmp_path: Path) -> None:

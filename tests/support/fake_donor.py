@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from peer.core.peer_sampling import LIFE_S
-from peer.core.peer_selection import Member
+from peer.core.peer_selection import Claims, Member
 from peer.core.state import State, Tensors
 from peer.lm.models import causal_lm
 from peer.membership.member_list import MemberList
@@ -72,10 +72,12 @@ class FakeDonor:
         await self.network.start(self.serve)
         await self.publish(self.state.round)
 
-    async def publish(self, round: int, age_s: float = 0.0, **claims: Any) -> None:
+    async def publish(self, round: int, age_s: float = 0.0, tokens_per_s: float | None = None, **claims: Any) -> None:
         """Publish a record for the given round, backdated by `age_s`."""
         expires_s = time.time() + LIFE_S - age_s
-        member = Member(self.run.run_id, self.name, self.network.addresses, round, 0, expires_s)
+        member = Member(
+            self.run.run_id, self.name, self.network.addresses, round, 0, expires_s, Claims(None, tokens_per_s)
+        )
         await self.network.publish(member.with_summary(replace(self.replica.summary, round=round, **claims)))
 
     async def serve(self, stream: IncomingStream) -> None:
