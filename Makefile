@@ -28,14 +28,17 @@ PYTEST := $(BIN)/pytest --dist loadscope --no-loadscope-reorder
 # The oldest protoc that pyproject.toml supports. Newer runtimes accept its output, but not vice versa.
 PROTOC := grpcio-tools==1.70.0 setuptools<81
 
-.PHONY: swarm install test test-all gpu lint site docs wire lock clean
+.PHONY: swarm install test test-fast test-all gpu lint site docs wire lock clean
 
 swarm: $(VENV)/installed
 	@$(BIN)/peer swarm $(ARGS)
 
 install: $(VENV)/installed
 
-test: lint
+test: $(VENV)/installed-dev
+	@$(MAKE) --no-print-directory -j 2 lint test-fast
+
+test-fast: $(VENV)/installed-dev
 	$(PYTEST) -n 2 -m 'not slow'
 
 # Takes about 90 minutes on two cores, including the container tests.

@@ -15,6 +15,8 @@ import pytest
 from tests.support.memory_swarm import tiny_run
 from tests.support.process_swarm import DEADLINE_S, run_peer
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -39,12 +41,10 @@ def test_steps_deltas_and_evaluation_run_on_a_second_device() -> None:
     run_tests("tests/gpu/on_twin.py", "-m", "not slow")
 
 
-@pytest.mark.slow
 def test_daemons_and_commands_run_and_recover_on_a_second_device() -> None:
     run_tests("tests/gpu/on_twin.py", "-m", "slow")
 
 
-@pytest.mark.slow
 def test_a_local_swarm_trains_and_is_evaluated_on_a_second_device(tmp_path: Path, device_log: Path) -> None:
     (tmp_path / "run.toml").write_text(replace(tiny_run(), rounds=4).to_toml())
     report = json.loads(run_peer("swarm", "--peers", "2", "--run", tmp_path / "run.toml", "--json").stdout)

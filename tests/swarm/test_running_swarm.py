@@ -21,6 +21,8 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, children, gone, run_peer
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("ann", "ben", "cat")
 
 
@@ -42,7 +44,6 @@ def test_the_daemons_learn(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: all(map(loss_fell, NAMES)))
 
 
-@pytest.mark.slow
 def test_home_in_use_is_refused_and_its_daemon_keeps_training(swarm: ProcessSwarm) -> None:
     refused = run_peer("join", "--run", swarm.run, "--home", swarm.folder / "ann", status=1)
     assert str(swarm.processes["ann"].pid) in refused.stderr
@@ -51,7 +52,6 @@ def test_home_in_use_is_refused_and_its_daemon_keeps_training(swarm: ProcessSwar
     swarm.until(lambda: len(swarm.events("ann", "round")) > rounds)
 
 
-@pytest.mark.slow
 def test_a_copied_identity_key_is_refused(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: (swarm.folder / "ann" / "last-record").exists())
     copy = swarm.folder / "copy"
@@ -89,7 +89,6 @@ def test_metrics_are_the_sums_of_the_event_log(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: swarm.events("ann", "resume"))
 
 
-@pytest.mark.slow
 def test_the_model_is_exported_while_its_daemons_train(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: swarm.events("ben", "checkpoint"))
     run_peer("export", swarm.folder / "one", "--home", swarm.folder / "ben")
@@ -100,7 +99,6 @@ def test_the_model_is_exported_while_its_daemons_train(swarm: ProcessSwarm) -> N
         assert model(torch.arange(9).view(1, 9)).logits.shape == (1, 9, 257)
 
 
-@pytest.mark.slow
 def test_a_late_joiner_starts_from_the_state_of_a_donor(swarm: ProcessSwarm) -> None:
     swarm.join("dan")
     swarm.wait_for_exchanges("dan")
@@ -109,7 +107,6 @@ def test_a_late_joiner_starts_from_the_state_of_a_donor(swarm: ProcessSwarm) -> 
     assert start["round"] >= download["round"] > 0
 
 
-@pytest.mark.slow
 def test_swarm_survives_a_killed_daemon_which_resumes_from_its_checkpoint(swarm: ProcessSwarm) -> None:
     swarm.until(lambda: swarm.events("cat", "checkpoint"))
     below = children(swarm.processes["cat"].pid)
