@@ -320,12 +320,9 @@ class OldRuleAndRetention(OldRule):
         return [saved for saved in disk if saved.kind == "regular"][:2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("machine", "failure"),
-    [
-        (OldRule, "replaced by a worse model"),
-        pytest.param(OldRuleAndRetention, "the best model is lost", marks=pytest.mark.slow),
-    ],
+    ("machine", "failure"), [(OldRule, "replaced by a worse model"), (OldRuleAndRetention, "the best model is lost")]
 )
 def test_the_same_histories_break_the_rule_that_the_highest_round_wins(machine: type[Histories], failure: str) -> None:
     with pytest.raises(AssertionError, match=failure):

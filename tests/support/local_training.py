@@ -76,6 +76,7 @@ class LocalPeer:
 
     def attach(self, validator: Validator, capture: Callable[[], State]) -> None:
         self.replica, self.state, self.capture = validator.replica, validator.replica.state, capture
+        self.replica.is_active = True
 
     def wait_for_turn(self) -> None:
         self.replica.queue.serve()
