@@ -1,6 +1,6 @@
 """Obtains a peer's training state from its checkpoints, another peer, or the run's initial weights.
 
-`peer.core.replacement` makes the decisions, and this module carries them out:
+This module executes the decisions of `peer.core.replacement`:
 
     records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
 
@@ -11,7 +11,6 @@ the size of the model, restart at zero.
 from __future__ import annotations
 
 import asyncio
-import functools
 import logging
 import random
 import time
@@ -53,7 +52,7 @@ SEARCHES, SEARCH_PAUSE_S = 10, 3.0
 """Number of searches by a peer that has no initial weights."""
 
 MAX_BUSY_S = 3600.0
-"""Time that a peer without trained weights waits for busy donors. Other peers retry while training."""
+"""Maximum time that an untrained peer waits for busy donors. Trained peers retry in the background instead."""
 
 DOWNLOAD_TIMEOUT_S, MIN_BITS_PER_S = 300.0, 1e6
 """Download timeout: this duration plus the transfer time at this rate. It doubles whenever it expires,
@@ -101,7 +100,7 @@ class StateSync:
     # ------------------------------------------------------------------ checkpoints
 
     async def load_checkpoint(self, name: str | None = None) -> bool:
-        """Continue from the latest checkpoint, or from the named one; False if this home has none.
+        """Load the named checkpoint, or the latest one by default. Return False if there is no checkpoint.
 
         Raises:
             ConfigError: If the checkpoint cannot be read.
@@ -123,10 +122,10 @@ class StateSync:
         return loaded is not None or name is not None
 
     async def recover(self) -> None:
-        """Replace non-finite weights by the anchor, a checkpoint or a donor's state.
+        """Replace non-finite weights with the anchor, a checkpoint or a donor's state.
 
         Raises:
-            ConfigError: If training has diverged again from each of them.
+            ConfigError: If training has diverged again after recovering from each of these sources.
         """
         own = self._replica.state
         why = f"the weights or the loss became non-finite after round {own.round}"
@@ -185,7 +184,7 @@ class StateSync:
         self._events.write(StateDecision(state.round, source, True, reason, detail))
 
     async def _follow_rollback(self) -> None:
-        """Start applying a new rollback. The organizer's home has its checkpoint; all other peers need a donor."""
+        """Apply a new rollback from the local checkpoint, if available. Otherwise, start searching for a donor."""
         order = self._members.amendment.rollback
         if order is None or order.generation <= max(self._generation, self._replica.state.generation):
             return
@@ -218,7 +217,7 @@ class StateSync:
         return 2 * finished > len(view.candidates)
 
     async def download_initial_weights(self) -> None:
-        """Get a state for a run whose initial weights are not on this machine; raises `ConfigError` without a donor."""
+        """Download a state in place of the missing initial weights; raises `ConfigError` if there is no donor."""
         for _ in range(SEARCHES):
             if await self.catch_up():
                 return
@@ -275,17 +274,20 @@ class StateSync:
     def _extrapolate_members(self) -> list[Member]:
         """Return the live members, advanced by the timed rounds since they published their records.
 
-        Partners compare current rounds. With stale ones, a peer that they refuse might never notice its lag.
+        Partners reject offers based on current rounds, so stale records could hide that this peer has to catch up.
         """
-        now_s, round_s, last = self._members.now(), self._run.round_seconds, self._replica.clock.rounds
 
         def advance(member: Member) -> Member:
-            age_s = max(0.0, now_s + LIFE_S - member.expires_s)
-            rounds = min(round(age_s / round_s), last - member.round) if round_s and member.claims.tokens_per_s else 0
-            summary = replace(member.summary, round=member.round + rounds, age_s=member.summary.age_s + age_s)
-            return member.with_summary(summary) if rounds > 0 else member
+            summary, age_s = member.summary, max(0.0, self._members.now() + LIFE_S - member.expires_s)
+            round = self._round_after(member.round, age_s, member)
+            return member.with_summary(replace(summary, round=round, age_s=summary.age_s + age_s))
 
         return list(map(advance, self._members.live))
+
+    def _round_after(self, start: int, seconds: float, member: Member) -> int:
+        """Return the round that a member reaches in the given time; `start` unless it trains in timed rounds."""
+        round_s = member.claims.tokens_per_s and self._run.round_seconds
+        return max(start, min(start + round(seconds / round_s), self._replica.clock.rounds)) if round_s else start
 
     def _choose_donors(self, members: list[Member]) -> list[Member]:
         """Order the donors: the partial download's donor first, and stale or rejected ones last."""
@@ -378,20 +380,27 @@ class StateSync:
     # ------------------------------------------------------------------ measuring and replacing
 
     async def _consider(self, candidate: Candidate) -> bool:
-        """Measure a downloaded state and act on the decision; return whether it has replaced this peer's."""
-        donor = candidate.donor.peer_id
+        """Validate a downloaded state, apply the replacement rule, and return whether the state was adopted."""
+        donor, replica = candidate.donor.peer_id, self._replica
         await self._members.refresh()
         view = self._manager.view([candidate.donor, *await self._update_summaries([candidate.donor])])
+        viewed_s = replica.clock.now()
+
+        def consider(cancelled: Callable[[], bool]) -> bool:
+            decision = self._manager.consider(candidate.state, donor, view, cancelled)
+            # On a slow device, the swarm completes rounds while the models are measured and saved.
+            round = self._round_after(decision.round, replica.clock.now() - viewed_s, candidate.donor)
+            if decision.action != "keep" and round > decision.round:
+                replica.set_round(round, replica.state.tokens)
+            outcome = {
+                "replace": f"continuing at round {round} with",
+                "rejoin": f"moving to the swarm's round {round} without adopting",
+                "keep": "rejected",
+            }[decision.action]
+            detail = f"{outcome} the weights of peer {donor[:8]}: {decision.detail}"
+            is_replaced = decision.action == "replace"
+            self._events.write(StateDecision(replica.clock.round, donor, is_replaced, decision.reason, detail))
+            return is_replaced
+
         with self._suspend_exchanges():
-            decision = await self._replica.queue.run(
-                functools.partial(self._manager.consider, candidate.state, donor, view)
-            )
-        outcome = {
-            "replace": f"continuing at round {decision.round} with",
-            "rejoin": f"moving to the swarm's round {decision.round} without adopting",
-            "keep": "rejected",
-        }[decision.action]
-        detail = f"{outcome} the weights of peer {donor[:8]}: {decision.detail}"
-        is_replaced = decision.action == "replace"
-        self._events.write(StateDecision(decision.round, donor, is_replaced, decision.reason, detail))
-        return is_replaced
+            return await replica.queue.run(consider)

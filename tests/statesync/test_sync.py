@@ -218,9 +218,9 @@ async def test_the_records_of_dead_peers_do_not_hide_the_last_live_one(tmp_path:
     assert is_state_of((await Joiner(hub, tmp_path).fetch()).state, alive)
 
 
-@pytest.mark.parametrize(("lag", "downloads"), [(LAG, 0), (LAG + 1, 1)])
-async def test_stale_records_do_not_hide_that_a_peer_lags_too_far_to_average(
-    tmp_path: Path, lag: int, downloads: int
+@pytest.mark.parametrize(("lag", "busy_s", "round"), [(LAG, 0, 50 - LAG), (LAG + 1, 0, 50), (LAG + 1, 40, 60)])
+async def test_a_lagging_peer_reaches_the_current_round_despite_stale_records_and_a_slow_device(
+    tmp_path: Path, lag: int, busy_s: int, round: int
 ) -> None:
     hub, run = MemoryHub(), replace(RUN, inner_steps=None, round_seconds=4.0)
     donors = await start_donors(hub, run, ann=50, ben=50)
@@ -232,11 +232,14 @@ async def test_stale_records_do_not_hide_that_a_peer_lags_too_far_to_average(
     slow.replica.move_to(50 - lag)
     await slow.network.start(refuse_calls)
     await slow.members.refresh()
-    serving = asyncio.create_task(slow.replica.serve_queue(0.01))
-    await slow.sync.poll()
-    serving.cancel()
-    assert len(slow.events("state-sync")) == downloads
-    assert slow.replica.clock.limits.are_near(slow.replica.state.round, 50)
+    polling = asyncio.create_task(slow.sync.poll())
+    while not polling.done():
+        await asyncio.sleep(0.01)
+        if not slow.replica.queue._jobs.empty():
+            slow.replica.now_s += busy_s
+            slow.replica.queue.serve()
+    await polling
+    assert slow.replica.state.round == round
 
 
 async def test_without_a_donor_a_peer_continues_from_its_own_state_and_reports_that(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 
 import pytest
 
@@ -118,8 +119,8 @@ def test_exchanges_adapt_to_a_slow_lossy_connection(tmp_path: Path) -> None:
         swarm.wait(lambda: sum(event["partner"] == slow_id for event in fast.events_of("exchange")) > 4, DEADLINE_S)
         with_slow = [event["budget_bytes"] for event in fast.events_of("exchange") if event["partner"] == slow_id]
         with_fast = [event["budget_bytes"] for event in fast.events_of("exchange") if event["partner"] != slow_id]
-        # The bandwidth was still unknown during the first exchanges.
-        assert max(with_slow[4:]) < min(with_fast[8:])
+        # The bandwidth is unknown during the first exchanges. A delay on a busy CPU can shrink a single later one.
+        assert 10 * max(with_slow[4:]) < median(with_fast[8:])
         chosen = slow.events_of("plan")[-1]
         assert chosen["up_bits_per_s"] < 0.4e6, chosen["detail"]
         rounds = since(slow, "round", slow.events_of("exchange")[6]["time"])
