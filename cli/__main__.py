@@ -2,7 +2,7 @@
 
 import signal
 
-if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # background jobs ignore it
+if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # background jobs ignore SIGINT
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 from .main import main

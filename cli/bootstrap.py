@@ -23,12 +23,13 @@ BOOTSTRAP_PORT = 7700
 
 @click.command(name="bootstrap", cls=Command, epilog=examples("peer bootstrap --announce peer.example.org:7700"))
 @settings(*ADDRESSES)
-@option("--home", metavar="FOLDER", help=f"Data directory with the node's key.  [default: {BOOTSTRAP_HOME}]")
+@option("--home", metavar="FOLDER", help=f"Directory that stores the node's key.  [default: {BOOTSTRAP_HOME}]")
 def command(**flags: Any) -> None:
-    """Run a node for peer discovery and relaying until Ctrl-C. It does not train.
+    """Run a bootstrap node for peer discovery and relaying until interrupted.
 
-    It needs no GPU and little memory, but other peers must be able to connect to it. It prints the join command for
-    peers, and writes its address to HOME/address. The default port is 7700. One node serves any number of runs.
+    The node does not train, so it needs no GPU and little memory, but it must accept inbound connections. It prints the
+    join command for peers and writes its address to HOME/address. The default port is 7700. One node can serve any
+    number of runs.
     """
     config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT})
     with suppress(KeyboardInterrupt):

@@ -13,7 +13,7 @@ from .help import Command, examples, option
 from .main import INTERRUPTED
 
 FORMAT = """\b
-The file:
+File format:
   seeds = [0, 1, 2]              # one simulation per run and seed; default: [0]; a run can override it
   reference = "DiLoCo"           # compare with this run; default: the first; a run can override it
   [common]                       # defaults for every run
@@ -26,7 +26,7 @@ The file:
   algorithm = "diloco"
   [[run]]
   label = "peerloom"
-  vary = { "exchange.codec" = ["rank4-int4", "none"] }    # a run for each combination
+  vary = { "exchange.codec" = ["rank4-int4", "none"] }    # one run per combination
 
 Relative paths are resolved from the file's folder.
 
@@ -58,7 +58,7 @@ LINES = 10
     "--jobs",
     type=click.IntRange(1),
     metavar="N",
-    help="Parallel simulations, each on one core.  [default: number of cores]",
+    help="Number of parallel simulations, one core each.  [default: number of cores]",
 )
 @option("--only", multiple=True, metavar="LABEL", help="Simulate only this run; repeatable.")
 @option("--seed", "seeds", type=int, multiple=True, metavar="S", help="Simulate only with this seed; repeatable.")
@@ -74,11 +74,12 @@ def command(
     device: str,
     json: bool,
 ) -> None:
-    """Simulate all experiments of FILE.toml, several at a time, and compare their results.
+    """Simulate all experiments in FILE.toml in parallel and compare their results.
 
-    Finished simulations are not repeated unless their settings have changed: after an interruption, or with more runs
-    in the file, the same command continues. Ctrl-C ends the simulations in progress and keeps the finished ones. The
-    table of all finished runs is printed, and written with plots into the folder, as compare.md and compare.json.
+    Finished simulations are skipped unless their settings have changed, so you can rerun the command after an
+    interruption or after adding runs to the file. Ctrl-C cancels the simulations in progress and keeps the finished
+    results. A table of all finished runs is printed and saved to the output folder as compare.md and compare.json,
+    along with plots.
     """
     from peer.lm.device import choose_device
     from peer.simulation import plots, results, runner

@@ -31,7 +31,8 @@ def command(**flags: Any) -> None:
     Checks the GPU and the disk. With LINK, --bootstrap or a previously used home, also checks the DHT, the clock, the
     run, and inbound and outbound connections. LINK and the options are the same as for `peer join`.
 
-    It changes nothing and is safe while a peer is running. The exit status is 1 if a peer could not take part.
+    This command changes nothing and is safe to use while a peer is running. The exit status is 1 if a problem would
+    prevent a peer from participating.
     """
     config = Config.load(flags)
     from peer.daemon.diagnostics import Finding, diagnose  # deferred: importing torch is slow

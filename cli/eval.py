@@ -53,8 +53,8 @@ def command(
     """Evaluate MODEL on its run's validation set: mean loss, perplexity and bits per byte.
 
     MODEL is a peer's home, a folder written by peer export or transformers, or hf:OWNER/NAME on the Hugging Face Hub.
-    It defaults to the local peer, which can keep training. For an exported model that was trained on local files, use
-    --home to select a peer that has these files.
+    MODEL defaults to the local peer, which does not need to be stopped. For an exported model that was trained on local
+    files, use --home to select a peer that has those files.
     """
     if model and home and not any(expand_user(model).glob("*config.json")) and not hub.is_on_hub(model):
         raise click.UsageError("Specify either MODEL or --home, unless MODEL is an exported model.")
@@ -68,7 +68,7 @@ def command(
 
     where = choose_device(device)
     found = load_model(expand_user(model or HOME), checkpoint)
-    data_home = home if found.round is None else model  # only a model from a home has a round
+    data_home = home if found.round is None else model  # `round` is set only for models loaded from a home
     run = found.run if data else with_validation_data(found.run, data_home or HOME)
     text = heldout_text(run, found.tokenizer, data, found.cache, tokens)
     length = max(1, min(found.run.data.sequence_length, len(text) - 1))

@@ -1,4 +1,4 @@
-"""peer export: write the model as a folder for transformers."""
+"""peer export: export the model in transformers format."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ from .help import Command, bootstrap_option, checkpoint_option, examples, home_o
 @bootstrap_option
 @activity("exporting")
 def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, **flags: Any) -> None:
-    """Write a checkpoint of this machine's peer to OUT, a new folder, or download the model of the join link LINK.
+    """Export a checkpoint of this machine's peer, or the model of the run at join link LINK, to the new folder OUT.
 
     The folder contains the weights, configuration and tokenizer for transformers, a model card and the run's manifest.
-    The daemon can keep running. For the LINK of a closed run, select an invited peer's home with --home.
+    The daemon does not need to be stopped. To download from a closed run, select an invited peer's home with --home.
     """
     if flags["link"]:
         count = count or 1
     if checkpoint and count:
         raise click.UsageError("--checkpoint cannot be combined with LINK or --swarm.")
     if str(out).startswith(PREFIX):
-        raise click.UsageError("The folder comes first: peer export OUT LINK.")
+        raise click.UsageError("Specify the output folder before the link: peer export OUT LINK.")
     if flags["bootstrap"] and not count:
         raise click.UsageError("--bootstrap only applies to downloads; add --swarm K.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))

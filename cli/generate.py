@@ -71,7 +71,7 @@ def command(
     """Complete or answer PROMPT with the latest checkpoint of this machine's peer.
 
     Output is streamed until the model stops or you press Ctrl-C. If PROMPT is omitted or is -, it is read from standard
-    input. An empty prompt starts a new document. The peer can keep training.
+    input. An empty prompt starts a new document. The peer does not need to be stopped.
     """
     if math.isnan(temperature) or math.isnan(top_p):
         raise click.UsageError("--temperature and --top-p must be numbers.")
@@ -96,7 +96,7 @@ def command(
 
 
 def _read(prompt: str | None) -> str:
-    """Return the prompt. It is read from standard input if it is "-", or if it is omitted and input is piped."""
+    """Return the prompt, reading it from standard input if `prompt` is "-", or is None and input is piped."""
     if prompt == "-" or (prompt is None and not sys.stdin.isatty()):
         raw = sys.stdin.buffer.read().removesuffix(b"\n")  # `echo` adds a newline
     else:

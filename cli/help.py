@@ -26,7 +26,7 @@ class Option(click.Option):
         self.group = group
 
     def process_value(self, ctx: click.Context, value: Any) -> Any:
-        """Convert the value; raises `ConfigError` for empty text, which usually comes from an unset shell variable."""
+        """Convert the value. Raises `ConfigError` for an empty string, which usually means an unset shell variable."""
         given = value if isinstance(value, (tuple, list)) else (value,)
         refuse_empty(self.opts[0], given)  # before the text becomes a path
         return super().process_value(ctx, value)
@@ -50,7 +50,7 @@ class Command(click.Command):
 
 
 def refuse_empty(name: str, values: Sequence[object]) -> None:
-    """Raise `ConfigError` if one of the values is empty text."""
+    """Raise `ConfigError` if any value is an empty string."""
     if "" in values:
         raise ConfigError(f"{name} is empty; check for an unset shell variable")
 
@@ -64,19 +64,19 @@ SETTINGS = {
     "Run": {
         "--run FILE": "Manifest of the run (TOML).",
         "--init FOLDER": "Initial weights: a folder written by transformers, or hf:OWNER/NAME on the Hugging Face Hub.",
-        "--lora RANK": "Freeze the model of --init, and train LoRA adapters of this rank, such as 16.",
+        "--lora RANK": "Freeze the --init model and train LoRA adapters of this rank, such as 16.",
         f"--inner {'|'.join(INNER_OPTIMIZERS)}": "Inner optimizer of all peers.  [default: the run's]",
         "--data SOURCE[@WEIGHT]": "A file, folder or glob of text, JSON, CSV, Parquet or tokens, or "
         "hf:OWNER/NAME[:SUBSET]; may be repeated. For an existing run: your copy of its corpus, or your own data.",
         "--tokens COUNT": "Length of a new run in tokens, such as 5B.  [default: the preset's, at most 4 epochs]",
         "--epochs N": "Length of a new run in passes over the corpus, by all peers combined.",
-        "--duration TIME": "Length of a new run in time, such as 30min, 8h or 2d. The first limit reached ends it.",
+        "--duration TIME": "Duration of a new run, such as 30min, 8h or 2d. The run ends at the first limit reached.",
         "--peers N": "Start training once N peers have joined. With --data, a new run is N times as long.",
         "--checkpoint NAME": "Checkpoint to load: latest, best, replaced, a round or a folder.  [default: latest]",
         "--serve": "Keep serving the model to other peers after the run ends.",
     },
     "Network": {
-        "--bootstrap MULTIADDR": "Address of a node of the swarm; may be repeated.",
+        "--bootstrap MULTIADDR": "Address of any node in the swarm; may be repeated.",
         "--port N": "TCP port for other peers; forward it on your router if you can. 0 selects a free port.",
         "--listen IP": "Local address to listen on.  [default: all]",
         "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected.",
@@ -89,7 +89,7 @@ SETTINGS = {
         "--max-upload RATE": "Upload limit in bit/s, such as 20Mbit or 800kbit.  [default: none]",
         "--max-download RATE": "Download limit in bit/s.  [default: none]",
         "--share FRACTION": "Fraction of the measured bandwidth that exchanges may use, 0.01 to 1.  [default: 0.5]",
-        "--max-disk SIZE": "Disk budget for checkpoints. The latest, the best and the last replaced one are always "
+        "--max-disk SIZE": "Disk budget for checkpoints. The latest, best and last replaced checkpoints are always "
         "kept.  [default: two full checkpoints and ten copies of the weights; 10GB for gpt-125m]",
         "--quota SIZE": "Monthly traffic limit, such as 200GB; the peer pauses when it is reached.  [default: none]",
         "--hours FROM-TO[,...]": "Train only during these hours (local time), such as 22:00-07:00.  [default: always]",
@@ -108,7 +108,7 @@ SETTINGS = {
         "--json": "Print events as JSON Lines.",
     },
 }
-"""Heading → usage → help text of the options that set a field of `Config`, which converts and validates them."""
+"""Options that set a field of `Config`, as {heading: {usage: help text}}. `Config` converts and validates them."""
 
 REPEATABLE = ("--data", "--bootstrap", "--log")
 ADDRESSES = ("bootstrap", "port", "listen", "announce", "port_mapping")
@@ -144,7 +144,7 @@ def _join_link_parts(context: click.Context, parameter: click.Parameter, parts: 
     """Reassemble a join link that line breaks have split into several arguments."""
     refuse_empty("the link", parts)
     if file := next(filter(os.path.isfile, parts), None):
-        raise click.UsageError(f"'{file}' is a file, not a join link; put a pattern in quotes: --data '*.txt'", context)
+        raise click.UsageError(f"'{file}' is a file, not a join link; quote glob patterns: --data '*.txt'", context)
     return "".join(parts) or None
 
 

@@ -31,7 +31,8 @@ COLUMNS = ("round", "age", "validation loss", "kept as", "size", "folder")
 def status_command(home: str | None, as_json: bool) -> None:
     """Show what this machine's peer is doing: round, loss, exchanges and traffic.
 
-    It reads the peer's event log, so it also works for a peer that has stopped, and shows the reason.
+    The status is read from the peer's event log, so this command also works for a stopped peer and shows why it
+    stopped.
     """
     found = read_status(Home(home or HOME).or_demo())
     if as_json:
@@ -51,7 +52,7 @@ def status_command(home: str | None, as_json: bool) -> None:
 def pause_command(home: str | None) -> None:
     """Pause this machine's peer until `peer resume`.
 
-    It saves a checkpoint and leaves the swarm, but keeps running. The pause persists across restarts.
+    The peer saves a checkpoint and leaves the swarm, but keeps running. The pause persists across restarts.
     """
     owner = _used_home(home)
     owner.pause()
@@ -63,7 +64,7 @@ def pause_command(home: str | None) -> None:
 def resume_command(home: str | None) -> None:
     """Undo `peer pause`: the peer catches up with the swarm and continues training.
 
-    It still waits outside its --hours, when its --quota is used up, or while another program uses its GPU.
+    The peer stays paused outside its --hours, when its --quota is exhausted, or while another program uses its GPU.
     """
     owner = _used_home(home)
     click.echo("Resumed." if owner.resume() else "The peer was not paused.")
@@ -76,8 +77,8 @@ def resume_command(home: str | None) -> None:
 def id_command(home: str | None) -> None:
     """Print this machine's peer id.
 
-    The organizer of a closed run needs it to invite you.
-    The id is derived from the key in the home, which is created if necessary.
+    The organizer of a closed run needs this id to invite you.
+    The id is derived from the key in the home, which is generated if it does not exist.
     """
     from peer.identity import Identity
 
@@ -112,7 +113,7 @@ def checkpoints_command(home: str | None) -> None:
     for path in checkpoint.unreadable_paths(owner.path):
         click.echo(f"'{path}' is damaged or from another version of peerloom; delete it if you do not need it.")
     if best is not None and not owner.is_library:
-        click.echo(f"Export the best with: peer export best-model --checkpoint best{owner.option}")
+        click.echo(f"Export the best checkpoint with: peer export best-model --checkpoint best{owner.option}")
 
 
 @click.command(name="web", cls=Command)
@@ -123,8 +124,9 @@ def checkpoints_command(home: str | None) -> None:
 def web_command(link: str | None, home: str | None, host: str, port: int | None) -> None:
     """Serve a live dashboard of this machine's peer, or of a whole run.
 
-    With a join link, show that run as its peers report it; this needs no home. Ctrl-C stops the dashboard, not the
-    peer. With --host 0.0.0.0, other machines can open the secret URL that is printed.
+    With a join link, the dashboard shows the run as reported by its peers, and no home is required. Ctrl-C stops the
+    dashboard, not the peer.
+    With --host 0.0.0.0, other machines can open the secret URL that is printed.
     """
     if link and home:
         raise click.UsageError("Specify either LINK or --home.")

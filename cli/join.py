@@ -17,7 +17,7 @@ from peer.storage.home import HOME, Home
 from peer.system.cpu import use_one_arena
 from peer.system.progress import activity, heartbeat
 from peer.system.signals import exit_process
-from peer.units import counted, describe_epoch, size
+from peer.units import counted, describe_epoch, quantity, size
 
 from .help import (
     Command,
@@ -66,18 +66,18 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
     multiple=True,
     type=click.Choice([*(name.replace("_", "-") for name in REMEMBERED), "all"]),
     metavar="NAME|all",
-    help="Unset an option that the home remembers from earlier starts, such as hours or data; may be repeated.",
+    help="Unset an option remembered from an earlier start, such as hours or data; may be repeated.",
 )
 @activity("preparing to train")
 def command(**flags: Any) -> None:
-    """Join a swarm and train a model with it, until the run ends or Ctrl-C.
+    """Join a swarm and train until the run ends or you press Ctrl-C.
 
-    LINK is the join link that every peer of a run prints. It identifies the run and some peers from which its
-    definition is downloaded. Without a link, use the options.
+    LINK is the join link that every peer of a run prints. It identifies the run and lists peers from which the run's
+    definition can be downloaded. Without a link, specify the run with the options below.
 
-    A new peer first downloads the current state from another one. Training continues when no other peer can be reached.
-    Ctrl-C saves a checkpoint and leaves; the same command resumes from there. The home remembers the run, the data,
-    the limits, and the network and device options, so `peer join` alone resumes, too. Options can also be set in
+    A new peer first downloads the current state from another peer. Training continues even if no other peer is
+    reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`: the home
+    remembers the run, the data, the limits, and the network and device options. Options can also be set in
     HOME/config.toml. Each daemon needs its own home.
     """
     config, reused = load_config(flags)
@@ -128,10 +128,10 @@ class Printer:
 
 
 def describe(record: Record) -> str | None:
-    """Return an event as one line; None for events that are not printed."""
+    """Format an event as one line, or return None if the event is not printed."""
     match record["event"]:
         case "start":
-            parameters = f"{record['parameters'] / 1e6:.1f} M parameters"
+            parameters = f"{quantity(record['parameters'])} parameters"
             return (
                 f"peer {record['peer_id'][:8]} trains run {record['run_id'][:8]} ({record['name']}, {parameters}) "
                 f"from round {record['round']} ({record['how']}) on {record['device']} in {record['dtype']}"

@@ -22,7 +22,7 @@ from peer.system.signals import Interrupts, exit_process, has_worker_threads, in
 from .help import WIDTH
 
 HOME_COMMANDS = ("status", "web", "pause", "resume", "checkpoints", "id")
-"""Defined as `NAME_command` in the module `home`. Every other command is `command` in the module of its name."""
+"""Commands defined as `NAME_command` in `home.py`. Every other command is defined as `command` in `NAME.py`."""
 MODEL_COMMANDS = ("export", "eval", "generate")
 COMMANDS = (
     "join",
@@ -49,7 +49,7 @@ class Commands(click.Group):
     """The subcommands, in the order of `COMMANDS`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return all names."""
+        """Return the names of all subcommands."""
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -102,7 +102,7 @@ def limit_openmp_spinning(environment: MutableMapping[str, str]) -> None:
 
 
 def _print_message(sentence: str) -> None:
-    print(f"peer: {sentence}", file=sys.stderr, flush=True)  # unlike click.echo, it stays above a progress bar
+    print(f"peer: {sentence}", file=sys.stderr, flush=True)  # unlike click.echo, prints above a progress bar
 
 
 def _fail(sentence: str, status: int) -> None:

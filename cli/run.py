@@ -80,17 +80,17 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
             written = replace(run, tokenizer=f"{folder.name}/tokenizer.json")
             click.echo(f"Wrote '{folder}'; keep it next to the manifest.")
         text.write(written.to_toml())
-    access = "only for peers that you invite" if run.closed else "open to all peers but those you block"
+    access = "only for peers that you invite" if run.closed else "open to any peer that you do not block"
     click.echo(f"Wrote '{file}': run {run.run_id} ({run.name}), {access}.")
     click.echo(f"It {Amendment().describe_end(run.rounds, run.tokens)}.")
-    click.echo(f"Your organizer key is '{home.organizer_key}'; keep a copy, and keep it secret.")
+    click.echo(f"Your organizer key is '{home.organizer_key}'. Back it up and keep it secret.")
     where = "".join(f" --bootstrap {address}" for address in config.bootstrap)
     where += f" --init {shlex.quote((run.lora and run.lora.base) or str(config.init))}" if config.init else ""
     click.echo(f"Start it:   peer join --run {shlex.quote(str(file))}{where}{home.option}")
     if config.bootstrap:
         click.echo(f"Others:     peer join {JoinLink.to(run.run_id, run.organizer, config.bootstrap)}")
     else:
-        click.echo("That prints the join link for other peers.")
+        click.echo("That command prints the join link for other peers.")
 
 
 @contextmanager
@@ -118,7 +118,7 @@ _start_over = option("--start-over", is_flag=True, help="Discard earlier amendme
 def invite(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
     """Admit peers to a closed run, or unblock them in an open one.
 
-    `peer id` prints the id of a peer on its machine.
+    To get a peer's id, run `peer id` on that peer's machine.
     """
     _change_access(flags, peers, True, start_over)
 
@@ -128,14 +128,14 @@ def invite(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
 @_start_over
 @_options
 def block(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
-    """Block peers. Within a minute, they are excluded and stop training.
+    """Block peers from the run. Blocked peers stop training within a minute.
 
-    For a connected peer the first 8 characters of its id are enough.
+    A connected peer can be identified by the first 8 characters of its id.
     """
     _change_access(flags, peers, False, start_over)
 
 
-_lr = option("--lr", type=float, metavar="RATE", help="New peak learning rate; the schedule scales it as before.")
+_lr = option("--lr", type=float, metavar="RATE", help="New peak learning rate. The schedule still applies.")
 _finish_in = option("--finish-in", type=int, metavar="ROUNDS", help="Decay the learning rate, then end the run.")
 
 
@@ -149,7 +149,7 @@ _finish_in = option("--finish-in", type=int, metavar="ROUNDS", help="Decay the l
 def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_over: bool, **flags: Any) -> None:
     """Extend the run, change its learning rate, or finish it early. The join link stays valid.
 
-    A finished run can be extended, too; its peers continue when they are started again.
+    A finished run can also be extended. Its peers continue training when they are restarted.
     """
     _check_ranges(rounds, lr, finish_in)
     tokens = Config.of({"tokens": flags.pop("tokens")}).tokens
@@ -182,7 +182,7 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
 @_start_over
 @_options
 def rollback(name: str, lr: float | None, finish_in: int | None, start_over: bool, **flags: Any) -> None:
-    """Roll all peers back to a checkpoint of this home.
+    """Roll all peers back to a checkpoint stored in this home.
 
     CHECKPOINT is best, latest, a round or a folder.
     This home's peer must be running, because the other peers download the weights from it.
@@ -250,7 +250,7 @@ def _change_access(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, 
         connected = {member.peer_id for member in members}
         ids = {resolve_peer_id(peer, connected | old.access.peers) for peer in peers}
         if not invite and own_peer_id(home) in ids:
-            raise ConfigError(f"that is this home's own peer; stop it instead, or run: peer pause{home.option}")
+            raise ConfigError(f"cannot block this home's own peer; stop it, or run: peer pause{home.option}")
         return with_access(old, run, ids, invite)
 
     _publish(flags, revise, start_over, f"{counted(len(set(peers)), 'peer')} {'invited' if invite else 'blocked'}")
@@ -283,7 +283,7 @@ def _publish(
         if not confirmed:
             click.echo(
                 "No other peer was reached, so this change extends the local amendment. If the run was amended "
-                "from another home since, only one change will apply; check again when peers are online."
+                "from another home in the meantime, only one change will apply. Check again when peers are online."
             )
 
     async def work(network: Network) -> bool:
@@ -296,15 +296,15 @@ def _publish(
         sign((), False)
     published = bool(bootstraps) and client_session(ClientOptions(bootstraps), work)
     if needs_own_peer and home.paused_s is not None:
-        click.echo(f"The weights come from this home's peer, which is paused: peer resume{home.option}")
+        click.echo(f"This home's peer must serve the weights but is paused; run: peer resume{home.option}")
     if home.is_running or (published and not needs_own_peer):
-        click.echo("Connected peers receive it within a minute, the others when they are started again.")
+        click.echo("Connected peers receive the change within a minute, and other peers when they restart.")
     elif home.is_library:
-        click.echo(f"It takes effect once this home's peer is connected; {home.start_advice}.")
+        click.echo(f"The change takes effect once this home's peer is connected; {home.start_advice}.")
     else:
         started = not flags["run"] or os.path.exists(home.manifest)
         options = ("" if started else f" --run {shlex.quote(flags['run'])}") + home.option
-        click.echo(f"It takes effect once this home's peer is connected: peer join{options}")
+        click.echo(f"The change takes effect once this home's peer is connected: peer join{options}")
 
 
 def _resolve_run(flags: dict[str, Any]) -> tuple[Run, Home, list[str]]:

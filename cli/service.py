@@ -46,8 +46,8 @@ WantedBy=default.target
 def command(home: str | None) -> None:
     """Write a systemd user unit that runs this machine's peer.
 
-    Run `peer join` once first: the service resumes the home's run with the remembered options. It runs at low
-    priority, and restarts after a crash. Use systemctl to start, inspect and stop it.
+    Run `peer join` once first: the service resumes the home's run with the remembered options. The peer runs at low
+    priority and is restarted after a crash. Use systemctl to start, inspect and stop the service.
     """
     owner = Home(home or HOME)
     owner.check_trained()

@@ -58,7 +58,7 @@ class Simulate(Command, click.Group):
 )
 @option(
     "--algorithm",
-    group="The swarm",
+    group="Swarm",
     type=click.Choice(list(ALGORITHMS)),
     default="peerloom",
     metavar="NAME",
@@ -74,7 +74,7 @@ class Simulate(Command, click.Group):
     metavar="NAME",
     help=f"Topology of gasloc and dadam: {', '.join(GRAPHS)}.  [default: one-peer]",
 )
-@model_option("gpt-nano", group="What is trained")
+@model_option("gpt-nano", group="Training")
 @option("--run", metavar="FILE", help="Run manifest (TOML) to use instead of a preset.")
 @option(
     "--data",
@@ -99,7 +99,7 @@ class Simulate(Command, click.Group):
 @option("--seed", type=int, metavar="S", help="Random seed.  [default: the run's]")
 @option(
     "--links",
-    group="The world",
+    group="Environment",
     metavar="FILE",
     help="The peers' bandwidths and speeds (TOML).  [default: one second per step, unlimited bandwidth]",
 )
@@ -116,7 +116,7 @@ class Simulate(Command, click.Group):
 )
 @option(
     "--evaluations",
-    group="On this machine",
+    group="This machine",
     type=int,
     metavar="N",
     help="Number of evaluations, including the final one.  [default: 10, or one per round]",
@@ -131,10 +131,10 @@ class Simulate(Command, click.Group):
 @option("--json", is_flag=True, help="Print one JSON object instead of the table.")
 @click.pass_context
 def command(ctx: click.Context, /, **flags: Any) -> None:
-    """Simulate a swarm of virtual peers in one process, with the code that the daemon runs, on a virtual clock.
+    """Simulate a swarm in one process by running the daemon's code on a virtual clock.
 
-    Prints a table of the measurements; results.json and plots are written to a folder. Results are reproducible for a
-    given seed. Ctrl-C ends the simulation after the current round and keeps its results; a second one ends it
+    Prints a table of measurements and writes results.json and plots to the output folder. Results are reproducible for
+    a given seed. Ctrl-C stops the simulation after the current round and keeps the results. Press Ctrl-C again to stop
     immediately.
     """
     if ctx.invoked_subcommand is None:
@@ -206,4 +206,4 @@ def _interrupted(count: int) -> None:
     if count > 1:
         raise KeyboardInterrupt
     # Bypass sys.stderr, which may be in the middle of a write.
-    os.write(2, b"ending after this round; once more to end at once\n")
+    os.write(2, b"stopping after this round; press Ctrl-C again to stop immediately\n")

@@ -41,8 +41,8 @@ WIDTH = 120
 def command(home: str | None) -> None:
     """Show a live view of this machine's peer and its swarm.
 
-    It only reads the peer's home, so it also works for a stopped peer. Quit with q or Ctrl-C; the peer keeps running.
-    If the output is not a terminal, the view is printed once.
+    This command only reads the peer's home, so it also works for a stopped peer. Press q or Ctrl-C to quit without
+    stopping the peer. If the output is not a terminal, the view is printed once.
     """
     folder = Home(home or HOME).or_demo()
     reader = HomeReader(folder)
@@ -93,7 +93,7 @@ def chart(points: Sequence[Point], rows: int = CHART_ROWS) -> list[str]:
 
 @contextmanager
 def _keys() -> Iterator[Callable[[float], str | None]]:
-    """Yield a function that waits for a key: None after the timeout, "" if the terminal is closed."""
+    """Yield a function that waits for a key and returns the key, None on timeout, or "" if the terminal closed."""
     if not sys.stdin.isatty():
         yield time.sleep
         return

@@ -3,7 +3,7 @@
     PeerError
     ├── ConfigError     invalid input; the message suggests a fix
     ├── ProtocolError   the partner violated the wire protocol
-    └── Unreachable     a lost connection, or a peer that is silent or dead
+    └── Unreachable     a lost connection, or a peer that is unresponsive or offline
 
 Checks return a `Refusal` instead of raising. A declined or failed exchange is logged as a `peer.monitoring.events.Skip`
 event.
@@ -22,7 +22,10 @@ _REASONS = """
 """
 
 REASONS = frozenset(_REASONS.split())
-"""Why exchanges and downloads of the state are refused or fail, see docs/protocol.md. Other peers may send others."""
+"""Known reasons for refused or failed exchanges and state downloads (see docs/protocol.md).
+
+Remote peers may send reasons that are not in this set.
+"""
 
 _REASON = re.compile(r"[a-z][a-z0-9-]{0,31}")
 _MAX_DETAIL_LENGTH = 256
@@ -44,14 +47,14 @@ class Refusal:
 def refusal_from_peer(reason: str, detail: str) -> Refusal:
     """Sanitize a refusal from another peer for logging. An invalid reason becomes "malformed".
 
-    The detail is marked as a quotation, because "this peer" in it means the sender.
+    The detail is marked as a quotation, because "this peer" in its text refers to the sender.
     """
     quoted = printable(detail or reason).replace('"', "'")
     return Refusal(reason if _REASON.fullmatch(reason) else "malformed", f'the remote peer says: "{quoted}"')
 
 
 def printable(text: str, max_length: int | None = _MAX_DETAIL_LENGTH) -> str:
-    """Truncate untrusted text and remove its control characters."""
+    """Truncate untrusted text and replace non-printable characters with "?"."""
     return "".join(char if char.isprintable() else "?" for char in text[:max_length])
 
 

@@ -1,17 +1,17 @@
-"""Identity of a peer: its Ed25519 key, the peer id that is the key's hash, and TLS certificates that prove the key.
+"""Peer identity: an Ed25519 key, the peer id (a hash of the key), and TLS certificates that prove key ownership.
 
-gRPC accepts no Ed25519 key for a channel. At each start, a peer therefore creates an ECDSA key, which stays in memory,
-and the identity key signs a certificate for it, the leaf. The leaf's issuer name is the identity's public key.
+gRPC channels do not support Ed25519 keys. At startup, a peer therefore generates an in-memory ECDSA key and signs a
+leaf certificate for that key with its identity key. The leaf's issuer name is the identity's public key.
 
 side      sends                                               the other side trusts
 server    leaf                                                the server's identity key, known from its address
 client    leaf, identity key (certified by SHARED_ISSUER)     SHARED_ISSUER; `signer_of` then checks the leaf
 
-A server does not know its clients beforehand, but gRPC accepts only client certificates that end in a known root.
-SHARED_ISSUER is that root: its private key is public, it certifies any key, and so it proves nothing.
+A server does not know its clients beforehand, but gRPC accepts only client certificates that chain to a known root.
+SHARED_ISSUER is that root. Its private key is public and can certify any key, so it provides no authentication.
 
-Certificates never expire, so that a wrong clock does not prevent connections. Expiry would add no safety: the leaf's
-key and the identity key are in the same memory.
+Certificates never expire, so that a wrong clock does not prevent connections. Expiry would add no security, because
+the leaf key and the identity key are held by the same process.
 """
 
 from __future__ import annotations
@@ -48,7 +48,11 @@ class Identity:
 
     @classmethod
     def load(cls, home: Path, name: str = FILE_NAME) -> Identity:
-        """Read a key file of a home, or create it; raises `ConfigError`. Existing files are never overwritten."""
+        """Load a key file from a home, creating the file if it does not exist. Existing files are never overwritten.
+
+        Raises:
+            ConfigError: If the file cannot be read or written, or does not contain an Ed25519 key.
+        """
         path = home / name
         try:
             key = load_pem_private_key(path.read_bytes(), None)
@@ -96,7 +100,7 @@ class Identity:
 
 
 def verify(public_key: bytes, payload: bytes, signature: bytes) -> bool:
-    """Return whether a signature is valid; invalid keys and lengths give False, not an error."""
+    """Return whether a signature is valid. Returns False instead of raising for a malformed key or signature."""
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, payload)
     except (InvalidSignature, ValueError):
@@ -111,11 +115,11 @@ def peer_id_of(public_key: bytes) -> str:
 
 # ---------------------------------------------------------------- TLS certificates
 
-# About unusual fields in the certificates of other peers. `catch_warnings` would not be thread-safe.
+# Ignore warnings about unusual fields in other peers' certificates. `catch_warnings` would not be thread-safe.
 warnings.filterwarnings("ignore", module=r"peer\.identity$")
 
 NAME = "peer"
-"""Host name in all certificates. TLS requires one, and peers are identified by their keys."""
+"""Host name in all certificates. TLS requires a host name, but peers are identified by their keys."""
 
 SHARED_ISSUER = Identity(b"anybody".ljust(32))
 BEGIN, END = datetime(1970, 1, 1), datetime(9999, 12, 31, 23, 59, 59)
@@ -137,7 +141,7 @@ class Certificate:
 
 
 def issue_certificate(identity: Identity) -> Certificate:
-    """Create an ECDSA key, and certificates for it that the identity has signed."""
+    """Generate an ECDSA key and its certificate chain, with the leaf signed by `identity`."""
     key = ec.generate_private_key(ec.SECP256R1())
     builder = _builder(key.public_key(), x509.Name([]), _name(identity.public_key))
     names = x509.SubjectAlternativeName([x509.DNSName(NAME)])
@@ -164,14 +168,14 @@ def signer_of(leaf: bytes) -> bytes:
         names = certificate.issuer.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
         public_key = bytes.fromhex(str(names[0].value))
     except (ValueError, IndexError, TypeError, x509.InvalidVersion, Warning) as error:
-        raise ProtocolError("identity", "the certificate names no identity") from error
+        raise ProtocolError("identity", "the certificate does not specify an identity") from error
     if not verify(public_key, certificate.tbs_certificate_bytes, certificate.signature):
         raise ProtocolError("identity", "the certificate is not signed by the identity that it names")
     return public_key
 
 
 def _certify(public_key: bytes, issuer: bytes) -> bytes:
-    """Return a certificate of an identity key in PEM. SHARED_ISSUER signs it, whatever issuer is named."""
+    """Return a certificate of an identity key in PEM. It is always signed by SHARED_ISSUER, regardless of `issuer`."""
     builder = _builder(Ed25519PublicKey.from_public_bytes(public_key), _name(public_key), _name(issuer))
     return _pem(
         SHARED_ISSUER.certify(builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True))

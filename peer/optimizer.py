@@ -40,12 +40,12 @@ class Progress:
     Attributes:
         round: Completed outer steps.
         rounds: The round at which the run ends at the latest.
-        fraction: Completed part of the current round, from 0 to 1.
-        steps: Inner steps of the current round.
+        fraction: Completed fraction of the current round, from 0 to 1.
+        steps: Inner steps taken in the current round.
         round_s: Duration of a round in seconds.
-        step_s: Typical duration of an inner step in seconds; 0 before the first.
+        step_s: Typical duration of an inner step in seconds, or 0 before the first step.
         work: Estimated work of all peers combined since the run began.
-        budget: The work after which the run ends, if it has such a limit.
+        budget: Total work after which the run ends, or None if there is no such limit.
         work_per_s: This peer's speed.
         others_per_s: Combined speed of the other peers.
         revision: Changes whenever the model is replaced by a checkpoint or another peer's model.
@@ -77,9 +77,10 @@ class Optimizer(torch.optim.Optimizer):
             for mixed precision. They are averaged along with the running statistics of normalization layers.
         optimizer: Any optimizer of the model's parameters. Its parameter groups and state are shared, not copied.
         eval_fn: Returns the model's validation loss, or yields one loss per batch. It runs in eval mode without
-            gradients. With it, a trained model is only replaced by one that is measured to be no worse, the best
-            checkpoint is kept, and suspicious deltas are checked. Without it, claims of progress are trusted. If all
-            peers use the same data, identify it by setting ``eval_fn.dataset``, so that they compare their losses.
+            gradients. If provided, trained weights are replaced only by weights that evaluate no worse, the best
+            checkpoint is kept, and suspicious deltas are checked. Otherwise, self-reported progress is trusted. If all
+            peers use the same validation data, set ``eval_fn.dataset`` to a name for that data so that they can
+            compare their losses.
         offload: Keep the outer optimizer's two copies of the parameters on the CPU.
         share_frozen: Include frozen parameters in checkpoints and downloads. Disable it if every peer loads them
             itself, as with the base model of a LoRA adapter. In that case, they are not verified.
@@ -134,8 +135,8 @@ class Optimizer(torch.optim.Optimizer):
     ) -> Any:
         """Take an inner step and apply the other peers' deltas. At the end of a round, take the outer step and save.
 
-        It never waits for another peer, but blocks while this peer is paused, and for the final averaging after the
-        last round. Once `finished` is true, it does nothing.
+        This method never waits for another peer during training. It blocks while this peer is paused and during the
+        final averaging after the last round. Once `finished` is true, it is a no-op.
 
         Args:
             closure: Passed to the wrapped optimizer.
@@ -154,7 +155,7 @@ class Optimizer(torch.optim.Optimizer):
         with replica.queue.owner:
             if self.finished:
                 self._warn_of_ignored_step()
-            elif replica.clock.run_is_over:  # by an amendment, since the last step
+            elif replica.clock.run_is_over:  # an amendment has ended the run since the last step
                 pass
             elif self._unscale_gradients():
                 result = replica.step(closure, loss, int(work))
@@ -172,7 +173,8 @@ class Optimizer(torch.optim.Optimizer):
     def poll(self) -> None:
         """Apply the other peers' deltas without taking a step, and block while this peer is paused.
 
-        Calling it during a long wait is optional. Do not call it between a forward and a backward pass.
+        You can optionally call this method during a long wait between steps. Do not call it between a forward and a
+        backward pass.
 
         Raises:
             PeerError: If the peer has failed.
@@ -188,13 +190,13 @@ class Optimizer(torch.optim.Optimizer):
                 GradScaler or a stateful data loader.
 
         Raises:
-            PeerError: If its state contains objects that can only be saved with pickle.
+            PeerError: If the state of `stateful` contains objects that can only be saved with pickle.
         """
         with self._replica.queue.owner:
             if name in (saved := self._replica.state.extra):
                 stateful.load_state_dict(saved[name])
                 if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler):
-                    self._restore_groups()  # its constructor has reset them
+                    self._restore_groups()  # the scheduler's constructor has reset the parameter groups
                     for group, lr in zip(stateful.optimizer.param_groups, stateful.get_last_lr(), strict=True):
                         group["lr"] = lr
             checkpoint.encode_tree(stateful.state_dict(), name, {})  # fail now rather than at the first checkpoint
@@ -211,7 +213,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def shard(self) -> int:
-        """The data shard to read, in ``range(Run.shards)``. It changes if another live peer uses the same one."""
+        """The data shard to read, in ``range(Run.shards)``. It changes if another live peer uses the same shard."""
         return self._replica.state.shard
 
     @property
@@ -271,7 +273,7 @@ class Optimizer(torch.optim.Optimizer):
         """Return the complete checkpoint state, without copying tensors."""
         state = self._replica.state
         for other in self._registered.values():
-            if isinstance(other, torch.optim.Optimizer):  # it would corrupt the weights again after a recovery
+            if isinstance(other, torch.optim.Optimizer):  # non-finite state would corrupt recovered weights
                 for value in (each for slots in other.state.values() for each in slots.values()):
                     if isinstance(value, Tensor) and not value.is_sparse:
                         value.nan_to_num_(0.0, 0.0, 0.0)
@@ -306,7 +308,7 @@ class Optimizer(torch.optim.Optimizer):
             if weight is not self._replica.state.weights.get(name) or weight.device != self._replica.device:
                 raise ConfigError(
                     f"'{name}' was added, unfrozen or moved after peer.Optimizer was created, so it is not averaged; "
-                    "do that beforehand, and give it a learning rate of 0 until it should be trained"
+                    "make this change before creating the optimizer, and use a learning rate of 0 to delay training"
                 )
 
     def _warn_of_ignored_step(self) -> None:
@@ -330,9 +332,9 @@ def _check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None
     if not any(each.requires_grad for each in known):
         raise ConfigError("the model has no trainable parameters; set requires_grad on at least one")
     if any(each not in known for group in optimizer.param_groups for each in group["params"]):
-        raise ConfigError("the optimizer has parameters that the model does not; combine them in an nn.ModuleList")
+        raise ConfigError("the optimizer has parameters outside the model; put all modules in an nn.ModuleList")
     if len({each.device for each in state.weights.values()}) > 1:
-        raise ConfigError("the trainable parameters are on several devices, which is not supported; move them to one")
+        raise ConfigError("the trainable parameters are on several devices; move them to a single device")
     for name, weight in state.weights.items():
         if type(weight.detach()) is not type(torch.empty(0, device=weight.device)) or weight.layout != torch.strided:
             raise ConfigError(f"'{name}' is sharded, sparse or quantized, so deltas cannot be added to it; freeze it")

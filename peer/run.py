@@ -30,10 +30,10 @@ from peer.system import files, toml
 from peer.units import parse_count
 
 MIN_ROUNDS = 20
-"""A run with a token budget or a duration shortens its rounds to have about this many."""
+"""A run with a token budget or a duration shortens its rounds so that it has about this many rounds."""
 
 SIGNED_PREFIX = b"peerloom run v1\0"
-"""Precedes the run in the signed bytes, so that a signature over anything else is never valid for a run."""
+"""Domain separation prefix, which ensures that a signature over any other message is never valid for a run."""
 
 OMITTED: dict[str, Any] = {"init_hash": "", "organizer": "", "signature": "", "closed": False, "task": {}}
 """Default values that are omitted when writing a file."""
@@ -53,12 +53,12 @@ class ExchangeConfig:
 
     Attributes:
         per_round: Target number of exchanges per peer and round. Reduced on slow connections.
-        codec: Compression of the deltas; "auto" picks the most accurate one that the bandwidth allows.
+        codec: Compression of the deltas; "auto" selects the most accurate codec that the bandwidth allows.
         max_lag: Largest difference between the rounds of two partners.
-        equal_weights: Count all peers equally in averages, instead of by their work. Use it if slow peers hold data
-            that fast ones lack.
-        max_speed: Work per second above which a claim adds no weight. In an open run, set it to the speed of the
-            fastest expected device, which limits the effect of false claims.
+        equal_weights: Weight all peers equally when averaging, instead of by their work. Use this if slow peers hold
+            data that fast peers lack.
+        max_speed: Cap on the self-reported speed (work per second) that determines a peer's averaging weight. In an
+            open run, set it to the speed of the fastest expected device to limit the effect of false reports.
         non_iid: Whether peers train and validate on different data, so that honest deltas may raise a peer's own loss.
             Deltas are still clipped, but only peers that set ``guard`` check them on the validation set.
     """
@@ -71,7 +71,7 @@ class ExchangeConfig:
     non_iid: bool = False
 
     def work_weight(self, work_per_s: float) -> float:
-        """Return the weight in averages of a peer that claims this speed."""
+        """Return the averaging weight of a peer that reports this speed."""
         return 1.0 if self.equal_weights else min(bound_weight(work_per_s), self.max_speed or math.inf)
 
 
@@ -87,17 +87,18 @@ class Run:
         inner_steps: Inner steps per round, instead of `round_seconds`. Only suitable for peers of equal speed.
         unit: What the ``work`` argument of `Optimizer.step` counts, such as "images". Used for display.
         tokens: Ends the run early once all peers combined have done this much work.
-        peers: Training starts once this many peers have joined, and continues if some leave.
+        peers: Number of peers required to start training. Training continues if some of them leave later.
         shards: Number of data shards; see `Optimizer.shard`.
         task: Any JSON values that peers must agree on, such as hyperparameters. Joiners receive them with the run.
         schedule: Scales the optimizer's learning rates by the progress of the run. Constant by default.
         outer: Settings of the outer optimizer.
         exchange: Settings of pairwise averaging.
-        init_hash: Hash of the initial weights. If set, a peer with different ones downloads a state before it trains.
+        init_hash: Hash of the initial weights. If set, a peer whose initial weights differ downloads the state from
+            another peer before training.
         organizer: Public key that signs the run and its amendments; set by `create_run`.
         signature: The organizer's signature.
         closed: Whether only invited peers may take part.
-        implied: Internal; the defaults that do not affect the run id.
+        implied: Default values that do not affect the run id. For internal use.
 
     Example:
         ```pycon
@@ -157,7 +158,7 @@ class Run:
         return round >= amendment.last_round(self.rounds) or tokens >= (amendment.budget(self.tokens) or math.inf)
 
     def expected_rounds(self, amendment: Amendment, round: int, tokens: int) -> int:
-        """Return the round at which the run ends if it keeps its average pace; 0 if that is unknown yet."""
+        """Return the round at which the run ends at its average pace so far, or 0 if not yet known."""
         last, budget = amendment.last_round(self.rounds), amendment.budget(self.tokens)
         return min(last, max(round, -(-round * budget // max(1, tokens)))) if budget else last
 
@@ -197,7 +198,7 @@ class Run:
 
     @property
     def signature_valid(self) -> bool:
-        """Whether the organizer has signed the run as it is; true without an organizer."""
+        """Whether the organizer's signature matches this definition. Always True if the run has no organizer."""
         key, signature = bytes.fromhex(self.organizer), bytes.fromhex(self.signature)
         return not key or verify(key, SIGNED_PREFIX + self.canonical().encode(), signature)
 
@@ -215,10 +216,10 @@ class Run:
 
     @classmethod
     def of(cls, table: Mapping[str, Any], base: Path | None = None) -> Self:
-        """Return the run of a complete definition, given as the values of its file or its canonical text.
+        """Create a run from a complete definition, parsed from a manifest file or from canonical JSON.
 
         Args:
-            table: The values.
+            table: The parsed definition.
             base: Folder against which a subclass resolves relative paths.
 
         Raises:
@@ -236,7 +237,7 @@ class Run:
 
     @classmethod
     async def from_definition(cls, values: dict[str, Any], fetch: FetchFile, folder: Path) -> Self:
-        """Return the run of a canonical text's values. A subclass downloads its attachments to a new folder."""
+        """Create a run from parsed canonical JSON. Subclasses download their attachments to the new `folder`."""
         return cls.of(values)
 
     @classmethod
@@ -290,7 +291,7 @@ class Run:
         if owner.run_id != self.run_id:
             raise ConfigError(
                 f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), not to run {self.run_id} "
-                f"({self.name}); changing any setting makes a new run, which needs its own home"
+                f"({self.name}); changing any setting creates a new run, which needs its own home"
             )
 
     def store(self, home: Home) -> None:
@@ -314,7 +315,7 @@ def _missing(values: Mapping[str, Any], table: Mapping[str, Any], prefix: str = 
 
 
 def _without(values: Mapping[str, Any], implied: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return nested values without those that are None or equal to the implied one of their dotted key."""
+    """Recursively drop values that are None or equal to the entry for their dotted key in `implied`."""
     return {
         key: _without(value, implied, f"{prefix}{key}.") if isinstance(value, dict) else value
         for key, value in values.items()

@@ -20,11 +20,11 @@ _POWERS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 def parse_rate(text: str) -> float:
     """Parse a rate such as "20Mbit", "800 kbit/s" or "1.5 Gbit"; return bits per second. Raises `ConfigError`.
 
-    A bare number, "20M" and "20 MB/s" are refused, because they could mean bytes.
+    A bare number, "20M" and "20 MB/s" are rejected, because they could mean bytes.
     """
     match = _RATE.fullmatch(text.strip())
     if match is None:
-        raise ConfigError(f"'{text}' is not a rate; write bit/s with a unit, such as 20Mbit or 800kbit")
+        raise ConfigError(f"'{text}' is not a rate; specify bit/s with a unit, such as 20Mbit or 800kbit")
     rate = float(match["number"]) * _POWERS[match["prefix"].lower()]
     if rate < LOWEST_RATE:
         raise ConfigError(f"'{text}' is too low; use 32kbit or more, or omit it for no limit")
@@ -34,11 +34,11 @@ def parse_rate(text: str) -> float:
 def parse_size(text: str) -> int:
     """Parse a size such as "200GB" or "1.5 TB" (powers of ten); return bytes. Raises `ConfigError`.
 
-    A bare number and "200Gb" are refused, because they are ambiguous.
+    A bare number and "200Gb" are rejected, because they are ambiguous.
     """
     match = _SIZE.fullmatch(text.strip())
     if match is None:
-        raise ConfigError(f"'{text}' is not a size; write bytes with their unit, such as 200GB, 500MB or 1.5TB")
+        raise ConfigError(f"'{text}' is not a size; specify bytes with a unit, such as 200GB, 500MB or 1.5TB")
     size_bytes = round(float(match["number"]) * _POWERS[match["prefix"].lower()])
     if size_bytes < 1:
         raise ConfigError(f"'{text}' is zero; use a size above 0, or omit it for no limit")
@@ -49,7 +49,7 @@ def parse_count(text: str) -> int:
     """Parse a count such as "2.5B", "300M" or "1e9"; raises `ConfigError`."""
     match = re.fullmatch(r"(\d{1,19}(?:\.\d{1,9})?(?:E\+?\d{1,2})?) ?([KMBT]?)", text.strip().upper(), re.ASCII)
     if match is None:
-        raise ConfigError(f"'{text}' is not a count; write a number such as 500K, 300M or 2.5B")
+        raise ConfigError(f"'{text}' is not a count; specify a number such as 500K, 300M or 2.5B")
     return round(float(match[1]) * _COUNTS[match[2]])
 
 
@@ -59,12 +59,12 @@ def parse_duration(text: str) -> float:
     parts = re.findall(part, text) if re.fullmatch(f"(?:{part}){{1,4}}", text) else []
     seconds = sum(float(number) * _SECONDS[unit] for number, unit in parts)
     if seconds < 10:
-        raise ConfigError(f"'{text}' is not a duration of 10s or more; write it with a unit, such as 30min, 8h or 2d")
+        raise ConfigError(f"'{text}' is not a duration of 10s or more; specify it with a unit, such as 30min, 8h or 2d")
     return seconds
 
 
 def quantity(count: float) -> str:
-    """Return a count with three significant digits, as `parse_count` reads it: "2.5B"."""
+    """Format a count with three significant digits, such as "2.5B". `parse_count` accepts the result."""
     count = float(f"{count:.3g}")
     return next((f"{count / power:g}{suffix}" for suffix, power in _COUNTS.items() if count >= power), "0")
 
@@ -75,7 +75,7 @@ def describe_epoch(epoch: float | None) -> str:
 
 
 def exact_size(size_bytes: int) -> str:
-    """Return a size with up to six digits: "200 GB", "1.5 MB"."""
+    """Format a size with up to six significant digits: "200 GB", "1.5 MB"."""
     prefix, power = next(
         ((prefix, power) for prefix, power in reversed(_POWERS.items()) if size_bytes >= power), ("", 1)
     )
@@ -83,7 +83,7 @@ def exact_size(size_bytes: int) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Return a duration with a suitable unit: "45 s", "12 min", "3 h 5 min"."""
+    """Format a duration with a suitable unit: "45 s", "12 min", "3 h 5 min"."""
     minutes, hours = round(seconds / 60), round(seconds / 3600)
     if seconds < 90:
         return f"{seconds:.0f} s"
@@ -93,12 +93,12 @@ def duration(seconds: float) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    """Return a number with its noun: "1 peer", "2 peers"."""
+    """Format a count with a singular or plural noun: "1 peer", "2 peers"."""
     return f"{number:,} {noun}" + ("" if number == 1 else "s")
 
 
 def size(count: float) -> str:
-    """Return bytes with a unit and one decimal: "1.5 MB"."""
+    """Format a byte count with a unit and one decimal place: "1.5 MB"."""
     if count < 1e3:
         return f"{count:.0f} B"
     factor, unit = (1e9, "GB") if count >= 1e9 else (1e6, "MB") if count >= 1e6 else (1e3, "kB")
@@ -106,17 +106,17 @@ def size(count: float) -> str:
 
 
 def rate(bits_per_s: float) -> str:
-    """Return bits per second with a unit: "20 Mbit/s"."""
+    """Format a rate in bits per second with a unit: "20 Mbit/s"."""
     factor, unit = next(((f, u) for f, u in ((1e9, "Gbit"), (1e6, "Mbit")) if bits_per_s >= f), (1e3, "kbit"))
     return f"{bits_per_s / factor:.3g} {unit}/s"
 
 
 def percent(share: float) -> str:
-    """Return a ratio as a percentage with two significant digits: "0.79 %", "12 %"."""
+    """Format a ratio as a percentage with two significant digits: "0.79 %", "12 %"."""
     digits = 0 if share >= 0.1 else 1 if share >= 0.01 else 2
     return f"{100 * share:.{digits}f} %"
 
 
 def throughput(per_s: float) -> str:
-    """Return a speed without its unit: "5,120" or "0.25"."""
+    """Format a throughput without its unit: "5,120" or "0.25"."""
     return f"{per_s:,.0f}" if per_s >= 10 else f"{per_s:.2g}"

@@ -20,7 +20,7 @@ from peer.system import files, subprocesses
 def test_a_file_that_stays_locked_is_reported(tmp_path: Path) -> None:
     with (tmp_path / "key").open("wb") as first, (tmp_path / "key").open("rb") as second:
         files.lock_file(first)
-        with pytest.raises(ConfigError, match="another process on this machine"):
+        with pytest.raises(ConfigError, match="another process has locked"):
             files.lock_file(second, 0.01)
         first.close()
         files.lock_file(second)

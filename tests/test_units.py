@@ -9,8 +9,8 @@ import pytest
 from peer.errors import ConfigError
 from peer.units import exact_size, parse_rate, parse_size
 
-NO_RATE = "is not a rate; write bit/s with a unit, such as 20Mbit or 800kbit"
-NO_SIZE = "is not a size; write bytes with their unit, such as 200GB, 500MB or 1.5TB"
+NO_RATE = "is not a rate; specify bit/s with a unit, such as 20Mbit or 800kbit"
+NO_SIZE = "is not a size; specify bytes with a unit, such as 200GB, 500MB or 1.5TB"
 
 
 @pytest.mark.parametrize(

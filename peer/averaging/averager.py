@@ -165,7 +165,7 @@ class Averager(BaseAverager):
             self._conclude(exchange)
 
     async def answer_inquiry(self, stream: Stream, inquiry: Inquiry) -> None:
-        """Tell an initiator that lost the last message whether the delta was applied; an open exchange is aborted."""
+        """Report whether the delta of an exchange was applied. If the exchange is still open, it is aborted first."""
         applied = self._outcomes.get(inquiry.exchange_id)
         for exchange in self._open:
             if exchange.role == "responder" and exchange.exchange_id == inquiry.exchange_id:

@@ -1,4 +1,4 @@
-"""The decisions of pairwise gossip averaging, without I/O. Real and simulated peers share them.
+"""Pairwise gossip averaging logic, shared by real and simulated peers. It performs no I/O.
 
 Both sides of an exchange apply the same delta with opposite signs, or neither does (`peer.core.exchange_protocol`):
 
@@ -20,12 +20,7 @@ from typing import Protocol
 
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
-from peer.averaging.outcomes import (
-    PASSING,
-    Counts,
-    ExchangeStats,
-    OutcomeCache,
-)
+from peer.averaging.outcomes import PASSING, Counts, ExchangeStats, OutcomeCache
 from peer.averaging.planner import ExchangeSchedule, Negotiator, Planner
 from peer.core.bandwidth import BandwidthBudget, LinkEstimates
 from peer.core.exchange_protocol import Initiator, Responder
@@ -51,14 +46,14 @@ MAX_PENDING_FACTOR = 0.85
 """No exchange starts while the factors of pending deltas sum to more than this, to prevent overshooting."""
 
 ADVISED_UPLOAD_MODELS = 0.25
-"""Fraction of the model that a peer should be able to upload per round. With less, its work weight is reduced."""
+"""Recommended upload per round, as a fraction of the model size. Peers that upload less get a lower work weight."""
 
 MIN_RELATIVE_SPEED = MIN_UPLOAD_MODELS = 0.01
 """Alarm thresholds for the speed relative to the median, and for the upload per round relative to the model size."""
 
 
 class Members(Protocol):
-    """The part of `MemberList` that partners are chosen from."""
+    """The subset of the `MemberList` interface used for partner selection."""
 
     @property
     def peer_id(self) -> str:
@@ -70,7 +65,7 @@ class Members(Protocol):
 
     @property
     def record_age_s(self) -> float:
-        """Maximum age of their records."""
+        """Maximum age of a live peer's record, in seconds."""
 
     def now(self) -> float:
         """Return the current time on the clock used for record expiry."""
@@ -289,7 +284,7 @@ class BaseAverager(ABC):
         return self._negotiator.decide(offer, busy, offering, self._load + 1)
 
     def _is_crowding(self, offer: Offer) -> bool:
-        """Return whether an offer would give low-weight peers more than their share of exchanges, or one per round."""
+        """Return whether low-weight peers have used up their share of exchanges, which is at least one per round."""
         own, claimed = self._replica.work_weight, offer.summary.work_weight
         if (pull := self._pull(own, claimed)) >= LIGHT_PULL:
             return False

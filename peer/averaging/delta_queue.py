@@ -24,7 +24,7 @@ class DeltaQueue:
     Attributes:
         pending: The exchanges whose deltas have not been added yet.
         fault: The exception raised while adding a delta, if any.
-        check: Whether the loss guard checks deltas; off while the peer leaves, since that takes time.
+        check: Whether the loss guard checks deltas. It is disabled during shutdown to save time.
     """
 
     def __init__(self, replica: Replica, view: WeightsView, stats: ExchangeStats) -> None:

@@ -14,7 +14,7 @@ from peer.errors import Refusal
 from peer.monitoring import events
 from peer.net.base import Stream
 
-LEAVING = Refusal("stopping", "this peer is leaving the swarm")
+LEAVING = Refusal("stopping", "this peer is leaving the swarm or replacing its state")
 
 
 @dataclass
@@ -25,12 +25,12 @@ class Exchange:
         role: "initiator" if this side offered it, else "responder".
         terms: Set once both sides have agreed.
         rtt_s: Round-trip time of the offer; None for the responder.
-        declined: The partner's refusal of the offer, which is not repeated for `retry_after_s`.
+        declined: The partner's refusal of the offer. No new offer is sent for `retry_after_s` seconds.
         failed: Why the exchange ended before its protocol began.
         model_norm: L2 norm of this side's weights.
         prepared_s: CPU time spent on choosing ranks and initial bases.
-        record_expires_s: Expiry of the record by which the partner was dialled; 0 for the responder.
-        has_other_data: Whether the partner validates on other data, so that its model may be arbitrarily worse.
+        record_expires_s: Expiry time of the record used to dial the partner; 0 for the responder.
+        has_other_data: Whether the partner uses a different validation set, so that its loss is not comparable.
         suspicious: Whether the delta has to be checked on the validation set.
         must_improve: Whether the delta is kept only if it lowers the validation loss.
         pull: See `peer.core.token_count.partner_pull`; 1 until the partner has stated its work weight.

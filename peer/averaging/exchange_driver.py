@@ -1,7 +1,7 @@
 """Runs the protocol of one exchange over a stream, concurrently with training.
 
-Three tasks work at the same time: one receives, one computes in a worker thread, one sends. At most about a second's
-worth of bytes is in flight, so that other traffic gets through. The partner acknowledges bytes several times per
+Receiving, computing (in a worker thread) and sending run as three concurrent tasks. The data in flight is limited to
+about one second of transfer, to avoid starving other traffic. The partner acknowledges bytes several times per
 second, which distinguishes a slow transfer from a dead one.
 """
 
@@ -44,7 +44,7 @@ a partner from holding a slot by trickling data.
 IN_FLIGHT_S = 1.0
 MIN_IN_FLIGHT_BYTES = 64 * 1024
 MAX_IN_FLIGHT_BYTES = 32 * 1024 * 1024
-"""Limits of the bytes in flight. The upper one fills a link of 2.5 Gbit/s with a round-trip time of 0.1 s."""
+"""Bounds on the bytes in flight. The upper bound saturates a 2.5 Gbit/s link with a round-trip time of 0.1 s."""
 
 
 class ExchangeDriver:

@@ -66,7 +66,7 @@ class ExchangeStats:
         self._alarms: set[str] = set()
 
     def done(self, exchange: events.ExchangeDone, is_light: bool = False) -> None:
-        """Record a completed exchange. A light partner barely affects the average, so it raises no alarm."""
+        """Record a completed exchange. Low-weight partners are excluded from the divergence alarm."""
         self._count(exchange.bytes_sent, exchange.bytes_received)
         self.counts.exchanges += 1
         self.scores.record_exchange(exchange.partner)
@@ -164,7 +164,7 @@ def outcome_message(applied: bool | None) -> Message:
 
 
 async def query_outcome(members: MemberList, partner: Member, exchange_id: bytes) -> bool | None:
-    """Ask the responder whether it has applied the delta; None if it does not answer or does not know."""
+    """Ask the responder whether it applied the delta. Return None on a timeout or if the outcome is unknown."""
     end_s, pause_s = time.monotonic() + QUERY_TIMEOUT_S, QUERY_PAUSE_S
     while (answer := await _query_once(members, partner, exchange_id)) is None:
         if time.monotonic() + pause_s > end_s:

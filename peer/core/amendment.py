@@ -36,11 +36,11 @@ class AccessRules:
     def check(self, peer_id: str, closed: bool) -> Refusal | None:
         """Return a refusal if the peer is excluded from the run, otherwise None."""
         if not closed and peer_id in self.peers:
-            detail = f"the run's organizer has blocked peer {peer_id}, and can undo it: peer run invite {peer_id}"
+            detail = f"the run's organizer has blocked peer {peer_id} and can undo this with: peer run invite {peer_id}"
             return Refusal("blocked", detail)
         if closed and peer_id not in self.peers:
             detail = (
-                f"the run is closed and peer {peer_id} is not invited; its organizer can run: peer run invite {peer_id}"
+                f"the run is closed and peer {peer_id} is not invited; the organizer can run: peer run invite {peer_id}"
             )
             return Refusal("uninvited", detail)
         return None
@@ -90,13 +90,13 @@ class Amendment:
     """The organizer's changes to a run. The default changes nothing.
 
     Attributes:
-        version: The highest version is in force; 0 if none is known.
+        version: Version number, or 0 if no amendment is known. The highest version takes effect.
         access: The access list.
         rounds: Replaces the manifest's `rounds` and its token budget. See `last_round` for the end of the run.
         lr: Replaces the manifest's peak learning rate.
         decay: Finishes the run before `rounds`.
         rollback: The latest rollback.
-        tokens: The new token budget; only together with `rounds`.
+        tokens: The new token budget. It applies only if `rounds` is set.
     """
 
     version: int = 0
@@ -108,7 +108,7 @@ class Amendment:
     tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)] | None = None
 
     def budget(self, manifest_tokens: int | None) -> int | None:
-        """Return the token budget in force, if any."""
+        """Return the effective token budget, if any."""
         return self.tokens if self.rounds else manifest_tokens
 
     def last_round(self, manifest_rounds: int) -> int:
@@ -165,7 +165,7 @@ def next_version(known: int, now_s: float, confirmed: bool) -> int:
         known: Version that the new amendment is based on; 0 if there is none.
         now_s: Unix time.
         confirmed: Whether another peer has confirmed that `known` is current. If not, the version stays just above
-            `known`, so that a stale copy loses against the later versions that the swarm holds.
+            `known`, so that an amendment based on a stale copy cannot override later versions held by the swarm.
     """
     now_us = int(now_s * 1e6)
     if confirmed or not known:

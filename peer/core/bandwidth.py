@@ -1,9 +1,9 @@
 """Estimates upload bandwidth from the send and acknowledgement times of exchanges.
 
 No probe traffic is sent. While the path is saturated, the rate of acknowledged bytes equals its bandwidth (a
-measurement). Over a short period, or one in which the path may have waited for this peer to compute, it is a lower
-bound. The path is saturated while more bytes are in flight than it carries in a few round trips, which indicates a
-queue. A period begins when its first byte is sent. Acknowledgements may be late, as they wait behind the partner's own
+measurement). Over a short period, or one in which the path may have been idle while this peer computed, the rate is a
+lower bound. The path is saturated while more bytes are in flight than it carries in a few round trips, which indicates
+a queue. A period begins when its first byte is sent. Acknowledgements may be late, as they queue behind the partner's
 frames, but never early. Rates are therefore underestimated, by one round trip at most, and never overestimated.
 """
 
@@ -59,7 +59,7 @@ class ThroughputEstimator:
         return max(known, default=None)
 
     def record_send(self, now_s: float, acked_bytes: int, sent_bytes: int) -> None:
-        """Record a send, given the stream's byte counts before it."""
+        """Record a send, given the stream's byte counts before the send."""
         if self._since is None:
             self._since, self._acked_bytes = (now_s, acked_bytes), acked_bytes
         if self._saturated_since is None:
@@ -117,7 +117,7 @@ class LinkEstimates:
 
     @property
     def seen_bits_per_s(self) -> float | None:
-        """The highest rate observed in recent exchanges; None before the first.
+        """The highest rate observed in recent exchanges, or None before the first exchange.
 
         It is capped at the user's limit, which a short burst can exceed.
         """

@@ -1,6 +1,6 @@
 """Clips deltas relative to the recent deltas of other partners.
 
-Honest partners are at similar distances. In short runs, delta norms stayed below 3.2 times the running median (9.1
+Honest partners have similar delta norms. In short runs, delta norms stayed below 3.2 times the running median (9.1
 times for single tensors) and rarely exceeded twice the median. Larger deltas are scaled down, and much larger ones are
 refused. A peer that was offline for a long time, or in the minority of a partition, has a large median, so it moves
 toward the majority but not vice versa.
@@ -23,7 +23,7 @@ MAX_PARTNERS = 32
 """Number of partners in the reference set. Only the latest delta of each one is kept."""
 
 MIN_PARTNERS = 4
-"""Minimum number of partners for a median. Below it, the smallest delta is the reference and none is refused."""
+"""Minimum number of partners for a median. With fewer, the smallest delta is the reference and no delta is refused."""
 
 FIRST_SHARE = 1 / 4
 """Limit relative to the model's norm, used until `MIN_PARTNERS` are known."""
@@ -34,11 +34,13 @@ NEAR_SHARE = 1 / 64
 MAX_RATIO = 2.0
 """A delta is scaled down to this many times the typical norm.
 
-With 4, a quarter of the swarm could drive the others apart faster than they converge, inflating that norm.
+With a value of 4, a quarter of the swarm could drive the other peers apart faster than they converge, which would
+inflate the typical norm.
 """
 
 MAX_TENSOR_RATIO = 16.0
-"""Per-tensor limit. It is higher because vectors are sent rarely but whole, and matrices often but in part."""
+"""Per-tensor limit. It exceeds `MAX_RATIO` because vectors are sent rarely but in full, whereas matrices are sent
+often but only in part."""
 
 REFUSAL_RATIO = 2.0
 """A delta that would have to be scaled down by more than this factor is refused."""
@@ -116,6 +118,6 @@ class DeltaClipper:
 
 
 def _median(norms: Iterable[float]) -> float:
-    """Return the lower median; 0 for fewer than MIN_PARTNERS values."""
+    """Return the lower median, or 0 if there are fewer than `MIN_PARTNERS` values."""
     found = sorted(norms)
     return found[(len(found) - 1) // 2] if len(found) >= MIN_PARTNERS else 0.0

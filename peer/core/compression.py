@@ -10,13 +10,13 @@ Karimireddy, Jaggi 2020). a is the initiator, b the responder, X a tensor as a m
 
 Vectors, and all tensors under a full codec, need two legs: X_a, then C = X_a − X_b.
 
-Two kinds of quantization are used. Q, P̂, W and C are quantized in blocks. P_a, Z_b and X_a describe a whole model, of
-which D is a percent or less, so the same rounding would mask it: these *references* are sent as remainders on a grid
-as wide as D, which the receiver completes with its own numbers (modulo quantization). Both are in
-`peer.core.quantization`.
+Two kinds of quantization are used. Q, P̂, W and C are quantized in blocks. P_a, Z_b and X_a have the magnitude of the
+weights, while D is at most about 1% of that magnitude, so blockwise rounding errors would mask D. These *references*
+are instead sent as remainders on a grid as wide as D, and the receiver decodes them using its own values (modulo
+quantization). Both kinds are implemented in `peer.core.quantization`.
 
 Both sides compute C from the rounded values that were sent, so they hold the same C, bit for bit. Only b computes a QR
-decomposition, and only a solves a linear system: these results are machine-dependent.
+decomposition, and only a solves a linear system, because these results are machine-dependent.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def parse_codec(spec: str) -> Codec:
 # ------------------------------------------------------------------ tensor slices
 
 SLICE = 2**18
-"""Maximum elements of a dense slice, unless one row is longer. They fit into the CPU cache and into a frame."""
+"""Maximum elements of a dense slice, unless one row is longer. Such a slice fits in the CPU cache and in a frame."""
 
 _FEW_COLUMNS = 3
 """Maximum number of columns for which the transposed product is used, which is twice as fast."""
@@ -167,7 +167,7 @@ def tensor_slices(shapes: Mapping[str, tuple[int, ...]], codec: Codec) -> list[T
 
 
 def tensor_slice(name: str, shape: tuple[int, ...], codec: Codec, rank: int) -> TensorSlice:
-    """Return a tensor as a slice of this rank, or as a dense slice (rank 0) if that is no larger."""
+    """Return a tensor as a slice of this rank, or as a dense slice (rank 0) if the dense encoding is no larger."""
     count = prod(shape)
     height = shape[0] if len(shape) > 1 and count else 1
     width = count // height
@@ -216,7 +216,7 @@ RIDGE = 1e-4
 """Ridge term for P̂ᵀ P̂, whose diagonal is about 1. It keeps nearly equal columns of P̂ from counting twice."""
 
 OUTSIDE = 2.0
-"""Expected size of Z's columns relative to P's estimate: P only sees the part of D that Q covers."""
+"""Expected size of Z's columns relative to P's estimate: P only captures the part of D that Q covers."""
 
 
 @dataclass(frozen=True)
@@ -243,7 +243,7 @@ class PartialDelta:
 
 
 def encode_leg1(part: TensorSlice, codec: Codec, read: ReadTensor, start: InitialBasis) -> Buffer:
-    """Initiator: encode Q and P_a = X_a Q; for rank 0 X_a."""
+    """Initiator: encode Q and P_a = X_a Q. For rank 0, encode X_a."""
     if start.basis is None:
         return encode_reference(read(part.copy), start.std, codec.z_rounding, start.max_ratio)
     sent_q = encode(start.basis.T, codec.format)
@@ -253,7 +253,10 @@ def encode_leg1(part: TensorSlice, codec: Codec, read: ReadTensor, start: Initia
 
 
 def encode_leg2(part: TensorSlice, codec: Codec, read: ReadTensor, leg1: Buffer) -> tuple[Buffer, PartialDelta]:
-    """Responder: from P = P_a − X_b Q, encode P̂ = orth(P), the std of P's columns, and Z_b = X_bᵀ P̂; for rank 0 C."""
+    """Responder: from P = P_a − X_b Q, encode P̂ = orth(P), the std of P's columns, and Z_b = X_bᵀ P̂.
+
+    For rank 0, encode C instead.
+    """
     view = memoryview(leg1)
     if not part.rank:
         sent_c = encode(decode_reference(view, read(part.copy), codec.z_rounding), codec.format)
@@ -272,7 +275,7 @@ def encode_leg2(part: TensorSlice, codec: Codec, read: ReadTensor, leg1: Buffer)
 
 
 def encode_leg3(part: TensorSlice, codec: Codec, read: ReadTensor, leg2: Buffer) -> tuple[Buffer, TensorDelta]:
-    """Initiator: from Z = X_aᵀ P̂ − Z_b, encode W = Z (P̂ᵀ P̂)⁻¹; also return C. For rank 0 nothing is sent."""
+    """Initiator: from Z = X_aᵀ P̂ − Z_b, encode W = Z (P̂ᵀ P̂)⁻¹ and also return C. For rank 0, nothing is sent."""
     if not part.rank:
         return b"", TensorDelta(part, decode(leg2, codec.format, (part.rows, part.columns)), None)
     view = memoryview(leg2)
@@ -336,13 +339,13 @@ class TensorDelta:
             flat.add_((left @ right.T).mul_(weight).to(x.dtype))
 
     def squared_norm(self) -> float:
-        """Return ‖C‖²; with factors tr((P̂ᵀP̂)(WᵀW)), without forming C."""
+        """Return ‖C‖². For a low-rank delta, it is computed as tr((P̂ᵀP̂)(WᵀW)) without forming C."""
         return self._squared_norm
 
     @cached_property
     def _squared_norm(self) -> float:
         if self.right is None:
-            # in chunks: one float32 sum of so many squares has an error of 0.3 %
+            # Sum in chunks, since a single float32 sum over this many squares has an error of 0.3%.
             chunks = torch.split(self.left.reshape(-1), _CHUNK)
             return math.fsum(float(torch.linalg.vector_norm(chunk)) ** 2 for chunk in chunks)
         right = self.right.double()
@@ -377,7 +380,8 @@ class ModelDelta:
     def add_(self, weight: float, *models: Tensors) -> None:
         """Add weight × C in place, to one or several models of the same shapes (weights, anchor).
 
-        It is computed where the first model is; an offloaded tensor is copied there and back once for all its slices.
+        The computation runs on the device of the first model. An offloaded tensor is copied to that device and back
+        only once for all of its slices.
         """
         for name, group in groupby(self.tensors, lambda delta: delta.part.name):
             deltas = list(group)
@@ -403,7 +407,7 @@ MIN_STEP = 2.0**-21
 """Minimum grid step relative to the largest value, two bits above the resolution of float32."""
 
 MIN_STD = 0.25
-"""Smallest expected std of a column relative to that of the largest one (`with_floor`)."""
+"""Smallest expected std of a column relative to the largest std of any column (`with_floor`)."""
 
 
 def encode_reference(
@@ -432,7 +436,7 @@ def decode_reference(reference: memoryview, own: Tensor, rounding: Rounding | No
 def measured_std(difference: Tensor, reference: memoryview, rounding: Rounding | None) -> Tensor:
     """Return the standard deviation (groups,) of a decoded difference (groups × size).
 
-    It is larger than measured where the difference has probably wrapped around, because the grid was too narrow.
+    The estimate is increased for groups whose difference has probably wrapped around because the grid was too narrow.
     """
     std = row_std(difference, difference.shape[1])
     if rounding is None:

@@ -45,7 +45,7 @@ def sample_size(weights: int) -> int:
 
 
 class WeightSample:
-    """Random positions in each tensor, in proportion to its size. Both partners use the same new seed."""
+    """Random positions in each tensor, in proportion to its size. Both partners use the same per-exchange seed."""
 
     def __init__(self, shapes: Mapping[str, Sequence[int]], seed: bytes) -> None:
         sizes = {name: size for name, shape in shapes.items() if (size := math.prod(shape))}
@@ -63,7 +63,11 @@ class WeightSample:
         return self.checked(torch.cat(found).numpy())
 
     def checked(self, values: Sequence[float] | Floats) -> Floats:
-        """Return a partner's values (n,) as an array; raises `ProtocolError` on a wrong number or non-finite ones."""
+        """Return a partner's values (n,) as an array.
+
+        Raises:
+            ProtocolError: If the number of values is wrong, or a value is not finite.
+        """
         if len(values) != len(self._represented):
             raise ProtocolError("malformed", f"received {len(values)} sample values, expected {len(self._represented)}")
         if not np.isfinite(values).all():
@@ -92,7 +96,7 @@ MIN_EXCHANGES = 4
 """Minimum number of exchanges before an alarm."""
 
 ALARM_ON = 0.3
-"""Divergence at which the alarm starts; docs/algorithms.md derives it."""
+"""Divergence above which the alarm is raised. See docs/algorithms.md for the derivation."""
 
 ALARM_OFF = 0.8 * ALARM_ON
 """Divergence below which the alarm is cleared."""

@@ -7,7 +7,7 @@ neither does. The initiator has offered the exchange, and the responder has acce
     Layout, Frame legs 1 and 3  ──────►
                                 ◄────── Frame leg 2
     Commit                      ──────►                 the initiator has all it needs to apply the delta
-                                ◄────── Done            the responder applies it, and so does the initiator on Done
+                                ◄────── Done            the responder applies the delta; the initiator does so on Done
 
 `TABLE` lists the events that are allowed in each phase. Any other event is a `ProtocolError`, and nothing is applied.
 
@@ -51,7 +51,7 @@ class Event(Enum):
     FRAME = "frame"
     ACK = "ack"
     COMMIT_SENT = "commit-sent"
-    COMMIT = "commit"  # it was received, and everything is computed
+    COMMIT = "commit"  # Commit was received, and the delta is complete
     DONE = "done"
     ABORT = "abort"  # by either side: a protocol violation, a refused delta or a shutdown
     LOST = "lost"  # the stream has ended or timed out
@@ -210,7 +210,8 @@ class ExchangeProtocol:
     def next_message(self, max_bytes: int) -> Message | None:
         """Return the next message, or None if none is ready. Frame payloads are limited to `max_bytes`.
 
-        Raises `ProtocolError` when the complete delta may not be applied.
+        Raises:
+            ProtocolError: If the completed delta is refused.
         """
         for leg, writer in self._writers.items():
             payload = b"" if self.ended else writer.take(max_bytes)
@@ -240,7 +241,7 @@ class ExchangeProtocol:
     # ------------------------------------------------------------------ receiving
 
     def receive(self, message: Message) -> None:
-        """Process a message from the partner. An invalid one aborts the exchange and raises `ProtocolError`."""
+        """Process a message from the partner. An invalid message aborts the exchange and raises `ProtocolError`."""
         try:
             self._process(message)
         except ProtocolError as error:
@@ -271,7 +272,7 @@ class ExchangeProtocol:
     def _process_frame(self, frame: Frame) -> None:
         if frame.leg not in self._readers:
             raise ProtocolError("malformed", f"received an unexpected frame of leg {frame.leg}")
-        payload = frame.payload  # a copy each time
+        payload = frame.payload  # each access makes a copy
         self._readers[frame.leg].add(payload)
         self.received_bytes += len(payload)
 

@@ -1,6 +1,6 @@
 """Legs and frames: the byte streams of an exchange, split for the wire and reassembled.
 
-An exchange has three legs (`peer.core.compression`). Each is the encoded parts of all tensors, in sequence, and
+An exchange has three legs (`peer.core.compression`). Each leg concatenates the encoded parts of all tensors, and
 both peers know all sizes before the first byte arrives. Frame boundaries are arbitrary. gRPC keeps their order, and TLS
 detects corruption, so a frame contains only its leg's number and bytes.
 """
@@ -88,7 +88,10 @@ class FrameWriter:
             self._waiting.append(memoryview(part))
 
     def take(self, max_bytes: int) -> bytes:
-        """Return the next frame's payload, splitting large parts and combining small ones; empty if none is queued."""
+        """Return the next frame's payload, splitting large parts and combining small ones.
+
+        The payload is empty if no part is queued.
+        """
         pieces: list[memoryview] = []
         room = max_bytes
         while self._waiting and room and (not pieces or len(self._waiting[0]) <= room):

@@ -28,7 +28,7 @@ MAX_TEXT_LENGTH = 128
 EXCHANGE_ID_BYTES = 16
 MAX_WEIGHT = 0.5
 MAX_COMPUTE_MS = 60_000
-"""Longest announced compute time. A partner may be silent for twice as long, and occupies a slot meanwhile."""
+"""Longest announced compute time. A partner may be silent for twice this time, during which it occupies a slot."""
 
 AUTO = "auto"
 """Codec setting that lets the two peers negotiate a codec from `LADDER`."""
@@ -43,7 +43,7 @@ EXCHANGE_SHARE = 0.25
 """Maximum fraction of a round that one exchange may take."""
 
 LATENCY_SHARE = 0.3
-"""Maximum fraction of a round for the round trips and the computation of its exchanges, without the transfer."""
+"""Maximum fraction of a round for the round trips and the computation of its exchanges, excluding transfer time."""
 
 STALL_SHARE = 0.005
 """Maximum fraction of a round that training may lose to exchanges."""
@@ -96,7 +96,7 @@ def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Re
     Args:
         offer: The initiator's offer.
         own: This peer's state.
-        busy: Whether all exchange slots are taken, or this initiator already has one.
+        busy: Whether all exchange slots are taken, or this initiator already occupies a slot.
         offering: Whether this peer has a pending offer to the initiator.
     """
     if refusal := check_protocol(offer.protocol):
@@ -107,7 +107,7 @@ def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Re
 def _check_format(offer: Offer) -> Refusal | None:
     """Reject out-of-range values."""
     faults = [
-        f"{field} has {len(text)} characters; expected 1 to {MAX_TEXT_LENGTH} printable ones"
+        f"{field} has {len(text)} characters; expected 1 to {MAX_TEXT_LENGTH} printable characters"
         for field in ("run_id", "init_hash", "peer_id", "codec")
         if not 1 <= len(text := getattr(offer, field)) <= MAX_TEXT_LENGTH or not (text.isascii() and text.isprintable())
     ]
@@ -128,12 +128,12 @@ def _check_match(offer: Offer, own: LocalState) -> Refusal | None:
         return Refusal("run", detail)
     if offer.init_hash != own.init_hash:
         detail = (
-            f"the offer starts from weights {offer.init_hash:.12}, this peer from {own.init_hash:.12}; restart from "
+            f"the offer has initial weights {offer.init_hash:.12}, but this peer has {own.init_hash:.12}; restart from "
             "the run's initial weights"
         )
         return Refusal("init-hash", detail)
     if offer.codec not in own.codecs:
-        detail = f"the offer has codec {offer.codec:.32}, the run uses {' or '.join(own.codecs)}; use that"
+        detail = f"the offer has codec {offer.codec:.32}, but the run uses {' or '.join(own.codecs)}; switch the codec"
         return Refusal("codec", detail)
     lag = offer.round - own.round
     if abs(lag) > own.max_lag:
@@ -148,7 +148,7 @@ def _check_availability(offer: Offer, own: LocalState, busy: bool, offering: boo
     if busy:
         return Refusal("busy", "this peer is busy with other exchanges; try another peer or retry later")
     if offering and offer.peer_id > own.peer_id:
-        return Refusal("collision", "this peer's own offer is pending and takes precedence; answer that one")
+        return Refusal("collision", "this peer's own offer is pending and takes precedence; answer that offer")
     return None
 
 
@@ -172,15 +172,15 @@ def _invalid_terms(message: Offer | Answer) -> list[str]:
 
 
 def check_norm(norm: float, model_norm: float) -> Refusal | None:
-    """Return why a decoded delta must be refused, given its L2 norm and the model's; None if it is acceptable.
+    """Check the L2 norm of a decoded delta against that of the model, and return a refusal or None.
 
-    The reason is "non-finite", or "proportion" if the norm exceeds twice the model's, the maximum distance between two
-    such models. Neither side applies a refused delta. See also `peer.core.clipping`.
+    The reason is "non-finite", or "proportion" if `norm` exceeds twice `model_norm`, which is the maximum distance
+    between two models of that norm. Neither side applies a refused delta. See also `peer.core.clipping`.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
         return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")
     if norm > 2 * model_norm:
-        detail = f"delta norm {norm:.3g} exceeds 2 × that of the model, {model_norm:.3g}; it was discarded"
+        detail = f"delta norm {norm:.3g} exceeds 2 × the model norm {model_norm:.3g}; the delta was discarded"
         return Refusal("proportion", detail)
     return None
 
@@ -292,7 +292,7 @@ def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, Codec
     """Plan a round's exchanges for the run's `codec`. `costs` lists the allowed codecs, most accurate first."""
     # The budget covers both directions, hence the factor of 2.
     allowed = 2 * limits.share * limits.bits_per_s * limits.round_s / 8
-    exchanges, reason = float(limits.max_exchanges), "the run's target"
+    exchanges, reason = float(limits.max_exchanges), "the run's target, at most one per step"
     for most, why in (
         (_ratio(LATENCY_SHARE * limits.round_s, limits.waiting_s), "more would not fit into a round"),
         (_ratio(STALL_SHARE * limits.round_s, limits.stall_s), "more would slow training down"),
@@ -345,7 +345,7 @@ def _add_upgrades(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str
 
 
 def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, CodecCost], reason: str) -> str:
-    """Describe a plan and what limits the size of its exchanges; ``reason`` is what limits their number."""
+    """Describe a plan and the factor that limits the exchange size. ``reason`` names the limit on the count."""
     cost, ladder = costs[plan.codec], list(costs)
     is_whole = plan.budget_bytes >= cost.whole_bytes
     content = (
@@ -385,7 +385,7 @@ def codec_within_budget(
     if may_upgrade and costs[plan.upgrade_codec].whole_bytes <= link:
         return plan.upgrade_codec, costs[plan.upgrade_codec].whole_bytes
     ladder = list(costs)
-    # Upgrades that partners could not afford leave their bytes to the other exchanges.
+    # The bytes of upgrades that partners could not afford are redistributed to the other exchanges.
     budget = plan.round_bytes / plan.exchanges if may_upgrade else plan.budget_bytes
     most = {
         spec: min(budget, link, costs[spec].affordable_bytes(round_s) / max(plan.exchanges, 1.0))

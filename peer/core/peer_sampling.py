@@ -4,15 +4,15 @@ A peer knows a random sample of the live peers. Their signed records reach it in
 
     DHT        A peer's record is stored under key h mod K of its run, where h is a hash of its peer id. K grows with
                the swarm, so that every key holds about `RECORDS_PER_KEY` records. A peer reads a few random keys at
-               a time: that is a uniform sample, and the number of records there shows how large the swarm is.
+               a time. This yields a uniform sample, and the number of records per key indicates the swarm's size.
     exchanges  The responder of an exchange sends the initiator a few random records that it knows. This needs no
                lookup, and puts no load on the DHT (the pull variant of Jelasity et al. 2007).
 
 Each record holds its peer's estimate of the swarm's size, which determines K. A peer takes the median of the
-estimates that it reads, and corrects it by the records that it counts, so all peers converge on the same K without a
-leader. They find each other even before that, because K is a power of two, so the keys of a small K are also keys of a
-larger one. Partitions of a swarm also merge there. A joining peer begins with K = 64, and divides it until it finds
-records, which spreads joining peers over many keys.
+estimates that it reads, and corrects the median with its own record count, so all peers converge on the same K without
+a leader. Peers find each other even before convergence: K is a power of two, so the keys of a small K are also keys of
+a larger K. Partitions of a swarm also merge through these shared keys. A joining peer starts with K = 64 and reduces K
+until it finds records, which spreads joining peers over many keys.
 
 The caller verifies the signatures of records.
 """
@@ -50,7 +50,7 @@ MAX_PER_KEY = 4 * RECORDS_PER_KEY
 """Maximum number of records of one key that are read at a time."""
 
 MAX_PER_PARTNER = 16
-"""Maximum number of records in a sample that were first sent by one partner."""
+"""Maximum number of records in a sample that may originate from a single partner."""
 
 CAPACITY = 512
 
@@ -65,7 +65,7 @@ class Random(Protocol):
 
 
 def number_of_keys(swarm_size: float) -> int:
-    """Return K, the power of two with which a key holds about `RECORDS_PER_KEY` records."""
+    """Return K, the power of two for which each key holds about `RECORDS_PER_KEY` records."""
     return min(MAX_KEYS, 1 << max(0, round(math.log2(swarm_size / RECORDS_PER_KEY))))
 
 
@@ -125,8 +125,8 @@ class SwarmSize:
 class PeerSample:
     """The latest known record of each sampled peer.
 
-    A record belongs to the partner that sent it first, if it was not read in the DHT. Each partner has a
-    bounded part of the sample, and cannot evict the records of others.
+    A record that was not read from the DHT is attributed to the partner that sent it first. Each partner has a bounded
+    share of the sample, and cannot evict the records of other partners.
     """
 
     def __init__(self, own_id: str, random: Random) -> None:

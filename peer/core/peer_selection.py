@@ -1,6 +1,6 @@
 """Selection of exchange partners, donors and data shards.
 
-All decisions are local and follow from records, counters and a time that are passed in.
+All decisions are local and depend only on the records, counters and time that are passed in.
 
 The candidates for an exchange are the live peers within max_lag rounds that have not failed recently. Each is scored by
 its work weight times the number of exchanges since it was last chosen. The highest score wins; ties are broken at
@@ -103,16 +103,17 @@ class Member:
 
 
 def median_round(members: Sequence[Member], round: int) -> int:
-    """Return the lower median round of the other live peers; `round` if there are none."""
+    """Return the lower median round of the other live peers, or `round` if there are none."""
     rounds = sorted(member.round for member in members)
     return rounds[(len(rounds) - 1) // 2] if rounds else round
 
 
 def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> list[tuple[Member, Refusal | None]]:
-    """Return the reachable peers, most advanced first, each with any reason to exclude it from an average.
+    """Return the reachable peers, most advanced first, each paired with a reason for exclusion or None.
 
     The reference is the most advanced peer that is at most max_lag rounds ahead of the median, so that a dishonest
-    minority cannot set it; the others may be up to max_lag rounds behind that peer. Ties are broken by own_id.
+    minority cannot choose the reference. Peers that are ahead of the reference, or more than max_lag rounds behind it,
+    are excluded from an average. Ties are broken by own_id.
     """
     found = [member for member in members if member.addresses]
     middle = median_round(found, 0)
@@ -120,19 +121,19 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
 
     def check(round: int) -> Refusal | None:
         if round > top:
-            return Refusal("lag", f"it reports round {round}, and the median of all peers is {middle}")
+            return Refusal("lag", f"the peer reports round {round}, but the median of all peers is {middle}")
         if round < top - max_lag:
-            return Refusal("lag", f"it is at round {round}, while the others are at round {top}")
+            return Refusal("lag", f"the peer is at round {round}, while the others are at round {top}")
         return None
 
     return [(member, check(member.round)) for member in _most_advanced_first(found, own_id)]
 
 
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
-    """Return the reachable donors, most advanced first; those far ahead of the median come last.
+    """Return the reachable donors, most advanced first. Donors far ahead of the median come last.
 
     Ties are ordered by a hash of both peer ids, so that joiners spread over the donors. A donor with less than half of
-    the median upload rate is ranked as if it were max_lag rounds earlier, and so is one that cannot be dialled.
+    the median upload rate is ranked as if it were max_lag rounds behind, as is a donor that cannot be dialled.
     """
     donors = [member for member in members if member.addresses]
     rates = [member.claims.up_bits_per_s for member in donors if member.claims.up_bits_per_s is not None]
@@ -260,7 +261,7 @@ class PeerScores:
         return now_s < backoff.until_s or member.expires_s <= backoff.record_s
 
     def backoff(self, peer_id: str) -> Backoff:
-        """Return a peer's backoff; an empty one for an unknown peer."""
+        """Return a peer's backoff state, or the default state for an unknown peer."""
         return self._backoffs.get(peer_id, Backoff())
 
     def __len__(self) -> int:
@@ -282,10 +283,10 @@ def choose_partner(
     random: Random,
     relative_weight: Callable[[Member], float] = lambda member: 1.0,
 ) -> Member | Refusal:
-    """Return the next partner, or why there is none: "alone", "address", "lag" or "backoff".
+    """Return the next partner, or a refusal with the reason "alone", "address", "lag" or "backoff".
 
     Peers that need a relay are considered in only one of `RELAYED_EVERY` cases, unless there are no others.
-    `now_s` is on the clock of `scores`, and `relative_weight` returns a member's work weight over this peer's.
+    `now_s` is on the clock of `scores`, and `relative_weight` returns a member's work weight relative to this peer's.
     """
     others = [member for member in members if member.peer_id != own_id]
     if not others:
@@ -308,7 +309,7 @@ def choose_partner(
 
     def priority(member: Member) -> float:
         preference = min(max(relative_weight(member), MIN_PREFERENCE), MAX_PREFERENCE)
-        # Rounded to a power of two, or all peers would pick the one that is marginally the fastest.
+        # Round to a power of two. Otherwise all peers would pick the same, marginally fastest partner.
         return math.ldexp(1 + scores.exchanges_since(member.peer_id), math.floor(math.log2(preference) + 0.5))
 
     highest = max(map(priority, ready))
@@ -318,9 +319,9 @@ def choose_partner(
 
 def _too_far(members: Sequence[Member], round: int, max_lag: int) -> Refusal:
     nearest = min((member.round for member in members), key=lambda other: abs(other - round))
-    advice = "this peer has to catch up" if nearest > round else "they have to catch up"
+    advice = "this peer has to catch up" if nearest > round else "the other peers have to catch up"
     detail = (
-        f"the nearest of {len(members)} live peers is at round {nearest} and this one at {round} (max_lag is {max_lag})"
+        f"the nearest of {len(members)} live peers is at round {nearest}, this peer at {round} (max_lag is {max_lag})"
     )
     return Refusal("lag", f"{detail}; {advice}")
 

@@ -6,7 +6,7 @@ bfloat16 scale s, chosen so that nothing is clipped:
     sent: s and k = round(x / s)          decoded: s k
 
 For normally distributed numbers the error is 0.6 % (int8) or 11 % (int4) of a block's root mean square. Decoding is one
-multiplication, exact in IEEE arithmetic, so every machine decodes the same.
+multiplication, exact in IEEE arithmetic, so the result is identical on every machine.
 
 **Modulo quantization** (`encode_remainders`, `decode_difference`) follows Moniqua (Lu, De Sa, ICML 2020). It is used
 when the receiver holds values x' that are close to x. Values are rounded to a grid with step size s, and only the
@@ -17,12 +17,12 @@ remainder modulo L = 2^bits is sent:
     d = β s c                             estimate of x − x'
 
 For a difference below s (L/2 − 1), the error is below s, and is zero on average over the position of x on the grid. A
-larger one wraps around: then d is unrelated to it, but at most s L/2.
+larger difference wraps around, in which case d is unrelated to the true difference but is at most s L/2.
 
 On a grid that is far wider than the difference, c is mostly rounding noise. The shrinkage factor β of the optimal
-linear (Wiener) estimate removes it. With q the mean of c², normally distributed differences of standard deviation τ s
-have q ≈ τ² + 1/6 for large τ, and q ≈ √(2/π) τ for small ones. So τ² = π q² / 2 below q = 1/π, its tangent q − 1/2π
-above, and β = τ² / q. Each group of values has its own step size.
+linear (Wiener) estimate removes this noise. Let q be the mean of c². Normally distributed differences with standard
+deviation τ s have q ≈ τ² + 1/6 for large τ, and q ≈ √(2/π) τ for small τ. The estimate is therefore τ² = π q² / 2 for
+q < 1/π and its tangent τ² = q − 1/2π otherwise, with β = τ² / q. Each group of values has its own step size.
 """
 
 from __future__ import annotations
@@ -87,15 +87,18 @@ def encode(x: Tensor, format: Format) -> Buffer:
         if format in _LEVELS:
             _encode_blocks(chunk, format, out, first, flat.numel())
         else:
-            _check_finite(chunk, "the values that this peer computed are not finite")
+            _check_finite(chunk, "the values computed by this peer contain NaN or infinity")
             _place(out, first * _WIDTH[format], chunk, _DTYPE[format])
     return out
 
 
 def decode(payload: Buffer, format: Format, shape: tuple[int, ...]) -> Tensor:
-    """Decode float32 numbers of a given shape, on the CPU; raises `ProtocolError` on a wrong size or non-finite ones.
+    """Decode float32 numbers of a given shape on the CPU.
 
     The result may share memory with the payload.
+
+    Raises:
+        ProtocolError: If the payload has the wrong size or contains non-finite values.
     """
     count = prod(shape)
     if len(payload) != encoded_bytes(format, count):
@@ -121,7 +124,7 @@ def _encode_blocks(chunk: Tensor, format: Format, out: bytearray, first: int, co
     # 1/128 more than needed, so that rounding the scale to bfloat16 never clips the largest number
     scales = (blocks.abs().amax(1) * ((1 + 2**-7) / levels)).bfloat16()
     wide = scales.float()[:, None]
-    _check_finite(wide, "the values that this peer computed are not finite")
+    _check_finite(wide, "the values computed by this peer contain NaN or infinity")
     steps = (blocks / torch.where(wide > 0, wide, 1)).round_().clamp_(-levels, levels).view(-1)[:size]
     _place(out, 2 * (first // BLOCK), scales, torch.bfloat16)
     if format is Format.INT4:
@@ -135,7 +138,7 @@ def _raw(x: Tensor) -> Buffer:
     if not len(numbers):
         return b""
     for chunk in torch.split(numbers, CHUNK):
-        _check_finite(chunk, "the values that this peer computed are not finite")
+        _check_finite(chunk, "the values computed by this peer contain NaN or infinity")
     return numbers.numpy().data.cast("B")
 
 
@@ -181,7 +184,8 @@ def packed_bytes(bits: int, count: int) -> int:
 def encode_remainders(x: Tensor, steps: Tensor, bits: int) -> bytearray:
     """Return k mod L of x (groups × size), packed group by group, given the positive steps s (groups,).
 
-    Raises `ProtocolError` when x is not finite.
+    Raises:
+        ProtocolError: If x is not finite.
     """
     remainders = torch.empty(x.shape, dtype=_REMAINDER_DTYPE[bits])
     for first, last in _spans(x):
@@ -193,7 +197,8 @@ def encode_remainders(x: Tensor, steps: Tensor, bits: int) -> bytearray:
 def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor, bits: int) -> Tensor:
     """Return d, the partner's values minus `own` (groups × size), float32 on the CPU.
 
-    Raises `ProtocolError` on a wrong size or if `own` is not finite.
+    Raises:
+        ProtocolError: If `packed` has the wrong size or `own` is not finite.
     """
     if len(packed) != packed_bytes(bits, own.numel()):
         shape = tuple(own.shape)
@@ -201,7 +206,7 @@ def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor
     out = torch.empty(own.shape)
     if not own.numel():
         return out
-    remainders = torch.frombuffer(bytearray(packed), dtype=_REMAINDER_DTYPE[bits])  # the copy is aligned
+    remainders = torch.frombuffer(bytearray(packed), dtype=_REMAINDER_DTYPE[bits])  # copy for alignment
     remainders = (_unpack_nibbles(remainders)[: own.numel()] if bits == 4 else remainders).view(own.shape)
     for first, last in _spans(own):
         wrapped = remainders[first:last].sub_(_rounded(own[first:last], steps[first:last]).to(remainders.dtype))
@@ -228,6 +233,6 @@ def _rounded(x: Tensor, steps: Tensor) -> Tensor:
     """Return k, int32 (groups × size)."""
     numbers = x.detach().float().cpu()
     if not bool(torch.isfinite(numbers.sum())):
-        raise ProtocolError("non-finite", "the values that this peer computed are not finite")
+        raise ProtocolError("non-finite", "the values computed by this peer contain NaN or infinity")
     whole = (numbers / steps[:, None]).clamp_(-_MAX_STEPS, _MAX_STEPS).add_(0.5).floor_()
     return whole.to(torch.int32)

@@ -29,7 +29,7 @@ from peer.errors import ProtocolError, Refusal
 from peer.wire.peer_pb2 import Summary
 
 CLEAR_MARGIN = 0.10
-"""Relative difference in validation loss beyond which two models are not averaged, and the worse one has no vote."""
+"""Relative difference in validation loss beyond which two models are not averaged, and the worse model has no vote."""
 
 NOISE_MARGIN = 0.02
 """Relative difference in validation loss below which a model is not downloaded for its quality."""
@@ -128,11 +128,12 @@ class SwarmView:
         others: Peer id → summary, of the other live peers.
         generation: Generation of the organizer's latest rollback; 0 if there is none.
         limits: Bounds on the rounds of the run.
-        best: This peer's lowest validation loss so far. A slightly better model from an earlier round has to beat it,
-            since the loss rises for a while whenever the learning rate does.
-        is_returning: Whether this peer is not training yet. In a tie it then yields to the round of those that are.
-        is_overdue: Whether this peer has been away from the swarm's round too long. Until then, it gives the others
-            time to adopt its weights if they are better; afterwards it rejoins, and averaging merges the models.
+        best: This peer's lowest validation loss so far. A slightly better model from an earlier round must also beat
+            this loss, since the loss rises temporarily whenever the learning rate increases.
+        is_returning: Whether this peer is not training yet. If so, a tied vote goes to the peers that are training.
+        is_overdue: Whether this peer has been out of sync with the swarm's round for too long. Until then, it waits for
+            the other peers to adopt its weights if those are better. Once overdue, it rejoins, and averaging merges the
+            models.
         can_measure: Whether this peer has a function that measures the loss.
     """
 
@@ -170,7 +171,7 @@ class Decision:
         reason: One word; see docs/protocol.md.
         detail: A human-readable explanation.
         round: The round at which to continue.
-        age_s: The age of the model from now on.
+        age_s: The age of the model after the decision.
     """
 
     action: Literal["replace", "rejoin", "keep"]
@@ -183,9 +184,9 @@ class Decision:
 def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
     """Return a refusal if averaging two peers' weights would degrade the better model, otherwise None."""
     if one.generation != other.generation:
-        return Refusal("rollback", "only one of the two peers has followed the organizer's rollback so far")
+        return Refusal("rollback", "only one of the two peers has applied the organizer's rollback so far")
     if have_different_inits(one, other):
-        return Refusal("init-hash", "the models started from different weights; one replaces the other instead")
+        return Refusal("init-hash", "the models started from different weights, so one model will replace the other")
     if _outclasses(one.validation, other.validation) or _outclasses(other.validation, one.validation):
         detail = "the validation losses are too far apart to average; the worse model is replaced instead"
         return Refusal("quality", detail)
@@ -238,12 +239,12 @@ def find_donors(view: SwarmView) -> list[str]:
 
 
 def decide_replacement(view: SwarmView, donor: str, measured: Validation | None) -> Decision:
-    """Decide what to do with a donor's state. The same rule applies at start, after a pause and during training.
+    """Decide whether to adopt a donor's state. The same rule applies at startup, after a pause and during training.
 
     Args:
         view: The swarm, including the donor. ``view.own.validation`` was measured together with ``measured``.
         donor: Peer id of the donor.
-        measured: This peer's measurement of the donor's weights; None if it has no data to measure on.
+        measured: This peer's measurement of the donor's weights, or None if this peer has no validation data.
     """
     own, claimed, limits = view.own, view.others[donor], view.limits
 
@@ -251,9 +252,9 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
         return Decision("keep", reason, detail, own.round, own.age_s)
 
     if donor not in view.candidates:
-        return keep("implausible", f"its round {claimed.round} does not fit the history of the run")
+        return keep("implausible", f"the donor's round {claimed.round} is inconsistent with the history of the run")
     if measured is not None and not math.isfinite(measured.loss):
-        return keep("non-finite", "its validation loss is not finite")
+        return keep("non-finite", "the donor's validation loss is not finite")
     view = replace(view, others={**view.others, donor: replace(claimed, validation=measured)})
     round, age_s = _vote(view, measured, donor)
     if limits.are_near(claimed.round, round) and claimed.round <= limits.max_round(age_s):
@@ -269,14 +270,14 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
             return Decision("replace", "ahead", "the donor reports at least as much training", round, age_s)
         return keep("unmeasured", "the donor no longer reports more training than this peer")
     if measured is None or own.validation is None:
-        return keep("unmeasured", "there is no data to compare the two models on yet")
-    losses = f"its validation loss is {measured.loss:.3f}, this peer's {own.validation.loss:.3f}"
+        return keep("unmeasured", "no validation data is available yet to compare the two models")
+    losses = f"the donor's validation loss is {measured.loss:.3f} and this peer's is {own.validation.loss:.3f}"
     if _is_behind(claimed, own, limits) and donor not in find_donors(view):
         return keep("behind", f"the donor has less training and is not clearly better: {losses}")
     if measured.loss <= own.validation.loss:
         return Decision("replace", "no-worse", losses, round, age_s)
     if _is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
-        advice = "; to take the swarm's model anyway, join with a new --home" if view.is_overdue else ""
+        advice = "; to use the swarm's model anyway, join with a new --home" if view.is_overdue else ""
         return keep("worse", losses + advice)
     round, age_s = _vote(view, own.validation)
     if limits.are_near(claimed.round, round) and not limits.are_near(own.round, round):
@@ -292,24 +293,24 @@ def vote_on_tokens(view: SwarmView, round: int) -> int:
     # The upper bound uses all generations; otherwise the first peer to claim a rollback would decide alone.
     current = [voter for voter in voters if voter.generation == view.generation]
     voted = min(tokens_at_round(round, [(each.round, each.tokens) for each in group]) for group in (voters, current))
-    return voted if view.needs_state else max(voted, own.tokens)  # the weights are no worse than those it has counted
+    return voted if view.needs_state else max(voted, own.tokens)  # the new weights are no worse, so keep the count
 
 
 def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[int, float]:
-    """Return the median round and age of the peers whose models are not clearly worse than the one that is kept."""
+    """Return the median round and age of the peers whose models are not clearly worse than the kept model."""
     own, limits = view.own, view.limits
     has_vote = not view.needs_state and not _is_better(kept, own.validation, CLEAR_MARGIN)
 
     def is_voter(other: StateSummary) -> bool:
         if _are_comparable(kept, other.validation):
             return not _is_better(kept, _best_case(other, limits), CLEAR_MARGIN)
-        if limits.are_near(own.round, other.round):  # it averages with this peer, so it has the same model
+        if limits.are_near(own.round, other.round):  # peers that average with each other share a model
             return has_vote
         return other.round > 0
 
     voters = [other for peer_id, other in view.candidates.items() if peer_id == donor or is_voter(other)]
     voters += [own] if has_vote else []
-    # While most peers have yet to follow a rollback, the few that claim to have done so cannot move the run forward.
+    # While most peers have yet to apply a rollback, the few that claim to have done so cannot advance the round.
     pending = [each for each in (own, *view.others.values()) if each.generation < view.generation and each.round]
     if len(pending) > len(view.candidates) + has_vote:
         age_s = median_low(each.age_s for each in pending)
@@ -370,7 +371,7 @@ def _is_better(one: Validation | None, other: Validation | None, margin: float) 
 
 
 def _outclasses(one: Validation | None, other: Validation | None) -> bool:
-    """Return whether one model is clearly better, even if the other one's loss has fallen as 1 / round meanwhile."""
+    """Return whether one model is clearly better, even if the other model's loss has since decayed as 1 / round."""
     if one is None or other is None:
         return False
     progress = min(1.0, (other.round + 1) / (one.round + 1))
@@ -378,10 +379,10 @@ def _outclasses(one: Validation | None, other: Validation | None) -> bool:
 
 
 class ReplacementPolicy:
-    """Applies the rule over time. It backs off from rejected donors, which bounds the traffic that false claims cause.
+    """Applies the replacement rule with backoff from rejected donors, which bounds the traffic caused by false claims.
 
     Attributes:
-        patience_s: The first backoff, and the time after which a peer is overdue (see `SwarmView`).
+        patience_s: The initial backoff, and the time after which a peer is overdue (see `SwarmView`).
     """
 
     def __init__(self, patience_s: float) -> None:
@@ -401,7 +402,7 @@ class ReplacementPolicy:
     def decide(self, view: SwarmView, donor: str, measured: Validation | None, now_s: float) -> Decision:
         """Return the result of `decide_replacement`, and remember a rejection."""
         decision = decide_replacement(self._at(view, now_s), donor, measured)
-        # A donor that stays at another round would look promising again, and reset this peer over and over.
+        # A donor that stays at another round would look promising again, and repeatedly reset this peer.
         stays_apart = decision.reason == "no-worse" and decision.round != view.others[donor].round
         if decision.action != "keep" and not stays_apart:
             self._rejected.pop(donor, None)
@@ -421,7 +422,7 @@ class ReplacementPolicy:
 
 
 class RecoveryPolicy:
-    """Selects recovery states for a peer with non-finite weights, trying older ones after repeated failures."""
+    """Selects recovery states for a peer with non-finite weights, trying older states after repeated failures."""
 
     SOURCES = ("anchor", "latest", "best", "donor")
     HEALTHY_ROUNDS = 10
@@ -431,7 +432,7 @@ class RecoveryPolicy:
         self._failures = self._failed_round = 0
 
     def record_failure(self, round: int) -> tuple[str, ...]:
-        """Count a failure at this round, and return the sources to try in order; none if the peer has to give up."""
+        """Record a failure at this round, and return the sources to try in order (empty if all are exhausted)."""
         if round >= self._failed_round + self.HEALTHY_ROUNDS:
             self._failures = 0
         self._failures, self._failed_round = self._failures + 1, max(round, self._failed_round)

@@ -15,7 +15,7 @@ Kind = Literal["regular", "best", "replaced"]
 Reason = Literal["latest", "previous", "best", "replaced", "history"]
 
 Series = tuple[str, int]
-"""A validation set and a generation. Each series has its own best, so a rollback abandons the previous one."""
+"""A validation set and a generation. Each series has its own best checkpoint, and a rollback starts a new series."""
 
 MAX_REPLACED = 3
 """Number of replaced states that take precedence over the history."""
@@ -33,9 +33,9 @@ class CheckpointInfo:
         time: Unix time at which the state was captured.
         weights_bytes: Size of the weights.
         optimizer_bytes: Size of anchor and optimizer state; 0 for a weights-only checkpoint.
-        kind: Why it was written.
-        validation: The last measurement before it was captured.
-        measured: Whether `validation` was measured on these weights. Only then can it be the best.
+        kind: Why the checkpoint was written.
+        validation: The last measurement before the state was captured.
+        measured: Whether `validation` was measured on these weights. Only such a checkpoint can be the best.
         generation: See `peer.core.state.State`.
     """
 
@@ -64,11 +64,12 @@ def default_budget(weights_bytes: int, optimizer_bytes: int) -> int:
 def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> list[list[Reason]]:
     """Decide which checkpoints to keep. Rounds are ignored, since they can decrease.
 
-    The latest, the best of each series and the last replaced one are kept even if they exceed the budget. The
-    remainder goes to the predecessor of the latest, then to further replaced ones, then to the history.
+    The latest checkpoint, the best checkpoint of each series and the most recent replaced checkpoint are kept even if
+    they exceed the budget. The remaining budget goes to the predecessor of the latest checkpoint, then to older
+    replaced checkpoints, and then to the history.
 
     Args:
-        checkpoints: The most recently written one first.
+        checkpoints: Existing checkpoints, most recently written first.
         max_bytes: Disk budget.
 
     Returns:
@@ -95,7 +96,7 @@ def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> l
 
 
 def keeps_optimizer(reasons: Sequence[Reason]) -> bool:
-    """Return whether a checkpoint that is kept for these reasons stays complete; others keep only their weights."""
+    """Return whether a checkpoint kept for these reasons retains its optimizer state in addition to its weights."""
     return "latest" in reasons or "previous" in reasons
 
 
@@ -109,7 +110,7 @@ def planned_bytes(checkpoints: Sequence[CheckpointInfo], plan: Sequence[Sequence
 
 
 def best_by_series(checkpoints: Sequence[Info]) -> dict[Series, Info]:
-    """Return the checkpoint with the lowest measured loss of each series; the first one in case of a tie."""
+    """Return the checkpoint with the lowest measured loss of each series. Ties go to the first checkpoint."""
     measured = [(each.validation, each) for each in checkpoints if each.measured and each.validation]
     best: dict[Series, Info] = {}
     for validation, each in sorted(measured, key=lambda pair: pair[0].loss):
@@ -127,8 +128,8 @@ def current_best(checkpoints: Sequence[Info]) -> Info | None:
 def _select_history(checkpoints: Sequence[CheckpointInfo], plan: list[list[Reason]], max_bytes: float) -> list[int]:
     """Return the indices of further checkpoints to keep, evenly spaced in the logarithm of their age.
 
-    Repeatedly drops the one that leaves the smallest gap, measured as the ratio of its neighbours' ages. That ratio
-    only shrinks as time passes, so a later call never misses a checkpoint that an earlier one has dropped.
+    Repeatedly drops the checkpoint that leaves the smallest gap, measured as the ratio of its neighbours' ages. This
+    ratio only shrinks as time passes, so a later call never needs a checkpoint that an earlier call has dropped.
     """
     now = max((each.time for each, reasons in zip(checkpoints, plan, strict=True) if reasons), default=0.0)
     age_s = [1.0 + abs(now - each.time) for each in checkpoints]  # the clock may have been set back

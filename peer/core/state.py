@@ -17,7 +17,7 @@ Tensors = dict[str, Tensor]
 """Parameter name → tensor, in the model's own order."""
 
 Read = Callable[[str, Callable[[Tensor], Tensor]], Tensor]
-"""Apply a function to a parameter, given by name, while no other thread changes it; return the result."""
+"""Apply a function to a parameter, given by name, while no other thread can modify it, and return the result."""
 
 
 SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "started_s")
@@ -31,15 +31,16 @@ class State:
     Anchor and optimizer state may be offloaded to the CPU; compute with them inside `on_device`.
 
     Attributes:
-        weights: Averaged tensors: trainable parameters and running statistics. The model's own float32 tensors.
-        anchor: The weights at the start of the round, plus every delta since.
+        weights: The averaged tensors (trainable parameters and running statistics). They are the model's own float32
+            tensors, not copies.
+        anchor: The weights at the start of the round, plus all deltas applied since then.
         outer: State of the outer optimizer, as slot → tensors shaped like the weights.
         inner: State of the inner optimizer, as slot → parameter name → value. Only in checkpoints and downloads.
         round: Completed outer steps.
         step: Inner steps that this peer has taken.
         work: Work done in these steps, in `Run.unit`.
         shard: The part of the data that this peer reads.
-        init_hash: `hash_model` of the initial model. Only peers with the same one average their weights.
+        init_hash: `hash_model` of the initial model. Only peers with the same hash average their weights.
         fixed: The model's frozen parameters.
         buffers: The model's other persistent buffers. They are saved and downloaded, but not averaged.
         extra: State of the objects that the training loop has registered. It is saved, but never sent.
@@ -140,7 +141,7 @@ def copy_tensors(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -
 
 
 def describe_mismatch(own: Mapping[str, tuple[int, ...]], other: Mapping[str, tuple[int, ...]]) -> str:
-    """Return the first difference between the names and shapes of two models; empty if there is none."""
+    """Describe the first difference in parameter names or shapes between two models, or return "" if they match."""
     for name in (*own, *other):
         if own.get(name) != other.get(name):
             return f"{name[:200]!a} is {own.get(name, 'absent')} here, but {str(other.get(name, 'absent'))[:50]} there"
@@ -148,7 +149,7 @@ def describe_mismatch(own: Mapping[str, tuple[int, ...]], other: Mapping[str, tu
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether an error is a failed allocation; torch has an exception class only for GPUs."""
+    """Return whether an error is a failed allocation. PyTorch has a dedicated exception class only for GPUs."""
     return isinstance(error, (torch.OutOfMemoryError, MemoryError)) or any(
         words in str(error) for words in ("out of memory", "not enough memory", "can't allocate memory", "ALLOC_FAILED")
     )
@@ -161,7 +162,7 @@ def offloaded_copy(tensor: Tensor) -> Tensor:
 
 @contextmanager
 def on_device(tensor: Tensor, device: torch.device) -> Iterator[Tensor]:
-    """Yield a tensor on the compute device. An offloaded tensor is copied there and back."""
+    """Yield a tensor on the compute device. An offloaded tensor is copied to the device, and copied back on exit."""
     if tensor.device == device:
         yield tensor
         return

@@ -1,6 +1,7 @@
 """The work of a swarm: its total, which ends a run with a token budget, and each peer's weight in averages.
 
-A peer counts its own tokens exactly. Other peers' counts are unverified, so they enter only through medians, or capped.
+A peer counts its own tokens exactly. Other peers' counts are self-reported, so they are only used through medians or
+after being capped.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def combined_speed(own: float, claims: Sequence[float | None], peers: int) -> fl
 
     Args:
         own: This peer's speed.
-        claims: Speeds of a random sample of the others. None, for a peer in its first round, counts as the median.
+        claims: Speeds of a random sample of the others. None (a peer in its first round) counts as the median.
         peers: Number of other peers.
     """
     typical = median_low([own, *(own if claim is None else claim for claim in claims)])
@@ -34,7 +35,7 @@ def combined_speed(own: float, claims: Sequence[float | None], peers: int) -> fl
 
 
 def max_plausible_weight(own: float, claims: Sequence[float]) -> float:
-    """Return the work weight above which a claim is exceptional; infinite if too few peers are known."""
+    """Return the work weight above which a claim is an outlier, or infinity if too few peers are known."""
     return MAX_SPEED_RATIO * max(own, median_low([own, *claims])) if len(claims) >= MIN_CLAIMS else math.inf
 
 

@@ -9,11 +9,17 @@ TOLERANCE = 0.05
 """Relative margin above the best validation loss within which no alarm is raised."""
 
 SPIKE = 0.2
-"""Relative increase that counts as a spike: over two measurements, or over the best if the training loss is high."""
+"""Relative increase in validation loss that counts as a spike.
+
+The baseline is the lower of the previous two measurements, or the best loss if the training loss is high.
+"""
 
 
 def with_margin(loss: float, margin: float) -> float:
-    """Return a loss raised by a relative margin. Below 1 it is absolute, since small losses fluctuate by multiples."""
+    """Return a loss increased by a relative margin.
+
+    For losses below 1 the margin is absolute, since small losses have large relative fluctuations.
+    """
     return loss + margin * max(1.0, abs(loss))
 
 
@@ -37,11 +43,12 @@ class ValidationMonitor:
 
     Args:
         best: The best measurement before a restart.
-        latest: The last one before a restart.
+        latest: The last measurement before a restart.
 
     Attributes:
         best: The lowest loss so far on the current validation set.
-        alarms: The active alarms: "loss-spike" and "overfitting". Both end within `TOLERANCE` of the best loss.
+        alarms: The active alarms: "loss-spike" and "overfitting". Both are cleared once the loss is within
+            `TOLERANCE` of the best loss.
     """
 
     def __init__(self, best: Validation | None = None, latest: Validation | None = None) -> None:
@@ -50,7 +57,7 @@ class ValidationMonitor:
         self._recent = deque([] if latest is None else [latest.loss], maxlen=3)
 
     def add(self, validation: Validation, training_loss: float) -> Validation:
-        """Record a measurement together with the latest training loss (NaN if unknown), and return the best one."""
+        """Record a measurement together with the latest training loss (NaN if unknown), and return the best so far."""
         loss = validation.loss
         if self.best is None or self.best.dataset != validation.dataset or loss < self.best.loss:
             self.best = validation

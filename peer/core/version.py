@@ -8,17 +8,17 @@ from peer import __version__
 from peer.errors import Refusal
 
 PROTOCOL = 12
-"""Version of the wire contract. Peers train together if and only if it is equal, whatever their package versions."""
+"""Version of the wire protocol. Peers are compatible if and only if it matches, regardless of package version."""
 
 UPGRADE = "in the peerloom clone, run: git pull && make install"
 
 
 @dataclass(frozen=True, order=True)
 class Version:
-    """The software of a peer; by default, of this one.
+    """The software version of a peer. Defaults to the local version.
 
     Attributes:
-        protocol: Version of the wire contract.
+        protocol: Version of the wire protocol.
         release: Version of the package, for display; empty if the peer does not state it.
     """
 
@@ -27,7 +27,7 @@ class Version:
 
     @property
     def is_compatible(self) -> bool:
-        """Whether this process can train with such a peer."""
+        """Whether this process can train with a peer of this version."""
         return self.protocol == PROTOCOL
 
     def __str__(self) -> str:
@@ -39,7 +39,7 @@ def describe_skew(other: Version, who: str = "the peers of this run") -> str:
 
     Args:
         other: An incompatible version.
-        who: The peers that use it, in the plural.
+        who: A plural noun phrase for the peers that use this version.
     """
     side = "this machine" if other.protocol > PROTOCOL else "those peers"
     return f"{who} use {other}, but this machine has {Version()}; {side} must upgrade: {UPGRADE}"

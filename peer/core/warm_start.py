@@ -10,8 +10,8 @@ is zero are still found.
 direction after another, by expected gain per byte. Averaging a direction in which two peers differ by an energy of σ²
 (a squared singular value of the difference) lowers the loss by about h σ², where h is how sensitive the loss is to the
 tensor (`Replica.sensitivity`). σ² comes from the warm start. New directions are scored like the weakest known one, so
-a tensor's rank grows gradually while the gain justifies the cost. Energy estimates grow while they are not
-measured.
+a tensor's rank grows gradually while the gain justifies the cost. A tensor's energy estimates grow with each
+exchange that does not measure them.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ MIN_RANGE = 1e-3
 """Grid range below which an unresolved difference is assumed to be zero."""
 
 FADING = 0.5
-"""Decay factor of an expected difference after a smaller measurement; the next partner may be further away."""
+"""Decay factor of an expected difference after a smaller measurement, as the next partner may be further away."""
 
 MIN_SIZE = 0.1
 """Lower bound on a direction's expected difference relative to the largest one, since small ones may grow."""
@@ -60,7 +60,7 @@ FLOOR = 0.1
 """ε: weight of the known directions relative to Mᵀ M, whose mean eigenvalue counts as 1."""
 
 TINY = 1e-12
-"""Absolute term added to that weight, which preserves the known directions while M is zero."""
+"""Absolute term added to the `FLOOR` weight, which preserves the known directions while M is zero."""
 
 GROWTH = 1.15
 """Factor by which an expected energy grows with every exchange that did not measure it."""
@@ -68,11 +68,11 @@ GROWTH = 1.15
 
 @dataclass(frozen=True)
 class WarmStart:
-    """The expected difference of one tensor; the tensors are None before the first exchange.
+    """The expected difference of one tensor. The tensor attributes are None before the first exchange.
 
     Attributes:
         basis: Orthonormal directions (columns × known), largest first.
-        energy: Squared norm per direction (known,); their mean if the tensor was sent densely.
+        energy: Squared norm per direction (known,). If the tensor was sent densely, each entry is the mean.
         std, row_std, max_ratio: See `InitialBasis`; per direction and per row, respectively.
         idle: Consecutive exchanges without this tensor.
     """
@@ -100,7 +100,7 @@ class WarmStart:
         random = torch.randn(part.columns, part.rank, generator=generator)
         known = random[:, :0] if self.basis is None else self.basis[:, : part.rank]
         new = random[:, known.shape[1] :]
-        if new.numel():  # QR keeps the span of the first columns, but not their signs: only the new ones are taken
+        if new.numel():  # QR keeps the span of the first columns, but not their signs, so take only the new columns
             new = torch.linalg.qr(torch.cat((known, new), 1))[0][:, known.shape[1] :]
         std = self.std
         if std is None and self.energy is not None:
@@ -125,7 +125,7 @@ class WarmStart:
         basis, sizes, _ = torch.linalg.svd(first.right @ first.gram_root(), full_matrices=False)
         sizes = torch.maximum(sizes, MIN_SIZE * sizes[0])
         if first.std is not None:
-            # C is too small where P̂ missed the difference, as after P has wrapped around; P's own size is not
+            # C is too small if P̂ missed the difference (e.g. after a wraparound), so the size of P is a lower bound.
             sizes = torch.maximum(sizes, math.sqrt(part.rows) * first.std.sort(descending=True)[0])
         std = with_floor(sizes / math.sqrt(max(1, part.rows)))
         found = WarmStart(basis, sizes.square(), std, self.row_std, max_ratio)
@@ -174,7 +174,7 @@ def exchange_seed(exchange_id: bytes) -> int:
 def initial_bases(
     parts: Iterable[TensorSlice], warm_starts: WarmStarts, seed: int, read_momentum: Read | None = None
 ) -> list[InitialBasis]:
-    """Return the initial basis of each slice, rotated towards the outer momentum if that is given."""
+    """Return the initial basis of each slice, rotated towards the outer momentum if `read_momentum` is given."""
     generator = torch.Generator().manual_seed(seed)
     starts = [warm_starts[part.name].initial_basis(part, generator) for part in parts]
     if read_momentum is None:
@@ -260,7 +260,7 @@ class Allocation:
     def ranks(
         self, warm_starts: Mapping[str, WarmStart], sensitivity: Mapping[str, float], budget_bytes: int | None = None
     ) -> list[int]:
-        """Return the rank of every tensor, 0 for none; an empty list for codecs that send all tensors whole.
+        """Return the rank of every tensor (0 if omitted), or an empty list for codecs that send all tensors in full.
 
         Missing sensitivities count as 1. The budget covers all three legs, and defaults to that of the codec.
         """
@@ -282,7 +282,8 @@ class Allocation:
     def parts(self, ranks: Sequence[int], budget_bytes: int | None = None) -> list[TensorSlice]:
         """Return the slices that are exchanged, in the order of the legs; both sides call this with the same ranks.
 
-        Raises `ProtocolError` for ranks that exceed the budget, or do not fit the codec and the model.
+        Raises:
+            ProtocolError: If the ranks exceed the budget, or do not match the codec and the model.
         """
         if not self.codec.low_rank:
             if ranks:
@@ -334,7 +335,7 @@ def _max_rank(shape: tuple[int, ...]) -> int:
 
 
 def _in_order(parts: list[TensorSlice]) -> list[TensorSlice]:
-    """Move the largest slice behind others that together have half its bytes.
+    """Reorder the slices so that the largest one follows slices that total at least half of its size.
 
     This slice, usually the embedding, is slow to compute. Placing it first would leave the partner idle, and placing it
     last would leave both sides waiting.

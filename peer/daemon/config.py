@@ -1,4 +1,7 @@
-"""Settings of one daemon: command line options, then HOME/config.toml, then remembered options, then defaults."""
+"""Daemon settings.
+
+In order of precedence, values come from the command line, HOME/config.toml, remembered options and the defaults.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ REMEMBERED = (
     *("data", "bootstrap", "port", "announce", "relay", "lan", "guard", "max_upload", "max_download", "share"),
     *("quota", "max_disk", "hours", "device", "dtype", "compile", "metrics", "log", "listen", "port_mapping"),
 )
-"""Options of `peer join` that a home remembers for later starts."""
+"""Options of `peer join` that are saved in the home and reused on later starts."""
 
 LocalPath = Annotated[Path, BeforeValidator(toml.from_text(files.expand_user))]
 TokenCount = Annotated[int, Field(ge=1, le=MAX_TOKENS), BeforeValidator(toml.from_text(units.parse_count))]
@@ -49,14 +52,14 @@ class Config(SwarmConfig):
         model: A preset or a transformers config.json; empty if `run`, `init` or `link` name the model.
         init: Folder with the initial weights, or hf:OWNER/NAME.
         lora: Rank of the LoRA adapters of a new run; by default all weights are trained.
-        inner: Inner optimizer instead of the preset's.
-        data: Sources instead of the run's corpus.
+        inner: Inner optimizer, which overrides the preset's optimizer.
+        data: Data sources to train on instead of the run's corpus.
         tokens: Length of a new run in tokens.
         epochs: Length of a new run in passes over its corpus.
         duration: Length of a new run in seconds.
         device: "auto", or torch devices separated by commas.
         dtype: Precision of forward and backward passes.
-        compile: Use torch.compile; by default where it is faster.
+        compile: Whether to use torch.compile. By default, it is enabled on devices where it is faster.
         metrics: Host and port of the Prometheus endpoint.
         web: Serve the dashboard.
         log: Experiment trackers: "tensorboard", "wandb" or "wandb:PROJECT".
@@ -127,7 +130,7 @@ class SavedSettings:
     Attributes:
         options: Command line options, with absolute paths.
         fingerprints: Last known fingerprint of each local source that the user has specified, by absolute path.
-        request: Hash of the options that named the home's run.
+        request: Hash of the options that defined the home's run.
     """
 
     options: dict[str, Any] = field(default_factory=dict)
@@ -136,13 +139,13 @@ class SavedSettings:
 
     @classmethod
     def load(cls, home: Home) -> SavedSettings:
-        """Read the settings of a home, which may have none; raises `ConfigError` if they are damaged."""
+        """Return a home's saved settings, or empty settings if there are none; raises `ConfigError` if corrupt."""
         if not os.path.exists(home.settings):
             return cls()
         try:
             return toml.validate(cls, dict(json.loads(toml.read(home.settings))))
         except (ConfigError, ValueError, TypeError) as error:
-            raise ConfigError(f"'{home.settings}' is damaged ({error}); delete it, and repeat your options") from error
+            raise ConfigError(f"'{home.settings}' is damaged ({error}); delete it and re-enter your options") from error
 
     def save(self, home: Home) -> None:
         """Write the settings atomically, if they have changed; raises `ConfigError`."""
@@ -167,7 +170,10 @@ def options_to_remember(config: Config, flags: Mapping[str, Any]) -> dict[str, A
 
 
 def forget_options(home: Home, names: Collection[str], data: Collection[str]) -> None:
-    """Remove remembered options; with "data" also the fingerprints of `data`, so that new content is accepted."""
+    """Remove remembered options.
+
+    If `names` includes "data", the fingerprints of `data` are also removed, so that changed content is accepted.
+    """
     saved = SavedSettings.load(home)
     paths = {each.location for each in source.parse(data) if "data" in names}
     options = {name: value for name, value in saved.options.items() if name not in names}

@@ -30,20 +30,20 @@ from peer.system.signals import on_shutdown_signal
 from peer.system.subprocesses import running_peer
 
 STEP_GRACE_S = 1.0
-"""Timeout for the training thread. The peer then saves and leaves without it, since a step may take minutes."""
+"""Time to wait for the training thread at shutdown. A step may take minutes, so the peer then saves and exits."""
 
 logger = logging.getLogger(__name__)
 
 
 class Daemon:
-    """One peer of a language model's run.
+    """A peer in a language model training run.
 
     Args:
         config: The peer's settings.
-        run: The run.
+        run: The run's manifest.
         home: The peer's data directory.
         workers: The peer's other processes, if it trains on several GPUs.
-        **options: Further arguments of `Swarm`.
+        **options: Additional arguments passed to `Swarm`.
     """
 
     def __init__(
@@ -131,7 +131,7 @@ class Daemon:
 # ---------------------------------------------------------------- entry point
 
 MAX_OPEN_FILES = 8192
-"""Target limit of open files. Each connection needs one, and the default is often 1024 or 256."""
+"""Target limit on open files. Each connection needs a file descriptor, and the default limit is often 1024 or 256."""
 
 
 def main(config: Config, on_event: Callable[[Record], None], options: Mapping[str, Any] | None = None) -> Stop:
@@ -172,7 +172,7 @@ def _run_daemon(config: Config, on_event: Callable[[Record], None], options: Map
 
 async def _run_until_signal(daemon: Daemon) -> Stop:
     def leave() -> None:
-        logger.info("leaving the swarm and saving completed steps; interrupt again to force")
+        logger.info("leaving the swarm and saving completed steps; interrupt again to force an exit")
         daemon.stop()
 
     with on_shutdown_signal(leave):

@@ -1,6 +1,6 @@
 """Fallback for a new peer whose dataset on the Hugging Face Hub is unreachable: train a demo, or wait.
 
-A demo is a separate run with its own home inside the requested one, which therefore stays free for the real run.
+A demo is a separate run in a subfolder of the requested home, so that home remains available for the real run.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from peer.storage.home import Home
 HUB_TIMEOUT_S, RETRY_S = 15.0, 3.0
 RATE_LIMIT_WINDOW_S = 300.0
 ROUNDS, ROUND_S, BATCH, SEQUENCE_LENGTH = 5, 20.0, 2, 128
-"""Size of a demo. The batch is small so that a CPU completes steps of a large model, too."""
+"""Size of a demo. The batch is small so that a CPU can complete steps even for a large model."""
 
 MAX_TOKENS = 1_000_000
 """Token budget of a demo: about three passes over the bundled text."""
@@ -101,7 +101,11 @@ def demo_run(run: Manifest) -> Manifest:
 
 
 def _probe_hub(datasets: Sequence[source.HubDataset]) -> str:
-    """Probe the datasets for up to `HUB_TIMEOUT_S`, and return an error message or ""; raises `ConfigError`."""
+    """Probe the datasets for up to `HUB_TIMEOUT_S`, and return an error message ("" on success).
+
+    Raises:
+        ConfigError: If the Hub refuses a dataset.
+    """
 
     def probe(result: Future[object]) -> None:
         try:

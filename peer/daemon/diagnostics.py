@@ -1,4 +1,4 @@
-"""The checks of `peer doctor`: this machine, its network and the swarm.
+"""Checks that `peer doctor` runs on this machine, its network and the swarm.
 
 The checks are read-only: they do not write to the home, publish a record or download a state.
 """
@@ -37,7 +37,7 @@ from peer.system.gpu_usage import installed_gpus
 from peer.units import counted, size
 
 WEIGHTS_BYTES, OPTIMIZER_BYTES = 4, 16
-"""Size of a checkpoint per parameter, with AdamW."""
+"""Checkpoint size in bytes per parameter, with AdamW."""
 
 DEFAULT_PARAMETERS = 124_000_000
 """Size of gpt-125m, assumed for a home without a model."""
@@ -99,13 +99,13 @@ def check_disk(home: Home, max_disk: int | None = None) -> Finding:
     path = home.path.absolute()
     folder = next(each for each in (path, *path.parents) if os.path.exists(each))
     if not folder.is_dir():
-        return Finding("disk", "error", f"'{folder}' is not a folder; choose another with --home")
+        return Finding("disk", "error", f"'{folder}' is not a folder; choose another path with --home")
     if error := files.disk_error(folder):
         return Finding("disk", "error", f"{error}, or choose another folder with --home")
     parameters = (read_status(home).parameters if os.path.exists(home.events) else 0) or DEFAULT_PARAMETERS
     saved_bytes = sum(each.stat().st_size for each in home.checkpoints.glob("*/*"))
     weights, optimizer = WEIGHTS_BYTES * parameters, OPTIMIZER_BYTES * parameters
-    always_kept = 3 * weights + optimizer  # the latest, the best and the last replaced one
+    always_kept = 3 * weights + optimizer  # the latest, the best and the most recently replaced checkpoint
     budget = max(always_kept, max_disk or default_budget(weights, optimizer))
     free, needed = files.free_bytes(folder), budget + weights + optimizer - saved_bytes
     if free is None or free >= needed:
@@ -123,7 +123,7 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
         raise ConfigError("the swarm is unreachable; check your connection and firewall, or ask for a newer link")
     report(Finding("DHT", "ok", "connected"))
     warning = clock_warning(time.time(), network.now())
-    report(Finding("clock", "warning" if warning else "ok", warning or "agrees with the swarm's"))
+    report(Finding("clock", "warning" if warning else "ok", warning or "in sync with the swarm"))
     if not home.is_running:  # `peer status` shows the reachability of a running peer
         report(await check_reachability(network, config.port))
 
@@ -151,14 +151,14 @@ async def _find_run(network: Network, config: Config) -> Run:
 
 
 def check_run(run: Run, amendments: AmendmentStore, own_id: str, others: int) -> Finding:
-    """Check that the peer `own_id` (empty without a key) may join a run, and that it has other peers."""
+    """Check that the peer `own_id` (empty if it has no key) may join a run, and that the run has other peers."""
     name = f"{run.name} {run.run_id}"
     if run.closed and not own_id:
-        return Finding("run", "error", f"{name} is closed; send its organizer the id that this command prints: peer id")
+        return Finding("run", "error", f"{name} is closed; ask its organizer to invite the id printed by: peer id")
     if amendments.current.version and (refusal := amendments.check(own_id)) is not None:
         return Finding("run", "error", refusal.detail)
     if not others:
-        return Finding("run", "warning", f"no other peer is training {name}, so yours would start alone")
+        return Finding("run", "warning", f"no other peer is training {name}, so this peer would start alone")
     return Finding("run", "ok", f"{name}, {counted(others, 'other peer')}")
 
 

@@ -45,7 +45,7 @@ BOOTSTRAP_TIMEOUT_S = 60.0
 POLL_S = 0.2
 
 STARTING_PER_CORE = 4
-"""Maximum number of daemons that start concurrently. With more, DHT nodes time out waiting for the CPU."""
+"""Maximum number of daemons that start concurrently. Beyond it, DHT nodes time out waiting for the CPU."""
 
 
 DEMO = Path(str(files("peer.lm") / "presets" / "swarm-demo.toml"))
@@ -64,7 +64,7 @@ def swarm_manifest(
 ) -> Manifest:
     """Return the manifest for a local swarm: a file or preset, overridden by the other arguments.
 
-    The default without `model`, `file` and `init` is `DEMO`. Raises `ConfigError` for invalid values.
+    If none of `model`, `file` and `init` is given, `DEMO` is used. Raises `ConfigError` for invalid values.
     """
     if not 1 <= peers <= MAX_PEERS:
         raise ConfigError(f"peers is {peers}; expected a number from 1 to {MAX_PEERS}")
@@ -151,7 +151,7 @@ def run_swarm(
     No child process outlives this call, even if this process is killed.
 
     Args:
-        run: The run.
+        run: The run's manifest.
         peers: Number of daemons.
         folder: Empty or missing folder for the manifest and the homes.
         on_poll: Called with the started peers several times per second.
@@ -205,7 +205,7 @@ def heldout_tokens(run: Manifest) -> Tokens:
         loader = SourceLoader(tokenizer, length, run.shards, run.seed, Path(cache))
         reader = loader.open(run.data.corpus)
         heldout = reader.heldout(max(COMPARED_TOKENS, MIN_WINDOWS * length) + 1, length + 1)
-        return np.array(heldout)  # a copy: the cached file is removed
+        return np.array(heldout)  # copied because the cached file is about to be removed
 
 
 def _bootstrap_address(bootstrap: ChildProcess, interrupts: Interrupts) -> str:

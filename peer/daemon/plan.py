@@ -16,10 +16,10 @@ from peer.storage.home import Home
 from peer.units import counted, duration, quantity, rate, size
 
 SETTLED_STEPS, SLOW_STEP_S = 10, 3.0
-"""The speed is reported after this many steps, or after one CPU step of this duration."""
+"""The speed is reported after this many steps, or after a single CPU step that exceeds this duration."""
 
 MIN_ROUND_STEPS = 8
-"""Minimum number of inner steps per round, below which the machine is reported as too slow."""
+"""A machine that takes fewer inner steps per round than this is reported as too slow."""
 
 SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
 """The preset to suggest on a slow machine, and its parameters × tokens per step."""
@@ -39,7 +39,7 @@ class PlanReporter:
         self._reported_time = self._warned_of_epochs = False
 
     def report_start(self) -> None:
-        """Log model, data, length, disk and traffic."""
+        """Log the run's model, data and length, and the expected disk usage and traffic."""
         config, run, progress = self._config, self._run, self._optimizer.progress
         trained = sum(each.numel() for group in self._optimizer.param_groups for each in group["params"])
         adapters = f" ({quantity(trained)} in LoRA adapters of rank {run.lora.rank})" if run.lora else ""
@@ -64,7 +64,7 @@ class PlanReporter:
         logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
 
     def update(self) -> None:
-        """Log the expected time and each warning once it is known; called after each step."""
+        """Log the estimated time left and any warnings, once each. Called after every step."""
         progress, self._steps = self._optimizer.progress, self._steps + 1
         is_slow_cpu = progress.step_s > SLOW_STEP_S and self._is_cpu
         if self._optimizer.finished or not progress.step_s or (self._steps < SETTLED_STEPS and not is_slow_cpu):
@@ -74,7 +74,7 @@ class PlanReporter:
             self._reported_time = True
             swarm = f"; with the current swarm: {self._describe_forecast(own + others)}" if others else ""
             logger.info(f"time left on this machine alone ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
-            if not self._run.is_pretrained:  # no preset could replace it
+            if not self._run.is_pretrained:  # a smaller preset cannot replace a pretrained model
                 self._warn_if_slow()
         epochs = self._forecast(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
         if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):
@@ -83,7 +83,7 @@ class PlanReporter:
             logger.warning(
                 f"this run will make about {epochs:,.0f} passes over its corpus, so the model may memorize it; start "
                 f"a run with more data or with --epochs {DEFAULT_EPOCHS}"
-                + (f". Its organizer can also end it early: {finish}" if self._run.organizer else "")
+                + (f". The organizer can also end the run early: {finish}" if self._run.organizer else "")
             )
 
     def describe_progress(self) -> str:

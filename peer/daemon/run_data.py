@@ -26,10 +26,10 @@ from peer.system import toml
 from peer.system.progress import activity
 
 DEFAULT_EPOCHS = 4
-"""Up to four passes, repeated data is almost as useful as new data (Muennighoff et al., arXiv:2305.16264)."""
+"""For up to four epochs, repeated data is almost as useful as new data (Muennighoff et al., arXiv:2305.16264)."""
 
 BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
-"""Blocks per fingerprint, and their size. A source larger than their total of 256 MiB is sampled evenly."""
+"""Block size and maximum number of blocks per fingerprint. Sources larger than 256 MiB are sampled evenly."""
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ class DataSources:
 
     Attributes:
         train: Sources to train on.
-        corpus: The run's corpus at this machine's paths; empty if any part of it is missing.
+        corpus: The run's corpus, resolved to local paths; empty if any part of it is missing.
     """
 
     train: tuple[str, ...]
@@ -80,7 +80,12 @@ def pin_paths(sources: Sequence[str]) -> dict[str, Pin]:
 
 
 def pin_corpus(run: Manifest) -> Manifest:
-    """Return the run with pins for its paths and commits for its datasets; raises `ConfigError` and `Unreachable`."""
+    """Return the run with its local files pinned by content and its Hub datasets pinned to commits.
+
+    Raises:
+        ConfigError: If a source is missing or unreadable.
+        Unreachable: If the Hub cannot be reached.
+    """
     pins = pin_paths(run.data.corpus)
     sources = source.parse(run.data.corpus)
     return run.with_corpus(
@@ -89,14 +94,14 @@ def pin_corpus(run: Manifest) -> Manifest:
 
 
 def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
-    """Return a new run with the length that the options, its manifest file or the size of its corpus determine.
+    """Return a new run whose length is determined by the options, its manifest file or the size of its corpus.
 
-    Without any stated length, a run on other data than the preset's makes at most `DEFAULT_EPOCHS` passes.
+    If no length is specified, a run on a custom corpus is limited to `DEFAULT_EPOCHS` epochs.
 
     Args:
         config: The options that define the run.
-        run: The run.
-        sources: The run's corpus at this machine's paths.
+        run: The run's manifest.
+        sources: The run's corpus, resolved to local paths.
         cache: Folder for tokenized text.
 
     Raises:
@@ -178,7 +183,7 @@ def _supplies(given: Sequence[Source], corpus: Sequence[Source]) -> bool:
 def with_validation_data(run: Manifest, home: Path) -> Manifest:
     """Return a run for evaluation only, whose corpus is the validation sources of a home; raises `ConfigError`.
 
-    A home of another run can provide a copy of the corpus, but its own data is not used.
+    If the home belongs to another run, it can provide a copy of the corpus, but its other data is not used.
     """
     config, manifest = Config.load({"home": str(home)}), Home(home).manifest
     if config.data and not (manifest.exists() and Manifest.load(manifest).run_id == run.run_id):

@@ -34,7 +34,7 @@ VALIDATION_TOKENS, MIN_SEQUENCES, MAX_SEQUENCES = 16_384, 8, 32
 
 CORPUS_SIZE_WAIT_S = 5.0
 NEW_WAIT_S, RESUMED_WAIT_S, GUARD_WAIT_S = 5.0, 30.0, 300.0
-"""Time to wait for the validation set: in a new home, with trained weights to compare, and with --guard."""
+"""Time to wait for the validation set in a new home, when resuming from a checkpoint, and with --guard."""
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +95,7 @@ def _initial_model(config: Config, run: Manifest, home: Home) -> nn.Module:
     model = causal_lm.read_weights(config.init, run.config)
     if (found := causal_lm.weights_hash(model)) != run.init_hash:
         raise ConfigError(
-            f"the weights in '{config.init}' have the hash {found:.12}, but this run starts from {run.init_hash:.12}; "
+            f"the weights in '{config.init}' have the hash {found:.12}, but this run expects {run.init_hash:.12}; "
             "use the organizer's weights, or omit --init to download them from another peer"
         )
     return model

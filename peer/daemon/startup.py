@@ -39,8 +39,8 @@ def open_run(
         config: Settings of the daemon.
         home: The data directory, which must exist.
         options: Command line options to remember.
-        has_started: Whether the daemon has started to train. A `ConfigError` before that restores the previous run
-            and settings, so that a mistyped option or an unusable corpus does not persist.
+        has_started: Whether the daemon has started to train. If a `ConfigError` occurs earlier, the previous run
+            and settings are restored, so that a mistyped option or an unusable corpus does not persist.
 
     Raises:
         PeerError: If the run or its data cannot be found, or the home is in use or belongs to another run.
@@ -52,7 +52,7 @@ def open_run(
             stack.enter_context(home.lock(run.run_id, Identity.load(home.path).peer_id))
             fingerprints = saved.fingerprints | _check_unchanged(paths, run, saved, home)
             request = saved.request if config.run == home.manifest else _hash_request(config)
-            # Saved first, so that a home with a run always knows the command and the data that the run came from.
+            # Saved first, so that a stored run always has a record of the command and the data that created it.
             SavedSettings(dict(options), fingerprints, request).save(home)
             run.store(home)
         try:
@@ -80,7 +80,7 @@ def requested_run(config: Config) -> Manifest:
     if os.path.exists(home.manifest) and SavedSettings.load(home).request == _hash_request(config):
         return _stored_run(home)
     if config.run == home.manifest and config.init is not None and not _stored_run(home).is_pretrained:
-        raise ConfigError(f"--init starts a new run, but home '{home.path}' has one; specify a new folder with --home")
+        raise ConfigError(f"--init starts a new run, but '{home.path}' contains a run; use a new folder with --home")
     return Manifest.choose(config.run, config.model, config.inner, config.init, config.lora)
 
 
@@ -94,14 +94,14 @@ def _hash_request(config: Config) -> str:
     request += [config.lora] if config.lora else []
     request += [config.length] if any(config.length) else []
     if config.run is not None:
-        with suppress(ConfigError):  # `Manifest.load` reports it, with the name of the file
+        with suppress(ConfigError):  # `Manifest.load` reports the error, with the file name
             table = toml.parse(toml.read(config.run))
             request.append(table | {"model": resolve(str(table.get("model")), config.run.parent)})
     return hashlib.sha256(json.dumps([config.run is None, request], sort_keys=True, default=str).encode()).hexdigest()
 
 
 def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tuple[str, ...]]:
-    """Return the run and its user-specified sources. A downloaded tokenizer is written to the folder."""
+    """Return the run and its user-specified sources. A downloaded tokenizer is written to `folder`."""
     if config.link is not None and config.run is None and not config.model:
         run = download_run(config.link, config, folder, home)
     else:
@@ -120,7 +120,7 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
     if not is_new and (owner := _stored_run(home)).run_id != run.run_id:
         raise ConfigError(
             f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), not to run {run.run_id} ({run.name}); "
-            f"select a separate folder with --home, or resume the other: peer join{home.option}"
+            f"select a separate folder with --home, or resume the existing run: peer join{home.option}"
         )
     return run, paths
 
@@ -132,11 +132,11 @@ def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     if data.train == data.corpus and (config.run is not None or config.init is None):
         return pin_corpus(run)
     run = create_run(pin_corpus(run.with_corpus(data.train)), home.path)
-    logger.info("--data starts a new run that this home organizes; others join with its join link, not this command")
+    logger.info("--data starts a new run with you as its organizer; others must use the join link, not this command")
     if run.lora and not run.peers:
-        logger.warning("this run may end before others join; to wait for two more, add --peers 3 and use a new --home")
+        logger.warning("this run may end before others join; to wait for 2 more peers, use --peers 3 and a new --home")
     if config.bootstrap:
-        logger.info("to bring this data to an existing run instead, pass that run's join link, --data and a new --home")
+        logger.info("to use this data in an existing run instead, pass that run's join link, --data and a new --home")
     return run
 
 
@@ -145,12 +145,10 @@ def _check_length(config: Config, run: Manifest, home: Home) -> None:
     stated = (run.tokens, run.epochs, run.rounds * (run.round_seconds or 0))
     for name, wanted, value in zip(("tokens", "epochs", "duration"), config.length, stated, strict=True):
         if wanted and not math.isclose(wanted, value or 0):
-            amend = (
-                f". Its organizer can change it: peer run amend --tokens TOTAL{home.option}" if run.organizer else ""
-            )
+            amend = f". The organizer can amend it: peer run amend --tokens TOTAL{home.option}" if run.organizer else ""
             raise ConfigError(
-                f"--{name} sets the length of a new run, but run {run.name} already exists; omit it, or leave the "
-                f"run early with --rounds N{amend}"
+                f"--{name} sets the length of a new run, but run {run.name} already exists; omit --{name}, or "
+                f"leave the run early with --rounds N{amend}"
             )
 
 
@@ -179,13 +177,13 @@ def _report_data(config: Config, run: Manifest, home: Home) -> None:
         missing = " ".join(f"--data {shlex.quote(pin.name)}" for pin in run.data.pins)
         advice = f"add {missing}" if config.init else f"peer join {missing}{home.option}"
         raise MissingData(
-            f"{error}; get the data from the run's creator and pass its path, or that of your own data: {advice}"
+            f"{error}; get the data from the run's creator or use your own data, and pass its path: {advice}"
         ) from error
     if data.train == data.corpus:
-        logger.info("data: the run's corpus, %s", run.data.description)
+        logger.info("training data: %s (run corpus)", run.data.description)
     else:
         logger.warning(
-            "data: your own (%s), which differs from the run's corpus, %s; validation uses %s",
+            "training data: %s (run corpus: %s); validation uses %s",
             ", ".join(data.train),
             run.data.description,
             "the run's corpus" if data.corpus else "your own data",
@@ -201,8 +199,8 @@ def _check_link(link: JoinLink, run: Manifest, home: Home) -> None:
         )
     if run.organizer != link.organizer:
         raise ConfigError(
-            f"the link does not match the organizer of run {run.run_id} ({run.name}), so it was modified; get it "
-            "again from a trusted source"
+            f"the link does not match the organizer of run {run.run_id} ({run.name}), so the link was modified; "
+            "get it again from a trusted source"
         )
 
 

@@ -56,7 +56,7 @@ def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator
             package, _, project = name.partition(":")
             found = importlib.util.find_spec(package)
             if found is None or found.origin is None:  # a plain folder of that name has no origin
-                raise ConfigError(f"--log {package} needs a package: pip install 'peerloom[{package}]'")
+                raise ConfigError(f"--log {package} needs an optional dependency: pip install 'peerloom[{package}]'")
             track = partial(_log_to_wandb, project or DEFAULT_PROJECT) if package == "wandb" else _log_to_tensorboard
             listeners.append(stack.enter_context(tracker_thread(name, partial(track, config.home, run))))
 
@@ -73,7 +73,8 @@ def tracker_thread(name: str, track: Callable[[Record, Iterator[Record]], None])
 
     Args:
         name: Name of the tracker, for messages.
-        track: Takes the `start` event and the later `round` and `validation` events. If it raises, it is disabled.
+        track: Called with the `start` event and an iterator over the subsequent `round` and `validation` events. If it
+            raises an exception, the tracker is disabled.
     """
     pending: queue.Queue[Record | None] = queue.Queue()
 
@@ -87,7 +88,7 @@ def tracker_thread(name: str, track: Callable[[Record, Iterator[Record]], None])
             if start := next((each for each in records if each["event"] == "start"), None):
                 track(start, (each for each in records if each["event"] != "start"))
         except Exception as error:  # noqa: BLE001  a tracker's error must not stop training
-            logger.info(f"--log {name} is disabled, training continues: {type(error).__name__}: {error}")
+            logger.info(f"--log {name} failed and is disabled (training continues): {type(error).__name__}: {error}")
 
     thread = threading.Thread(target=run, name=f"logging {name}", daemon=True)
     thread.start()
@@ -131,6 +132,6 @@ def _log_to_wandb(project: str, home: Path, run: Manifest, start: Record, record
     config = {"run": json.loads(run.canonical()), "peer": {name: start[name] for name in _START_FIELDS}}
     name, group = start["peer_id"][:8], start["run_id"]
     with wandb.init(project=project, dir=home, name=name, group=group, config=config, settings=settings) as tracker:
-        tracker.define_metric("*", step_metric="round")  # wandb's own step cannot decrease, as in a rollback
+        tracker.define_metric("*", step_metric="round")  # wandb's own step cannot decrease after a rollback
         for record in records:
             tracker.log({**scalars(record), "round": record["round"]})

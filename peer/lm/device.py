@@ -27,7 +27,7 @@ class Backend:
     """Device and precision of forward and backward passes.
 
     Attributes:
-        dtype: For autocast and a frozen base model. Trainable weights are always float32.
+        dtype: The dtype for autocast and for a frozen base model. Trainable weights are always float32.
         compiled: Whether to use torch.compile.
     """
 
@@ -92,7 +92,7 @@ def memory_error(device: torch.device, purpose: str) -> ConfigError:
 
 
 def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None) -> Backend:
-    """Return the device and precision; raises `ConfigError` as `choose_device` does.
+    """Return the device and precision; raises `ConfigError` if the device is unusable.
 
     Args:
         name: Device name.
@@ -110,7 +110,7 @@ def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None)
 def default_dtype(capability: tuple[int, int] | None) -> torch.dtype:
     """Return the fastest safe dtype for a CUDA compute capability, which is None for other devices.
 
-    torch emulates bfloat16 on GPUs without it, which is slow; those with tensor cores use float16 instead.
+    torch emulates bfloat16 slowly on GPUs without native support, so these use float16 if they have tensor cores.
     """
     if capability is None or capability < _TENSOR_CORE_CAPABILITY:
         return torch.float32

@@ -1,4 +1,4 @@
-"""Validation loss of one model, and losses and divergence of several peers' models.
+"""Evaluation of a single model, and comparison of several peers' models by loss and divergence.
 
 The text is split into windows of length + 1 tokens that overlap by one, so every token is predicted once, except for
 the first token and an incomplete last window. Long texts are sampled with evenly spaced windows. In conversations, only
@@ -36,7 +36,7 @@ class Evaluation:
     """Result of `evaluate`.
 
     Attributes:
-        loss: Mean over the predicted tokens, in nats.
+        loss: Mean loss over the predicted tokens, in nats.
         tokens: Number of predicted tokens.
         of: Total number of labeled tokens in the data.
         bytes: UTF-8 size of the predicted tokens, excluding special tokens.
@@ -54,7 +54,7 @@ class Evaluation:
 
     @property
     def bits_per_byte(self) -> float:
-        """Total loss in bits over the number of bytes; NaN if there are none."""
+        """Total loss in bits divided by the number of bytes; NaN if there are no bytes."""
         return self.loss * self.tokens / math.log(2) / self.bytes if self.bytes else math.nan
 
 
@@ -151,9 +151,9 @@ class WeightSpread:
 
     @property
     def divergence(self) -> float | None:
-        """Root mean square distance from the mean, sqrt(mean_i ‖w_i − w̄‖²) / ‖w̄‖; None without a model.
+        """Root mean square distance from the mean, sqrt(mean_i ‖w_i − w̄‖²) / ‖w̄‖; None if no model was added.
 
-        0 if all models are equal. At 0.01, the typical distance is 1% of the weights' norm.
+        The value is 0 if all models are equal. At 0.01, the typical distance is 1% of the weights' norm.
         """
         if not self.mean:
             return None
@@ -180,7 +180,7 @@ class HeldOutComparison:
         return self._loss(weights)
 
     def average(self) -> float:
-        """Return the loss of the mean model. Requires at least one call of `add`."""
+        """Return the loss of the mean model. Requires at least one call to `add`."""
         return self._loss(self.spread.mean)
 
     @torch.no_grad()
@@ -204,7 +204,7 @@ def measure_losses(
     """Return the validation losses of the initial weights, each peer's weights, and their mean.
 
     Args:
-        run: The run.
+        run: The run's manifest.
         heldout: (n,) token ids.
         peers: Weights on the CPU, or None if missing. Only one model and the mean are in memory at a time.
         device: Device to evaluate on.

@@ -68,7 +68,7 @@ SLOWEST_BITS_PER_S = 1e6
 """Minimum download rate. The timeout is `DOWNLOAD_S` plus the transfer time at this rate."""
 
 MIN_RELATIVE_WEIGHT = 0.01
-"""Peers with a smaller work weight, relative to the first one averaged, are not worth a download."""
+"""A peer is skipped if its work weight is below this fraction of the weight of the first peer in the average."""
 
 MAX_DISTANCE = 0.5
 """Maximum relative distance from the mean; outliers are excluded. Honest peers are within a few percent."""
@@ -192,17 +192,17 @@ class WeightsAverager:
         return ModelSource(first.model_tensors | mean.mean, tuple(peers), mean.divergence)
 
     def _work_weight(self, member: Member) -> float:
-        """Return a peer's weight in the average, capped since it is only a claim."""
+        """Return a peer's averaging weight, capped because it is self-reported."""
         weigh = self._run.exchange.work_weight
         typical = median_high(weigh(each.summary.work_weight) for each in self._members.live or [member])
         return min(weigh(member.summary.work_weight), MAX_SPEED_RATIO * typical)
 
     def _refuse(self, peer_id: str, why: str) -> None:
         self._refused[peer_id] = why
-        logger.info(f"peer {peer_id[:8]} is skipped: {why}")
+        logger.info(f"skipping peer {peer_id[:8]}: {why}")
 
     async def _next_peer(self, wanted: int, deadline: float) -> Member | None:
-        """Return the untried peer with the highest work weight, once enough are known or the deadline passes."""
+        """Return the untried peer with the highest work weight, once enough peers are known or the deadline passes."""
         while True:
             members, now_s = await self._members.refresh(), self._members.now()
             order, found = self._members.amendment.rollback, []
@@ -242,9 +242,9 @@ class WeightsAverager:
 def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home | None = None) -> Manifest:
     """Return the run of a join link, with its tokenizer stored in a folder; raises `PeerError`.
 
-    A home remembers the peers that are found, in case the link's bootstrap has ended when its daemon starts.
+    If `home` is given, discovered peers are saved in it, in case the bootstrap node is offline when the daemon starts.
     """
-    logger.info("asking the peers of run %s for its definition", link.run_id)
+    logger.info("fetching the definition of run %s from its peers", link.run_id)
     options = ClientOptions(
         config.bootstrap, known_peers_file=home.path / KNOWN_FILE if home else None, listen=config.listen
     )
@@ -290,11 +290,11 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
             settings.find_base(folder)
         return
     except PeerError as error:
-        logger.info("downloading the base model (%s) from peers to '%s', outside any quota: %s", total, folder, error)
+        logger.info("downloading the base model (%s) from peers to '%s', ignoring --quota: %s", total, folder, error)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(folder).free < settings.size_bytes - stored_bytes():
-            raise OSError(f"it needs {total}")
+            raise OSError(f"it needs {total} of disk space")
         with activity(lambda: f"downloading the base model: {size(stored_bytes())} of {total}"):
             client_session(_client_options(run, config, home), download)
     except OSError as error:
@@ -313,7 +313,11 @@ def _client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> Cl
 
 
 def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = False) -> None:
-    """Write the model, or only its LoRA adapter unless `merge` is set; raises as `write_hf_folder`."""
+    """Write the model to `out`. For a LoRA run, only the adapter is written unless `merge` is set.
+
+    Raises:
+        ConfigError: If the weights are invalid, or `out` is in use or cannot be written.
+    """
     texts = {CARD_FILE: _model_card(found, run, merge), RUN_FILE: run.to_portable_toml()}
     words = run.load_tokenizer()
     if run.lora is None:
@@ -331,7 +335,7 @@ class LoadedModel:
     """A model with its run and tokenizer.
 
     Attributes:
-        run: For a model that peerloom has not trained, its default run; `run_id` is then None.
+        run: The model's run. If peerloom did not train the model, this is a default run and `run_id` is None.
         round: Round of the checkpoint; None for a model folder.
         cache: Folder for tokenized text.
     """
@@ -382,7 +386,7 @@ def write_hf_folder(
     out: Path,
     texts: Mapping[str, str] | None = None,
 ) -> None:
-    """Atomically write a model, its tokenizer and further `texts` for ``from_pretrained``; raises `ConfigError`."""
+    """Atomically write a model, its tokenizer and extra `texts` for ``from_pretrained``; raises `ConfigError`."""
     _save_model(load_weights(causal_lm.build_model(config, seed=0), weights), config, tokenizer, out, texts or {})
 
 
@@ -408,7 +412,7 @@ def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> It
     try:
         parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=parent, prefix=f".{out.name}-") as around, quiet_transformers():
-            folder = Path(around) / "model"  # a subfolder, since only the owner may read the temporary one
+            folder = Path(around) / "model"  # a subfolder, since only the owner can read the temporary folder
             folder.mkdir()
             with files.system_errors(folder):
                 yield folder
@@ -447,7 +451,7 @@ def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
         raise ConfigError(f"'{min(wrong)}' is missing, unexpected or of the wrong shape; use the run's own model")
     for name, weight in weights.items():
         if name in parameters and not bool(torch.isfinite(weight).all()):
-            raise ConfigError(f"'{name}' is not finite: training has diverged, and these weights cannot be used")
+            raise ConfigError(f"'{name}' is not finite: training has diverged; use an earlier checkpoint")
         tensors[name].copy_(weight.detach())
     return model
 

@@ -87,9 +87,10 @@ class GradientAccumulator:
             torch.cuda.empty_cache()
 
     def wait_for_forward(self) -> None:
-        """On a GPU, wait for the batch's last forward pass; its backward pass is queued already, so it stays busy.
+        """On a GPU, block until the batch's last forward pass has finished.
 
-        Exchanges read the weights after the last queued update, so that update must not be queued a whole step ahead.
+        The backward pass is already queued, so the GPU stays busy. Exchanges can read the weights only after the last
+        queued update, so the host must not run a whole step ahead of the GPU.
         """
         if self._forward_done is not None:
             self._forward_done.synchronize()
@@ -141,7 +142,7 @@ class GradientAccumulator:
 
     def _set_checkpointing(self, enabled: bool) -> None:
         self._checkpointing = enabled
-        # Older versions of transformers only have the second name.
+        # Older versions of transformers only have the "gradient" prefix.
         prefix = "activation" if hasattr(self.model, "activation_checkpointing_enable") else "gradient"
         if enabled:
             getattr(self.model, f"{prefix}_checkpointing_enable")({"use_reentrant": False})
@@ -149,7 +150,7 @@ class GradientAccumulator:
             getattr(self.model, f"{prefix}_checkpointing_disable")()
 
     def _shrink(self, length: int) -> None:
-        """Halve the micro-batch, or turn on gradient checkpointing; the batch stays the same."""
+        """Halve the micro-batch, or enable gradient checkpointing. The effective batch size is unchanged."""
         self._stable_steps, self._growth_steps = 0, 2 * self._growth_steps
         if self.micro_batch > 1:
             self.micro_batch //= 2
@@ -187,7 +188,7 @@ def batch_loss(model: nn.Module, windows: NDArray[np.int64], backend: Backend, m
 
 
 def _loss_inputs(windows: NDArray[np.int64], device: torch.device) -> Tensor:
-    """Upload the arguments of `NextTokenLoss`, stacked so that they take one transfer."""
+    """Upload the arguments of `NextTokenLoss`, stacked so that they need only one host-to-device copy."""
     return upload(torch.from_numpy(np.stack(split_windows(windows))), device)
 
 

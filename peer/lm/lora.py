@@ -39,7 +39,7 @@ class LoraConfig:
         rank: Rank of the adapters.
         alpha: The adapters' output is scaled by ``alpha / rank``.
         base: The base model as hf:OWNER/NAME@COMMIT; empty if it is not on the Hub.
-        files: Name, size in bytes and SHA-256 of each of its files.
+        files: Name, size in bytes and SHA-256 of each file of the base model.
     """
 
     rank: Annotated[int, Field(ge=1, le=1024)]
@@ -61,13 +61,15 @@ class LoraConfig:
 
     @property
     def inference_dtype(self) -> torch.dtype:
-        """Type of the base model outside of training."""
+        """The dtype of the base model for evaluation and merging."""
         return torch.float32 if self.size_bytes <= MAX_FLOAT32_BYTES else torch.bfloat16
 
     def find_base(self, cache: Path, init: Path | None = None) -> Path:
-        """Return a folder with the verified base model: `cache`, into which `init` is linked, or else the Hub's copy.
+        """Return a folder that contains the verified base model.
 
-        Peers serve only `cache`. A manifest therefore cannot make them pass on a model that their Hub account can read.
+        This is `cache` if it already holds the model or if `init` is given, in which case the files are symlinked into
+        `cache`. Otherwise, it is the copy downloaded from the Hub. Peers serve only `cache`, so a manifest cannot make
+        them redistribute a private model that their Hub account can access.
 
         Raises:
             PeerError: If the model is not available, or its checksums do not match.
@@ -75,7 +77,7 @@ class LoraConfig:
         if _hash_files(cache) == self.files:
             return cache
         if not (init or self.base):
-            raise ConfigError("the base model has no intact local copy; if you have one, run peer join with --init")
+            raise ConfigError("the base model has no intact local copy; pass a copy to peer join with --init")
         folder = hub.local_folder(init or Path(self.base))
         if _hash_files(folder) != self.files:
             raise ConfigError(f"checksum mismatch: '{folder}' is not the run's base model; change or omit --init")
@@ -86,7 +88,7 @@ class LoraConfig:
             for name, _, _ in self.files:
                 if (cache / name).resolve() != (target := (folder / name).resolve()):
                     (cache / name).unlink(missing_ok=True)
-                    with suppress(FileExistsError):  # another peer on this machine was faster
+                    with suppress(FileExistsError):  # another peer on this machine created the symlink first
                         (cache / name).symlink_to(target)
         except OSError as error:
             raise ConfigError(f"cannot write '{cache}' ({error.strerror}); set HF_HOME to another folder") from error
@@ -108,7 +110,7 @@ class LoraConfig:
         return model
 
     def load(self, folder: Path, config: dict[str, Any], dtype: torch.dtype, seed: int = 0) -> nn.Module:
-        """Return the base model in `dtype` with adapters in peft's initial distribution, identical on every machine."""
+        """Return the base model in `dtype` with adapters initialized as in peft, identically on every machine."""
         model = self.inject(causal_lm.read_weights(folder, config, dtype))
         with causal_lm.PortableRandomInit(seed):
             for name, weight in sorted(causal_lm.trained_parameters(model).items()):

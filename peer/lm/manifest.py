@@ -40,12 +40,12 @@ ROUND_S = 120.0
 """Default duration of a round."""
 
 MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1
-"""With a token budget, the warm-up takes at least this many steps, or this share of the budget if that is less."""
+"""With a token budget, the warm-up takes at least this many steps, or this fraction of the budget if smaller."""
 
 NOT_A_LANGUAGE_MODEL = "this run belongs to a program that uses peer.Swarm; train or load its model with that program"
 
 FINE_TUNING_LR = 0.1
-"""Share of the preset's learning rate for a run that starts from trained weights, which the full rate would degrade."""
+"""Multiplier of the preset's learning rate for fine-tuning. The full rate would degrade pretrained weights."""
 
 LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3.0, 4, 1024, 60.0
 """Defaults of a LoRA run."""
@@ -56,7 +56,7 @@ class DataConfig:
     """Section [data].
 
     Attributes:
-        corpus: Sources, as `peer.lm.data.source` parses them. Paths are pinned when the run starts.
+        corpus: Sources, in the syntax of `peer.lm.data.source`. Paths are pinned when the run starts.
         sequence_length: Tokens per sequence.
         batch: Sequences per inner step.
     """
@@ -77,7 +77,7 @@ class DataConfig:
 
     @property
     def paths(self) -> list[str]:
-        """The local paths in the corpus, which a manifest from another machine must not have."""
+        """The local paths in the corpus, which are not allowed in a manifest from another machine."""
         return [each.where for each in source.parse(self.corpus) if each.local]
 
     @property
@@ -94,7 +94,7 @@ class Manifest(Run):
 
     Attributes:
         model: Name of a preset, or the type of another model, such as "llama". It is not hashed.
-        config: The model's configuration, as `peer.lm.models.configs` returns it.
+        config: The model's configuration, as returned by `peer.lm.models.configs`.
         tokenizer: "bytes", "gpt2", or the absolute path of a tokenizer.json, which is hashed by its content.
         seed: Determines the data order, and the initial weights unless `init_hash` is set.
         epochs: Passes over the corpus, from which `tokens` is computed for a new run.
@@ -179,7 +179,7 @@ class Manifest(Run):
         is_legacy = any((folder / name).is_file() for name in tokenizer.OLD_FILES)
         if is_legacy or run.load_tokenizer().vocabulary_size != run.config.get("vocab_size"):
             raise ConfigError(
-                f"there is no {tokenizer.FILE} in '{folder}', which the model requires; write it there with "
+                f"there is no {tokenizer.FILE} in '{folder}', which the model requires; create that file with "
                 "transformers: AutoTokenizer.from_pretrained(ORIGIN).save_pretrained(FOLDER)"
             )
         return run
@@ -189,7 +189,7 @@ class Manifest(Run):
         """Return the run that fine-tunes a model; raises `PeerError`.
 
         Args:
-            init: A folder or hf:OWNER/NAME. One written by `peer export` passes on the settings of its run.
+            init: A folder or hf:OWNER/NAME. If `peer export` wrote the model, the settings of its run are inherited.
             model: Replaces the folder's config.json.
             rank: Train LoRA adapters of this rank instead of all weights.
         """
@@ -214,7 +214,7 @@ class Manifest(Run):
         if rank:
             causal_lm.check_folder(folder, run.config)
             return run._with_lora(LoraConfig.for_base(init, rank))
-        if run.lora:  # a merged model, for whose weights the adapters' learning rate is too high
+        if run.lora:  # the model is merged, and the adapters' learning rate is too high for full fine-tuning
             run = replace(run, lora=None, inner=InnerConfig(lr=run.inner.lr * FINE_TUNING_LR))
         return replace(run, init_hash=causal_lm.weights_hash_of_folder(folder, run.config)).check()
 
@@ -249,10 +249,10 @@ class Manifest(Run):
     def check_rank(self, rank: int | None) -> None:
         """Raise `ConfigError` if --lora was given and contradicts this run."""
         if rank and rank != (self.lora and self.lora.rank):
-            raise ConfigError(f"run {self.name} does not use --lora {rank}; omit it, or start a run in a new home")
+            raise ConfigError(f"run {self.name} does not use --lora {rank}; omit --lora, or use a new --home")
 
     def check(self) -> Self:
-        """Return this run with values converted to their types; raises `ConfigError` for an invalid one."""
+        """Return this run with values converted to their types; raises `ConfigError` if a value is invalid."""
         run = super().check()
         if run.task:
             raise ConfigError("a manifest that names a model cannot have a task; remove that key")
@@ -264,11 +264,14 @@ class Manifest(Run):
         return run
 
     def with_optimizer(self, name: str) -> Manifest:
-        """Return a copy with a different inner optimizer; raises `ConfigError` for an unknown one."""
+        """Return a copy with a different inner optimizer; raises `ConfigError` if the name is unknown."""
         return replace(self, inner=replace(self.inner, optimizer=name)).check()
 
     def _with_chat_format(self) -> Manifest:
-        """Run the tokenizer's chat template, if it has one. Only for a new run from user-specified files."""
+        """Return a copy with the chat format extracted from the tokenizer's template, if there is a template.
+
+        This executes the template, so it must only be called for a new run from user-specified files.
+        """
         if self.tokenizer in tokenizer.SHIPPED or not self.load_tokenizer().has_chat_template:
             return self.check()
         found = extract_format(Path(self.tokenizer), lambda chat: replace(self, chat=chat).load_tokenizer().encode)
@@ -285,7 +288,7 @@ class Manifest(Run):
         return replace(run, round_seconds=LORA_ROUND_S, inner_steps=None).with_length(None, LORA_EPOCHS, None)
 
     def with_corpus(self, corpus: Sequence[str]) -> Manifest:
-        """Return a copy with a different corpus; raises `ConfigError` for an invalid one."""
+        """Return a copy with a different corpus; raises `ConfigError` if the corpus is invalid."""
         return replace(self, data=replace(self.data, corpus=tuple(corpus))).check()
 
     def with_length(self, tokens: int | None, epochs: float | None, duration_s: float | None) -> Self:
@@ -328,7 +331,7 @@ class Manifest(Run):
 
     @property
     def base_cache(self) -> Path:
-        """Folder for the base model of a LoRA run. It is per run, so that it is never served to another run."""
+        """Folder for the base model of a LoRA run. Each run has its own, so a model is never served to another run."""
         return Path(constants.HF_ASSETS_CACHE) / "peerloom" / self.run_id
 
     def build_on_meta(self) -> nn.Module:

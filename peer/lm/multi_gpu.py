@@ -1,13 +1,12 @@
-"""Data parallelism within one peer: a process per GPU, of which rank 0 is the daemon and the others are its workers.
+"""Data parallelism within one peer: one process per GPU. Rank 0 is the daemon (the leader), and the others are workers.
 
 Only the leader holds state and does I/O. For each batch it broadcasts the weights and the batch, every process
 computes the gradients of its share, and their sum is reduced to the leader. This transfers as many bytes as an
 all-reduce, but stores the optimizer state only once, and needs no extra messages for deltas or outer steps. Frozen
-parameters
-and buffers are sent again only when training restarts.
+parameters and buffers are sent again only when training restarts.
 
-The processes are started by torchrun, or by the leader. Workers always exit when the leader does. Tested
-with gloo on CPUs, not yet with nccl.
+The processes are started by torchrun, or by the leader. Workers always exit when the leader does. This module has been
+tested with Gloo on CPUs, but not yet with NCCL.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ WORKER_TIMEOUT = timedelta(minutes=30)
 """Timeout for a worker, which may be loading or compiling the model."""
 
 IDLE_TIMEOUT = timedelta(days=365)
-"""Workers wait as long as the leader pauses, which may be weeks. A dead leader is noticed immediately."""
+"""Timeout for idle workers, since the leader may pause for weeks. A leader that dies is still detected immediately."""
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +92,7 @@ def is_worker(environment: Mapping[str, str]) -> bool:
 class WorkerGroup:
     """Collective operations of a peer's processes: messages over gloo, tensors over the devices' own backend.
 
-    All processes call the same methods in the same order. Raises `Unreachable` if one of them has exited.
+    All processes call the same methods in the same order. The methods raise `Unreachable` if a process has exited.
     """
 
     def __init__(self, environment: Mapping[str, str]) -> None:
@@ -147,7 +146,7 @@ class WorkerGroup:
     def end_workers(self, status: int = 0) -> None:
         """Tell the workers to exit with this status."""
         for rank in range(1, self.size):
-            with suppress(RuntimeError):  # it has ended already
+            with suppress(RuntimeError):  # the worker has already exited
                 dist.send(torch.tensor([status]), rank, self._exits)
 
     def exit_with_leader(self) -> None:
@@ -163,7 +162,7 @@ class WorkerGroup:
 
 
 class DataParallelGradients(GradientAccumulator):
-    """The leader's `GradientAccumulator`, which spreads each batch over all processes."""
+    """The leader's `GradientAccumulator`, which splits each batch across all processes."""
 
     def __init__(self, workers: WorkerGroup, model: nn.Module, task: WorkerTask, backend: Backend) -> None:
         super().__init__(model, backend, task.batch, task.length)
@@ -179,7 +178,7 @@ class DataParallelGradients(GradientAccumulator):
 
     def accumulate(self, windows: NDArray[np.int64], share: float = 1.0, scale: float = 1.0) -> Tensor | None:
         """Add the gradients of a batch; see `GradientAccumulator.accumulate`."""
-        if self._unreduced:  # the workers have computed a batch that was abandoned here, and wait with its gradients
+        if self._unreduced:  # the leader abandoned the last batch, but the workers are waiting to reduce its gradients
             self._reduce(torch.zeros((), device=self.backend.device))
             self.zero_grad()
         header = {"count": len(windows), "share": share, "scale": scale, "fixed": not self._fixed_sent}
@@ -197,12 +196,12 @@ class DataParallelGradients(GradientAccumulator):
 
 
 def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
-    """Compute this process's share of each batch until the leader ends it.
+    """Compute this process's share of each batch until the leader tells it to exit.
 
     `device` is the value of --device. Raises `ConfigError` if the device does not exist or has too little memory.
     """
     for number in SHUTDOWN_SIGNALS:
-        signal.signal(number, signal.SIG_IGN)  # the leader gets it too, and ends the workers
+        signal.signal(number, signal.SIG_IGN)  # the leader also receives the signal, and stops the workers
     workers.exit_with_leader()
     task = WorkerTask(**json.loads(workers.broadcast_bytes()))
     backend = choose_backend(workers.device(device), task.dtype, task.compile)
@@ -242,8 +241,8 @@ def _unreachable_if_lost() -> Iterator[None]:
     except (RuntimeError, ValueError) as error:
         first_line = (str(error).splitlines() or [""])[0]
         raise Unreachable(
-            f"the processes of this peer have lost their connection ({first_line}); see the output of the one that "
-            "ended first, and start them again: training continues from the last checkpoint"
+            f"the processes of this peer have lost their connection ({first_line}); check the output of the process "
+            "that exited first, then restart the peer to resume from the last checkpoint"
         ) from error
 
 

@@ -48,8 +48,8 @@ class Placement:
     """The offloaded part of the state.
 
     Attributes:
-        moved: Part of the state, as in `Sizes` → parameter names.
-        missing_bytes: GPU memory that is still lacking.
+        moved: Names of the offloaded parameters for each part of the state (see `Sizes`).
+        missing_bytes: Additional GPU memory that is still needed after offloading.
         reason: An explanation for the log.
     """
 
@@ -71,9 +71,9 @@ def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes
                 moved.setdefault(part, []).append(name)
                 missing, host_bytes = missing - size_bytes, host_bytes - pinned_bytes
         if missing < before:
-            reason += f"; {size(before - missing)} of {part} are offloaded to the CPU"
+            reason += f"; {size(before - missing)} of {part} state is offloaded to the CPU"
     if missing > 0:
-        reason += f"; {size(missing)} are missing"
+        reason += f"; {size(missing)} more is needed"
     return Placement(moved, max(0, missing), reason)
 
 
@@ -134,8 +134,8 @@ def state_sizes(inner: InnerConfig, shapes: Shapes) -> Sizes:
 class PartwiseOptimizer(torch.optim.Optimizer):
     """Steps another optimizer on a few parameters at a time, so that only their state has to be on the GPU.
 
-    The result is the same, since each weight has its own state. The state of `offloaded` weights is on the CPU. A
-    step frees the gradients. If it raises, some weights are not updated, but the state remains usable.
+    The result equals that of a single step, since each weight has its own state. The state of `offloaded` weights is
+    kept on the CPU. `step` frees the gradients. If it raises, some weights are not updated, but the state stays usable.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class PartwiseOptimizer(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """Take one step on every weight that has a gradient; closures are not supported."""
-        # load_state_dict rebinds both
+        # load_state_dict rebinds both attributes
         self._optimizer.state, self._optimizer.param_groups = self.state, self.param_groups
         gradients = {weight: weight.grad for weight in self._weights if weight.grad is not None}
         for weight in gradients:
@@ -193,5 +193,5 @@ class PartwiseOptimizer(torch.optim.Optimizer):
 
 
 def _copied(tensor: Tensor, weight: Tensor) -> Tensor:
-    # As in torch's optimizers, the count of steps (a scalar) stays on the CPU.
+    # As in torch's optimizers, the step count (a scalar) stays on the CPU.
     return tensor.to(weight.device if tensor.ndim else tensor.device, non_blocking=True, copy=True)

@@ -32,7 +32,7 @@ MAX_FAILED_UPDATES = 3
 """Maximum number of consecutive out-of-memory errors in the optimizer."""
 
 VALIDATION_BATCH_TOKENS, MIN_VALIDATION_BATCHES = 1024, 4
-"""The validation set is evaluated in several batches, which give the standard error of a change in loss."""
+"""The validation set is evaluated in several batches in order to estimate the standard error of a change in loss."""
 
 RETRY_S = 30.0
 
@@ -43,8 +43,8 @@ class Trainer:
     """Takes the inner steps of a language model.
 
     Args:
-        run: The run.
-        gradients: Holds the model.
+        run: The run's manifest.
+        gradients: The gradient accumulator, which holds the model.
         reader: The training data.
         placement: The state to offload to the CPU.
         info: Receives statistics for the event log.
@@ -75,7 +75,7 @@ class Trainer:
         self._reset_scaler()
 
     def step(self, optimizer: Optimizer) -> None:
-        """Take one inner step, unless the peer leaves or the gradients are abandoned meanwhile."""
+        """Take one inner step, unless the peer leaves or the gradients are abandoned before the step completes."""
 
         def is_cancelled() -> bool:
             optimizer.poll()
@@ -113,12 +113,18 @@ class Trainer:
         self._reader.close()
 
     def _reset_scaler(self) -> None:
-        """Create the loss scaler, without which float16 underflows. Non-finite weights drive its scale to zero."""
+        """Create a new loss scaler, which prevents float16 gradients from underflowing.
+
+        A reset is needed because non-finite weights drive the scale to zero.
+        """
         self._scaler = torch.amp.GradScaler(self.device.type, enabled=self.gradients.backend.dtype is torch.float16)
         self._scaler.scale(torch.zeros((), device=self.device))
 
     def _try_update(self, optimizer: Optimizer, loss: Tensor) -> None:
-        """Update the weights. On an OOM error, skip the rest, since a retry would update some weights twice."""
+        """Update the weights.
+
+        After an out-of-memory error, the rest of the step is skipped, since a retry would update some weights twice.
+        """
         try:
             self._update(optimizer, loss)
             self._failed_updates = 0
@@ -143,7 +149,7 @@ class Trainer:
 def clip_gradients(weights: list[Tensor], max_norm: float) -> None:
     """Clip the norm of the gradients, and zero them if it is not finite."""
     norm = nn.utils.clip_grad_norm_(weights, max_norm)
-    # One bad batch must not corrupt the weights. Branching on a GPU's value would wait for its backward pass.
+    # One bad batch must not corrupt the weights. On a GPU, branching on the norm would force a host sync.
     if norm.device.type != "cpu" or not norm.isfinite():
         is_bad = ~norm.isfinite()
         for weight in weights:
@@ -156,7 +162,7 @@ class ValidationSet:
 
     Args:
         trainer: The trainer, whose last batch is used until the validation set is available.
-        read: Returns (sequences, length + 1) token ids. It is called again after it has raised `Unreachable`.
+        read: Returns (sequences, length + 1) token ids. It is retried if it raises `Unreachable`.
         retry_s: Minimum time between two attempts.
     """
 
@@ -167,7 +173,7 @@ class ValidationSet:
         self._start_reading()
 
     def __call__(self) -> Iterator[float]:
-        """Yield one loss per batch, weighted so that their mean is that of all labeled tokens."""
+        """Yield one loss per batch, weighted so that their mean equals the mean loss over all labeled tokens."""
         windows = self._trainer.last_batch if self._windows is None else self._windows
         if windows is not None:
             count = min(len(windows), max(MIN_VALIDATION_BATCHES, windows.size // VALIDATION_BATCH_TOKENS))

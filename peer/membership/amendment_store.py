@@ -1,7 +1,7 @@
 """Keeps the newest amendment of a run, and gossips it.
 
-Two peers compare their versions, and the one that is behind receives the newer amendment. Every peer saves it in its
-home, so that no older one is accepted after a restart.
+Two peers compare version numbers, and the peer that is behind receives the newer amendment. Every peer saves the
+amendment in its home, so that it does not accept an older version after a restart.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from peer.net.base import Member, Network, Stream, open_request, refuse, wait_fo
 from peer.system import files
 from peer.wire.peer_pb2 import AmendmentRequest, AmendmentUpdate, Message
 
-if TYPE_CHECKING:  # it loads torch, which `peer top` does not need
+if TYPE_CHECKING:  # peer.run imports torch, which `peer top` does not need
     from peer.run import Run
 
 COMPARE_S = 30.0
 """Mean time between two comparisons with a random peer, while nothing changes."""
 
 FILE_POLL_S = 1.0
-"""Time between two reads of the file, to which the organizer's commands write."""
+"""Polling interval for the amendment file, which the organizer's commands write to."""
 
 SPREAD = 4
-"""Gossip fan-out of a new amendment. It reaches 98 % of the peers; periodic comparisons reach the rest."""
+"""Gossip fan-out of a new amendment. Gossip reaches 98% of the peers, and periodic comparisons reach the rest."""
 
 ANSWER_TIMEOUT_S = 20.0
-"""Timeout per message; a list of 50,000 peers takes 1 MB."""
+"""Timeout per message. It allows for an access list of 50,000 peers, which is 1 MB."""
 
 _MAX_FILE_BYTES = 2 * MAX_LISTED_PEERS * PEER_ID_BYTES
 
@@ -45,7 +45,7 @@ class AmendmentStore:
     """Holds the newest known amendment as `current`.
 
     Args:
-        run: The run. Without an organizer it is never amended.
+        run: The run to track. A run without an organizer is never amended.
         file: Where the amendment is saved; None keeps it in memory only.
     """
 
@@ -74,7 +74,7 @@ class AmendmentStore:
         """Keep the amendment up to date and gossip each new one, until cancelled.
 
         Args:
-            network: The network.
+            network: The network used to contact other peers.
             known: Returns the live members.
             changed: Called after each change.
         """
@@ -91,7 +91,7 @@ class AmendmentStore:
                 await wait_for_event(self._changed, min(FILE_POLL_S, due_s - time.monotonic()))
 
     async def refresh(self, network: Network) -> bool:
-        """Compare the amendment with several peers; return whether a newer one was found there or on disk."""
+        """Compare the amendment with several peers; return whether a peer or the file had a newer version."""
         before = self.current
         await self.synchronize(network)
         self.refreshed = True
@@ -108,7 +108,7 @@ class AmendmentStore:
             self._take(await stream.receive(ANSWER_TIMEOUT_S))
 
     async def synchronize(self, network: Network, among: Sequence[Member] = (), count: int = SPREAD) -> bool:
-        """Compare the amendment with those of `count` random members; return whether any now has the same one.
+        """Synchronize the amendment with `count` random members, and return whether any of them is now in sync.
 
         Members are drawn from `among`, or from the DHT if that is empty.
         """
@@ -116,13 +116,13 @@ class AmendmentStore:
             return False
         self._read_file()
         found = among or await network.members(self._run.run_id)
-        # By address, since a client may share the peer id of the daemon in its home.
+        # Exclude this peer by address, since a client may share the peer id of the daemon in its home.
         members = [member for member in found if member.addresses and member.addresses != network.addresses]
         chosen = self._random.sample(members, min(count, len(members)))
         return any(await asyncio.gather(*(self._compare(network, member) for member in chosen)))
 
     async def _compare(self, network: Network, member: Member) -> bool:
-        """Compare the amendment with that of a member; return whether both now have the same one."""
+        """Synchronize the amendment with one member, and return whether both now have the same version."""
         with suppress(Unreachable, ProtocolError):
             async with open_request(network, member, self._request(), ANSWER_TIMEOUT_S) as stream:
                 answer = await stream.receive(ANSWER_TIMEOUT_S)
@@ -142,14 +142,14 @@ class AmendmentStore:
         if message is None or not message.HasField("amendment_update") or not self.merge(message.amendment_update):
             return False
         if not self._read_file():  # a command may have written a newer one meanwhile
-            with suppress(OSError):  # on a full disk, it still applies until the peer exits
+            with suppress(OSError):  # on a full disk, the amendment still applies until the peer exits
                 self.save()
         return True
 
     # ------------------------------------------------------------------ versions
 
     def merge(self, change: AmendmentUpdate) -> bool:
-        """Adopt an amendment if it is newer, signed by the organizer and within bounds; return whether it was."""
+        """Adopt an amendment if it is newer, signed by the organizer and within bounds; return True if adopted."""
         if change.version <= self.current.version:
             return False
         if not verify(bytes.fromhex(self._run.organizer), signed_content(self._run.run_id, change), change.signature):

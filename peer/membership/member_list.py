@@ -28,7 +28,7 @@ from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_
 from peer.system import files
 from peer.wire.peer_pb2 import Message
 
-if TYPE_CHECKING:  # it loads torch, which `peer top` does not need
+if TYPE_CHECKING:  # peer.run imports torch, which `peer top` does not need
     from peer.run import Run
 
 
@@ -40,9 +40,9 @@ class PeerList:
     """Snapshot of the other peers.
 
     Attributes:
-        time_s: Unix time by this machine's clock, which the records' expiries also use.
+        time_s: Unix time of the snapshot. This and the records' expiry times use the local clock.
         count: Number of other peers.
-        peers: All of them, or a sample.
+        peers: Records of all other peers, or a sample of them in a large swarm.
     """
 
     time_s: float
@@ -85,11 +85,11 @@ class MemberList:
     """Publishes this peer's record, and keeps a random sample of the live members of its run.
 
     Args:
-        network: The network.
-        run: The run.
-        amendments: Members that its access list refuses are omitted.
+        network: The network used to publish and read records.
+        run: The run whose members are tracked.
+        amendments: Provides the access list. Members that are denied access are omitted.
         file: Where the list is written for other processes on this machine.
-        is_client: Treat the peer whose key the network uses as any other member.
+        is_client: If True, list the peer that shares this network's key like any other member.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class MemberList:
 
     @property
     def knows_all(self) -> bool:
-        """Whether `live` has all members."""
+        """Whether `live` contains all members rather than a sample."""
         return self._size.is_counted
 
     @property
@@ -166,7 +166,7 @@ class MemberList:
         """Check, before joining, that the swarm is not entirely on another protocol version.
 
         Args:
-            has_checkpoint: Whether this peer can resume without a donor. It may then be the first one to upgrade.
+            has_checkpoint: Whether this peer can resume without a donor. If so, it may be the first peer to upgrade.
 
         Raises:
             ConfigError: If only incompatible members are found, unless they are older and there is a checkpoint.
@@ -197,7 +197,7 @@ class MemberList:
         self._sample.add(ours, self.now(), partner)
 
     async def publish(self, round: int, shard: int, claims: Claims | None = None) -> bool:
-        """Store this peer's record; False if the DHT rejected it."""
+        """Publish this peer's record. Returns False if the DHT rejected it."""
         self._own = replace(
             self._own,
             addresses=self.network.addresses,

@@ -45,20 +45,20 @@ _PEER_ID = re.compile("[a-z2-7]{32}")
 
 
 def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) -> RunT:
-    """Make a home the organizer of a run, so that `peer run` can invite and block peers, amend and roll back.
+    """Make a home the organizer of a run, which enables `peer run invite`, `block`, `amend` and `rollback`.
 
-    Calling it again with the same arguments returns the same run. Other peers join it by its link.
+    Repeated calls with the same arguments return the same run. Other peers join the run using its join link.
 
     Args:
         run: The run to sign.
         home: The organizer's home. A signing key is created there if it has none.
-        closed: Admit only invited peers, instead of all but the blocked ones.
+        closed: If True, admit only invited peers. Otherwise, admit any peer that is not blocked.
 
     Returns:
         The signed run, which has a new id.
 
     Raises:
-        PeerError: If the run is invalid, or the home belongs to another one.
+        PeerError: If the run is invalid, or the home belongs to another run.
 
     Example:
         ```python
@@ -93,7 +93,7 @@ def amendment_lock(home: Home) -> Iterator[None]:
 def organizer_key(home: Home, run: Run) -> Identity:
     """Return the run's organizer key; raises `ConfigError` if it is not in this home."""
     if not run.organizer:
-        raise ConfigError(f"run {run.run_id} ({run.name}) has no organizer; create one that does: peer run new FILE")
+        raise ConfigError(f"run {run.run_id} ({run.name}) has no organizer; create a signed run: peer run new FILE")
     if os.path.exists(home.organizer_key):
         key = Identity.load(home.path, home.organizer_key.name)
         if key.public_key.hex() == run.organizer:
@@ -117,7 +117,7 @@ def resolve_peer_id(peer: str, known: Collection[str]) -> str:
     if len(found) == 1:
         return found[0]
     raise ConfigError(
-        f"'{peer}' is not a peer id, which has 32 letters and digits, nor the prefix of a known one; list them "
+        f"'{peer}' is not a peer id (32 letters and digits) or a unique prefix of a known id; list the known peers "
         "with: peer run show"
     )
 
@@ -127,8 +127,8 @@ def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, sta
 
     Args:
         home: The organizer's home.
-        run: The run.
-        known: The newest amendment that the home or a peer had.
+        run: The run to amend.
+        known: The newest amendment found in the home or received from a peer.
         confirmed: See `next_version`.
         start_over: Whether to start from the manifest if no amendment is known.
 
@@ -138,7 +138,7 @@ def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, sta
     if not known.version and not start_over:
         raise ConfigError(
             f"the amendment of run {run.run_id} is not in this home, and no peer sent it, so nothing was changed; pass "
-            "a node of the swarm with --bootstrap. Only if no peer has it any more, add --start-over, which discards "
+            "a node's address with --bootstrap. If the amendment is permanently lost, add --start-over, which discards "
             "the access list and all other earlier changes"
         )
     base = known if known.version else first_amendment(home, run)
@@ -176,7 +176,9 @@ def with_tokens(draft: Amendment, spent: int, tokens: int) -> Amendment:
 
 
 def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: int = 0) -> Amendment:
-    """End a run `rounds` rounds after round `present`, decaying from the learning rate at that round and `tokens`.
+    """Schedule the run to end `rounds` rounds after round `present`.
+
+    The learning rate decays from its value at round `present` and token count `tokens`.
 
     Raises:
         ConfigError: If the run has not begun, or would end earlier anyway.
@@ -187,7 +189,7 @@ def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: i
     if present >= last or end > (draft.rounds or run.rounds):
         raise ConfigError(f"the run is at round {present} and ends at round {last}; extend it with --rounds {end}")
     if run.is_over(draft, present, tokens):
-        raise ConfigError("the run has spent its token budget; extend it with --tokens")
+        raise ConfigError("the run has exhausted its token budget; extend it with --tokens")
     return replace(draft, decay=Decay(present, end, run.lr_factor(draft, present, tokens)))
 
 
@@ -206,15 +208,15 @@ def with_rollback(draft: Amendment, run: Run, round: int, sha256: str) -> Amendm
 def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
     """Return the swarm's current round.
 
-    Other peers' rounds are claims, so they count only if this home's peer is not training, and only if a majority
-    agrees within `max_lag`. The home's latest checkpoint has one vote, and decides if there is no majority.
+    Other peers' rounds are self-reported, so they are used only if this home's peer is not training, and only if a
+    majority agrees within `max_lag`. The home's latest checkpoint has one vote, and decides if there is no majority.
 
     Raises:
         ConfigError: If there is no majority and `strict` is set.
     """
     saved, rollback = checkpoint.newest(home.path), amendment.rollback
     if rollback and home.rollback.exists() and (saved is None or saved.generation < rollback.generation):
-        return rollback.round  # ordered, but not applied yet
+        return rollback.round  # the rollback was requested but has not been applied yet
     if home.is_running and (status := read_status(home)).started and not status.paused:
         return status.round
     votes = [member.round for member in connected if amendment.access.check(member.peer_id, run.closed) is None]
@@ -243,7 +245,8 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
     """Verify a checkpoint and link or copy it to `Home.rollback`, where retention does not remove it.
 
     Raises:
-        ConfigError: If it is damaged, not finite or of another run, or cannot be written. The previous one is kept.
+        ConfigError: If the checkpoint is damaged, has non-finite weights, belongs to another run, or cannot be copied.
+            The previously pinned checkpoint is then kept.
     """
     new, old = home.rollback.with_suffix(".new"), home.rollback.with_suffix(".old")
     try:
@@ -255,7 +258,7 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
             except OSError:  # another file system, or one without hard links
                 shutil.copyfile(file, new / file.name)
         if not all_finite(checkpoint.read(path, run.run_id, ["weights", "anchor"]).state.weights):  # both files
-            raise ConfigError(f"the weights of checkpoint '{path}' are not finite; choose an earlier one")
+            raise ConfigError(f"the weights of checkpoint '{path}' are not finite; choose an earlier checkpoint")
         if home.rollback.exists():
             shutil.rmtree(old, ignore_errors=True)
             home.rollback.rename(old)

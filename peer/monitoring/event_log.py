@@ -22,7 +22,7 @@ KEPT_FILES = 3
 class EventLog:
     """Append events to a file, one write per line; thread-safe.
 
-    Write errors never raise; the last alarm of each kind is written once the disk accepts it.
+    Write errors are suppressed. The latest unwritten alarm of each kind is retried with the next write.
 
     Args:
         path: The log file.
@@ -136,13 +136,13 @@ class Tail:
                     yield line
 
     def _is_current(self, file: BinaryIO) -> bool:
-        """Return whether the last line was read from this file. Its inode alone may have been reused."""
+        """Return whether the last line was read from this file. The inode is not enough, as it can be reused."""
         line = os.pread(file.fileno(), len(self._line), self._offset - len(self._line))
         return (os.fstat(file.fileno()).st_ino, line) == (self._inode, self._line)
 
 
 def read(path: Path) -> Iterator[Record]:
-    """Yield all events of a log, oldest first, with those of rotated files; damaged lines are skipped."""
+    """Yield all events of a log, including its rotated files, oldest first. Damaged lines are skipped."""
     return Tail(path).new()
 
 

@@ -20,7 +20,7 @@ class TaskInfo:
     """Details supplied by the training loop. All attributes are optional; most are fields of `Start` or `Round`.
 
     Attributes:
-        data_wait_s: The loop adds to it; it is reset after each round.
+        data_wait_s: Seconds spent waiting for data. Accumulated by the loop and reset after each round.
         dataset_size: Size of the run's data in `Run.unit`, for counting epochs.
         join_command: The command shown to other users, with {} for the join link.
     """

@@ -22,7 +22,10 @@ EXCHANGE_SECONDS = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0, 250.
 
 
 def _metric(name: str, text: str, value: float | Mapping[str, float] | None, label: str = "") -> Family:
-    """Return a gauge, or a counter if the name ends in `_total`. `value` is None if unknown, or given per label."""
+    """Return a gauge, or a counter if the name ends in `_total`.
+
+    `value` is a number, a mapping from label values to numbers, or None if unknown.
+    """
     kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
     if not isinstance(value, Mapping):
         return kind(f"peerloom_{name}", text, value)

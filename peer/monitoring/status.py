@@ -1,4 +1,4 @@
-"""Status of a daemon, derived from its event log; `peer status`, `peer top`, `peer swarm` and the metrics show it."""
+"""Status of a daemon, derived from its event log. Used by `peer status`, `peer top`, `peer swarm` and the metrics."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ RECENT_EXCHANGES = 8
 
 @dataclass(frozen=True)
 class Incident:
-    """Why a peer paused or stopped, or an exchange with `partner` failed, at an ISO-8601 `time`."""
+    """A pause, a stop, or a failed exchange with `partner`, with its reason and ISO-8601 `time`."""
 
     reason: str
     detail: str
@@ -34,21 +34,21 @@ class Status:
     """Status since the daemon's last `start` event. Fields named like those of an event have the same meaning.
 
     running, pid, uptime_s: from the home's lock; pid and uptime_s are None unless the daemon runs
-    is_library: whether it is a user's own program, to which `peer join` and `peer export` do not apply
-    is_bootstrap: whether it is a bootstrap node, which trains nothing; `bootstraps` then has its address
+    is_library: whether the peer is a user's own script, to which `peer join` and `peer export` do not apply
+    is_bootstrap: whether the process is a bootstrap node, which does not train; `bootstraps` then holds its address
     stall_s, data_wait_s, round_s, tokens_per_s: measured in the last round
     total_tokens: tokens trained on
     loss: None before the first round, and when it was not finite
-    validation: the latest `validation` event; None before the first one, and after going back to an earlier round
+    validation: the latest `validation` event; None before the first evaluation and after reverting to an earlier round
     plan: reason for the current plan of exchanges, with its codec and budget_bytes
     up_bits_per_s, rtt_s: last measured values
-    divergence: median of `divergences`, which are those of the last `RECENT_EXCHANGES` exchanges
+    divergence: median of `divergences`, the values measured in the last `RECENT_EXCHANGES` exchanges
     alarms: kind → detail of the alarms that are on
     skipped: reason → number of declined and failed exchanges and downloads
-    reachability: how other peers connect to this one, in words
+    reachability: human-readable description of how other peers connect to this peer
     month_bytes: bytes sent and received in this calendar month
     state_syncs: downloads of state from another peer since training began
-    paused, stopped: None unless the daemon paused or stopped; a killed daemon leaves no `stopped`
+    paused, stopped: None unless the daemon paused or stopped; `stopped` is also None if the daemon was killed
     started, last_event: times of the `start` event and of the last event, ISO-8601
     """
 
@@ -137,7 +137,7 @@ def fold(records: Iterable[Record]) -> Status:
 
 
 def update(status: Status, record: Record) -> Status:
-    """Apply an event to a status and return it; a `start` event begins a new one. Unknown events are ignored."""
+    """Apply an event to a status and return it; a `start` event resets the status. Unknown events are ignored."""
     kind = record["event"]
     if kind == "start":
         status = Status(
@@ -233,12 +233,12 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     """Return the status of a home's peer, running or not.
 
     Args:
-        home: The home.
+        home: The peer's home.
         now_s: Unix time; defaults to the current time.
         logged: Status derived from the event log, if the caller has it already.
 
     Raises:
-        ConfigError: If no peer ever ran there.
+        ConfigError: If no peer has ever run in this home.
     """
     holder = home.holder()
     status = fold(event_log.read(home.events)) if logged is None else replace(logged)
@@ -274,7 +274,7 @@ def _is_before(time: str, holder: Holder) -> bool:
 
 def known_bootstraps(home: Home, given: Sequence[str]) -> list[str]:
     """Return bootstrap multiaddrs from the arguments, the running daemon and the home's saved nodes."""
-    from peer.net.dht import KNOWN_FILE, read_known  # only here: `peer status` needs no network
+    from peer.net.dht import KNOWN_FILE, read_known  # deferred: `peer status` needs no network library
 
     running = read_status(home).bootstraps if home.is_running else []
     return list(dict.fromkeys([*given, *running, *read_known(home.path / KNOWN_FILE)]))

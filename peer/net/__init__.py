@@ -1,6 +1,9 @@
-"""Peer discovery and transport. Only this package imports gRPC, which can only be configured by the environment."""
+"""Peer discovery and transport.
+
+This is the only package that imports gRPC, so the environment variables that configure gRPC are set here.
+"""
 
 import os
 
-os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC would also print the errors that it raises
+os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # otherwise gRPC prints errors in addition to raising them
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # gRPC would restart its threads in every data loader worker

@@ -1,8 +1,8 @@
-"""Parsing and formatting of addresses and join links. Nothing is resolved.
+"""Parsing and formatting of addresses and join links. Host names are not resolved.
 
-An address contains the public key of the peer or node that has to answer there. There are three kinds:
+An address contains the public key of the peer or node that is expected there. There are three kinds:
 
-peer       "KEY@host:port", with the key in hexadecimal and an IPv6 host in brackets. Records hold "host:port" alone.
+peer       "KEY@host:port", with the key in hexadecimal and an IPv6 host in brackets. Records omit the key.
 relayed    "KEY@host:port/RELAY KEY": the peer is only reachable through the relay at host:port.
 DHT node   a multiaddr such as /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW… (https://multiformats.io/multiaddr).
 
@@ -47,7 +47,7 @@ _KEY = re.compile(rf"12D3KooW{_BASE58}{{44}}|Qm{_BASE58}{{44}}")
 
 
 class InvalidAddress(Unreachable, ValueError):
-    """A peer's address is malformed, so the peer cannot be reached there."""
+    """A peer's address is malformed, so the peer cannot be dialled."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ def parse_multiaddr(text: str) -> Multiaddr:
         case ["", kind, host, "tcp", port, "p2p" | "ipfs", key]:
             if _host_matches_kind(kind, host) and _port(port) and _KEY.fullmatch(key):
                 return Multiaddr(kind, host, int(port), key)
-    raise ConfigError(f"bootstrap address {text!r} is malformed or incomplete; copy all of it: {EXAMPLE_BOOTSTRAP}")
+    raise ConfigError(f"bootstrap address {text!r} is malformed or incomplete; expected format: {EXAMPLE_BOOTSTRAP}")
 
 
 def parse_bootstrap(text: str) -> str:
@@ -88,9 +88,12 @@ def parse_bootstrap(text: str) -> str:
 
 
 def parse_announce(text: str) -> tuple[str, int | None]:
-    """Parse HOST or HOST:PORT, the address that other peers should use; raises `ConfigError` if invalid or 0.0.0.0.
+    """Parse HOST or HOST:PORT, the address that other peers should use.
 
-    An IPv6 host with a port is written in brackets, and returned without.
+    An IPv6 host with a port must be enclosed in brackets. The returned host has no brackets.
+
+    Raises:
+        ConfigError: If the address is malformed or unspecified (0.0.0.0).
     """
     host, port = _split(text.strip())
     if host is None or not (port is None or _port(port)):
@@ -103,7 +106,7 @@ def parse_announce(text: str) -> tuple[str, int | None]:
 def parse_listen(text: str) -> tuple[str, int]:
     """Parse PORT or HOST:PORT to listen on; raises `ConfigError`.
 
-    The default host is loopback. Port 0 means any free one.
+    The default host is loopback. Port 0 selects a free port.
     """
     host, port = (LOOPBACK, text.strip()) if text.strip().isdigit() else _split(text.strip())
     if host is None or port is None or not (port == "0" or _port(port)):
@@ -114,7 +117,11 @@ def parse_listen(text: str) -> tuple[str, int]:
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """Parse "host:port" of a record; raises `InvalidAddress`. Returns the host without brackets."""
+    """Parse a record's "host:port" into the host (without brackets) and the port.
+
+    Raises:
+        InvalidAddress: If the address is malformed.
+    """
     host, port = _split(text)
     if host is None or port is None or not _port(port):
         raise InvalidAddress(f"{text[:80]!r} is not host:port")
@@ -132,7 +139,11 @@ def location_of(address: str) -> str:
 
 
 def parse_peer(address: str) -> tuple[bytes, str, int]:
-    """Parse "KEY@host:port"; raises `InvalidAddress`. Returns the key, unbracketed host and port."""
+    """Parse "KEY@host:port" into the public key, the host (without brackets) and the port.
+
+    Raises:
+        InvalidAddress: If the address is malformed.
+    """
     key, _, location = address.partition("@")
     if not _PUBLIC_KEY.fullmatch(key):
         raise InvalidAddress(f"{address[:80]!r} is not KEY@host:port")
@@ -140,7 +151,10 @@ def parse_peer(address: str) -> tuple[bytes, str, int]:
 
 
 def split_relay(address: str) -> tuple[str, str | None]:
-    """Split "KEY@host:port/RELAY KEY" into the peer's "KEY@host:port" and the relay's; None without a relay."""
+    """Split "KEY@host:port/RELAY KEY" into the "KEY@host:port" addresses of the peer and the relay.
+
+    The relay's address is None if the peer is not relayed.
+    """
     peer, _, relay_key = address.partition("/")
     return peer, f"{relay_key}@{location_of(peer)}" if relay_key else None
 
@@ -159,7 +173,7 @@ def format_transport(host: str, port: int) -> str:
 
 def ip_version(host: str) -> int | None:
     """Return 4 or 6 for an IP address, None for a name."""
-    # A zone ("%eth0") means nothing on another machine, so such an address is neither.
+    # A zone id ("%eth0") is meaningless on another machine, so a host that has one is not treated as an IP address.
     try:
         return None if "%" in host else ip_address(host).version
     except ValueError:
@@ -177,7 +191,7 @@ def is_own_machine(host: str) -> bool:
 
 
 def is_routable(host: str) -> bool:
-    """Return whether a host is publicly routable; host names are assumed to be."""
+    """Return whether a host is publicly routable. Host names are assumed to be routable."""
     return ip_version(host) is None or not any(ip_address(host) in network for network in _LOCAL_NETWORKS)
 
 
@@ -249,12 +263,12 @@ class JoinLink:
             data = base58.b58decode_check(re.sub("[^0-9A-Za-z]+", "", rest[: 2 * MAX_CHARACTERS])[:MAX_CHARACTERS])
         except ValueError:
             raise ConfigError(
-                "the join link is damaged: a character is missing or mistyped; copy all of it again"
+                "the join link is damaged: a character is missing or mistyped; copy the entire link again"
             ) from None
         if data[:1] != bytes([_VERSION]):
             raise ConfigError(describe_unknown_format("the join link"))
         if not (match := re.fullmatch(rb".(.{16})(?:\x00|\x01(.{32}))([ -~]*)", data, re.DOTALL)):
-            raise ConfigError("the join link has invalid content; ask for another one")
+            raise ConfigError("the join link has invalid content; ask for a new link")
         run_id, key, addresses = match.groups(b"")
         return cls(run_id.hex(), key.hex(), tuple(map(parse_bootstrap, addresses.decode().split())))
 

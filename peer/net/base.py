@@ -1,7 +1,7 @@
 """The interface between a peer and the network.
 
-The daemon is given a `Network`. `peer.net.network` implements it with hivemind's DHT and gRPC,
-`tests.support.memory_network` inside one process. Both pass the same contract tests.
+The daemon is given a `Network`. `peer.net.network` implements this interface with hivemind's DHT and gRPC, and
+`tests.support.memory_network` implements it within a single process. Both pass the same contract tests.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from peer.errors import Refusal, Unreachable
 from peer.wire.peer_pb2 import Abort, Message
 
 LONGEST_LIFE_S = 300.0
-"""Values that expire further in the future are ignored."""
+"""Maximum lifetime of a DHT value. Values that expire later than this are ignored."""
 
 REFUSAL_TIMEOUT_S = 15.0
 DIAL_S = 10.0
@@ -111,7 +111,10 @@ class Stream(Protocol):
         """Return the next message, or None when the other side has closed the stream."""
 
     async def close(self) -> None:
-        """Close the stream; idempotent, never raises. The side that opened it first lets sent messages arrive."""
+        """Close the stream. This method is idempotent and never raises.
+
+        The side that opened the stream waits for its sent messages to be delivered before closing.
+        """
 
 
 class IncomingStream(Stream, Protocol):
@@ -123,14 +126,14 @@ class IncomingStream(Stream, Protocol):
 
 
 Serve = Callable[[IncomingStream], Awaitable[None]]
-"""Handler of a stream that another peer opened. The stream is closed when it returns."""
+"""Handler of a stream that another peer opened. The stream is closed when the handler returns."""
 
 
 class Network(Protocol):
     """Peer discovery, and streams between peers."""
 
     async def start(self, serve: Serve) -> None:
-        """Connect to the DHT and accept streams; raises `ConfigError` when a port is taken."""
+        """Connect to the DHT and accept streams; raises `ConfigError` if a port is in use."""
 
     @property
     def peer_id(self) -> str:
@@ -150,7 +153,7 @@ class Network(Protocol):
 
     @property
     def is_isolated(self) -> bool:
-        """Whether bootstrap nodes are configured but no node is reachable. Connecting is retried."""
+        """Whether bootstrap nodes are configured but no node is reachable. Connection attempts continue."""
 
     @property
     def reachability(self) -> Reachability:
@@ -164,7 +167,7 @@ class Network(Protocol):
         """Return the DHT's Unix time, which is used for record expiry, independent of this machine's clock."""
 
     async def publish(self, member: Member) -> bool:
-        """Store this peer's record until member.expires_s; False if the DHT rejected it."""
+        """Store this peer's record until `member.expires_s`, and return whether the DHT accepted it."""
 
     async def withdraw(self, member: Member) -> None:
         """Replace this peer's record with a tombstone, if the DHT is reachable. Never raises."""
@@ -174,20 +177,20 @@ class Network(Protocol):
 
         Args:
             run_id: The run.
-            everyone: Return all records; the time grows with the size of the swarm.
+            everyone: If True, return all records. The lookup time then grows with the size of the swarm.
 
         Raises:
             ConfigError: If another process publishes with this peer's key.
         """
 
     def open_record(self, signed: bytes) -> Member | None:
-        """Return the content of a record that another peer has forwarded; None if it is invalid."""
+        """Return the content of a record that another peer has forwarded, or None if the record is invalid."""
 
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of live peers of a run, as estimated by `members`."""
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
-        """Open a stream to a peer; raises `Unreachable` if it does not respond or has the wrong key."""
+        """Open a stream to a peer; raises `Unreachable` if the peer does not respond or has the wrong key."""
 
     async def close(self) -> None:
-        """Close all streams and end all child processes; idempotent."""
+        """Close all streams and terminate all child processes. This method is idempotent."""

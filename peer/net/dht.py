@@ -1,14 +1,14 @@
 """The DHT: discovery of peers by signed, expiring records.
 
 The records of a run are spread over keys "RUN_ID/0", "RUN_ID/1" and so on, each with entries peer id → signed record.
-The number of keys follows the size of the swarm, so that no node has to store or send much, and a peer reads a few
-random ones at a time (`peer.core.peer_sampling`). Every node stores and accepts only valid values under the key where
-they belong.
+The number of keys scales with the size of the swarm, which bounds the storage and traffic of each node. A peer reads
+a few random keys at a time (`peer.core.peer_sampling`). A node accepts and stores a value only if it is valid and is
+under the correct key.
 
 The node is kept running: p2pd is restarted with the same key and port when it dies, unreachable bootstraps are tried
 again, and the addresses of other nodes are saved, so that a swarm survives the loss of its bootstraps.
 
-Records are defined by SignedRecord and Record in proto/peer.proto. Any node may store them and none can change them.
+Records are defined by SignedRecord and Record in proto/peer.proto. Any node can store a record, but not modify it.
 All fields are bounded and checked before use.
 """
 
@@ -85,7 +85,7 @@ def sign_record(member: Member, identity: Identity) -> bytes:
 
 
 def open_record(data: bytes, envelope_only: bool = False) -> Member:
-    """Return the content of a signed record after all checks that need no clock; raises `ProtocolError`.
+    """Return the content of a signed record after all time-independent checks; raises `ProtocolError`.
 
     A record without addresses is a tombstone. With `envelope_only`, and for a record of another protocol
     version, all fields outside the envelope are ignored.
@@ -98,9 +98,9 @@ def open_record(data: bytes, envelope_only: bool = False) -> Member:
     except DecodeError as error:
         raise ProtocolError("bad-record", "decoding failed") from error
     if record.peer_id != peer_id_of(signed.public_key):
-        raise ProtocolError("bad-record", "its peer id does not match its key")
+        raise ProtocolError("bad-record", "the peer id does not match the public key")
     if not verify(signed.public_key, RECORD_DOMAIN + signed.record, signed.signature):
-        raise ProtocolError("bad-record", "its signature is invalid")
+        raise ProtocolError("bad-record", "the signature is invalid")
     if envelope_only or record.protocol != PROTOCOL:
         record = Record(**{name: getattr(record, name) for name in _ENVELOPE_FIELDS})
     _check(record)
@@ -144,7 +144,7 @@ def _check(record: Record) -> None:
             location, _, relay_key = address.partition("/")
             parse_address(location)
             if "/" in address and not _PUBLIC_KEY.fullmatch(relay_key):
-                raise ValueError(f"{address[:80]!r} names no relay")
+                raise ValueError(f"{address[:80]!r} has an invalid relay key")
         if record.node:
             parse_multiaddr(record.node)
     except (ValueError, ConfigError) as error:
@@ -172,7 +172,7 @@ _open_record = functools.lru_cache(maxsize=4096)(open_record)  # several nodes r
 
 
 def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | None:
-    """Return the DHT key and sub-key of a signed record; None if it is invalid.
+    """Return the DHT key and sub-key of a signed record, or None if the record is invalid.
 
     Expired values count as valid, because nodes may still return them and hivemind rejects a whole response for one
     invalid value. For the same reason only the envelope must be valid: other versions cannot check the rest.
@@ -194,7 +194,7 @@ def _record_key(member: Member) -> str:
 
 
 def verified_record(signed: object, envelope_only: bool = False) -> Member | None:
-    """Return the content of a signed record; None if it is invalid."""
+    """Return the content of a signed record, or None if the record is invalid."""
     if not isinstance(signed, bytes) or len(signed) > MAX_RECORD_BYTES:
         return None
     try:
@@ -209,7 +209,7 @@ class Dht:
     Args:
         home: Folder with the list of known nodes, and the identity from which the node's key is derived.
         bootstraps: Multiaddrs of other nodes.
-        announce: Host and port (0: the node's own) to advertise instead of this machine's addresses.
+        announce: Host and port (0 for the node's own port) to advertise instead of this machine's addresses.
         retry_s: Initial delay between reconnection attempts.
         clock: Source of DHT time.
     """
@@ -239,9 +239,11 @@ class Dht:
         self.multiaddrs: tuple[str, ...] = ()
 
     async def start(self, port: int = 0, listen: str | None = None) -> None:
-        """Listen on a TCP port (0: any free one), and try to connect to the bootstraps for a few seconds.
+        """Listen on a TCP port (0 selects a free port), and try to connect to the bootstraps for a few seconds.
 
-        Raises `ConfigError` when the port is taken or the key is damaged, `Unreachable` when p2pd does not start.
+        Raises:
+            ConfigError: If the port is in use or the key is corrupted.
+            Unreachable: If p2pd does not start.
         """
         self.port, self._listen = port, listen
         self._key = Identity.load(self._home).dht_key()
@@ -263,13 +265,13 @@ class Dht:
         return self._sizes[run_id]
 
     async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
-        """Return the valid records at some random keys of a run, or at all of them; none if there is no answer in time.
+        """Return the valid records at a few random keys of a run, or at all keys if `everyone` is set.
 
-        Never raises.
+        Returns an empty list if the lookup times out. Never raises.
         """
         swarm, found, is_done = self._sizes[run_id], list[Member](), False
         while not is_done:
-            thorough = swarm.is_counted  # in a small swarm each record counts, and one node may lack some
+            thorough = swarm.is_counted  # in a small swarm every record matters, and a single node may miss some
             if not (read := await self._read(run_id, swarm.next_keys(self._random), thorough)):
                 break
             swarm.record_read([record for records in read for record in records], len(read), self.now())
@@ -278,18 +280,21 @@ class Dht:
             ]
             is_done = thorough if swarm.is_counted else bool(found)
         if everyone and found:
-            keys, found = range(number_of_keys(2 * swarm.size)), []  # some peers may think that the swarm is larger
+            keys, found = range(number_of_keys(2 * swarm.size)), []  # some peers may have a larger size estimate
             for at in keys[::KEYS_AT_ONCE]:
                 read = await self._read(run_id, keys[at : at + KEYS_AT_ONCE], thorough=swarm.is_counted)
                 found += [record for records in read for record in records]
-        # p2pd does not pass on addresses that it considers unreachable, such as some of private networks.
+        # p2pd does not propagate addresses that it considers unreachable, such as some private addresses.
         nodes = [record.node for record in found if record.addresses and record.node]
         nodes = self._random.sample(nodes, min(MAX_KNOWN // 4, len(nodes)))
         self._record_nodes = list(dict.fromkeys([*nodes, *self._record_nodes]))[: MAX_KNOWN // 2]
         return found
 
     async def _read(self, run_id: str, keys: Sequence[int], thorough: bool = False) -> list[list[Member]]:
-        """Return the valid records at each key that was read in time; `thorough` merges those of all replicas."""
+        """Return the valid records at each key that was read before the timeout.
+
+        If `thorough` is set, the records of all replicas are merged.
+        """
         if self._node is None:
             return []
         names, now_s = [f"{run_id}/{key}" for key in keys], self.now()
@@ -362,7 +367,7 @@ class Dht:
                     await asyncio.sleep(pause_s)
             else:
                 await self._join(node, self._bootstraps)
-                # after a network partition has healed, one side has to look for the other
+                # after a network partition has healed, one side has to reconnect to the other
                 unconnected = self._unconnected(node)
                 await _connect(node, self._random.sample(unconnected, min(MERGE_PEERS, len(unconnected))))
                 await self._save_known(node)
@@ -372,7 +377,7 @@ class Dht:
             pause_s = MAX_RETRY_S if settled else min(2**tries * self._retry_s, MAX_RETRY_S)
 
     async def _sync_clock_forever(self) -> None:
-        """Ask new neighbours for their time soon, and save their addresses, until cancelled.
+        """Promptly query the time of new neighbours and save their addresses, until cancelled.
 
         Nodes can find each other's records only after they agree on the time.
         """
@@ -383,11 +388,11 @@ class Dht:
                 continue
             await node.sync_clock()
             if node.neighbours - seen and len(self._known) < MAX_KNOWN:
-                await self._save_known(node)  # the node that introduced them may disappear at once
+                await self._save_known(node)  # the node that introduced them may leave at any moment
             seen = node.neighbours
 
     async def publish(self, signed: bytes) -> bool:
-        """Store a signed record; False if no node accepts it as new. Never raises."""
+        """Store a signed record, and return whether any node accepted it as new. Never raises."""
         member = open_record(signed)
         self._own_id = member.peer_id
         if self._node is None or member.expires_s <= self.now():
@@ -408,7 +413,10 @@ async def _connect(node: HivemindNode, addresses: Iterable[Multiaddr]) -> bool:
 
 
 def read_known(path: Path) -> list[str]:
-    """Return the multiaddrs in a file of known nodes, the latest ones first; empty if it is missing or damaged."""
+    """Return the multiaddrs in a file of known nodes, most recent first.
+
+    Returns an empty list if the file is missing or corrupted.
+    """
     with contextlib.suppress(OSError, ValueError, ConfigError):
         return [str(parse_multiaddr(line)) for line in path.read_text("ascii").split()[:MAX_KNOWN]]
     return []

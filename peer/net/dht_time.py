@@ -1,7 +1,7 @@
 """The DHT's time: a clock on which all nodes agree, although their machines' clocks differ.
 
 Records expire at a Unix time, so every node that stores or reads one has to agree on the time. A node reads its
-machine's clock once, at its start. It adopts the time of the first node that it connects to, and from then on the
+machine's clock once, at startup. It adopts the time of the first node that it connects to, and from then on the
 median of its neighbours' times, which a minority of wrong clocks cannot move. A tie between two nodes is broken at
 random.
 """
@@ -18,7 +18,7 @@ from datetime import timedelta
 from statistics import median_low
 
 TOLERANCE_S = 2.0
-"""Clock tolerance. Records live for a minute, and a busy neighbour's response delay is of similar size."""
+"""Clock tolerance. It is small relative to a record's one-minute lifetime, and covers a busy neighbour's latency."""
 
 WARNING_OFFSET_S = 30.0
 """Offset of this machine's clock above which the user is warned."""
@@ -55,7 +55,10 @@ class DhtClock:
         return self._monotonic() + self._offset_s
 
     def due_neighbours(self, neighbours: Collection[str]) -> list[str]:
-        """Return the neighbours to ask for their time: new ones, and all after `REFRESH_S` or a change of the time."""
+        """Return the neighbours whose time should be queried.
+
+        New neighbours are always due. All neighbours are due after `REFRESH_S`, or after the clock has been adjusted.
+        """
         if self._monotonic() > self._refresh_s:
             self._fresh, self._refresh_s = set(), self._monotonic() + REFRESH_S
         self._fresh &= set(neighbours)
@@ -80,7 +83,7 @@ class DhtClock:
         if len(others) == 1 and self._chance() < 0.5:
             return self._set_offset(others[0])
         if len(others) == 1 and abs(others[0] - self._offset_s) > TOLERANCE_S:
-            self._fresh = set()  # the other node may have adopted this one's time
+            self._fresh = set()  # the other node may have adopted this node's time
             return False
         return self._set_offset(median_low([self._offset_s, *others]))
 
@@ -102,14 +105,14 @@ class DhtClock:
 
 
 def clock_warning(own_s: float, dht_s: float) -> str | None:
-    """Return a warning about this machine's clock, or None if it is accurate; both are Unix times."""
+    """Return a warning about this machine's clock, or None if it is accurate. Both arguments are Unix times."""
     offset_s = own_s - dht_s
     if abs(offset_s) < WARNING_OFFSET_S:
         return None
     where = "ahead of" if offset_s > 0 else "behind"
     return (
         f"this machine's clock is {where} the other peers' by {timedelta(seconds=round(abs(offset_s)))}; peer "
-        "discovery uses their time, but if yours is wrong, set it, for example with: sudo timedatectl set-ntp true"
+        "discovery uses their time. If this clock is wrong, synchronize it, e.g. with: sudo timedatectl set-ntp true"
     )
 
 

@@ -1,4 +1,4 @@
-"""Streams between peers over gRPC, the service Peer of proto/peer.proto.
+"""Streams between peers over gRPC, using the Peer service of proto/peer.proto.
 
 A stream is one call of Talk on a dedicated connection, over TLS 1.3, on which both sides prove their identity keys
 (`peer.identity`).
@@ -128,9 +128,9 @@ class _GrpcStream:
             self._reading = None
             await self._check_end()
             return None
-        # Nothing is read meanwhile, which slows the sender down.
+        # Nothing is read during this wait, which applies back-pressure to the sender.
         await self._wait_for_limit(self._limits.wait_to_receive(len(data), self._lost))
-        self._reading = asyncio.create_task(self._call.read())  # the next one arrives while this one is processed
+        self._reading = asyncio.create_task(self._call.read())  # prefetch the next message
         self.received_bytes += len(data)
         try:
             return Message.FromString(data)
@@ -174,7 +174,7 @@ class _GrpcStream:
 
 
 class OutboundStream(_GrpcStream):
-    """The side that opened the stream; it owns the connection."""
+    """The side that opened the stream and owns the connection."""
 
     def __init__(self, channel: Any, siblings: set[OutboundStream], limits: RateLimits) -> None:
         super().__init__(channel.stream_stream(f"/{SERVICE}/{METHOD}")(), limits)
@@ -228,16 +228,16 @@ class InboundStream(_GrpcStream):
         self.peer_id = peer_id
 
     async def close(self) -> None:
-        """Refuse further use; the call itself ends when its handler returns."""
+        """Mark the stream as closed. The gRPC call ends when its handler returns."""
         self._closed = True
 
     async def _check_end(self) -> None:
-        # When a client disappears, grpc first reports a regular end of its messages, and the failure shortly after.
+        # When a client disappears, grpc first reports a normal end of stream, and the failure shortly afterwards.
         if (await asyncio.wait({self._lost}, timeout=DRAIN_TIMEOUT_S))[0]:
             raise Unreachable(self._lost.result())
 
     async def drain(self) -> None:
-        """Discard what the client still sends, until it ends or pauses.
+        """Discard the client's remaining messages until the client finishes or pauses.
 
         Otherwise a client that is sending when the call ends would not receive the server's last messages.
         """
@@ -259,7 +259,7 @@ def _max_connections() -> int:
 
 
 class GrpcTransport:
-    """A gRPC server for incoming streams, and a client for outbound ones, with common rate limits."""
+    """A gRPC server for incoming streams, and a client for outbound streams, with shared rate limits."""
 
     def __init__(self, identity: Identity, limits: RateLimits | None = None) -> None:
         self.host, self.port = LOOPBACK, 0
@@ -276,7 +276,7 @@ class GrpcTransport:
 
         Args:
             serve: Handler of incoming streams.
-            port: TCP port; 0 selects a free one.
+            port: TCP port; 0 selects a free port.
             relay: A RelayServicer to serve on the same port.
             listen: IP address to bind; None binds all interfaces.
 
@@ -305,18 +305,26 @@ class GrpcTransport:
         try:
             await asyncio.shield(starting)
         finally:
-            await asyncio.wait({starting})  # grpc cannot stop a server that is half started
+            await asyncio.wait({starting})  # grpc cannot stop a server that is still starting
 
     def address(self, host: str = LOOPBACK, port: int | None = None) -> str:
         """Return this peer's address "KEY@host:port"; the port defaults to the server's."""
         return with_key(self._public_key, format_address(host, port or self.port))
 
     async def dial(self, address: str, timeout_s: float) -> OutboundStream:
-        """Open a stream to "KEY@host:port"; raises `Unreachable` if it does not respond or has the wrong key."""
+        """Open a stream to "KEY@host:port".
+
+        Raises:
+            Unreachable: If the peer does not respond or has the wrong key.
+        """
         return OutboundStream(await self.connect(address, timeout_s), self._outbound, self._limits)
 
     async def connect(self, address: str, timeout_s: float) -> Any:
-        """Return a grpc channel to "KEY@host:port" on a dedicated connection; raises `Unreachable` as `dial`."""
+        """Return a grpc channel to "KEY@host:port" on a dedicated connection.
+
+        Raises:
+            Unreachable: If the connection fails.
+        """
         public_key, host, port = parse_peer(address)
         version, place = ip_version(host), format_address(host, port)
         target = (f"ipv{version}:" if version else "dns:///") + place
@@ -343,7 +351,7 @@ class GrpcTransport:
             await server.stop(STOP_S)
 
     async def _handle(self, serve: Serve, context: Any) -> None:
-        """Run the handler in a separate task, because grpc cancels this one when the client disconnects."""
+        """Run the handler in a separate task, because grpc cancels the current task when the client disconnects."""
         stream = InboundStream(context, self._limits, peer_id_of(await caller_key(context)))
         task = asyncio.ensure_future(serve(stream))
         self._serving.add(task)
@@ -351,7 +359,7 @@ class GrpcTransport:
         try:
             await asyncio.wait({task})
             if task.cancelled() or task.exception() is not None:
-                await context.abort(grpc.StatusCode.ABORTED, "gave up on the stream")
+                await context.abort(grpc.StatusCode.ABORTED, "the stream handler was aborted")
             await stream.drain()
         finally:
             stream.fail("the other side disconnected")
@@ -376,7 +384,7 @@ def server_credentials(certificate: Certificate) -> grpc.ServerCredentials:
 
 
 async def caller_key(context: Any) -> bytes:
-    """Return the authenticated public key of a gRPC method's caller; aborts the call if there is none."""
+    """Return the authenticated public key of a gRPC method's caller, or abort an unauthenticated call."""
     auth = context.auth_context()
     try:
         if list(auth["ssl_tls_version"]) != [b"TLSv1.3"]:
@@ -397,8 +405,8 @@ async def _connect(channel: Any, place: str) -> None:
 
 
 async def _connection_error(channel: Any, place: str) -> str:
-    """Return why a connection failed; grpc reports it only to calls on that connection."""
+    """Return the reason for a connection failure, which grpc reports only to calls on that connection."""
     details = await channel.stream_stream(f"/{SERVICE}/{METHOD}")().details() or ""
     if "CERTIFICATE_VERIFY_FAILED" in details:
-        return f"a different host answers at {place}, or intercepts the connection: the peer did not prove its key"
+        return f"a different host answers at {place}, or the connection is intercepted: key verification failed"
     return f"the service at {place} is not a peer" if "handshake" in details else f"{place} cannot be reached"

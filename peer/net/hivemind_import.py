@@ -55,8 +55,8 @@ class _Importer(SourceFileLoader):
         namespace["__builtins__"] = {**vars(builtins), "__import__": _redirect_import}
         match self.name.removeprefix(PACKAGE):
             case "" | ".dht":
-                pass  # their __init__ imports torch
-            case ".utils":  # likewise, but the DHT needs some of the names that it exports
+                pass  # the __init__ of these packages imports torch
+            case ".utils":  # also imports torch, but the DHT needs some of its exports
                 serializer = import_hivemind("utils.serializer")
                 namespace.update(_LOGGING, get_dht_time=dht_time)
                 namespace.update({name: getattr(serializer, name) for name in ("MSGPackSerializer", "SerializerBase")})
@@ -64,7 +64,7 @@ class _Importer(SourceFileLoader):
                 namespace.update(_LOGGING)
             case ".utils.timed_storage":
                 super().exec_module(module)
-                namespace["get_dht_time"] = dht_time  # nodes with different clocks could not find each other
+                namespace["get_dht_time"] = dht_time  # so that nodes with different clocks can find each other
             case _:
                 super().exec_module(module)
 

@@ -1,7 +1,7 @@
 """A node of hivemind's DHT, with its own p2pd (go-libp2p) process.
 
-hivemind's DHTNode is used instead of its DHT, which runs the node in a child process that survives a killed
-parent, and blocks its callers when it dies. p2pd itself exits within a second after its parent.
+This module uses hivemind's DHTNode class instead of its DHT class. The latter runs the node in a child process, which
+outlives a killed parent and blocks callers if it dies. p2pd itself exits within a second of its parent.
 
 Only this module uses hivemind.
 """
@@ -38,7 +38,7 @@ PORTS_FILE = "ports"
 logger = logging.getLogger(__name__)
 
 PORT_TIMEOUT_S = 3.0
-"""Time to wait for a port, which p2pd keeps open for a second after its daemon is killed."""
+"""Time to wait for a port to become free. p2pd keeps its port open for a second after the daemon is killed."""
 
 MAX_TEMP_PATH_BYTES = 50
 """Maximum path length of the temporary folder. Socket paths are limited to 103 bytes."""
@@ -58,7 +58,7 @@ BEAM = 8
 """Number of nodes nearest to the key that a lookup queries. hivemind stores a value at 5 of them."""
 
 CONNECTION_S = 20
-"""Grace period before p2pd may close a connection. Its default is two minutes, regardless of load."""
+"""Grace period before p2pd may close a connection. The p2pd default is two minutes, regardless of load."""
 
 MAX_NEIGHBOURS = 16
 
@@ -73,10 +73,10 @@ HANDOVER_SHARE, HANDOVER_S = 0.05, 0.5
 """Time budget for replicating values to new nodes: the fraction of wall time, and the burst duration."""
 
 RECOUNT_S = 1.0
-"""Minimum time between counts of the stored values. Values expire, so a full node has to count them again."""
+"""Minimum time between counts of the stored values. Values expire, so a node at capacity has to recount them."""
 
 ValueKey = Callable[[bytes, float], tuple[str, str] | None]
-"""(value, expiry in Unix time) → DHT key and sub-key where it belongs; None if it is invalid."""
+"""(value, expiry in Unix time) → the value's DHT key and sub-key, or None if the value is invalid."""
 
 _LOADING = threading.Lock()
 
@@ -102,9 +102,9 @@ def _patch_hivemind() -> tuple[Any, Any]:
 
 
 def load_ports(home: Path) -> tuple[int, int]:
-    """Return the last gRPC and DHT ports of a home, since other peers know them; 0 for one that is not available.
+    """Return the last gRPC and DHT ports of a home, which are reused because other peers know them.
 
-    Waits up to `PORT_TIMEOUT_S` for a port that is in use.
+    Waits up to `PORT_TIMEOUT_S` for a port that is in use, and returns 0 for a port that remains unavailable.
     """
     try:
         port, dht_port = map(int, (home / PORTS_FILE).read_text("ascii").split())
@@ -124,7 +124,10 @@ def save_ports(home: Path, port: int, dht_port: int) -> None:
 
 @contextmanager
 def reserved_port(port: int) -> Iterator[int]:
-    """Reserve a TCP port (0: any free one) until p2pd listens on it, which works because both allow sharing it."""
+    """Reserve a TCP port (0 selects a free port) until p2pd listens on it.
+
+    p2pd can bind the reserved port because both sockets set SO_REUSEPORT.
+    """
     with socket.socket() as holder:
         if port:
             holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore closed connections
@@ -151,7 +154,7 @@ async def start_p2pd(
 ) -> tuple[Any, int]:
     """Start p2pd with its key and sockets in `folder`; return hivemind's P2P object and the port.
 
-    No bootstraps are passed, since p2pd fails if none responds and cannot change them later.
+    No bootstraps are passed, since p2pd fails if none of them responds, and they cannot be changed later.
     """
     hivemind, control = load_hivemind()
     (folder / "key").write_bytes(key)
@@ -237,9 +240,9 @@ class HivemindNode:
 
         Args:
             key: See `peer.identity.Identity.dht_key`.
-            port: TCP port; 0 selects a free one.
+            port: TCP port; 0 selects a free port.
             announce: Host and port to advertise instead of this machine's addresses.
-            value_key: Validates values; they are accepted only under the key that it returns.
+            value_key: Validation function. A value is accepted only under the key that this function returns.
             clock: Clock by which values expire; see `sync_clock`.
             listen: IP address to bind; None binds all interfaces.
 
@@ -285,7 +288,7 @@ class HivemindNode:
             async with asyncio.timeout(timeout_s):
                 with self._clock.use():
                     return await self._connect(address)
-        except Exception as error:  # noqa: BLE001  hivemind also raises AssertionError for what the node sends
+        except Exception as error:  # noqa: BLE001  hivemind also raises AssertionError for malformed responses
             logger.debug("the DHT node at %s cannot be used: %r", address, error)
             return False
 
@@ -318,7 +321,7 @@ class HivemindNode:
     async def _ask_time(self, key: str) -> None:
         """Ask a node for its time; remove it from the routing table if it does not answer."""
         peer, protocol = self._hivemind.PeerID.from_base58(key), self._dht.protocol
-        request = import_hivemind("proto.dht_pb2").PingRequest()  # empty, so that the node does not add this one
+        request = import_hivemind("proto.dht_pb2").PingRequest()  # empty, so the remote node does not add the sender
         asked_s = time.monotonic()
         try:
             answer = await protocol.get_stub(peer).rpc_ping(request, timeout=RPC_TIMEOUT_S)
@@ -364,8 +367,8 @@ class HivemindNode:
         Args:
             keys: Keys to look up.
             timeout_s: Keys whose lookup takes longer are omitted.
-            sufficient_expiry_s: The first value that expires after this time ends a lookup. By default the values of
-                all nodes near the key are merged.
+            sufficient_expiry_s: A lookup stops at the first value that expires after this time. By default, the values
+                of all nodes near the key are merged.
         """
         if not keys:
             return {}
@@ -408,12 +411,12 @@ def _limited_protocol(base: Any) -> Any:
         return found and {key: (_checked_expiry(entry), nearest) for key, (entry, nearest) in found.items()}
 
     async def update_routing_table(self: Any, node_id: Any, peer: Any, responded: bool = True) -> None:
-        # For every new node hivemind looks at all stored values, to send it those that it should store.
+        # For every new node, hivemind scans all stored values to find those that the node should replicate.
         storage, began_s, is_new = self.storage, time.monotonic(), responded and node_id not in self.routing_table
         left_s, counted_s = vars(self).get("handover", (HANDOVER_S, began_s))
         left_s = min(HANDOVER_S, left_s + HANDOVER_SHARE * (began_s - counted_s))
         if is_new and left_s <= 0:
-            self.storage = type(storage)()  # `base` does not wait, so nothing else sees the empty one
+            self.storage = type(storage)()  # `base` never suspends, so no other task sees the empty storage
         try:
             await base.update_routing_table(self, node_id, peer, responded)
         finally:
@@ -422,7 +425,7 @@ def _limited_protocol(base: Any) -> Any:
                 self.handover = left_s - (time.monotonic() - began_s), began_s
 
     limits = {"rpc_find": rpc_find, "call_find": call_find, "update_routing_table": update_routing_table}
-    return type(base.__name__, (base,), {**limits, "__module__": base.__module__})  # requests have the class's name
+    return type(base.__name__, (base,), {**limits, "__module__": base.__module__})  # RPC names use the class name
 
 
 def _checked_expiry(entry: Any) -> Any:
@@ -438,7 +441,7 @@ def _checked_expiry(entry: Any) -> Any:
 def limit_storage(storage: Any, max_values: int = MAX_STORED_VALUES, max_per_key: int = MAX_VALUES_PER_KEY) -> None:
     """Make hivemind's unlimited storage refuse new values when it is full.
 
-    Stored values can always be renewed, so a flood of values affects only new ones, and only on this node.
+    Stored values can always be renewed, so a flood of values only blocks new entries, and only on this node.
     """
     store, count, counted_s = storage.store_subkey, 0, -math.inf
 

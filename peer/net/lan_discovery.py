@@ -31,7 +31,7 @@ from peer.net.reachability import local_hosts
 
 SERVICE = "_peerloom._tcp.local."
 MAX_LAN_PEERS = 64
-"""Limit on known peers and pending updates; further ones are ignored."""
+"""Limit on known peers and pending updates. Any beyond the limit are ignored."""
 
 RESOLVE_TIMEOUT_MS = 3000
 TICK_S = 5.0
@@ -49,7 +49,10 @@ class Announcement:
 
     @classmethod
     def parse(cls, properties: Mapping[bytes, bytes | None]) -> Announcement | None:
-        """Read a service's properties; None if one is missing or malformed, or its host is on no local network."""
+        """Parse a service's properties.
+
+        Returns None if a property is missing or malformed, or if a host is not on a local network.
+        """
         try:
             peer, node = ((properties[name] or b"").decode("ascii") for name in (b"peer", b"node"))
             found = cls(peer, parse_multiaddr(node))
@@ -70,7 +73,7 @@ def is_local(host: str) -> bool:
 
 
 def is_own_address(host: str) -> bool:
-    """Return whether an IP address is one of this machine's; false for names."""
+    """Return whether an IP address belongs to this machine. Returns False for host names."""
     if (version := ip_version(host)) is None:
         return False
     with suppress(OSError), socket.socket(socket.AF_INET6 if version == 6 else socket.AF_INET) as probe:
@@ -100,7 +103,10 @@ class LanDiscovery:
         self._peers: dict[str, str] = {}  # name of the service → "KEY@host:port"
 
     def local_address(self, address: str) -> str | None:
-        """Return "KEY@host:port" on the local network of the peer with an address of any kind; None if not found."""
+        """Return a peer's "KEY@host:port" on the local network, or None if the peer has not been discovered.
+
+        `address` can be any address of the peer, direct or relayed.
+        """
         key = address.partition("@")[0]
         return next((found for found in self._peers.values() if found.startswith(f"{key}@")), None)
 
@@ -117,7 +123,7 @@ class LanDiscovery:
     async def _search(self, host: str) -> None:
         """Announce and browse on one interface until its address changes."""
         own = self._announcement(host)
-        name = f"{own.peer[:32]}.{SERVICE}"  # part of the key, so no other peer has it
+        name = f"{own.peer[:32]}.{SERVICE}"  # a prefix of the key, so the name is unique
         port = parse_peer(own.peer)[2]
         service = AsyncServiceInfo(SERVICE, name, port, properties=own.properties, parsed_addresses=[host])
         changed = asyncio.Queue[str](MAX_LAN_PEERS)
@@ -154,5 +160,5 @@ class LanDiscovery:
 
 
 def own_host() -> str:
-    """Return this machine's IPv4 address on the default route; "" if there is none."""
+    """Return this machine's IPv4 address on the default route, or "" if there is none."""
     return local_hosts().get(4, "")

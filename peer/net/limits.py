@@ -19,10 +19,10 @@ MAX_STREAMS_PER_PEER = 8
 """Per-peer limit of open streams: an exchange, a download, and leftovers of broken connections."""
 
 MAX_STREAMS_PER_MINUTE = 600
-"""Maximum number of streams per peer and minute. An exchange takes at least 0.1 s."""
+"""Maximum number of streams per peer per minute. An exchange takes at least 0.1 s."""
 
 FIRST_MESSAGE_TIMEOUT_S, MIN_FIRST_MESSAGE_TIMEOUT_S = 15.0, 2.0
-"""Timeout for the first message of a stream: while no others are open, and at `MAX_INCOMING_STREAMS`."""
+"""Timeouts for the first message of a stream, with no other streams open and with `MAX_INCOMING_STREAMS` open."""
 
 REMEMBERED_PEERS = 1024
 
@@ -41,7 +41,7 @@ class ConnectionLimiter:
 
     def __init__(self) -> None:
         self._open: Counter[str] = Counter()
-        self._recent: dict[str, tuple[float, float]] = {}  # peer id → streams in the last minute, at this time
+        self._recent: dict[str, tuple[float, float]] = {}  # peer id → (streams in the last minute, timestamp)
 
     def enter(self, peer_id: str, now_s: float) -> Refusal | None:
         """Admit a stream, and count it until `leave`; return the reason if it is refused.
@@ -54,7 +54,7 @@ class ConnectionLimiter:
             return Refusal("too-many", detail)
         self._record(peer_id, recent, now_s)
         if self._open[peer_id] >= MAX_STREAMS_PER_PEER:
-            detail = f"the limit of {MAX_STREAMS_PER_PEER} open streams is reached; close one first"
+            detail = f"the limit of {MAX_STREAMS_PER_PEER} open streams is reached; close a stream first"
             return Refusal("too-many", detail)
         if self._open.total() >= MAX_INCOMING_STREAMS:
             return Refusal("busy", f"all {MAX_INCOMING_STREAMS} streams are in use; try another peer, or retry later")
@@ -83,7 +83,7 @@ class ConnectionLimiter:
 
 
 class TokenBucket:
-    """Token bucket with debt, so that a frame larger than the burst can pass too.
+    """Token bucket with debt, so that frames larger than the burst size can also pass.
 
     At most rate × T + burst bytes pass in the first T seconds, and at most one frame more in any later T seconds.
     """
@@ -136,20 +136,20 @@ class RateLimits:
         self._down = _bucket(max_download)
 
     async def wait_to_send(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
-        """Wait until a message may be sent, and count it; False if the stream is closed first."""
+        """Wait until a message may be sent, and count its bytes. Return False if the stream is closed first."""
         passed = await _wait(self._up, size_bytes, closed)
         self.sent_bytes += size_bytes * passed
         return passed
 
     async def wait_to_receive(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
-        """Wait until a received message may be delivered, and count it; False if the stream is closed first."""
+        """Wait until a message may be delivered, and count its bytes. Return False if the stream is closed first."""
         passed = await _wait(self._down, size_bytes, closed)
         with self._counting:
             self.received_bytes += size_bytes * passed
         return passed
 
     def throttle_download(self, size_bytes: int, sleep: Callable[[float], None] = time.sleep) -> None:
-        """Count bytes that a worker thread has downloaded, and block it for as long as the download limit requires."""
+        """Count bytes downloaded by a worker thread, and block that thread as needed to enforce the download limit."""
         with self._counting:
             self.received_bytes += size_bytes
         if self._down is not None:
@@ -161,7 +161,7 @@ def _bucket(bits_per_s: float | None) -> TokenBucket | None:
 
 
 async def _wait(bucket: TokenBucket | None, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
-    """Wait for the bucket. The tokens are returned on cancellation, and when the stream is closed."""
+    """Wait for the bucket. The tokens are refunded if the wait is cancelled or the stream is closed."""
     if bucket is None:
         return not closed.done()
     wait_s, passed = bucket.take(size_bytes, asyncio.get_running_loop().time()), False

@@ -1,14 +1,14 @@
 """NAT traversal: streams to peers whose router or firewall blocks inbound connections.
 
-Such a peer is registered at some relays (`peer.net.relay`), and its addresses name them. A peer that wants to connect
-invites it there. Then, in this order:
+Such a peer registers with a few relays (`peer.net.relay`) and lists them in its addresses. To connect, another peer
+sends it an invitation through one of these relays. The following routes are then tried in order:
 
-    reversed   the inviting peer can be dialled itself: the other one connects to it
+    reversed   if the inviting peer can be dialled, the invited peer connects to it
     punched    both open a TCP connection to each other simultaneously, from ports whose external addresses the relay
                has seen: each router treats the other side's packets as replies
     relayed    the relay forwards the traffic
 
-In all three cases gRPC connects to a port on loopback, from where the bytes are carried to the other peer's server. TLS
+In all three cases gRPC connects to a port on loopback, which forwards the traffic to the other peer's server. TLS
 and the layers above it work as on a direct connection.
 """
 
@@ -96,7 +96,7 @@ class TcpPipe:
 
 
 class RelayConnection:
-    """A connection to a relay, and the `peer.net.relay.Pipe` that it becomes with `connect`.
+    """A connection to a relay. After `connect`, it acts as a `peer.net.relay.Pipe` to the other peer.
 
     Args:
         channel: gRPC channel to the relay.
@@ -133,7 +133,7 @@ class RelayConnection:
             raise Unreachable(f"the relay sent the address {host}, which is not a public IP address")
 
     async def has_data(self) -> bool:
-        """Wait for the first bytes of the other peer; False if the connection ends without any."""
+        """Wait for the first bytes from the other peer. Return False if the connection ends before any arrive."""
         self._reading = self._reading or asyncio.create_task(self._call.read())
         await asyncio.wait({self._reading})
         reading = self._reading
@@ -161,7 +161,7 @@ class RelayConnection:
 
 
 def shared_socket(host: str, port: int = 0) -> socket.socket:
-    """Return a TCP socket for a connection to a host. Its port (0: a free one) can be used by several connections."""
+    """Return a TCP socket for connecting to a host, bound to a shareable local port (0 selects a free port)."""
     found = socket.socket(socket.AF_INET6 if ip_version(host) == 6 else socket.AF_INET, socket.SOCK_STREAM)
     found.setblocking(False)
     found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -172,7 +172,7 @@ def shared_socket(host: str, port: int = 0) -> socket.socket:
 
 
 async def connect(own: socket.socket, host: str, port: int, timeout_s: float) -> None:
-    """Connect a socket; raises `Unreachable`, and closes it if that fails."""
+    """Connect a socket. On failure, close the socket and raise `Unreachable`."""
     try:
         async with asyncio.timeout(timeout_s):
             await asyncio.get_running_loop().sock_connect(own, (host, port))
@@ -236,7 +236,7 @@ class HolePunch:
             with suppress(Unreachable):
                 await connect(own, *self._other, PUNCH_TIMEOUT_S)
                 await self._check(own)
-            await asyncio.sleep(random.SystemRandom().uniform(0.01, 0.2))  # out of step with the other side
+            await asyncio.sleep(random.SystemRandom().uniform(0.01, 0.2))  # jitter desynchronizes the two sides
 
     async def _listen(self, listener: socket.socket) -> None:
         while len(self._tasks) < MAX_ATTEMPTS:
@@ -258,7 +258,7 @@ class HolePunch:
                 return
             if not self._found.done():
                 self._found.set_result(TcpPipe(reader, writer))
-                writer = None  # type: ignore[assignment]  # it is in use now
+                writer = None  # type: ignore[assignment]  # now owned by the pipe
         except (OSError, asyncio.IncompleteReadError):
             pass
         finally:
@@ -302,7 +302,7 @@ class NatTraversal:
         return stream
 
     async def dial_back(self, observer: str, port: int) -> DialBackResponse:
-        """Ask another peer to dial this one at a port; raises `Unreachable` if it does not answer."""
+        """Ask another peer to dial this peer at a port; raises `Unreachable` if the observer does not answer."""
         channel = await self._transport.connect(observer, ANSWER_TIMEOUT_S)
         try:
             answer: DialBackResponse = await RelayStub(channel).DialBack(
@@ -362,7 +362,7 @@ class NatTraversal:
             keep = True
             return connection, "relayed"
         except PIPE_ERRORS as error:
-            raise Unreachable(f"the relay {location_of(relay)} was lost") from error
+            raise Unreachable(f"the connection to the relay {location_of(relay)} was lost") from error
         finally:
             if arriving is not None:
                 arriving.cancel()
@@ -370,12 +370,12 @@ class NatTraversal:
                 await connection.close()
 
     def _own_address(self, relay: str) -> str:
-        """Return this peer's address of the same IP version as a relay's, which the invited peer can dial, too."""
+        """Return this peer's address with the same IP version as the relay, so that the invited peer can dial it."""
         version = ip_version(parse_peer(relay)[1])
         return next((each for each in self.own_addresses if ip_version(parse_peer(each)[1]) == version), "")
 
     async def _answer(self, invitation: Invitation, relay: str) -> None:
-        """Connect to a peer that has invited this one, and forward its traffic to this peer's server."""
+        """Connect to the sender of an invitation, and forward its traffic to this peer's server."""
         with suppress(Unreachable, OSError):
             async with self._answers, AsyncExitStack() as stack:
                 connection = await self._open(invitation.address or relay)
@@ -421,7 +421,7 @@ class NatTraversal:
                 await pipe.close()
 
         task = asyncio.create_task(accept())
-        task.add_done_callback(lambda _: listener.close())  # also if it is cancelled before it begins
+        task.add_done_callback(lambda _: listener.close())  # even if the task is cancelled before it starts
         self._track_task(task)
         return with_key(public_key, format_address(LOOPBACK, listener.getsockname()[1]))
 

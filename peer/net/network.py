@@ -62,12 +62,12 @@ class Endpoint:
 
     Attributes:
         bootstraps: Multiaddrs of DHT nodes.
-        port: Port of the gRPC server; the DHT uses the next one. 0 reuses the home's last ports, or selects free ones.
+        port: Port of the gRPC server; the DHT uses the next one. 0 reuses the home's last ports, or selects free ports.
         announce: HOST or HOST:PORT to advertise, if a router forwards both ports to this machine.
         dht_first: Swap the two ports.
         lan: Discover peers on the local network, unless all bootstraps are on this machine.
         listen: IP address to which both ports are bound; None binds all interfaces.
-        port_mapping: Request a port mapping (UPnP) if other peers cannot dial this one.
+        port_mapping: Request a port mapping (UPnP) if this peer cannot be dialled directly.
     """
 
     bootstraps: Sequence[str] = ()
@@ -140,13 +140,13 @@ class InternetNetwork:
                 self._tasks.append(asyncio.create_task(self._lan.run()))
                 if self._dht.is_isolated or not self._bootstraps:
                     await wait_for_event(self._lan.searched, LAN_SEARCH_S)
-            if not self._dht.is_isolated:  # so that this peer does not begin with an address that others cannot dial
+            if not self._dht.is_isolated:  # avoid starting with an address that other peers cannot dial
                 await wait_for_event(self._monitor.measured, MEASURE_TIMEOUT_S)
             undo.pop_all()
 
     @property
     def transferred_bytes(self) -> int:
-        """Bytes sent and received on all streams so far, and those of streamed datasets."""
+        """Bytes sent and received on all streams so far, including streamed datasets."""
         return self._limits.sent_bytes + self._limits.received_bytes
 
     @property
@@ -183,7 +183,7 @@ class InternetNetwork:
         return self._dht.now()
 
     async def publish(self, member: Member) -> bool:
-        """Sign this peer's record and store it; False on failure."""
+        """Sign this peer's record and store it. Return False on failure."""
         try:
             signed = sign_record(member, self._identity)
         except ProtocolError:
@@ -194,7 +194,7 @@ class InternetNetwork:
         return await self._dht.publish(signed)
 
     async def withdraw(self, member: Member) -> None:
-        """Store a record without addresses. It expires after all earlier ones, and so replaces them."""
+        """Store a tombstone (a record without addresses), which supersedes earlier records because it expires later."""
         end_s = max(self._last_expiry_s, member.expires_s) + 0.001
         gone = replace(member, addresses=(), expires_s=end_s, claims=Claims())
         with suppress(ProtocolError, TimeoutError):
@@ -220,7 +220,7 @@ class InternetNetwork:
             )
 
     def open_record(self, signed: bytes) -> Member | None:
-        """Return the content of a signed record; None if it is invalid."""
+        """Return the content of a signed record, or None if the record is invalid."""
         return verified_record(signed)
 
     def swarm_size(self, run_id: str) -> SwarmSize:
@@ -260,9 +260,9 @@ class InternetNetwork:
     async def _advertise(self) -> None:
         """Publish this peer as a relay while others can dial it."""
         while True:
-            if self._announce is None:  # it may have changed, or been unknown when this peer started
+            if self._announce is None:  # the local address may have changed, or been unknown at startup
                 found = self._listen or await _own_host(self._bootstraps)
-                self._host = self._host if is_loopback(found) else found  # without a network it keeps the last one
+                self._host = self._host if is_loopback(found) else found  # keep the last address while offline
             route = self.reachability.route
             assumed = route == "unknown" and is_routable(self._host)
             if self._relay.is_open and (route in ("direct", "mapped") or assumed):
@@ -288,7 +288,7 @@ def _two_ports(port: int, dht_first: bool) -> tuple[int, int]:
     if not port:
         return 0, 0
     if port >= MAX_PORT:
-        raise ConfigError(f"--port {port} is too high, since the next port is also needed; choose a lower one.")
+        raise ConfigError(f"--port {port} is too high, since the next port is also needed; choose a lower port.")
     return (port + 1, port) if dht_first else (port, port + 1)
 
 
@@ -319,7 +319,7 @@ class ClientOptions(Endpoint):
     Attributes:
         limits: Rate limits.
         identity: Defaults to a temporary identity, which closed runs refuse.
-        known_peers_file: Receives the addresses of discovered DHT nodes, unless it exists.
+        known_peers_file: File in which to save the addresses of discovered DHT nodes, unless it already exists.
         ports_of: A home whose last ports are reused if `port` is 0.
     """
 
@@ -331,9 +331,11 @@ class ClientOptions(Endpoint):
 
 
 def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
-    """Run work on a temporary network connection, and return its result.
+    """Run `work` on a temporary network connection, and return its result.
 
-    Raises `ConfigError` without bootstraps, and KeyboardInterrupt on a shutdown signal.
+    Raises:
+        ConfigError: If no bootstrap address is given.
+        KeyboardInterrupt: If a shutdown signal is received.
     """
     if not options.bootstraps:
         raise ConfigError("no bootstrap address is known; pass the address of a node or a peer with --bootstrap")

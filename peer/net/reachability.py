@@ -1,10 +1,10 @@
-"""Measures how other peers connect to this one, by asking some of them to dial it.
+"""Measures how this peer can be reached, by asking a few other peers to dial it.
 
 For each IP version, the first working route is used:
 
-    direct    they dial the address that they see, at this peer's own or announced port
-    mapped    they dial a port that the router forwards on request (UPnP)
-    relayed   this peer registers at some relays, where others invite it (`peer.net.nat_traversal`)
+    direct    other peers dial the address that they observe, at this peer's own or announced port
+    mapped    other peers dial a port that the router forwards on request (UPnP)
+    relayed   this peer registers with a few relays, which forward invitations to it (`peer.net.nat_traversal`)
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CHECK_S, RETRY_S = 600.0, 10.0
 TICK_S = 2.0
 REGISTER_TIMEOUT_S = 10.0
 OBSERVERS = 3
-"""Maximum number of peers asked to dial this one, until two succeed."""
+"""Maximum number of peers asked to dial back. The check stops after two successes."""
 
 RELAYS = 2
 """Number of simultaneous relay registrations per IP version."""
@@ -47,7 +47,7 @@ _ORDER = ("direct", "mapped", "relayed", "unknown", "none")
 
 
 def source_host(target: str) -> str:
-    """Return this machine's address on the route to an IP address; "" if there is none. Nothing is sent."""
+    """Return this machine's address on the route to an IP address, or "" if there is none. Nothing is sent."""
     family = socket.AF_INET6 if ":" in target else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((target, 9))
@@ -83,7 +83,7 @@ class ReachabilityMonitor:
         announce: tuple[str, int | None] | None,
         port_mapping: bool = True,
     ) -> None:
-        self.reachability = Reachability("unknown", "no other peer could be asked yet")
+        self.reachability = Reachability("unknown", "no peer is available to dial back yet")
         self.addresses: tuple[str, ...] = ()
         self._transport, self._traversal, self._find_relays = transport, traversal, find_relays
         self._announce, self._port_mapping = announce, port_mapping
@@ -128,7 +128,7 @@ class ReachabilityMonitor:
         usable = [[relay for relay in relays if ip_version(parse_peer(relay)[1]) == version] for version in hosts]
         found = [await self._measure_with(each) for each in usable if each]
         found.sort(key=lambda each: _ORDER.index(each[0].route))
-        self.reachability = found[0][0] if found else Reachability("unknown", "no other peer could be asked yet")
+        self.reachability = found[0][0] if found else Reachability("unknown", "no peer is available to dial back yet")
         self.addresses = tuple(address for _, addresses in found for address in addresses)
         self._traversal.own_addresses = tuple(address for address in self.addresses if "/" not in address)
 
@@ -140,16 +140,16 @@ class ReachabilityMonitor:
         for port in (self._transport.port, announced) if self._mapped else (announced,):
             host, refused = await self._ask(observers, port)
             if not host:
-                return Reachability("unknown", f"no relay is reachable: {refused}"), []  # they may have just left
+                return Reachability("unknown", f"no relay is reachable: {refused}"), []  # the relays may have just left
             if not refused:
                 address = self._transport.address(host, port)
                 if self._mapped and port == self._transport.port:
-                    detail = f"other peers can dial this one: the router forwards port {port}, by UPnP"
+                    detail = f"this peer accepts inbound connections: the router forwards port {port} via UPnP"
                     return Reachability("mapped", detail), [address]
-                return Reachability("direct", "other peers can dial this one"), [address]
+                return Reachability("direct", "this peer accepts inbound connections"), [address]
         registered = await self._register(relays)
         if not registered:
-            return Reachability("none", f"other peers cannot dial this one ({refused}), and no relay has capacity"), []
+            return Reachability("none", f"inbound connections fail ({refused}), and no relay has capacity"), []
         key = self._transport.address().partition("@")[0]
         detail = (
             f"a router or firewall blocks inbound connections ({refused}), so other peers connect through relays; "

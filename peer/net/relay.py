@@ -8,7 +8,7 @@
     bytes ◄──────────────────────────────────────────────────► bytes
 
 With the external addresses, both try to open a connection without the relay (`peer.net.nat_traversal`). The relayed
-traffic is a TLS connection between A and B, so the relay can neither read nor change it, and need not be trusted.
+traffic is a TLS connection between A and B, so the relay can neither read nor modify it, and need not be trusted.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PACKET_BYTES = 256 << 10
 TOKEN_BYTES = 16
 
 CONNECT_TIMEOUT_S = 10.0
-"""Time for the second peer to arrive."""
+"""Timeout for the second peer to connect."""
 
 DIAL_BACK_TIMEOUT_S = 3.0
 
@@ -187,7 +187,7 @@ class RelayServer:
             before.put_nowait(None)
         self._registered[peer_id] = invitations
         try:
-            yield Invitation()  # so that the caller knows that it is registered
+            yield Invitation()  # confirms the registration
             while (invitation := await invitations.get()) is not None:
                 yield invitation
         finally:
@@ -232,7 +232,7 @@ class RelayServer:
     # ------------------------------------------------------------------
 
     def expect(self, token: bytes) -> asyncio.Future[IncomingPipe]:
-        """Return the pipe of the next peer that calls Connect with this token; to be awaited with a timeout."""
+        """Return the pipe of the next peer that calls Connect with this token. Await the result with a timeout."""
         arriving = self._expected[token] = asyncio.get_running_loop().create_future()
         arriving.add_done_callback(lambda _: self._expected.pop(token, None))
         return arriving
@@ -254,7 +254,7 @@ class RelayServer:
             await asyncio.gather(own.introduce(other.seen), other.introduce(own.seen))
             await splice(own, other, lambda size: self._throttle(size, *peers))
         except PIPE_ERRORS:
-            pass  # one of them left at once
+            pass  # one of the peers disconnected immediately
         finally:
             self._connected -= Counter(peers)
             await asyncio.gather(own.close(), other.close())
@@ -286,7 +286,7 @@ class RelayServer:
         await asyncio.sleep(self._bucket.take(size_bytes, asyncio.get_running_loop().time()))
 
     async def _caller(self, context: Any) -> bytes:
-        """Return the caller's authenticated key; abort if it has none, or too many open calls."""
+        """Return the caller's authenticated key. Abort if the caller is unauthenticated or has too many open calls."""
         public_key = await caller_key(context)
         peer_id = peer_id_of(public_key)
         if self._calls[peer_id] >= MAX_CALLS_PER_PEER:

@@ -1,4 +1,4 @@
-"""AdamW for language models, and the base of optimizers that treat the matrices of hidden layers differently."""
+"""AdamW for language models, and a base class for optimizers with a separate update rule for hidden matrices."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
     Args:
         weights: Parameters by name.
         inner: Hyperparameters.
-        seed: For optimizers with a random initial state.
+        seed: Random seed, for optimizers with a random initial state.
     """
 
     def __init__(self, weights: Tensors, inner: InnerConfig, seed: int = 0) -> None:

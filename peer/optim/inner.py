@@ -34,7 +34,7 @@ OptimizerName = Annotated[str, AfterValidator(_check_registered)]
 
 @dataclass(frozen=True, kw_only=True)
 class InnerConfig:
-    """Section [inner], the inner optimizer.
+    """Settings of the inner optimizer; section [inner] of a manifest.
 
     Attributes:
         optimizer: A key of `peer.optim.INNER_OPTIMIZERS`.
@@ -68,7 +68,7 @@ class InnerConfig:
 
 @dataclass(frozen=True)
 class ScheduleConfig:
-    """The learning rate relative to its peak, by the progress of the run; section [schedule] of a manifest.
+    """The learning rate relative to its peak as a function of progress; section [schedule] of a manifest.
 
     Attributes:
         kind: After the warm-up, "cosine" decays until the last round, "wsd" (warmup-stable-decay) decays linearly over
@@ -107,7 +107,7 @@ def lr_factor(schedule: ScheduleConfig, rounds: int, progress: float) -> float:
 
 
 def amended_lr_factor(schedule: ScheduleConfig, rounds: int, amendment: Amendment, progress: float) -> float:
-    """Return `lr_factor` under an amendment; `rounds` is the manifest's."""
+    """Return `lr_factor` with an amendment applied. `rounds` is the number of rounds in the manifest."""
     factor, decay = lr_factor(schedule, amendment.rounds or rounds, progress), amendment.decay
     if decay is None:
         return factor
@@ -123,12 +123,10 @@ def check_schedule(schedule: ScheduleConfig, rounds: int) -> Refusal | None:
     """Return a refusal if warm-up and decay are longer than the run."""
     warmup, decay = schedule.warmup_rounds, schedule.decay_rounds
     if schedule.kind == "cosine" and warmup >= rounds:
-        return Refusal(
-            "warmup", f"warmup_rounds {warmup:g} must be less than {rounds} rounds; shorten it under [schedule]"
-        )
+        return Refusal("warmup", f"warmup_rounds {warmup:g} must be less than {rounds} rounds; reduce it in [schedule]")
     if schedule.kind == "wsd" and warmup + decay > rounds:
         return Refusal(
             "decay",
-            f"warmup_rounds {warmup:g} and decay_rounds {decay:g} exceed {rounds} rounds; shorten [schedule]",
+            f"warmup_rounds {warmup:g} and decay_rounds {decay:g} exceed {rounds} rounds; reduce them in [schedule]",
         )
     return None

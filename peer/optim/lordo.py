@@ -10,8 +10,8 @@ step t with learning rate lr:
     W ← (1 − lr decay) W − lr (Q ψ + (1/ω − 1) F)
 
 F is the full-rank term. Without it (ω = 1) every step lies in the span of Q, and so does the local update from which
-the next basis is computed: training never leaves the span of the first basis. F is Adam without momentum, with the v̂
-of this step alone, so that ω = ½ weighs both terms alike.
+the next basis is computed, so training never leaves the span of the first basis. F is an Adam update without momentum,
+with v̂ taken from the current step only, so that ω = ½ weights both terms equally.
 
 At the end of a round, with local update Δ, one step of block power iteration gives the next basis, and the moments are
 expressed in it as in LDAdam (arXiv 2410.16103):
@@ -40,7 +40,7 @@ from peer.optim.inner import InnerConfig
 Shape = tuple[int, ...]
 
 RANK_DIVISOR = 12
-"""The default rank is the shorter side of the matrix divided by this: 64 at width 768."""
+"""The default rank is the shorter side of the matrix divided by this value, e.g. 64 for a width of 768."""
 
 
 class Lordo(MatrixOptimizer):
@@ -135,7 +135,7 @@ def next_basis(update: Tensor, old: Tensor) -> Tensor:
 def rotate(state: Mapping[str, Tensor], basis: Tensor, inner: InnerConfig) -> None:
     """Replace the basis and express the moments in the new one, in place.
 
-    Exact for u; for v it is exact if the rows of QᵀG are uncorrelated.
+    The transformation is always exact for u. It is exact for v if the rows of QᵀG are uncorrelated.
     """
     first, second, steps = state["exp_avg"], state["exp_avg_sq"], int(state["step"])
     if steps:
@@ -160,8 +160,8 @@ def _project(basis: Tensor, matrix: Tensor) -> Tensor:
 
 
 def _orthonormal(thin: Tensor) -> Tensor:
-    # On the CPU in double precision: the matrix is small, and not every accelerator has a QR decomposition. Contiguous
-    # as in a restored checkpoint, since the last bits of a product depend on the layout.
+    # Run on the CPU in double precision: the matrix is small, and not every accelerator supports QR decomposition.
+    # The result is made contiguous to match a restored checkpoint, since matmul rounding depends on the memory layout.
     basis: Tensor = torch.linalg.qr(thin.to("cpu", torch.float64))[0].contiguous()
     return basis.to(thin)
 

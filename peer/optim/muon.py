@@ -26,7 +26,8 @@ class Muon(MatrixOptimizer):
 
     torch's implementation processes one matrix at a time and always in bfloat16, which most CPUs and older GPUs emulate
     slowly. Updates are scaled to the typical size of AdamW's ("match_rms_adamw"), so the same learning rate and weight
-    decay suit both. Each matrix also has exp_avg_sq (1,), the mean of AdamW's second moment, for the codec.
+    decay suit both. The state of each matrix also includes exp_avg_sq (1,), the mean of AdamW's second moment, which
+    the codec uses.
     """
 
     def step_matrices(self, matrices: list[Any], lr: float) -> None:

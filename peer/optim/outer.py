@@ -61,7 +61,7 @@ class OuterConfig:
 
         Args:
             share: This peer's share of the swarm's work, above 0 and at most 1.
-            steps_per_model: Inner steps that it takes while it uploads as many bytes as the model has.
+            steps_per_model: Number of inner steps that this peer takes in the time needed to upload the full model.
         """
         automatic = MAX_AUTO_MOMENTUM * (1 - share) * steps_per_model / (steps_per_model + HALF_MOMENTUM_STEPS)
         momentum = automatic if self.momentum == "auto" else self.momentum
@@ -77,8 +77,8 @@ def initial_momentum(weights: Tensors) -> dict[str, Tensors]:
 def outer_step(outer: OuterConfig, state: State) -> float:
     """End a round: update weights, anchor and momentum in place; return the L2 norm of the local update.
 
-    Allocates one temporary tensor, of one parameter at a time. With η = 1 and γ = 0 the weights are unchanged, so a
-    single peer is plain training.
+    Allocates a temporary tensor for only one parameter at a time. With η = 1 and γ = 0 the weights are unchanged, so a
+    run with a single peer is equivalent to ordinary training.
     """
     squares = 0.0
     for name, weight in state.weights.items():
@@ -95,7 +95,7 @@ def outer_step(outer: OuterConfig, state: State) -> float:
 
 
 def _step(outer: OuterConfig, weight: Tensor, anchor: Tensor, momentum: Tensor) -> float:
-    """Take the outer step of one parameter; as a separate function, it frees its temporary on return."""
+    """Take the outer step of one parameter. This is a separate function so that its temporary is freed on return."""
     update = weight - anchor  # g
     norm = l2_norm(update)
     momentum.mul_(outer.gamma).add_(update)

@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 
 class SaveSchedule:
-    """Rate limiter for checkpoints, by the time that they take and the bytes that they write.
+    """Limits the rate of checkpoints based on their duration and size.
 
     Attributes:
         took_s: Duration of the last attempt; 0 before the first.
@@ -79,14 +79,14 @@ class Checkpointer:
 
     Args:
         home: The peer's home.
-        run_id: The run that it trains.
+        run_id: The id of the run.
         events: Receives `Checkpoint` and `Alarm` events.
         max_bytes: Disk budget; by default relative to the model's size.
-        lost: Returns whether the home has been removed or taken by another process; nothing is written then.
+        lost: Returns whether the home has been removed or locked by another process, in which case saving is skipped.
         schedule: Decides when a checkpoint is due.
 
     Attributes:
-        best: The lowest loss on the most recently used validation set, also before a restart.
+        best: The lowest loss on the most recently used validation set. It persists across restarts.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class Checkpointer:
 
     @property
     def is_due(self) -> bool:
-        """Whether the budgets allow a periodic checkpoint; they always allow the first."""
+        """Whether the budgets allow a periodic checkpoint. The first checkpoint is always allowed."""
         return self._schedule.due
 
     def save(self, state: State) -> bool:
@@ -138,7 +138,7 @@ class Checkpointer:
             return True
 
     def keep_replaced(self, state: State) -> Path | None:
-        """Save weights that are about to be replaced; return their folder, or None where `save` returns False."""
+        """Save weights that are about to be replaced. Return the checkpoint's path, or None if saving failed."""
         with self._lock:
             saved = self._write_with_best(state, "replaced")
         return saved.path if saved else None

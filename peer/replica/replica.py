@@ -24,10 +24,10 @@ from peer.replica.validator import LossGuard
 from peer.run import Run
 
 MAX_REPLAYED_ROUNDS = 64
-"""Maximum number of missed rounds to replay. After that, only 0.9^64 = 0.1 % of the momentum remains."""
+"""Maximum number of missed rounds to replay. After 64 rounds, only 0.9^64 = 0.1 % of the momentum remains."""
 
 MIN_SENT_MODELS = 1e-3
-"""Fraction of the model uploaded per round below which a peer uses single-peer settings."""
+"""A peer that uploads less than this fraction of the model per round uses single-peer hyperparameters."""
 
 MIN_MEAN_SQUARE = 1e-30
 """Lower bound of Adam's mean second moment, so that a parameter without gradients has a positive sensitivity."""
@@ -131,7 +131,7 @@ class Replica:
         return result
 
     def count_step(self, loss: Tensor | float | None, work: int) -> None:
-        """Count an inner step, which a gradient scaler may have skipped."""
+        """Count an inner step. Steps skipped by a gradient scaler are also counted."""
         if not self.clock.steps:
             self._losses = []
         if loss is not None:
@@ -147,7 +147,7 @@ class Replica:
         return self._lr_scale * self.clock.lr_factor * (amended / float(peak) if amended and peak else 1.0)
 
     def check_finite(self) -> bool:
-        """Return whether the weights, and any loss of this round, are finite; if not, the weights count as missing."""
+        """Return whether the weights and at least one loss of this round are finite. If not, mark them as missing."""
         losses = self._round_losses()
         if (len(losses) and not losses.isfinite().any()) or not self.state.is_finite:
             self.weights_status = "missing"
@@ -220,7 +220,7 @@ class Replica:
 
     @property
     def max_plausible_weight(self) -> float:
-        """The largest work weight that this peer accepts without evidence."""
+        """The largest work weight that this peer accepts without validating the partner's delta."""
         return max_plausible_weight(self.run.exchange.work_weight(self.clock.work_per_s), self._other_weights)
 
     @property
@@ -236,7 +236,7 @@ class Replica:
 
         Args:
             sent_models: Upload of the last round's exchanges, relative to the size of the model.
-            mixing: Factor on the work weight; below 1 for a peer that exchanges too little to stay near the others.
+            mixing: Multiplier of the work weight. It is below 1 if the peer exchanges too little to track the swarm.
         """
         self._sent_models, self._mixing = (sent_models + (self._sent_models or sent_models)) / 2, mixing
         clock, limit = self.clock, self.max_plausible_weight

@@ -1,4 +1,4 @@
-"""A replica's position in its run: the round, its completed fraction, and the work of the whole swarm."""
+"""Tracks a replica's progress: the current round, its completed fraction, and the swarm's total work."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MIN_STEP_S = 0.001
 """Assumed minimum duration of an inner step. It bounds the round of a run whose rounds are counted in steps."""
 
 MAX_LATE_ROUNDS = 4
-"""Maximum delay to compensate for. After a longer one, such as a suspension, the peer catches up from a donor."""
+"""Maximum delay to compensate for, in rounds. After a longer delay, the peer catches up from a donor instead."""
 
 RECENT_STEPS = 16
 STALL_S = 10.0
@@ -51,7 +51,7 @@ class RoundClock:
         self.begin_round()
 
     def begin_round(self, keep_deadline: bool = False) -> None:
-        """Restart the count of steps and time. With `keep_deadline`, a timed round ends when it would have anyway."""
+        """Reset the step count and the timer. If `keep_deadline` is set, the round's deadline is not changed."""
         self._began_s = self._stepped_s = self._resumed_s = self.now()
         self._began_tokens, self.steps, self.work = self._state.tokens, 0, 0
         if not keep_deadline:
@@ -61,7 +61,7 @@ class RoundClock:
         """Begin the round after an outer step.
 
         A timed round is shortened by as much as the previous one ended late, so all peers complete the same number of
-        rounds regardless of their step times. In a swarm, a peer skips the rounds that its steps outlast.
+        rounds regardless of their step times. If a step spans several rounds, a peer in a swarm skips them.
         """
         state, due_s, resumed_s = self._state, self._due_s, self._resumed_s
         self._last_round_s, self._last_round_work = self.elapsed_s, self.work
@@ -131,7 +131,7 @@ class RoundClock:
 
     @property
     def recent_work_per_s(self) -> float:
-        """The speed including waits. It rises from 0 over one round after a start, a download, a pause or a stall."""
+        """Throughput including idle time. It ramps up from 0 over one round after a start, download, pause or stall."""
         if not self._recent_s or self.is_stalled:
             return 0.0
         speed = (self._last_round_work + self.work) / max(self._last_round_s + self._stepped_s - self._began_s, 1e-6)
@@ -145,7 +145,7 @@ class RoundClock:
 
     @property
     def round_s(self) -> float:
-        """Expected duration of a round; 0 if unknown. It ignores a timed round's delay, which later ones make up."""
+        """Expected duration of a round, or 0 if unknown. Temporary delays of timed rounds are ignored."""
         return self._round_s or self._run.round_seconds or self.step_s * (self._run.inner_steps or 0)
 
     @property

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 
 class StateManager:
-    """Validates, saves and replaces the state of a replica. Methods that do so run between two inner steps.
+    """Validates, saves and replaces the state of a replica. These operations run between inner steps.
 
     Args:
         validator: Measures the replica's loss.
@@ -40,7 +40,7 @@ class StateManager:
         self._capture = capture or (lambda: replace(self.replica.state, inner=self.replica.inner_state))
 
     def validate(self, training_loss: float = math.nan, cancelled: Callable[[], bool] = bool) -> None:
-        """Measure and log the validation loss. If it is not finite, the weights count as missing."""
+        """Measure and log the validation loss. If it is not finite, mark the weights as missing."""
         with suppress(Cancelled):
             if self.validator.dataset and (validation := self.validator.measure({}, cancelled)):
                 if math.isfinite(validation.loss):
@@ -56,7 +56,7 @@ class StateManager:
         return self.checkpoints.save(state if all_finite(state.weights) else reset_to_anchor(state))
 
     def replace_state(self, state: State, missed_rounds: int = 0) -> None:
-        """Save the current weights, continue from another state as in `Replica.catch_up`, and save that."""
+        """Replace the state using `Replica.catch_up`, saving a checkpoint before and after."""
         own = self.replica.state
         if self.checkpoints is not None and self.replica.weights_status == "trained":
             if (path := self.checkpoints.keep_replaced(own)) is not None:

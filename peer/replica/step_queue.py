@@ -65,7 +65,7 @@ class StepQueue:
     async def run(self, job: Callable[[Callable[[], bool]], T]) -> T:
         """Queue a job and await its result. The job receives a function that is true once the caller is cancelled.
 
-        There is no deadline, since a training loop may pause for any length of time.
+        There is no timeout, since a training loop may pause for any length of time.
         """
         cancelled = Event()
         try:
@@ -155,7 +155,7 @@ class WeightsLock:
 
     @contextmanager
     def for_read(self) -> Iterator[None]:
-        """Hold the lock to read the weights, or to change what training reads between two steps only."""
+        """Hold the lock to read the weights, or to modify state that training only reads between steps."""
         if self._holder == get_ident():  # it must not wait: training waits for it, or has queued its own update
             yield
             return
@@ -183,7 +183,7 @@ class WeightsLock:
 
 @contextmanager
 def _busy_if_out_of_memory() -> Iterator[None]:
-    """Abort the exchange for a reason that counts against neither peer."""
+    """Convert an out-of-memory error into an abort that penalizes neither peer."""
     try:
         yield
     except (RuntimeError, MemoryError) as error:

@@ -1,4 +1,4 @@
-"""Measures the validation loss: periodically, of other peers' weights, and to check their deltas."""
+"""Validation loss measurement, used for monitoring and for checking other peers' weights and deltas."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ VALIDATION_SHARE = 0.02
 """Maximum fraction of the training time that periodic validation takes."""
 
 EvalFn = Callable[[], float | Tensor | Iterable[float | Tensor]]
-"""Returns the model's loss, or yields the losses of its batches; none while the data is not available.
+"""Returns the model's loss, or yields one loss per batch. It yields nothing while the data is unavailable.
 
 An optional attribute ``dataset`` identifies the data, since only losses on the same data are compared between peers. It
 is empty while the function falls back to training data, which is only used to compare two models locally.
@@ -41,7 +41,7 @@ _ADVICE = {
 
 
 class Validator:
-    """Measures validation losses between two inner steps, and logs those of this peer with their alarms.
+    """Measures validation losses between inner steps, and logs this peer's losses and the resulting alarms.
 
     Args:
         replica: The replica whose model `eval_fn` evaluates.
@@ -51,7 +51,7 @@ class Validator:
 
     Attributes:
         epoch: Returns the number of passes over the data, for the log.
-        default_dataset: Identifies the data of an `eval_fn` that does not name it.
+        default_dataset: Dataset identifier used if `eval_fn` has no ``dataset`` attribute.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class Validator:
         return losses
 
     def measure(self, tensors: Mapping[str, Tensor], cancelled: Callable[[], bool] = bool) -> Validation | None:
-        """Return the loss, which may be non-finite; None without data.
+        """Return the validation loss, which may be non-finite, or None if no data is available.
 
         Args:
             tensors: Temporarily replace the model's parameters and buffers of the same names. If any are given,
@@ -146,7 +146,7 @@ def in_eval_mode(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def _swap_tensors(own: Mapping[str, Tensor], other: Mapping[str, Tensor]) -> Iterator[None]:
-    """Load tensors into a model temporarily. Its own are offloaded to the CPU, so a GPU needs no second model."""
+    """Temporarily load tensors into a model. The original values are kept on the CPU to save GPU memory."""
     kept = {name: own[name].detach().to("cpu", copy=True) for name in other if other[name] is not own[name]}
     try:
         copy_tensors(own, {name: other[name] for name in kept})
@@ -174,10 +174,10 @@ logger = logging.getLogger(__name__)
 
 
 class LossGuard:
-    """Checks outliers among the deltas, and all deltas for some rounds after the training loss has jumped.
+    """Reverts deltas that raise the loss. It checks outliers, and all deltas for several rounds after a loss spike.
 
     Args:
-        measure: Returns the model's losses on some validation batches. No delta is checked while it returns none.
+        measure: Returns the model's losses on a few validation batches. Checks are skipped if the list is empty.
         always: Check every delta.
     """
 
@@ -212,7 +212,7 @@ class LossGuard:
 
         Args:
             add: Adds a multiple of the delta to the weights.
-            is_outlier: Whether the delta is suspicious by itself.
+            is_outlier: Whether the delta is an outlier, which is always checked.
             must_improve: Revert the delta if the loss rises at all.
 
         Returns:

@@ -1,7 +1,7 @@
 """Runs the daemon's averaging and catch-up rules on a virtual clock.
 
 This module delivers messages and advances time. It assumes that an exchange reads both peers' weights at its
-start, exchanges and validation take no compute time, and every peer knows all others and the bandwidth of its upload.
+start, exchanges and validation take no compute time, and every peer knows all other peers and its upload bandwidth.
 """
 
 from __future__ import annotations
@@ -125,8 +125,9 @@ class VirtualNode(BaseAverager):
     """Connects a virtual peer to its swarm, as `peer.swarm.node.Node` does for a real one.
 
     Attributes:
-        step_end_s: When the inner step in progress ends; infinite without one.
-        shown_weights: Returns the weights that this peer shows to the partner with an index. Override it for attacks.
+        step_end_s: Virtual time at which the current inner step ends, or infinity if no step is in progress.
+        shown_weights: Maps a partner's index to the weights that this peer presents to that partner. Override it to
+            simulate attacks.
     """
 
     def __init__(self, swarm: AsyncGossip, index: int) -> None:
@@ -198,7 +199,7 @@ class VirtualNode(BaseAverager):
         return loss
 
     def run_jobs(self) -> None:
-        """Apply the deltas and the download that have arrived; call it between two steps."""
+        """Apply the deltas and the download that have arrived. Must be called between steps."""
         self._replica.queue.serve()
         while self._jobs:
             self._jobs.pop().result()  # raises the job's error
@@ -267,7 +268,7 @@ class VirtualNode(BaseAverager):
             self._end_exchange(exchange, is_abandoned=True)
 
     def _end_exchange(self, exchange: Exchange, is_abandoned: bool = False) -> None:
-        """Conclude both sides of an exchange, unless it has been abandoned before."""
+        """Conclude both sides of an exchange, unless it was already abandoned."""
         for node in (self, self._swarm.nodes[exchange.partner]):
             for side in [each for each in node._open if each.exchange_id == exchange.exchange_id]:
                 if is_abandoned:

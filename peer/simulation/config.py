@@ -1,4 +1,4 @@
-"""Settings of simulations. A TOML file describes a grid of them.
+"""Simulation settings. A TOML file describes a grid of simulations.
 
     seeds = [0, 1, 2]                              # default: [0]
     reference = "DiLoCo"                           # label that others are compared with; default: the first. A run may
@@ -11,8 +11,8 @@
     seeds = [0]                                    # for this run only
     vary = { "outer.momentum" = [0.5, 0.7] }          # one run for each combination, named after the values
 
-The other keys of a run are those of `Settings`. Paths are relative to the grid file. `Settings` become an
-`Experiment`, which is complete: a manifest, an algorithm, and the network and churn to simulate.
+The other keys of a run are those of `Settings`. Paths are relative to the grid file. `Settings` are resolved into a
+fully specified `Experiment`: a manifest, an algorithm, and the network and churn to simulate.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class Experiment:
     """Settings of a simulation.
 
     Attributes:
-        links: File or table of bandwidths and speeds (`Links.load`). Without one, an inner step takes
-            a second and transfers take no time.
+        links: File or table of bandwidths and speeds (`Links.load`). If None, each inner step takes 1 s and
+            transfers are instantaneous.
         churn: Probability of leaving per round, or the path of a trace.
         non_iid: Whether each peer trains on its own contiguous part of the corpus.
         evaluations: Number of measurements.
@@ -81,7 +81,7 @@ class Experiment:
             raise ConfigError(f"evaluations is {self.evaluations}; expected a number from 1 to {self.run.rounds}")
 
     def round_s(self, links: Links) -> float:
-        """Return the duration of a round; if rounds are counted in steps, for the peer of median speed."""
+        """Return the duration of a round. If rounds are counted in steps, the peer of median speed determines it."""
         return self.run.round_seconds or links.round_s(self.run.inner_steps or 1)
 
 
@@ -154,7 +154,7 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
         table["data"] = asdict(original.with_bundled_text().data)
     if original.is_pretrained:
         raise ConfigError(
-            "the simulator draws the initial weights from the seed; use a manifest without pretrained weights"
+            "the simulator initializes the weights from the seed; use a manifest without pretrained weights"
         )
     if unknown := settings.config.keys() - original.config.keys():
         near = toml.nearest(min(unknown), original.config)

@@ -65,14 +65,17 @@ class Links:
 
     @classmethod
     def ideal(cls, peers: int) -> Links:
-        """Return links with unlimited bandwidth and no latency; an inner step takes a second."""
+        """Return ideal links (unlimited bandwidth, zero latency) with a step time of 1 s."""
         return cls((Link(),) * peers)
 
     @classmethod
     def load(cls, source: Path | dict[str, Any], peers: int) -> Links:
-        """Read a TOML file, or its table, with `step_s` and [[peers]] groups; raises `ConfigError`.
+        """Load links from a TOML file or a parsed table with `step_s` and [[peers]] groups.
 
         The groups are repeated or truncated to match the number of peers.
+
+        Raises:
+            ConfigError: If the file cannot be read or its contents are invalid.
         """
         text = toml.read(source) if isinstance(source, Path) else ""
         try:
@@ -109,7 +112,8 @@ class Links:
     def allreduce_s(self, members: Sequence[int], size_bytes: float) -> float:
         """Return the duration of a ring all-reduce among these peers, in this order.
 
-        It has 2 (n − 1) steps, in each of which every peer sends size / n to the next one. All wait for the slowest.
+        In each of the 2 (n − 1) steps, every peer sends `size_bytes` / n bytes to the next peer in the ring. The
+        slowest transfer determines the duration of a step.
         """
         n = len(members)
         if n < 2:
@@ -125,7 +129,7 @@ class Links:
 
 
 def allreduce_bytes(n: int, size_bytes: float) -> float:
-    """Return how much each of n peers sends in a ring all-reduce."""
+    """Return the number of bytes that each of n peers sends in a ring all-reduce."""
     return 2 * (n - 1) / n * size_bytes
 
 
@@ -198,7 +202,7 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
             raise ConfigError(f"{place}: {change.at_s:g} s comes after {now_s:g} s; sort the lines by time")
         # Changes at the same time count as one, so one peer may replace another.
         if change.at_s > now_s and not present:
-            raise ConfigError(f"{place}: no peer is present before {change.at_s:g} s; keep at least one")
+            raise ConfigError(f"{place}: no peer is present before {change.at_s:g} s; keep at least one online")
         if change.present == (change.peer in present):
             state = "already online" if change.present else "already offline"
             raise ConfigError(f"{place}: peer {change.peer + 1} is {state}; remove the line")
@@ -206,7 +210,7 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
         present ^= {change.peer}
         changes.append(change)
     if not present:
-        raise ConfigError(f"churn trace '{path}': no peer is present after the last line; keep at least one")
+        raise ConfigError(f"churn trace '{path}': no peer is present after the last line; keep at least one online")
     return tuple(changes)
 
 

@@ -149,15 +149,15 @@ def row(label: str, results: Mapping[int, Result], reference: str, references: M
 def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]]) -> float | None:
     """Return the time that a single peer needs to reach a run's final loss, divided by the run's time.
 
-    The baselines are the grid's complete runs of plain training ("ddp" on one peer) with the same model and seeds. The
-    best one of each duration counts, and the logarithm of the time is interpolated between them.
+    The baselines are the grid's complete runs of plain training ("ddp" on one peer) with the same model and seeds. Only
+    the best baseline of each duration is used, and log time is interpolated linearly between baselines.
 
     Args:
         results: The run's results by seed.
-        grid: The same for all runs.
+        grid: The results of every run in the grid, each by seed.
 
     Returns:
-        None for a baseline, and for a loss outside of the baselines' range.
+        The speed-up, or None if the run is itself a baseline or its loss is outside the range of the baselines.
     """
     first = min(results)
 
@@ -181,7 +181,7 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
 
 
 def seconds_until(points: Sequence[Point], loss: float) -> float | None:
-    """Return the simulated time at which heldout_average fell to a loss, interpolated between measurements."""
+    """Return the simulated time at which `heldout_average` reached `loss`, interpolated between measurements."""
     for before, point in zip((points[0], *points), points, strict=False):
         if point.heldout_average <= loss:
             fall = before.heldout_average - point.heldout_average

@@ -87,7 +87,7 @@ class Simulation:
                     break
 
     def advance(self) -> float | None:
-        """Simulate one round, and after the last one the final exchanges; return its mean training loss."""
+        """Simulate one round and return its mean training loss. The last round includes the final exchanges."""
         self._train_loss = self.algorithm.simulate_round(self.round)
         self.round += 1
         if self.over:
@@ -133,7 +133,7 @@ class Simulation:
 
 
 def check(experiment: Experiment) -> None:
-    """Raise `ConfigError` for mistakes that can be found without training."""
+    """Raise `ConfigError` for configuration errors that can be detected without training."""
     run = experiment.run
     find_files(run.data.text)
     if experiment.links is not None:
@@ -144,7 +144,7 @@ def check(experiment: Experiment) -> None:
 
 
 def check_grid(grid: Grid) -> None:
-    """Check one experiment of every run (`check`); the error names the run."""
+    """Call `check` on one experiment per run, and add the run's label to any error."""
     for label, experiment in {each.label: each for each in grid.experiments}.items():
         try:
             check(experiment)
@@ -234,7 +234,7 @@ def _simulate(job: Job, tokens: Path, device: torch.device) -> None:
 
 
 def _prepare_worker() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the parent, too, which ends the workers
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and terminates the workers
     torch.set_num_threads(1)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
 

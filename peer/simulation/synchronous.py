@@ -1,6 +1,6 @@
 """Synchronous methods: GASLoC as published, DiLoCo, local DAdam, NoLoCo, and data-parallel training.
 
-At the end of a round a peer i averages over a neighbourhood N, which contains itself. x denotes the weights at the
+At the end of a round a peer i averages over a neighbourhood N that includes i. x denotes the weights at the
 start of the round, and y those after its inner steps:
 
     GASLoC   G_i = mean(x_i − y_j) ;   x_i ← Out(x_i, G_i)       Nesterov momentum; arXiv 2606.11081, algorithm 1
@@ -8,7 +8,7 @@ start of the round, and y those after its inner steps:
     DAdam    x_i ← mean(x_j) + (y_i − x_i)                       decentralized Adam; no momentum between rounds
     NoLoCo   m_i ← μ m_i + η mean(y_j − x_j) + η (mean(x_j) − x_i) ;   x_i ← x_i + m_i       Kolehmainen et al. 2025
 
-`peer.optim.outer` is Out, with g = −G_i. NoLoCo was written from a description of the method.
+`peer.optim.outer` is Out, with g = −G_i. NoLoCo is implemented from a description of the method.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ class Synchronous:
     With GASLoC and DAdam, a slow peer takes as many inner steps as fit into the round after sending its weights. With
     the other methods, all peers take the same number of steps and wait for the slowest.
 
-    Churn only costs the bytes of a joiner's download. A real all-reduce fails when a peer leaves, and is repeated.
+    The only modeled cost of churn is the traffic of a joiner's download. In practice, an all-reduce also fails when a
+    peer leaves and must be repeated.
     """
 
     def __init__(self, world: World) -> None:
@@ -163,7 +164,7 @@ def average_results(states: Sequence[State], near: Mapping[int, Neighbourhood], 
 
 @torch.no_grad()
 def noloco_step(states: Sequence[State], outer: OuterConfig) -> None:
-    """End a round of a pair, or of a single peer that is left over, in place; outer.momentum is μ."""
+    """Apply NoLoCo's outer step in place to a pair of peers or to one unpaired peer. `outer.momentum` is μ."""
     for name in states[0].weights:
         anchors = torch.stack([state.anchor[name] for state in states])
         update = torch.stack([state.weights[name] for state in states]).sub_(anchors).mean(0)

@@ -27,7 +27,7 @@ from peer.simulation.network_model import Change, Links, Presence
 from peer.statesync.transfer import pack_state, state_layout, unpack_state
 
 MIN_SHARDS = 16
-"""In swarms up to this size, a peer reads the same batches however many others there are."""
+"""In swarms up to this size, a peer reads the same batches regardless of the number of peers."""
 
 CHUNK_TOKENS = 4096
 """Tokens of all peers in one batched forward pass. Larger batches do not fit into the CPU's cache."""
@@ -75,7 +75,7 @@ class World:
 
     Attributes:
         now_s: Virtual time since the start.
-        round_s: Duration of a round; if rounds are counted in steps, for the peer of median speed.
+        round_s: Duration of a round. If rounds are counted in steps, the peer of median speed determines it.
         run: The experiment's run. Synchronous algorithms always count its rounds in steps.
         model: A spare model for batched forward passes and for measurements.
         random: The source of all randomness except for data order and initial weights.

@@ -1,7 +1,7 @@
 """Serves and fetches a run's definition, so that a join link only needs the run id.
 
-The definition is the canonical text of the manifest, of which the run id is the hash; the organizer's signature, if the
-run has an organizer; and its attachments, such as a tokenizer. Any peer of the run serves them to any caller,
+The definition consists of the manifest's canonical text (whose hash is the run id), the organizer's signature if there
+is one, and attachments such as a tokenizer. Any peer of the run serves them to any caller,
 except for `peer.run.RESTRICTED` ones. The joiner verifies all of them before use.
 """
 
@@ -55,7 +55,7 @@ class RunConfigServer:
         self._readers = list[str]()  # peer ids, one for each open stream
 
     async def serve(self, stream: IncomingStream, request: RunRequest) -> None:
-        """Send a file in pieces, or none if the run does not have it; raises `Unreachable` if the caller is lost."""
+        """Stream the requested file, or nothing if it is missing; raises `Unreachable` if the caller disconnects."""
         busy = _BUSY if len({*self._readers} - {stream.peer_id}) >= MAX_READERS else None
         if refusal := check_request(request, self._run_id) or busy:
             await refuse(stream, refusal)
@@ -88,7 +88,7 @@ async def fetch_run_config(
         search_s: Timeout for finding a peer that serves the definition.
 
     Raises:
-        Unreachable: If none does in time.
+        Unreachable: If no peer sends the definition before the timeout.
         ConfigError: If this version of peerloom does not support the run or the protocol of its peers.
     """
 

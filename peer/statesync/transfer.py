@@ -48,7 +48,7 @@ MAX_READERS, MAX_SNAPSHOTS = 8, 2
 CLEANUP_INTERVAL_S = 1.0
 
 MAX_TRIES, PAUSE_S = 3, 1.0
-"""Attempts without progress before a donor is abandoned, and the delay between them."""
+"""Maximum number of attempts without progress per donor, and the delay between attempts."""
 
 RETRY_SHARE = 0.1
 """A download also keeps retrying for this fraction of the time that it has taken, up to `IDLE_TIMEOUT_S`."""
@@ -144,7 +144,7 @@ class Snapshot:
         return bool(self.readers) or time.monotonic() - max(self.disconnected_s.values(), default=-inf) < RECONNECT_S
 
     def reserve_for_reconnect(self, reader: str) -> None:
-        """Keep the snapshot for a reader that was disconnected; only the last `MAX_READERS` of them count."""
+        """Keep the snapshot for a disconnected reader. At most `MAX_READERS` reservations are kept."""
         others = {other: at_s for other, at_s in self.disconnected_s.items() if other != reader}
         self.disconnected_s = dict(islice(({reader: time.monotonic()} | others).items(), MAX_READERS))
 
@@ -223,8 +223,8 @@ class StateServer:
     async def _choose(self, wanted: str, reader: str) -> Snapshot | None:
         """Return the snapshot for a reader; None if there are too many readers or snapshots.
 
-        A download that resumes the snapshot with the id `wanted` is always accepted, whereas a
-        new one frees the old snapshot. One peer never causes two snapshots.
+        A download that resumes the snapshot with the id `wanted` is always accepted. A new download releases the
+        reader's previous snapshot, so each peer holds at most one.
         """
         for each in self.snapshots:
             each.disconnected_s.pop(reader, None)
@@ -244,7 +244,7 @@ class StateServer:
         return newest
 
     def _is_outdated(self, snapshot: Snapshot) -> bool:
-        """Return whether a new download needs a newer snapshot; one in use may lag by some rounds, to save memory."""
+        """Return whether a snapshot is too old for a new download. To save memory, one that is in use may be older."""
         lag = self._run.exchange.max_lag // 2 if snapshot.in_use else 0
         return snapshot.revision != self._replica.revision or self._replica.clock.round - snapshot.header.round > lag
 
@@ -303,7 +303,7 @@ class Download:
     Attributes:
         size_bytes: Size of the whole state.
         donor: Peer id of the donor of an incomplete download; otherwise empty.
-        tokens: The work that the donor claims to have done itself.
+        tokens: The donor's own work, as reported by the donor.
     """
 
     def __init__(self, run: Run, expected: dict[str, tuple[int, ...]]) -> None:

@@ -1,7 +1,7 @@
 """Checkpoints: atomic save and load of State in HOME/checkpoints/round-R-step-S-save-N/.
 
-A checkpoint is written to a temporary folder, flushed and then renamed, so it is complete or absent. N counts the
-saves; rounds can decrease. A folder contains
+A checkpoint is written to a temporary folder, flushed and then renamed, so it is never partially written. N is a
+save counter, which orders checkpoints even if the round decreases. A checkpoint folder contains
 
     weights.safetensors     "weights/P", "fixed/P", "buffers/P"
     optimizer.safetensors   "anchor/P", "outer/SLOT/P", "inner/SLOT/P", "extra/..."; absent in a weights-only checkpoint
@@ -12,7 +12,7 @@ saves; rounds can decrease. A folder contains
         check                   SHA-256 of all the other fields (as JSON with sorted keys and no spaces)
 
 `format` and `check` keep their meaning in later formats. Retention only touches readable checkpoints that have a marker
-file in checkpoints/.managed/, so it never deletes a damaged one, or one that the user has copied in or renamed.
+file in checkpoints/.managed/, so it never deletes checkpoints that are damaged, copied in by the user or renamed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ PARTS = (*MODEL_PARTS, *OPTIMIZER_PARTS)
 WEIGHTS, OPTIMIZER, ABOUT = "weights.safetensors", "optimizer.safetensors", "state.json"
 MANAGED = ".managed"
 NEW, OLD = ".new-", ".old-"
-"""Name prefixes of a checkpoint while it is written, or removed."""
+"""Folder name prefixes of checkpoints that are being written and removed, respectively."""
 
 _NAME = re.compile(r"round-\d{8,}-step-\d{8,}-save-(\d{8,})")
 
@@ -96,7 +96,7 @@ class LoadedCheckpoint:
 
     Attributes:
         time: Unix time at which the state was captured.
-        warnings: One for each newer checkpoint that was skipped.
+        warnings: One message for each newer checkpoint that was skipped.
     """
 
     state: State
@@ -115,7 +115,7 @@ class DamagedCheckpoint(ConfigError):
 
     def __init__(self, path: Path, reason: str) -> None:
         self.problem = f"checkpoint '{path}' cannot be read ({reason})"
-        super().__init__(f"{self.problem}; choose another one")
+        super().__init__(f"{self.problem}; choose another checkpoint")
 
 
 class NonFiniteState(ValueError):
@@ -160,7 +160,7 @@ def select(home: Path, name: str) -> CheckpointEntry:
             If several match, the most recently written one is returned.
 
     Raises:
-        ConfigError: If none matches; the message lists those that exist.
+        ConfigError: If no checkpoint matches. The message lists the available checkpoints.
     """
     found = entries(home)
     named = {
@@ -183,8 +183,8 @@ def describe(path: Path) -> dict[str, Any]:
     """Return the content of a checkpoint's state.json.
 
     Raises:
-        DamagedCheckpoint: If it cannot be read.
-        ConfigError: If a newer version of peerloom wrote it.
+        DamagedCheckpoint: If the file cannot be read.
+        ConfigError: If the checkpoint was written by a newer version of peerloom.
     """
     try:
         metadata = json.loads((path / ABOUT).read_bytes())
@@ -196,8 +196,8 @@ def describe(path: Path) -> dict[str, Any]:
         raise DamagedCheckpoint(path, f"{ABOUT} is damaged")
     if metadata["format"] > FORMAT:
         raise ConfigError(
-            f"checkpoint '{path}' has format {metadata['format']}, and this peerloom reads format {FORMAT}; "
-            "install a newer peerloom, or choose another folder with --home"
+            f"checkpoint '{path}' has format {metadata['format']}, but this version reads format {FORMAT}; "
+            "install a newer version of peerloom, or choose another folder with --home"
         )
     if metadata["format"] < FORMAT:
         raise DamagedCheckpoint(path, f"format {metadata['format']} is no longer supported")
@@ -226,7 +226,7 @@ def _entry(path: Path) -> CheckpointEntry | None:
 
 def _describe_entry(path: Path) -> CheckpointEntry:
     metadata, optimizer_bytes = describe(path), 0
-    with suppress(DamagedCheckpoint, KeyError):  # the weights are usable without it
+    with suppress(DamagedCheckpoint, KeyError):  # the weights are usable without the optimizer file
         optimizer_bytes = _verify(path / OPTIMIZER, metadata, checksum=False)
     return CheckpointEntry(
         path=path,
@@ -270,7 +270,8 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
     Copies of best and replaced weights are used only if no regular checkpoint can be read.
 
     Raises:
-        ConfigError: If none can be read, if they belong to another run, or if a newer version of peerloom wrote them.
+        ConfigError: If no checkpoint is readable, or the checkpoints belong to another run or were written by a newer
+            version of peerloom.
     """
     while paths := checkpoint_paths(home / "checkpoints"):
         warnings, other_run = list[str](), None
@@ -301,17 +302,17 @@ def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
 
     Args:
         path: The checkpoint's folder.
-        run_id: The run that it must belong to.
+        run_id: Id of the run that the checkpoint must belong to.
         parts: The parts of the state to read; the others stay empty.
 
     Raises:
-        DamagedCheckpoint: If it cannot be read.
-        ConfigError: If it belongs to another run, or a newer version of peerloom wrote it.
+        DamagedCheckpoint: If the checkpoint cannot be read.
+        ConfigError: If the checkpoint belongs to another run or was written by a newer version of peerloom.
     """
     metadata = describe(path)
     if metadata["run_id"] != run_id:
         raise ConfigError(
-            f"checkpoint '{path}' belongs to run {metadata['run_id']}, not to {run_id}; choose another one"
+            f"checkpoint '{path}' belongs to run {metadata['run_id']}, not to {run_id}; choose another checkpoint"
         )
     state = State({}, **{key: metadata[key] for key in SCALARS})
     state.validation = metadata["validation"] and Validation(**metadata["validation"])
@@ -348,8 +349,8 @@ def save(
     Args:
         home: The peer's home.
         state: The state to save.
-        run_id: The run that it belongs to.
-        label: By default a regular checkpoint. Other kinds are weights-only.
+        run_id: Id of the run that the state belongs to.
+        label: Checkpoint metadata. Defaults to a regular checkpoint. All other kinds are weights-only.
         max_bytes: Disk budget of all checkpoints; by default `peer.core.retention.default_budget`.
 
     Raises:
@@ -385,7 +386,7 @@ def save(
 
 
 def size_of(state: State) -> int:
-    """Return the size in bytes of a state's checkpoint, to within some kilobytes."""
+    """Return the size in bytes of a state's checkpoint, accurate to a few kilobytes."""
     return sum(tensor.numel() * tensor.element_size() for tensor in _encode(state, PARTS)[1].values())
 
 
@@ -393,7 +394,8 @@ def ensure_free_space(home: Path, size_bytes: int, run_id: str) -> None:
     """Prune checkpoints, except the latest, the best and the last replaced one, until `size_bytes` can be written.
 
     Raises:
-        OSError: If pruning cannot free enough space, or the latest checkpoint is damaged. Nothing is deleted then.
+        OSError: If pruning cannot free enough space, or the latest checkpoint is damaged. In either case, nothing
+            is deleted.
     """
     free = files.free_bytes(home / "checkpoints")
     if free is None or free >= size_bytes:
@@ -401,7 +403,7 @@ def ensure_free_space(home: Path, size_bytes: int, run_id: str) -> None:
     found = managed_entries(home, run_id)
     latest = min(found, key=_is_copy, default=None)
     max_bytes = sum(entry.size_bytes for entry in found) + free - size_bytes
-    # The optimizer state of the previous checkpoint goes first: the next regular save would delete it anyway.
+    # Drop the optimizer state of older checkpoints first, because the next regular save would delete it anyway.
     thinned = [entry if entry is latest else replace(entry, optimizer_bytes=0) for entry in found]
     plan = retention.plan_retention(thinned, max_bytes)
     if latest is None or retention.planned_bytes(thinned, plan) > max_bytes or not _is_intact(latest.path):
@@ -421,7 +423,7 @@ def _prune(found: Sequence[CheckpointEntry], plan: list[list[retention.Reason]])
     for entry, reasons in zip(found, plan, strict=True):
         path = entry.path
         if not reasons:
-            path.rename(path.with_name(f"{OLD}{path.name}"))  # so that it is never partly visible
+            path.rename(path.with_name(f"{OLD}{path.name}"))  # so that a partially deleted checkpoint is never listed
             _remove_leftovers(path.parent)
         elif not retention.keeps_optimizer(reasons):
             (path / OPTIMIZER).unlink(missing_ok=True)
@@ -475,7 +477,7 @@ def encode_tree(value: object, path: str, tensors: Tensors) -> Any:
     """Return a nested state as JSON values. Its tensors are added to `tensors` under names that begin with `path`.
 
     Raises:
-        ConfigError: If it contains an object that only pickle could save.
+        ConfigError: If `value` contains an object that can only be saved with pickle.
     """
     if isinstance(value, Tensor):
         tensors[path] = value

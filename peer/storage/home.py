@@ -34,7 +34,7 @@ _held_locks: set[int] = set()
 
 
 def _close_inherited_locks() -> None:
-    """Keep a forked worker from holding the lock after its parent is killed."""
+    """Prevent a forked worker from holding the lock after its parent is killed."""
     while _held_locks:
         os.close(_held_locks.pop())
 
@@ -82,7 +82,7 @@ class Home:
 
     @property
     def option(self) -> str:
-        """The option that selects this home: " --home FOLDER", or nothing for the default one."""
+        """The option that selects this home: " --home FOLDER", or an empty string for the default home."""
         return "" if self.path == HOME.expanduser() else f" --home {shlex.quote(str(self.path))}"
 
     @property
@@ -93,7 +93,7 @@ class Home:
 
     @property
     def is_library(self) -> bool:
-        """Whether the run is trained by a user's own program instead of `peer join`: its file names no model."""
+        """Whether the run is trained by a user's script instead of `peer join`, i.e. its manifest has no model."""
         try:
             return "model" not in toml.parse(toml.read(self.manifest))
         except ConfigError:
@@ -105,18 +105,18 @@ class Home:
         return "start your training script" if self.is_library else f"start it with: peer join{self.option}"
 
     def demo(self, run_id: str) -> Home:
-        """Return the home of a demo, which is trained instead of a new run whose dataset is unreachable."""
+        """Return the home for the demo run that serves as a fallback when a new run's dataset is unreachable."""
         return Home(self.path / f"demo-{run_id[:8]}")
 
     def or_demo(self) -> Home:
-        """Return this home or, as long as it has no run, the demo that was last started from it."""
+        """Return the most recently started demo home if this home has no run yet, otherwise this home."""
         with suppress(OSError):
             if not self.manifest.exists() and (locks := list(self.path.glob("demo-????????/lock"))):
                 return Home(max(locks, key=os.path.getmtime).parent)
         return self
 
     def amendment(self, run_id: str) -> Path:
-        """Return the path of a run's amendment; an organizer's home can have those of several runs."""
+        """Return the path of a run's amendment. An organizer's home can store amendments for several runs."""
         return self.path / f"amendment-{run_id}"
 
     def create(self) -> None:
@@ -137,7 +137,7 @@ class Home:
     def lock(self, run_id: str, peer_id: str) -> Iterator[None]:
         """Lock the home for this process; raises `ConfigError` while another daemon has the lock.
 
-        The kernel releases the lock when the process ends, even when it is killed. It is reentrant for one `Home`.
+        The kernel releases the lock when the process ends, even if it is killed. The lock is reentrant per instance.
         """
         if self._lock is not None:
             yield
@@ -194,7 +194,7 @@ class Home:
             files.write_atomically(self.address, f"{address}\n".encode())
 
     def read_address(self) -> str:
-        """Return the address that a bootstrap node has written; "" if none has."""
+        """Return the address written by a bootstrap node, or an empty string if there is none."""
         try:
             return self.address.read_text().strip()
         except (OSError, ValueError):
@@ -204,15 +204,15 @@ class Home:
         """Return the error for a home that another daemon has locked."""
         daemon = f"the daemon with process id {holder.pid}" if holder is not None else "another daemon"
         return ConfigError(
-            f"home '{self.path}' is in use by {daemon}; stop that one first (Ctrl-C, or kill with its process id), or "
+            f"home '{self.path}' is in use by {daemon}; stop that daemon first (with Ctrl-C or kill), or "
             "select a separate folder with --home"
         )
 
     def removed(self) -> ConfigError:
-        """Return the error for a home that was removed or moved under a running daemon."""
+        """Return the error for a home that was removed or moved while its daemon was running."""
         return ConfigError(
-            f"home '{self.path}' was removed or moved while this peer ran, so it exits without saving; stop a peer "
-            "before you do that, and pass the new folder with --home"
+            f"home '{self.path}' was removed or moved while this peer was running; exiting without saving. Stop the "
+            "peer before moving its home, then pass the new folder with --home"
         )
 
     @contextmanager
@@ -221,10 +221,10 @@ class Home:
         try:
             yield
         except (FileExistsError, NotADirectoryError) as error:
-            raise ConfigError(f"home '{self.path}' is not a folder; choose another with --home") from error
+            raise ConfigError(f"home '{self.path}' is not a folder. Use --home to select another one.") from error
         except OSError as error:
             why = files.disk_error_advice(error, self.path)
-            raise ConfigError(f"home '{self.path}' cannot be used: {why}, or choose another with --home") from error
+            raise ConfigError(f"cannot use home '{self.path}': {why}. Use --home to select another folder.") from error
 
     @property
     def paused_s(self) -> float | None:

@@ -93,7 +93,7 @@ class SwarmConfig:
 
     @property
     def endpoint(self) -> Endpoint:
-        """Where the peer listens, and how it finds others."""
+        """The listening address and the discovery settings."""
         from peer.net.network import Endpoint  # slow to import
 
         return Endpoint(

@@ -58,7 +58,7 @@ from peer.units import counted
 TICK_S, POLL_S = 1.0, 0.02
 FLUSH_S, MAX_STRAGGLER_S = 10.0, 300.0
 BOOTSTRAP_TIMEOUT_S = 30.0
-"""Time to reach a bootstrap before a new peer trains alone; that work is lost when it finds the swarm later."""
+"""Timeout for reaching a bootstrap node. A new peer then trains alone, and discards that work if it finds the swarm."""
 
 EXCHANGE_GRACE_S = 1.5
 TASK_GRACE_S = 1.0
@@ -131,7 +131,7 @@ class Node:
             self.replica.load_state(loaded.state)  # the caller may export its model afterwards
 
     def wait_for_turn(self) -> None:
-        """Run the queued jobs, and block until this peer may train or has left; raises the error that ended it."""
+        """Run the queued jobs, and block until this peer may train or has left. Re-raises any error of the node."""
         self.replica.queue.serve()
         while not (self._may_train() or self.has_left):
             self.wait_until(lambda: self._may_train() or self.has_left)
@@ -149,7 +149,7 @@ class Node:
             time.sleep(POLL_S)
 
     def end_round(self) -> None:
-        """Take the outer step, log it, and validate and save if that is due."""
+        """Take and log the outer step, then validate and save if they are due."""
         replica, info = self.replica, self._info
         stats = replica.end_round()
         losses = [member.claims.loss for member in self.members.live if member.claims.loss is not None]
@@ -182,7 +182,7 @@ class Node:
         self._call_soon(self._gate.stop)
 
     def close(self, error: BaseException | None) -> None:
-        """Leave, save, and log the end. Raises the error that ended the node, unless the caller has one."""
+        """Leave the swarm, save, and log the stop event. If `error` is None, re-raise any error of the node."""
         self._is_closing = True
         self.stop()
         self.wait_until(bool)
@@ -299,7 +299,7 @@ class Node:
             await self._server.serve(stream)
 
     async def _start(self) -> str | None:
-        """Join the swarm and find the state to start from, as `_find_state`; None if the peer is asked to stop."""
+        """Join the swarm and return the result of `_find_state`, or None if the peer is asked to stop."""
         await self.members.refresh_amendment()
         self._apply_amendment()
         self._spawn(self.members.amendments.follow(self._network, lambda: self.members.live, self._apply_amendment))
@@ -320,7 +320,7 @@ class Node:
         return how
 
     async def _find_state(self, resumed: bool) -> str:
-        """Return the source of the initial state, as in `events.Start.how`, or "over" if the run has ended."""
+        """Return the source of the initial state (see `events.Start.how`), or "over" if the run has ended."""
         replica, sync = self.replica, self.sync
         if resumed and not replica.check_finite():
             await sync.recover()

@@ -40,8 +40,7 @@ class Swarm:
 
     Use it as a context manager, and create one `Optimizer` inside. Exiting the block saves a checkpoint, even on an
     exception or Ctrl-C. ``with`` runs the network in a background thread, and works in notebooks. ``async with`` runs
-    it
-    on the current event loop; the optimizer must then be created and used in another thread.
+    it on the current event loop; the optimizer must then be created and used in another thread.
 
     Args:
         run: The run, or a join link that one of its peers has printed.

@@ -5,7 +5,7 @@ two thread pools would compete for the same cores, which makes both many times s
 
 A training step on a CPU allocates and frees gigabytes. By default glibc returns large tensors to the kernel, which
 clears every page again in the next step; that takes a third of the step's time. Instead, a single arena keeps freed
-memory until `release_freed_memory`. Other C libraries are left as they are.
+memory until `release_freed_memory`. Other C libraries are not affected.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ NICE_LEVEL = 10
 
 def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
     """Run `work` in a new thread with the caller's torch thread count. It does not block loop shutdown."""
-    import torch  # not at the top: `use_one_arena` has to run first
+    import torch  # deferred: `use_one_arena` must run first
 
     executor = ThreadPoolExecutor(1, name, initializer=torch.set_num_threads, initargs=(torch.get_num_threads(),))
     future = asyncio.get_running_loop().run_in_executor(executor, work)
@@ -73,7 +73,7 @@ def keep_freed_memory() -> None:
 
 
 def avoid_fragmentation() -> None:
-    """Keep large tensors off the heap, where LoRA's many small ones would prevent the reuse of their memory."""
+    """Keep large tensors off the heap, where LoRA's many small tensors would prevent the reuse of their memory."""
     _set_option(MMAP_THRESHOLD, 1 << 20)
 
 

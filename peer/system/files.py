@@ -44,10 +44,10 @@ def write_atomically(path: Path, data: bytes, lasting: bool = True, private: boo
     """Replace a file atomically; raises OSError.
 
     Args:
-        path: The file.
+        path: The file to write.
         data: The new content.
         lasting: Call fsync, so that the file survives a power failure.
-        private: Make it readable by its owner only.
+        private: Make the file readable only by its owner.
     """
     fresh = path.with_suffix(".new")
     try:
@@ -106,7 +106,7 @@ def disk_error_advice(error: OSError, folder: Path, needed_bytes: int = 0) -> st
 
 
 def check_bounds(value: Any, levels: int = MAX_LEVELS) -> None:
-    """Raise `ConfigError` for too deep nesting, huge integers, and NUL, which file names cannot contain."""
+    """Raise `ConfigError` for excessive nesting, oversized integers, or NUL characters (invalid in file names)."""
     if isinstance(value, dict | list):
         if not levels:
             raise ConfigError(f"values are nested more than {MAX_LEVELS} deep")
@@ -126,7 +126,7 @@ def lock_file(file: IO[bytes], timeout_s: float = 300.0) -> None:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
         time.sleep(0.05)
-    raise ConfigError(f"another process on this machine has locked '{file.name}' for {timeout_s:g} s; end it and retry")
+    raise ConfigError(f"another process has locked '{file.name}' for {timeout_s:g} s; stop that process and retry")
 
 
 @contextmanager
@@ -137,7 +137,7 @@ def scratch_folder(parent: str | None = None) -> Iterator[Path]:
     with _open_folder(new) as lock:
         with suppress(OSError):  # on a file system without locks nothing is removed below
             fcntl.flock(lock, fcntl.LOCK_SH)
-        new.rename(folder)  # other processes see it only once it is locked
+        new.rename(folder)  # other processes see the folder only after it is locked
         try:
             for other in folder.parent.glob(SCRATCH_PREFIX + 8 * "?"):
                 with suppress(OSError), _open_folder(other) as probe:

@@ -1,8 +1,8 @@
 """Detection of other programs that compute on the peer's GPU, with NVIDIA's NVML.
 
-A program counts if it uses the streaming multiprocessors. An idle desktop or a program that only holds memory does not.
-If NVML does not report per-process utilization, any program with a compute context counts. Nothing is detected without
-NVML, on other devices, or in a container that hides other processes.
+A program is considered active if it uses the streaming multiprocessors, which excludes an idle desktop and programs
+that only hold memory. If NVML does not report per-process utilization, any program with a compute context is considered
+active. Detection is unavailable without NVML, on non-NVIDIA devices, and in containers that hide other processes.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from typing import Any
 import psutil
 
 BUSY_PERCENT = 10.0
-"""Mean utilization above which a program counts as computing. An idle desktop stays below it."""
+"""Mean utilization above which a program is considered active. An idle desktop stays below this threshold."""
 
 WINDOW_S = 3.0
 
 
 def is_foreign(pid: int) -> bool:
-    """Return whether a process is neither part of this one nor a peer. Peers must not yield to each other."""
+    """Return whether a process is neither in this process's tree nor a peer. Peers must not yield to each other."""
     try:
         process = psutil.Process(pid)
         is_peer = any(os.path.basename(word) in ("peer", "peer.cli") for word in process.cmdline()[:4])
         return not is_peer and psutil.Process() not in (process, *process.parents())
-    except psutil.Error:  # it has ended, or is outside of this container
+    except psutil.Error:  # the process has exited or is outside this container
         return False
 
 
@@ -78,7 +78,7 @@ def open_gpu(device: str) -> GpuUsage | None:
 
 
 def installed_gpus() -> list[str]:
-    """Return the names of this machine's NVIDIA GPUs, including those that torch cannot use; none without a driver."""
+    """Return the names of this machine's NVIDIA GPUs, including those that torch cannot use. Empty without a driver."""
     import pynvml
 
     try:

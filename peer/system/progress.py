@@ -44,7 +44,7 @@ class Heartbeat:
         self._output_s = self._clock()
 
     def poll(self) -> None:
-        """Log the current activity if that is due."""
+        """Log the current activity if nothing has been printed for `MAX_SILENCE_S`."""
         activities = list(self._activities.values())
         if activities and self._clock() - self._output_s >= MAX_SILENCE_S and (line := activities[-1]()):
             self.record_output()

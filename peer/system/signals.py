@@ -29,7 +29,7 @@ WORKER_THREADS = ("training", "loading", "logging", "data ")
 class Interrupts:
     """Context manager that counts shutdown signals instead of exiting. Main thread only.
 
-    SIGHUP counts at most once, since both a closed terminal and its shell send it, and never under nohup.
+    SIGHUP is counted at most once, because both a closed terminal and its shell send it. Under nohup, it is ignored.
 
     Args:
         on_interrupt: Called with each new count; may raise.
@@ -65,9 +65,9 @@ class Interrupts:
 
 
 def interrupt_main_thread(count: int) -> NoReturn:
-    """Raise KeyboardInterrupt for any signal, so that temporary files are removed; a callback for `Interrupts`.
+    """Raise KeyboardInterrupt for any signal, so that temporary files are removed. A callback for `Interrupts`.
 
-    During an import the process ends immediately: torch and transformers would catch the exception.
+    During an import, the process exits immediately instead, because torch and transformers would catch the exception.
     """
     if _importing():
         os._exit(FORCED_STATUS)
@@ -76,7 +76,7 @@ def interrupt_main_thread(count: int) -> NoReturn:
 
 @contextmanager
 def on_shutdown_signal(leave: Callable[[], object]) -> Iterator[None]:
-    """Call `leave` on the running event loop at the first signal; a second one ends the process at once."""
+    """Call `leave` on the running event loop at the first signal. A second signal exits immediately."""
     import asyncio  # deferred, because every command imports this file
 
     loop, first_s = asyncio.get_running_loop(), time.monotonic()
@@ -122,12 +122,12 @@ def defer_interrupt() -> Iterator[None]:
 
 
 def has_worker_threads() -> bool:
-    """Return whether a worker thread is still running; Python would wait for it at exit, or crash it."""
+    """Return whether a worker thread is still running. Such a thread could block or crash interpreter shutdown."""
     return any(thread.name.startswith(WORKER_THREADS) for thread in threading.enumerate())
 
 
 def exit_process(status: int) -> NoReturn:
-    """Flush the output and end the process, without the seconds that Python needs to unload torch."""
+    """Flush the output and exit immediately, skipping interpreter shutdown, which takes seconds with torch loaded."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError):
             stream.flush()

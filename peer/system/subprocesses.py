@@ -1,4 +1,4 @@
-"""Child processes that run `peer` commands, each with a log. They end with their parent, even if it is killed."""
+"""Child processes that run `peer` commands, each with a log. They exit with their parent, even if it is killed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class ChildProcess:
 
 
 class ChildProcesses:
-    """Starts `peer` commands, each with this number of torch threads, and stops those still running at the end."""
+    """Context manager that starts `peer` commands with `threads` torch threads each, and stops them on exit."""
 
     def __init__(self, folder: Path, threads: int) -> None:
         self._folder = folder
@@ -113,7 +113,7 @@ def start_peer(*arguments: str, **options: Any) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         [sys.executable, *_COMMAND, *arguments],
         stdin=subprocess.PIPE,  # EOF tells the child that this process has exited
-        process_group=0,  # otherwise Ctrl-C would reach it twice
+        process_group=0,  # otherwise Ctrl-C would signal the child twice
         **options,
     )
 

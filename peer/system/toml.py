@@ -30,7 +30,7 @@ LIMIT_BYTES = 1 << 20
 
 _PART = r"""(?:[\w-]++|"(?:[^"\\\n]|\\.){0,99}+"|'[^'\n]{0,99}+')"""
 _DEEP_KEY = re.compile(rf"(?<![\w-]){_PART}(?:[ \t]*+\.[ \t]*+{_PART}){{{MAX_LEVELS}}}")
-"""A dotted key such as a.b.c with too many parts; the time of tomllib grows with the square of their number."""
+"""A dotted key such as a.b.c with too many parts. tomllib's parsing time is quadratic in the number of parts."""
 
 
 def read(path: Path) -> str:
@@ -41,7 +41,7 @@ def read(path: Path) -> str:
     except OSError as error:
         raise ConfigError(f"cannot read '{path}': {error.strerror}") from error
     if len(raw) > LIMIT_BYTES:
-        raise ConfigError(f"'{path}' is longer than {LIMIT_BYTES >> 20} MiB; expected a TOML file")
+        raise ConfigError(f"'{path}' is larger than {LIMIT_BYTES >> 20} MiB; expected a TOML file")
     try:
         return raw.decode()
     except UnicodeDecodeError as error:
@@ -55,13 +55,13 @@ def parse(text: str) -> dict[str, Any]:
     try:
         found = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        raise ConfigError(f"not TOML: {error}") from error
+        raise ConfigError(f"invalid TOML: {error}") from error
     check_bounds(found)
     return found
 
 
 def merge(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `below` updated with `above`; where both have a table under a key, its keys are merged."""
+    """Return `below` updated with `above`. Tables that appear in both are merged one level deep."""
     both = {
         key: {**below[key], **value}
         for key, value in above.items()

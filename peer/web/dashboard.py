@@ -33,7 +33,7 @@ def headline(status: Status) -> str:
 
 
 def describe_activity(status: Status, others: int) -> tuple[str, str, str]:
-    """Return the state, an explanation and the suggested command, if any, of a peer that knows `others` peers."""
+    """Return a peer's state, an explanation, and a suggested command (if any). `others` counts the other peers."""
     home = Home(status.home).option if status.home else ""
     if status.is_bootstrap:
         return "running" if status.running else "stopped", "A bootstrap node provides peer discovery.", ""
@@ -96,7 +96,7 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
 
 
 def other_peers(count: int) -> str:
-    """Return "3 other peers"; where that is an estimate, "about 9,800 other peers"."""
+    """Format a peer count as "3 other peers", or as "about 9,800 other peers" if the count is an estimate."""
     if number_of_keys(count + 1) <= KEYS_PER_READ:
         return counted(count, "other peer")
     unit = 10 ** (len(str(count)) - 2)
@@ -144,7 +144,7 @@ def columns(unit: str) -> tuple[str, ...]:
 
 
 def peer_rows(known: PeerList, own: Status | None = None) -> list[tuple[str, ...]]:
-    """Return a row for each peer, with the cells of `columns`: this one first, then the most advanced ones.
+    """Return one row per peer, matching `columns`. This peer comes first, then the others by descending round.
 
     The values of other peers are self-reported.
     """
@@ -225,7 +225,7 @@ class HomeReader:
         self.loss, self.others_loss, self.divergence, self.validation = Curve(), Curve(), Curve(), Curve()
 
     def read(self) -> Status:
-        """Return the current status; raises `ConfigError` if no daemon ever ran there."""
+        """Return the current status; raises `ConfigError` if no daemon has ever run in the home."""
         for record in self._log.new():
             self._logged = update(self._logged, record)
             self._add(record)

@@ -21,7 +21,7 @@ from peer.units import describe_epoch, percent, throughput
 from peer.web.dashboard import Curve, HomeReader, columns, describe_activity, lines, peer_rows, tokens_per_s, traffic
 from peer.web.texts import SAMPLE_PROMPT, Samples
 
-if TYPE_CHECKING:  # it loads torch, which the page of a home does not need
+if TYPE_CHECKING:  # peer.run imports torch, which the page of a home does not need
     from peer.run import Run
 
 Figures = dict[str, Any]

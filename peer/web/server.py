@@ -30,7 +30,7 @@ HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "Cross-Origin-Resource-Policy": "same-origin",
-    "Referrer-Policy": "no-referrer",  # the address may have a token
+    "Referrer-Policy": "no-referrer",  # the URL may contain a secret token
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-cache",
 }
@@ -45,7 +45,7 @@ def application(page: HomePage | RunPage, token: str = "") -> web.Application:
 
     Args:
         page: The page to serve.
-        token: Secret prefix of all paths. Without one, the Host header must name the loopback interface.
+        token: Secret prefix of all paths. If empty, the Host header must name the loopback interface.
     """
 
     async def index(_: web.Request) -> web.FileResponse:
@@ -98,7 +98,7 @@ def _add_actions(app: web.Application, root: str, page: HomePage) -> None:
         response = web.StreamResponse(headers={"Content-Type": "text/plain; charset=utf-8"})
         with suppress(ClientConnectionResetError):  # the client has disconnected
             async with one_at_a_time, aclosing(generate(page.home, prompt)) as output:
-                first = await anext(output, b"")  # until now, an error can be reported by the HTTP status
+                first = await anext(output, b"")  # errors up to here can still set the HTTP status
                 await response.prepare(request)
                 await response.write(first)
                 try:
@@ -146,12 +146,20 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
 
 
 def serve_home(home: Home, host: str, port: int | None) -> None:
-    """Serve the page of a home until a shutdown signal; raises as `serve`."""
+    """Serve the dashboard of a home until a shutdown signal is received.
+
+    Raises:
+        ConfigError: If the address cannot be bound.
+    """
     with suppress(KeyboardInterrupt):
         run_until_signal(serve(HomePage(home), host, port))
 
 
 def serve_run(link: JoinLink, host: str, port: int | None) -> None:
-    """Serve the organizer's page of a run until a shutdown signal; raises as `serve`."""
+    """Serve the dashboard of a whole run until a shutdown signal is received.
+
+    Raises:
+        ConfigError: If the address cannot be bound.
+    """
     with suppress(KeyboardInterrupt):
         client_session(ClientOptions(link.bootstraps), lambda network: serve(RunPage(network, link), host, port))

@@ -31,7 +31,7 @@ CPU_SHARE = 0.004
 """Maximum fraction of total CPU time spent on samples."""
 
 TEXT_NICE, SAMPLE_NICE = 10, 19
-"""Nice levels of interactive requests (the same as training) and of samples."""
+"""Nice levels for interactive requests (the same level as training) and for background samples."""
 
 
 async def generate(home: Home, prompt: str, *options: str, nice: int = TEXT_NICE) -> AsyncGenerator[bytes, None]:

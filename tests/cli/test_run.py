@@ -104,7 +104,7 @@ def test_every_run_of_an_organizer_has_its_own_access_list() -> None:
 
 def test_the_organizers_own_peer_cannot_be_blocked() -> None:
     run("new", "a.toml", "--model", "gpt-nano")
-    with pytest.raises(ConfigError, match="that is this home's own peer"):
+    with pytest.raises(ConfigError, match="cannot block this home's own peer"):
         run("block", Identity.load(Path("home")).peer_id, "--run", "a.toml")
 
 
@@ -169,7 +169,7 @@ def test_file_error_leaves_no_home_behind(folder: Path) -> None:
     ("arguments", "sentence"),
     [
         (["new", "a.toml"], "'a.toml' already exists; choose a new file name"),
-        (["invite", "ben", "--run", "a.toml"], "'ben' is not a peer id, which has 32 letters and digits"),
+        (["invite", "ben", "--run", "a.toml"], "'ben' is not a peer id .32 letters and digits"),
         (["amend", "--run", "a.toml"], "specify --lr"),
         (
             ["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"],
@@ -180,7 +180,7 @@ def test_file_error_leaves_no_home_behind(folder: Path) -> None:
         (["amend", "--finish-in", "2", "--run", "a.toml"], "no finished round is known"),
         (["rollback", "best", "--run", "a.toml"], "there is no checkpoint"),
         (["invite", BEN], "home 'home' has no run; specify a manifest with --run"),
-        (["block", BEN, "--run", "plain.toml"], "has no organizer; create one that does: peer run new FILE"),
+        (["block", BEN, "--run", "plain.toml"], "has no organizer; create a signed run: peer run new FILE"),
         (["block", BEN, "--run", "foreign.toml"], "only its organizer can do this: set --home"),
     ],
 )

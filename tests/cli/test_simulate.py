@@ -111,7 +111,7 @@ def test_a_second_interrupt_ends_the_simulation_within_the_round(base: Path, tmp
     process = start(tmp_path, *run, "--out", "it")
     until((tmp_path / "it" / FILE).exists, process)
     process.send_signal(signal.SIGINT)
-    until(lambda: "once more to end at once" in (tmp_path / "err.txt").read_text(), process)
+    until(lambda: "press Ctrl-C again" in (tmp_path / "err.txt").read_text(), process)
     process.send_signal(signal.SIGINT)
     assert process.wait(DEADLINE_S) == 130
     assert results.read(tmp_path / "it" / FILE).outcome.rounds == 0

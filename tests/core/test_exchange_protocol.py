@@ -378,7 +378,7 @@ def test_a_delta_that_one_side_refuses_is_applied_by_neither(role: str) -> None:
 def test_a_peer_whose_own_weights_are_not_finite_aborts_with_that_reason() -> None:
     pair = Pair()
     pair.x_a["w"][0, 0] = float("nan")
-    with pytest.raises(ProtocolError, match="this peer computed"):
+    with pytest.raises(ProtocolError, match="computed by this peer"):
         pair.run()
 
 

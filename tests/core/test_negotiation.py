@@ -194,7 +194,7 @@ def test_the_plan_for_gpt_125m_at_each_bandwidth(
 @pytest.mark.parametrize(
     ("limits", "s_per_byte", "why"),
     [
-        (LIMITS, 0.0, "the run's target"),
+        (LIMITS, 0.0, "the run's target, at most one per step"),
         (replace(LIMITS, waiting_s=12.0), 0.0, "more would not fit into a round"),
         (replace(LIMITS, stall_s=0.4), 0.0, "more would slow training down"),
         (LIMITS, 1e-3, "more would take too much CPU time"),
@@ -205,13 +205,14 @@ def test_the_plan_for_gpt_125m_at_each_bandwidth(
 def test_plan_reports_its_limiting_factor(limits: ResourceLimits, s_per_byte: float, why: str) -> None:
     planned = plan_for(limits, costs=with_cpu_cost(s_per_byte))
     assert reason(planned) == why
-    assert (planned.exchanges < limits.max_exchanges) == (why != "the run's target")
+    assert (planned.exchanges < limits.max_exchanges) == (why != "the run's target, at most one per step")
 
 
 def test_plan_reports_its_inputs() -> None:
     assert plan_for(LIMITS).why == (
         "50% of 20 Mbit/s for a round of 120 s is 150.0 MB each way: "
-        "8 exchanges (the run's target), each with 37.5 MB of the model (size limited by bandwidth)"
+        "8 exchanges (the run's target, at most one per step), each with 37.5 MB of the model "
+        "(size limited by bandwidth)"
     )
     assert plan_for(replace(LIMITS, bits_per_s=10 * GBIT_PER_S)).why.endswith("the whole model in codec none")
     assert "7 with the whole model in codec int4" in plan_for(replace(LIMITS, bits_per_s=100 * MBIT_PER_S)).why
@@ -359,7 +360,7 @@ def test_valid_offer_is_accepted(changes: dict[str, Any]) -> None:
         ({"run_id": "other"}, "run", "join with the same manifest"),
         ({"run_id": "other", "init_hash": "other", "codec": "none", "round": 99}, "run", "the offer is for run other"),
         ({"init_hash": "other"}, "init-hash", "restart from"),
-        ({"codec": "none"}, "codec", "has codec none, the run uses rank4-int8"),
+        ({"codec": "none"}, "codec", "has codec none, but the run uses rank4-int8"),
         ({"codec": "x" * 100}, "codec", "has codec " + "x" * 32 + ","),
         ({"round": 14}, "lag", "round 14 and this peer at round 10 (max_lag is 3); this peer has to catch up"),
         ({"round": 6}, "lag", "round 6 and this peer at round 10 (max_lag is 3); the initiator has to catch up"),

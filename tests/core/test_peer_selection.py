@@ -78,8 +78,8 @@ def test_peers_a_few_rounds_apart_can_be_averaged(rounds: tuple[int, ...], fit: 
 
 def test_peers_too_far_from_the_median_are_refused_with_the_reason() -> None:
     found = {member.round: refusal for member, refusal in peers_near_median(at_rounds(50, 5, 6, 1), "me", 3)}
-    assert found[50] == Refusal("lag", "it reports round 50, and the median of all peers is 5")
-    assert found[1] == Refusal("lag", "it is at round 1, while the others are at round 6")
+    assert found[50] == Refusal("lag", "the peer reports round 50, but the median of all peers is 5")
+    assert found[1] == Refusal("lag", "the peer is at round 1, while the others are at round 6")
 
 
 def chosen(
@@ -158,10 +158,10 @@ def test_earliest_expiring_backoff_is_evicted_at_capacity() -> None:
         (
             [replace(ANNA, round=9), replace(BEN, round=20)],
             "lag",
-            "nearest of 2 live peers is at round 9 and this one at 5",
+            "nearest of 2 live peers is at round 9, this peer at 5",
         ),
         ([replace(ANNA, round=9)], "lag", "this peer has to catch up"),
-        ([replace(ANNA, round=1)], "lag", "they have to catch up"),
+        ([replace(ANNA, round=1)], "lag", "the other peers have to catch up"),
         ([replace(ANNA, round=9), replace(BEN, addresses=())], "lag", "nearest of 1 live peers"),
     ],
 )

@@ -54,7 +54,7 @@ def test_a_failing_tracker_is_reported_once() -> None:
     with tracker_thread("fake", track) as log:
         for record in (STARTED, round_event(4), STARTED):
             log(record)
-    assert messages == ["--log fake is disabled, training continues: RuntimeError: no room"]
+    assert messages == ["--log fake failed and is disabled (training continues): RuntimeError: no room"]
 
 
 def test_hung_tracker_delays_neither_training_nor_exit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +171,7 @@ def leveldb_log(data: bytes) -> Iterator[bytes]:
 
 def test_a_missing_package_is_reported_with_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tensorboard", None)
-    message = r"--log tensorboard needs a package: pip install 'peerloom\[tensorboard\]'"
+    message = r"--log tensorboard needs an optional dependency: pip install 'peerloom\[tensorboard\]'"
     with pytest.raises(ConfigError, match=message), log_to("tensorboard", Path()):
         pass
 

@@ -158,7 +158,7 @@ def test_a_corpus_is_one_source_or_a_list() -> None:
     ("corpus", "words"),
     [
         ("[]", r"data.corpus is \[\]; .*at least 1 item"),
-        ('""', "data is empty"),
+        ('""', "data source is empty"),
         ('["a", "a@2"]', "data 'a' is listed twice"),
         ('"hf:thing"', "data 'hf:thing' is not a valid Hub dataset"),
         ("3", "data.corpus is 3; .*tuple"),
@@ -258,7 +258,7 @@ def test_a_manifest_must_agree_with_the_given_inner_optimizer(written: str, aske
 
 REFUSED = [
     ("", "no model is specified"),
-    ("model = \nseed = 1", "not TOML: .*line 1"),
+    ("model = \nseed = 1", "invalid TOML: .*line 1"),
     (NANO + "version = 2", "version 2 is in a format unknown to peerloom"),
     (NANO + "sed = 2", r"unknown key 'sed'; did you mean 'seed'\?"),
     (NANO + "[data]\nbatches = 2", r"unknown key 'data.batches'; did you mean 'batch'\?"),
@@ -279,7 +279,7 @@ REFUSED = [
     (NANO + '[exchange]\ncodec = "rank4-int7"', "unknown codec 'rank4-int7'"),
     (NANO + "[exchange]\nper_round = -1", "exchange.per_round is -1"),
     ('model = "gpt-nan"', "unknown model 'gpt-nan'.*gpt-nano"),
-    (NANO + "seed = " + "9" * 5000, "not TOML"),
+    (NANO + "seed = " + "9" * 5000, "invalid TOML"),
 ]
 
 
@@ -295,7 +295,7 @@ def test_invalid_manifest_is_refused_in_one_sentence(text: str, sentence: str, t
 
 @pytest.mark.parametrize(
     ("content", "sentence"),
-    [(None, "No such file"), (b"\xff\xfe", "not UTF-8 text"), (b"#" * (1 << 20) + b"\n", "longer than 1 MiB")],
+    [(None, "No such file"), (b"\xff\xfe", "not UTF-8 text"), (b"#" * (1 << 20) + b"\n", "larger than 1 MiB")],
 )
 def test_an_unreadable_file_is_named(content: bytes | None, sentence: str, tmp_path: Path) -> None:
     run = tmp_path / "run.toml"

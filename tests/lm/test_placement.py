@@ -32,12 +32,12 @@ SIZES = {"momentum": {"a": 32, "b": 8}, "anchor": {"a": 32, "b": 8}, "inner": {"
     ("gpu", "host", "moved", "missing", "why"),
     [
         (260, 900, {}, 0, "training needs 260 B, and the GPU has 260 B free"),
-        (259, 900, {"momentum": "a"}, 0, "free; 32 B of momentum are offloaded to the CPU"),
-        (220, 900, {"momentum": "ab"}, 0, "free; 40 B of momentum are offloaded to the CPU"),
-        (219, 900, {"momentum": "ab", "anchor": "a"}, 0, "CPU; 32 B of anchor are offloaded to the CPU"),
-        (179, 900, {"momentum": "ab", "anchor": "ab", "inner": "a"}, 0, "; 64 B of inner are offloaded to the CPU"),
-        (90, 900, {"momentum": "ab", "anchor": "ab", "inner": "ab"}, 10, "; 10 B are missing"),
-        (100, 41, {"momentum": "ab"}, 120, "; 120 B are missing"),
+        (259, 900, {"momentum": "a"}, 0, "free; 32 B of momentum state is offloaded to the CPU"),
+        (220, 900, {"momentum": "ab"}, 0, "free; 40 B of momentum state is offloaded to the CPU"),
+        (219, 900, {"momentum": "ab", "anchor": "a"}, 0, "CPU; 32 B of anchor state is offloaded to the CPU"),
+        (179, 900, {"momentum": "ab", "anchor": "ab", "inner": "a"}, 0, "64 B of inner state is offloaded to the CPU"),
+        (90, 900, {"momentum": "ab", "anchor": "ab", "inner": "ab"}, 10, "; 10 B more is needed"),
+        (100, 41, {"momentum": "ab"}, 120, "; 120 B more is needed"),
     ],
 )
 def test_offloading_is_minimal_and_in_priority_order(

@@ -133,7 +133,7 @@ async def test_peer_that_dies_during_the_download_is_replaced_and_excluded() -> 
     found = await average(hub, 2)
     assert names(found) == ["cat", "ben"]
     assert_mean(found, [ben.state.weights, cat.state.weights])
-    assert "peer ann is skipped: ann:1 cannot be reached" in messages
+    assert "skipping peer ann: ann:1 cannot be reached" in messages
 
 
 async def test_a_silent_peer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -217,7 +217,7 @@ def test_invalid_grid_is_refused_with_advice(text: str, sentence: str) -> None:
 def test_an_error_in_a_file_names_the_file(tmp_path: Path) -> None:
     path = tmp_path / "grid.toml"
     path.write_text("[[run]\n")
-    with pytest.raises(ConfigError, match=r"grid '.*grid\.toml': not TOML"):
+    with pytest.raises(ConfigError, match=r"grid '.*grid\.toml': invalid TOML"):
         Grid.load(path)
     path.write_text(RUN + 'links = "lines.toml"')
     assert Grid.load(path).experiments[0].links == tmp_path / "lines.toml"

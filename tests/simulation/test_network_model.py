@@ -128,7 +128,7 @@ def test_groups_are_repeated_or_truncated(peers: int, found: str, tmp_path: Path
         ("[[peers]]\n[[peers]]\nupmbit = 1", "unknown key 'peers.1.upmbit'; did you mean 'up_mbit'?"),
         ("[[peers]]\nup_mbit = 0", "peers.0.up_mbit is 0; it should be greater than or equal to 0.001"),
         ("peers = []", "peers is []; "),
-        ("step_s 1", "not TOML"),
+        ("step_s 1", "invalid TOML"),
     ],
 )
 def test_invalid_links_file_is_refused_with_its_name_and_advice(text: str, reason: str, tmp_path: Path) -> None:

@@ -258,7 +258,7 @@ def test_a_checkpoint_of_a_newer_format_is_refused_even_when_an_older_one_could_
     checkpoint.save(tmp_path, a_state(), RUN)
     saved = checkpoint.save(tmp_path, a_state(), RUN)
     rewrite(saved, format=99)
-    with pytest.raises(ConfigError, match=f"checkpoint '{saved.path}' has format 99, .* install a newer peerloom"):
+    with pytest.raises(ConfigError, match=f"checkpoint '{saved.path}' has format 99, .* install a newer version"):
         checkpoint.load(tmp_path, RUN)
 
 

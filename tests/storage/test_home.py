@@ -63,7 +63,7 @@ def test_a_home_that_is_not_a_folder_is_refused(tmp_path: Path, below: str) -> N
 def test_unwritable_home_is_refused() -> None:
     # /proc refuses files even from root.
     home = Home("/proc/self/fdinfo")
-    with pytest.raises(ConfigError, match=r"home '/proc/self/fdinfo' cannot be used: .* writable, or choose"):
+    with pytest.raises(ConfigError, match=r"cannot use home '/proc/self/fdinfo': .* writable\. Use --home"):
         home.create()
 
 
@@ -140,7 +140,7 @@ def test_corrupted_lock_file_counts_as_unlocked(home: Home, content: str) -> Non
 
 
 def test_a_home_that_does_not_exist_cannot_be_paused(home: Home) -> None:
-    with pytest.raises(ConfigError, match=f"home '{home.path}' cannot be used"):
+    with pytest.raises(ConfigError, match=f"cannot use home '{home.path}'"):
         home.pause()
     assert not home.resume()
     assert home.paused_s is None

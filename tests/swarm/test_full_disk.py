@@ -89,7 +89,7 @@ async def test_peer_exits_without_recreating_its_removed_home(tmp_path: Path) ->
     await swarm.train(5, "ann")
     home.path.rename(tmp_path / "moved")
     home.path.mkdir()
-    with pytest.raises(ConfigError, match="was removed or moved while this peer ran"):
+    with pytest.raises(ConfigError, match="was removed or moved while this peer was running"):
         await life
     assert not (home.path / "checkpoints").exists()
     assert checkpoint.checkpoint_paths(tmp_path / "moved" / "checkpoints")

@@ -118,9 +118,7 @@ async def test_folder_with_different_weights_is_refused(tmp_path: Path) -> None:
     run = run_from(write_folder(tmp_path / "folder", "llama"))
     other = write_folder(tmp_path / "other", "llama", seed=8)
     swarm = MemorySwarm(tmp_path / "swarm", run)
-    with pytest.raises(
-        ConfigError, match=rf"in '{other}' have the hash .*, but this run starts from {run.init_hash:.12}"
-    ):
+    with pytest.raises(ConfigError, match=rf"in '{other}' have the hash .*, but this run expects {run.init_hash:.12}"):
         await swarm.join("ann", init=other)
 
 
@@ -196,7 +194,7 @@ def test_an_invalid_hash_is_refused(init: str) -> None:
 
 def test_weights_of_a_different_model_are_refused(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder", "llama")
-    with pytest.raises(ConfigError, match=r"'lm_head.weight' is \(257, 16\) instead of \(257, 128\)"):
+    with pytest.raises(ConfigError, match=r"'lm_head.weight' has shape \(257, 16\), not \(257, 128\)"):
         Manifest.choose(None, "gpt-nano", None, folder)
 
 

@@ -110,7 +110,7 @@ class RowFilter:
                 yield index, row
 
     def check_kind(self, kind: type) -> None:
-        """Raise `ConfigError` if the source has had both `Conversation` and `str` documents."""
+        """Raise `ConfigError` if the source has yielded both `Conversation` and `str` documents."""
         self._kinds.add(kind)
         if len(self._kinds) > 1:
             raise ConfigError(f"data '{self._source}' mixes conversations and plain text; use separate sources")
@@ -140,7 +140,8 @@ class TextField:
     """Extracts the document from a record.
 
     Attributes:
-        name: The field, with dots for nesting. If empty, one of `NAMES`, or a pair such as prompt and completion.
+        name: Name of the field, with dots for nested fields. If empty, one of `NAMES` or a pair such as prompt and
+            completion is used.
         chat: Renders a conversation as text.
     """
 
@@ -155,7 +156,7 @@ class TextField:
         """Return a record's text, or the reason it has none."""
         value = self._find(record)
         if value is None:
-            names = f", but {_join_names(record)}" if isinstance(record, dict) and record else ""
+            names = f", only {_join_names(record)}" if isinstance(record, dict) and record else ""
             return BadRow(f'the row has no "{self.name or NAMES[0]}"{names}')
         if isinstance(value, list) and (messages := _messages(value)):
             if any(isinstance(each, dict) and any(map(each.get, _UNSUPPORTED)) for each in (record, *value)):
@@ -192,7 +193,7 @@ def _join_names(names: Iterable[object]) -> str:
 
 
 def _messages(values: list[object]) -> list[dict[str, str]]:
-    """Parse messages in OpenAI's or ShareGPT's layout; return none if any of them is not plain text."""
+    """Parse messages in OpenAI's or ShareGPT's layout; return an empty list if any message is not plain text."""
     messages = []
     for value in values:
         match value:
@@ -271,7 +272,7 @@ def _array_items(file: File, start: int) -> Iterator[object]:
 
 
 def _csv_records(file: File) -> Iterator[object]:
-    """Yield the rows below the header; None for a row with surplus cells, whose columns are ambiguous."""
+    """Yield the rows after the header. A row with extra cells yields None, because its columns are ambiguous."""
     csv.field_size_limit(MAX_ROW_BYTES)
     with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="replace", newline="") as text:
         header = text.readline()
@@ -281,7 +282,10 @@ def _csv_records(file: File) -> Iterator[object]:
 
 
 def _table_records(file: File, field: TextField, footer: Any, part: int, parts: int) -> Iterator[pyarrow.StructScalar]:
-    """Yield one of ``parts`` equal ranges of a Parquet file's row groups. A ``footer`` of None is read first."""
+    """Yield one of ``parts`` equal ranges of a Parquet file's row groups.
+
+    If ``footer`` is None, it is read from the file.
+    """
     with file.open() as raw, parquet.ParquetFile(raw, metadata=footer, pre_buffer=False) as table:
         columns = [name for name in table.schema_arrow.names if name in field.columns()]
         for group in range(table.num_row_groups * part // parts, table.num_row_groups * (part + 1) // parts):
@@ -296,7 +300,7 @@ def _table_records(file: File, field: TextField, footer: Any, part: int, parts: 
 MIN_RANGE_BYTES = 1 << 20
 MAX_RANGE_BYTES = 64 << 20
 RANGES = 1024
-"""Target number of byte ranges per source. It is independent of the shard count, and so is the validation set."""
+"""Target number of byte ranges per source. It is fixed so that the shard count does not affect the validation set."""
 
 TABLES_OPENED, TABLE_BYTES_OPENED = 64, 8 << 30
 """Up to this many Parquet files and bytes, all footers are read at the start, and each row group is a unit."""
@@ -308,7 +312,11 @@ _ROWS_TRIED = 100
 
 
 def units(files: Sequence[File], field: TextField) -> list[Unit]:
-    """Split files into units; raises `ConfigError` if one is unreadable, or the first nonempty one has no text."""
+    """Split files into units.
+
+    Raises:
+        ConfigError: If a file is unreadable, or the first nonempty file has no text.
+    """
     ranged = [file for file in files if file.content in (Content(Format.TEXT), Content(Format.JSON))]
     range_bytes = min(max(sum(file.size_bytes for file in ranged) // RANGES, MIN_RANGE_BYTES), MAX_RANGE_BYTES)
     tables = [file.size_bytes for file in files if file.content.format is Format.PARQUET]
@@ -344,7 +352,7 @@ def _text_units(file: File, field: TextField, range_bytes: int) -> Iterator[Unit
         yield Unit(name, partial(_csv_records, file), field.read)
     elif format is Format.JSON and (head := file.head()).removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"["):
         if max(itertools.accumulate((byte in b"[{") - (byte in b"]}") for byte in head)) > MAX_LEVELS:
-            raise ConfigError(f"data {name} is JSON with more than {MAX_LEVELS} levels; use other data")
+            raise ConfigError(f"data {name} is JSON nested more than {MAX_LEVELS} levels deep; use other data")
         yield Unit(name, partial(_array_items, file, head.index(b"[")), field.read)
     else:
         read, parse = (_lines, partial(_parse_line, field)) if format is Format.JSON else (_text_chunks, str)
@@ -372,7 +380,7 @@ def read_footer(file: File, field: TextField) -> parquet.FileMetaData:
 def _has_text(unit: Unit) -> bool:
     """Return whether a unit has text, or False if it is empty; raises `ConfigError` if its first rows are all bad."""
     reason = ""
-    with suppress(*READ_ERRORS):  # reported when it is read
+    with suppress(*READ_ERRORS):  # read errors are reported when the unit is used
         for _, row in itertools.islice(unit.rows(), _ROWS_TRIED):
             if isinstance(row, BadRow):
                 reason = row.reason

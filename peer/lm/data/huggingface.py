@@ -23,7 +23,7 @@ from peer.lm.data.source import File, Format, HubDataset, content_by_name
 from peer.lm.models.hub import REQUEST_TIMEOUT_S, network_errors, reason
 
 RATE_WINDOW_S = 300
-"""Length of the Hub's rate limit window, and the pause after a 429 response that does not name one."""
+"""Length of the Hub's rate limit window, and the pause after a 429 response that does not specify a delay."""
 
 _MAX_PAUSE_S = 3600
 _MAX_LISTING_BYTES = 64 << 20
@@ -46,7 +46,7 @@ class RateLimited(SourceUnavailable):
 
 
 class AccessDenied(SourceUnavailable):
-    """The Hub has no such dataset or commit, or requires a login for it."""
+    """The dataset or commit does not exist on the Hub, or requires authentication."""
 
 
 class _Split(BaseModel):
@@ -96,7 +96,7 @@ class HubClient:
             self._on_download = previous
 
     def listing(self, dataset: HubDataset) -> Listing:
-        """Return the listing of the pinned or latest commit; raises `ConfigError` and `SourceUnavailable`."""
+        """Return the listing of the pinned or latest commit; raises `ConfigError` or `SourceUnavailable`."""
         name, revision = dataset.name, dataset.commit or "main"
         if (name, revision) not in self._listings:
             try:
@@ -148,7 +148,7 @@ class HubClient:
 
     def _check_rate_limit(self) -> None:
         if (wait_s := self._resume_s - self._clock()) > 0:
-            raise RateLimited(f"the Hub's rate limit is reached for {wait_s:.0f} s; `hf auth login` raises the limit")
+            raise RateLimited(f"the Hub's rate limit resets in {wait_s:.0f} s; `hf auth login` raises the limit")
 
 
 client = HubClient()
@@ -215,14 +215,14 @@ def _select_subset(dataset: HubDataset, card: _Card) -> _Subset:
     default = next((name for name, each in subsets.items() if each.default or len(subsets) == 1), "default")
     if (name := dataset.subset or default) not in subsets:
         raise ConfigError(
-            f"dataset '{dataset.name}' has no subset '{name}'; write hf:{dataset.name}:SUBSET with one of its "
+            f"dataset '{dataset.name}' has no subset '{name}'; use hf:{dataset.name}:SUBSET with one of its "
             f"{len(subsets)} subsets, such as {', '.join(map(repr, list(subsets)[:8]))}"
         )
     return subsets[name]
 
 
 def _training_split(subset: _Subset, names: Sequence[str]) -> list[str]:
-    """Select files by the globs in the dataset card or, without any, by the Hub's naming conventions."""
+    """Select files by the globs in the dataset card or, if there are none, by the Hub's naming conventions."""
     from fsspec.utils import glob_translate
 
     globs: list[str] = []

@@ -50,8 +50,9 @@ class Part:
 class Mixture:
     """Interleaves sources by smooth weighted round-robin.
 
-    For every sequence, each source is credited its share in `Cursor.owed`; the one with the most credit is read and
-    pays 1. The share of an unavailable source is redistributed, and is not compensated for later.
+    For every sequence, each source's credit in `Cursor.owed` increases by its normalized weight. The source with the
+    most credit is read, and its credit decreases by 1. The share of an unavailable source is redistributed to the other
+    sources, and is not compensated for later.
     """
 
     def __init__(self, parts: Iterable[Part]) -> None:
@@ -84,7 +85,10 @@ class Mixture:
         return np.array(windows, np.int64), Cursor(cursor.shard, places, owed)
 
     def heldout(self, tokens: int, min_tokens: int) -> Tokens:
-        """Return about ``tokens`` validation tokens by weight, and at least one window of ``min_tokens`` per source."""
+        """Return about ``tokens`` validation tokens, drawn from the sources in proportion to their weights.
+
+        Each source contributes at least one window of ``min_tokens`` tokens.
+        """
         total = sum(part.weight for part in self._parts.values())
         wanted = {name: max(min_tokens, round(tokens * part.weight / total)) for name, part in self._parts.items()}
         rows = [part.heldout(wanted[name], min_tokens) for name, part in self._parts.items()]
@@ -128,8 +132,8 @@ class Mixture:
         """Log once when a source becomes unavailable, and once when it recovers."""
         lost = {name: why for name, part in self._parts.items() if (why := part.stream.lost)}
         for name in lost.keys() - self._outages.keys():
-            others = "the other sources are used" if len(lost) < len(self._parts) else "training waits for it"
-            logger.info(f"data '{name}' cannot be reached ({lost[name]}); retrying, and {others} meanwhile")
+            others = "using the other sources" if len(lost) < len(self._parts) else "pausing training"
+            logger.info(f"data '{name}' cannot be reached ({lost[name]}); {others} while retrying")
         for name in self._outages.keys() - lost.keys():
             logger.info(f"data '{name}' is available again")
         self._outages = lost
@@ -186,7 +190,7 @@ class SourceLoader:
             return round(math.fsum(map(_text_bytes, files)) / self._bytes_per_token(source, files))
 
     def _bytes_per_token(self, source: Source, files: list[File]) -> float:
-        """Return a typical ratio for text. For conversations, measure it on a sample, including the padding."""
+        """Return the bytes per token: a typical value for text, or measured on a padded sample for conversations."""
         texts = itertools.islice(self._documents(source, files).all_texts(), 500) if self.tokenizer.chat else ()
         if not (sample := [text for text in texts if isinstance(text, Conversation)]):
             return 1.0 if self.tokenizer.vocabulary_size < 1000 else 4.5
@@ -254,7 +258,12 @@ def _unreachable_if_lost(source: Source) -> Iterator[None]:
 
 
 def pin_commit(source: Source) -> str:
-    """Return a Hub source with its latest commit, unless it names one; raises `ConfigError` and `Unreachable`."""
+    """Return the source pinned to its latest commit, if it is a Hub dataset that does not specify a commit.
+
+    Raises:
+        ConfigError: If the dataset does not exist or requires authentication.
+        Unreachable: If the Hub cannot be reached.
+    """
     if source.dataset is None or source.dataset.commit:
         return source.written
     with _unreachable_if_lost(source):
@@ -264,13 +273,13 @@ def pin_commit(source: Source) -> str:
 def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | None, sequence_length: int) -> int:
     """Return the number of training tokens in all sources; the same data always gives the same number.
 
-    It is exact for token files and for text up to `SMALL_BYTES`, and otherwise estimated from the file sizes.
+    The count is exact for token files and for text up to `SMALL_BYTES`, and otherwise estimated from the file sizes.
 
     Args:
         sources: As for `SourceLoader.open`, with paths instead of pins. Weights are ignored.
         tokenizer: The run's tokenizer.
         cache: Folder for tokenized text.
-        sequence_length: Determines the padding of packed conversations, which is counted, as it is in training.
+        sequence_length: Determines the padding of packed conversations. As in training, padding tokens are counted.
 
     Raises:
         ConfigError: If a source is missing or unreadable.

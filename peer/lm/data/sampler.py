@@ -59,8 +59,8 @@ class ShardSampler:
     """Splits the indices below ``count`` into one group per shard, with a seeded permutation.
 
     In epoch p, shard s reads group sigma_p(s) in an order seeded by (seed, p, group). sigma_p is a permutation, so
-    shards are disjoint within an epoch, and every ``shards`` epochs each shard has read every group once. With fewer
-    indices than shards, each index is a group, and the surplus shards read them in independent orders.
+    shards are disjoint within an epoch, and every ``shards`` epochs each shard has read every group once. If there are
+    fewer indices than shards, shards share indices and read them in independent orders.
     """
 
     def __init__(self, count: int, shards: int, seed: int) -> None:
@@ -72,7 +72,7 @@ class ShardSampler:
 
     def group(self, shard: int, epoch: int) -> int:
         """Return sigma_epoch(shard), the group that a shard's peer reads in an epoch."""
-        # A Latin square for every `groups` epochs: rows shifted against each other, then both sides shuffled.
+        # A Latin square for every `groups` epochs: the rows are cyclic shifts, with offsets and groups shuffled.
         block, row = divmod(epoch, self.groups)
         assignment = self._shuffle(self.groups, self._seed, _ASSIGNMENT, block)
         offsets = self._shuffle(self.groups, self._seed, _OFFSETS, block, shard // self.groups)
@@ -92,8 +92,8 @@ class ShardSampler:
 
 
 def _permutation(size: int, *seed: int) -> Ints:
-    # From the generator's raw output, which numpy promises never to change, unlike that of Generator.permutation:
-    # peers with different versions of numpy must agree.
+    # Peers with different NumPy versions must agree. NumPy guarantees that the generator's raw output is stable across
+    # versions, but makes no such guarantee for Generator.permutation.
     keys: NDArray[np.uint64] = np.random.PCG64(np.random.SeedSequence(seed)).random_raw(size)
     return np.argsort(keys, kind="stable")
 
@@ -109,8 +109,11 @@ Tokens = NDArray[np.unsignedinteger[Any]]
 class Sequences:
     """Reads shuffled windows of sequence_length + 1 tokens, which overlap by one token.
 
-    ``rows`` is one token array, or several that no window spans. `DataCursor.row` counts the windows read in the epoch.
-    Raises `ConfigError` if there is no complete window, or an id reaches the optional ``vocabulary_size``.
+    ``rows`` is one token array or a list of arrays. A window never spans two arrays. `DataCursor.row` counts the
+    windows read in the current epoch.
+
+    Raises:
+        ConfigError: If there is no complete window, or a token id is not below the optional ``vocabulary_size``.
     """
 
     bad_rows = 0
@@ -170,7 +173,7 @@ def check_ids(tokens: Tokens | Ints, where: str, vocabulary_size: int) -> None:
 
 
 def heldout_batches(tokens: Tokens, sequence_length: int, batch: int, limit: int) -> Iterator[Ints]:
-    """Yield at most `limit` windows of the held-out tokens, evenly spread, as (batch or fewer, sequence_length + 1).
+    """Yield at most `limit` evenly spaced validation windows, in batches of shape (≤ batch, sequence_length + 1).
 
     Raises `ConfigError` immediately if there is no complete window.
     """

@@ -45,7 +45,10 @@ class Pin:
 
 @dataclass(frozen=True)
 class HubDataset:
-    """A dataset on the Hugging Face Hub. An empty subset is the default one, and an empty commit the latest."""
+    """A dataset on the Hugging Face Hub.
+
+    An empty `subset` selects the default subset, and an empty `commit` selects the latest commit.
+    """
 
     name: str
     subset: str = ""
@@ -60,7 +63,7 @@ class Source:
     """A parsed data source.
 
     Attributes:
-        name: The source without its weight; the key of its read position.
+        name: The source without its weight, used as the key of its read position.
         where: "moby-dick", a path, a glob, a `Pin` or a `HubDataset`.
         column: The field that holds the text; see `peer.lm.data.formats.TextField`.
         weight: Sampling weight relative to the other sources.
@@ -82,7 +85,7 @@ class Source:
         column = _COLUMNED.fullmatch(name)
         where = column["rest"] if column else name
         if not where:
-            raise ConfigError("data is empty; specify a text file, a folder, a glob, hf:OWNER/NAME, or moby-dick")
+            raise ConfigError("data source is empty; specify a text file, folder, glob, hf:OWNER/NAME, or moby-dick")
         if where.startswith(HUB) and not _DATASET.fullmatch(where):
             raise ConfigError(
                 f"data '{where}' is not a valid Hub dataset; use hf:OWNER/NAME[@COMMIT][:SUBSET], such as "
@@ -122,12 +125,12 @@ class Source:
         return HubDataset(found["dataset"], found["subset"] or "", found["commit"] or "") if found else None
 
     def at_commit(self, commit: str) -> str:
-        """Return a Hub source at another commit ("": the latest); other sources are unchanged."""
+        """Return a Hub source at another commit ("" for the latest). Other sources are returned unchanged."""
         return self.moved(str(replace(self.dataset, commit=commit))) if self.dataset else self.written
 
 
 def parse(texts: Iterable[str]) -> tuple[Source, ...]:
-    """Parse several sources; raises `ConfigError` for invalid or duplicate ones."""
+    """Parse several sources; raises `ConfigError` if a source is invalid or listed twice."""
     sources = tuple(map(Source.parse, texts))
     for source in sources:
         if sum(each.name == source.name for each in sources) > 1:
@@ -215,7 +218,7 @@ class File:
 
 
 def local_file(path: Path) -> File:
-    """Detect a file's format from its extension (default: text); raises `ConfigError` if its content differs."""
+    """Detect a file's format from its extension (default: text); raises `ConfigError` on a content mismatch."""
     content = content_by_name(path.name) or Content(Format.TEXT, _COMPRESSIONS.get(path.suffix.lower(), ""))
     try:
         file = File(str(path), path.stat().st_size, content, lambda: path.open("rb"))
@@ -267,7 +270,7 @@ def find_files(source: str) -> list[Path]:
     if path.is_dir():
         return _list_folder(path)
     if path.exists() and not path.is_file():
-        raise ConfigError(f"'{source}' is a pipe or a device, and data is read more than once; write it to a file")
+        raise ConfigError(f"'{source}' is a pipe or a device, which cannot be reread; save the data to a file")
     if path.exists():
         return [path]
     folder = next(each for each in path.parents if each.is_dir())  # its name may contain brackets
@@ -294,8 +297,8 @@ def _list_folder(folder: Path) -> list[Path]:
     data = data or [path for path in known if path.suffix == ".json"]
     if not data:
         raise ConfigError(
-            f"'{folder}' has no {', '.join(_FORMATS)} files; convert them, or select text files by a glob"
+            f"'{folder}' has no {', '.join(_FORMATS)} files; convert them, or select text files with a glob"
         )
     if skipped := {*paths} - {*data}:
-        logger.info(f"ignoring {len(skipped)} of {len(paths)} files, such as '{min(skipped)}'; a glob can select them")
+        logger.info(f"ignoring {len(skipped)} of {len(paths)} files, such as '{min(skipped)}'; use a glob to read them")
     return sorted(data)

@@ -23,10 +23,10 @@ HELD_OUT = 100
 """One in this many documents belongs to the validation set."""
 
 MAX_PARTS = 256
-"""Units are split only until a source has this many parts, because a peer reads a whole unit to use one part."""
+"""Limit on splitting a source's units into parts, because a peer must read a whole unit to use one of its parts."""
 
 _BATCH_CHARACTERS, _MIN_CHARACTERS = 1 << 19, 1 << 13
-"""Size of a tokenizer batch, and the minimum size charged per document."""
+"""Size of a tokenizer batch, and the minimum size that each document counts toward it, in characters."""
 
 
 @dataclass(frozen=True)
@@ -42,9 +42,8 @@ class Documents:
 
     `ShardSampler` distributes the units over the shards. If there are fewer units than shards, each unit is split into
     parts by assigning rows round-robin. A shard's documents are concatenated, each followed by the end-of-text token,
-    and
-    cut into windows of sequence_length + 1 tokens, which overlap by one. Whether a document is held out depends on a
-    hash of its text, so it is the same on every peer. Conversations are packed whole instead of being cut.
+    and split into windows of sequence_length + 1 tokens, which overlap by one. A hash of a document's text determines
+    whether it is held out, so every peer has the same validation set. Conversations are packed without being split.
     """
 
     def __init__(
@@ -56,7 +55,7 @@ class Documents:
         self._lock = threading.Lock()  # training and validation start at the same time
 
     def units(self) -> list[Unit]:
-        """Return the units; raises `ConfigError` and `SourceUnavailable`, as all other methods do."""
+        """Return the units. Like all other methods, this may raise `ConfigError` or `SourceUnavailable`."""
         with self._lock:
             self._units = self._units or self._find_units()
         if not self._units:
@@ -112,7 +111,7 @@ class Documents:
     def heldout(self, count: int, min_count: int) -> Tokens:
         """Return the first ``count`` validation tokens; raises `ConfigError` if there are fewer than ``min_count``."""
         if len(tokens := self.first(count, held_out)) < min_count:
-            raise ConfigError(f"data '{self.name}' has {len(tokens)} of {min_count} validation tokens; add more data")
+            raise ConfigError(f"data '{self.name}' has only {len(tokens)} of {min_count} validation tokens; add data")
         return tokens
 
     def _tokens(self, shard: int, place: DataCursor) -> Iterator[tuple[DataCursor, Tokens]]:
@@ -176,7 +175,7 @@ class Prefetcher:
     ) -> tuple[Ints, DataCursor]:
         """Return the next ``count`` windows, or fewer if the source is unavailable, and the position after them.
 
-        A non-sequential read restarts the thread. Raises `Cancelled`, or the exception that has ended the thread.
+        A non-sequential read restarts the thread. Raises `Cancelled`, or the exception that terminated the thread.
         """
         if self._next != (shard, place):
             self.close()

@@ -55,9 +55,12 @@ class Corpus:
 def load_corpus(
     source: str | None, tokenizer: Tokenizer, cache: Path | None, field: TextField | None = None, length: int = 0
 ) -> Corpus:
-    """Split the result of `load_tokens` (default: "moby-dick"); raises `ConfigError` if it is too small.
+    """Tokenize a source (default: "moby-dick") and split it into training and validation tokens.
 
-    Conversations are packed for sequences of ``length`` tokens, and split between two windows.
+    Conversations are packed into sequences of ``length`` tokens, and the split falls on a window boundary.
+
+    Raises:
+        ConfigError: If the source is too small.
     """
     tokens = load_tokens(source or BUILT_IN, tokenizer, cache, field or TextField("", tokenizer.chat_text))
     if not has_conversations(tokens):
@@ -211,7 +214,7 @@ def _map_bin(path: Path, vocabulary_size: int) -> Tokens:
     count, rest = divmod(size_bytes - start, dtype.itemsize)
     if rest or count <= 0 or (kind and count != declared):
         expected = f"{declared} tokens of {dtype.itemsize} bytes" if kind else f"tokens of {dtype.itemsize} bytes"
-        raise ConfigError(f"data '{path}' has {size_bytes} bytes, but expected {expected}; write or download it again")
+        raise ConfigError(f"data '{path}' has {size_bytes} bytes (expected {expected}); recreate or download it again")
     row: Tokens = np.memmap(path, dtype, "r", start, (count,))
     if row[:_SAMPLE_TOKENS].any() and not row[1:_SAMPLE_TOKENS:2].any():
         raise ConfigError(f"every second token in '{path}' is 0; save the tokens as {dtype.name}")

@@ -1,4 +1,4 @@
-"""Causal language models, built from a config and a seed. The architectures are transformers' own.
+"""Causal language models, built from a config and a seed. The architectures come from transformers.
 
 A run's initial weights are drawn from its seed, with random numbers that are the same on every machine, or read from a
 folder of safetensors.
@@ -42,7 +42,7 @@ _BLOCK = 1 << 20
 
 
 class PortableRandomInit(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Take normal and uniform draws from numpy's PCG64 in float64.
+    """Dispatch mode that draws normal and uniform samples from NumPy's PCG64 in float64.
 
     torch's `normal_` is not bitwise reproducible across CPUs, because it has one kernel per instruction set. All peers
     of a run need identical initial weights.
@@ -105,7 +105,7 @@ def build_model(config: dict[str, Any], seed: int) -> torch.nn.Module:
 def _initialize_by_fan_in(model: Any, seed: int) -> nn.Module:
     """Initialize matrices from N(0, 1 / (3 × columns)); scale the variance of residual outputs by 1 / (2 × layers).
 
-    Each has its own generator, seeded by its name, so the order of transformers' own draws does not matter.
+    Each matrix has its own generator, seeded by its name, so the order of transformers' own draws does not matter.
     """
     for name, weight in model.named_parameters():
         if weight.ndim == 2:
@@ -151,18 +151,18 @@ def weights_hash(model: torch.nn.Module) -> str:
 
 
 def check_tokenizer_fits(config: dict[str, Any], vocabulary_size: int, sequence_length: int) -> None:
-    """Raise ConfigError when a model has too few embeddings for the tokenizer, or positions for the sequences."""
+    """Raise `ConfigError` if the tokenizer's vocabulary or the sequence length exceeds the model's limits."""
     text = config_settings(config).get_text_config()
     embeddings = getattr(text, "vocab_size", None)
     if embeddings is not None and vocabulary_size > embeddings:
         raise ConfigError(
-            f"the tokenizer has {vocabulary_size} tokens and the model only {embeddings}; use the matching tokenizer "
-            f"or, for an untrained model, set vocab_size to {vocabulary_size}"
+            f"the tokenizer has {vocabulary_size} tokens, but the model has only {embeddings}; use the matching "
+            f"tokenizer or, for an untrained model, set vocab_size to {vocabulary_size}"
         )
     positions = getattr(text, "max_position_embeddings", None)
     if positions is not None and sequence_length > positions:
         raise ConfigError(
-            f"sequences of {sequence_length} tokens do not fit the model's {positions} positions; shorten them"
+            f"sequences of {sequence_length} tokens do not fit the model's {positions} positions; lower sequence_length"
         )
 
 
@@ -171,7 +171,7 @@ def _transformers() -> Any:
     with _IMPORTING:
         import transformers
 
-        _ = transformers.AutoModelForCausalLM  # loads most of it
+        _ = transformers.AutoModelForCausalLM  # triggers most of the lazy imports
     return transformers
 
 
@@ -204,7 +204,8 @@ def _unusable(config: dict[str, Any], error: Exception) -> ConfigError:
 
 
 def _without_dropout(settings: PretrainedConfig) -> None:
-    # On the config, not in the modules: attention reads its rate from there. Every rate has "drop" in its name.
+    # Edit the config rather than the modules, because attention reads its dropout rate from the config.
+    # Every dropout rate has "drop" in its name.
     for key, value in list(vars(settings).items()):
         if isinstance(value, _transformers().PretrainedConfig):
             _without_dropout(value)
@@ -254,14 +255,14 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
     model, report = found
     expected = dict(build_on_meta(config).named_parameters())
     problems = [
-        *(f"'{name}' is {tuple(found)} instead of {tuple(shape)}" for name, found, shape in report["mismatched_keys"]),
+        *(f"'{name}' has shape {tuple(found)}, not {tuple(shape)}" for name, found, shape in report["mismatched_keys"]),
         *(f"'{name}' is missing" for name in report["missing_keys"]),
         *(f"'{name}' is unexpected" for name in report["unexpected_keys"] if not _OLD_BUFFERS.search(name)),
         *(f"'{name}' contradicts tie_word_embeddings" for name, _ in model.named_parameters() if name not in expected),
         *report.get("error_msgs", ()),
     ]
     if problems:
-        raise ConfigError(f"in '{folder}', {min(problems)}; use the config.json that belongs to these weights")
+        raise ConfigError(f"the weights in '{folder}' do not match config.json: {min(problems)}; use their own config")
     for name, weight in expected.items():
         model.get_parameter(name).requires_grad_(weight.requires_grad)  # loading resets requires_grad
     tensors: list[Tensor] = [*model.parameters(), *model.buffers()]
@@ -274,7 +275,7 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
 
 
 def check_folder(folder: Path, config: dict[str, Any]) -> None:
-    """Refuse unsafe or unsupported weight files before loading any."""
+    """Reject unsafe or unsupported weight files before any of them is loaded."""
     if not any((folder / name).is_file() for name in _PLAIN):
         raise ConfigError(
             f"there is no {_PLAIN[0]} in '{folder}'; use a folder written by save_pretrained in safetensors format "
@@ -293,7 +294,7 @@ def _check_index(index: Path) -> None:
         return  # there is no index, or transformers reports that it is invalid
     for name in sorted(map(str, named)):
         if Path(name).name != name or not name.endswith(".safetensors"):
-            raise ConfigError(f"'{index}' names '{name}', not a safetensors file in its folder; fix the index")
+            raise ConfigError(f"'{index}' lists '{name}', which is not a safetensors file in its folder; fix the index")
 
 
 @contextmanager

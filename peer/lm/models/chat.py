@@ -56,11 +56,11 @@ class ChatFormat:
     """Section [chat] of a manifest: the text that a template puts around the messages.
 
     Attributes:
-        loss: The tokens to train on: the assistant's, including ``end_of_turn``, or all.
+        loss: Whether to train on the assistant's tokens (including ``end_of_turn``) or on all tokens.
         start: Precedes the first user message if there is no system prompt.
         system: Precedes and follows a system prompt; None if the template does not support one.
         before_answer: Separates a user message from its answer.
-        before_last_answer: The same for the last turn.
+        before_last_answer: Replaces ``before_answer`` in the last turn.
         after_answer: Separates an answer from the next user message.
         end: Follows the last answer.
         end_of_turn: The prefix of ``after_answer`` and ``end`` that the model generates; ends with a special token.
@@ -95,7 +95,7 @@ class ChatFormat:
                 raise ValueError("the model's chat format has no system prompt")
             text, roles = contents.pop(0).join(self.system), roles[1:]
         if not roles or roles != ["user", "assistant"] * (len(roles) // 2):
-            raise ValueError("roles must alternate between user and assistant (no tool), and end with the assistant")
+            raise ValueError("roles must alternate between user and assistant (no tool role) and end with assistant")
         if self.rewrites_reasoning and any("</think>" in each for each in contents[1::2]):
             raise ValueError("the model's chat template rewrites <think> blocks")
         for at in range(0, len(contents), 2):
@@ -118,7 +118,7 @@ def extract_format(path: Path, make_encoder: Callable[[ChatFormat], Callable[[st
     """Run the chat template of a model folder, and return a format whose ids match ``apply_chat_template``.
 
     Args:
-        path: The tokenizer.json of a model that the local user has chosen; never files from a peer.
+        path: The tokenizer.json of a model that the local user has chosen. It must never come from another peer.
         make_encoder: Returns the run's tokenizer for a format.
 
     Returns:
@@ -212,10 +212,11 @@ def split_windows(windows: Ids) -> tuple[Ids, ...]:
 def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tuple[Ids, Key | None]]:
     """Yield padded windows of ``length`` + 1 tokens, each with the key of the conversation that follows it, if any.
 
-    A conversation is never split. One longer than ``length`` is truncated, and dropped if that leaves no label.
+    Conversations are never split. A conversation longer than ``length`` is truncated, or dropped if no labeled token
+    would remain.
 
     Raises:
-        ConfigError: If all conversations, or very many in a row, are dropped.
+        ConfigError: If all conversations, or `_MAX_DROPPED` consecutive conversations, are dropped.
     """
     window, used, dropped = PADDING.repeat(length + 1), 0, 0
     for key, conversation in conversations:
@@ -231,7 +232,7 @@ def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tupl
         window[used : used + len(tokens)] = tokens
         used += len(tokens)
     if dropped == _MAX_DROPPED or not used:
-        raise ConfigError(f"no answer starts within {length} tokens; raise sequence_length in the run's manifest")
+        raise ConfigError(f"no answer starts within {length} tokens; increase sequence_length in the run's manifest")
     yield window, None
 
 

@@ -96,7 +96,7 @@ def preset_names() -> tuple[str, ...]:
 def tokenizer_for(model: str, config: Mapping[str, Any], base: Path | None = None) -> str:
     """Return the tokenizer.json next to a config file.
 
-    The fallback is "gpt2", or "bytes" if the model's vocabulary is too small for that.
+    The fallback is "gpt2", or "bytes" if the model's vocabulary is too small for GPT-2's tokenizer.
     """
     path = (base or Path()) / ("" if _is_text(model) else model)
     beside = (path if os.path.isdir(path) else path.parent) / "tokenizer.json"
@@ -119,7 +119,7 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
         where, config = "{…}", _parsed(model, "{…}")
     else:
         path = (base or Path()) / model
-        if os.path.exists(path / "config.json"):  # unlike Path, it accepts any string
+        if os.path.exists(path / "config.json"):  # unlike Path.exists, this accepts any string
             path = path / "config.json"
         if not os.path.isfile(path):
             raise ConfigError(

@@ -69,7 +69,7 @@ def generate_text(
 
 @torch.no_grad()
 def _next_logits(model: nn.Module, ids: list[int], context: int) -> Iterator[Tensor]:
-    """Yield the (1, vocabulary) logits of the token after ``ids``, to which the caller appends one id each time."""
+    """Yield the (1, vocabulary) logits of the next token. The caller appends one id to ``ids`` after each yield."""
     start, cache, device = 0, dict[str, Any](), next(model.eval().parameters()).device
     while True:
         if len(ids) - start >= context:
@@ -77,6 +77,6 @@ def _next_logits(model: nn.Module, ids: list[int], context: int) -> Iterator[Ten
         inputs = torch.tensor([ids[-1:] if cache else ids[start:]], device=device)
         with quiet_transformers():
             output = model(input_ids=inputs, use_cache=True, logits_to_keep=1, **cache)
-        # The name depends on the version of transformers.
+        # The name of the cache depends on the version of transformers.
         cache = {name: value for name, value in output.items() if name in ("cache", "past_key_values")}
         yield output.logits[:, -1]

@@ -52,7 +52,7 @@ def local_folder(folder: Path) -> Path:
     wanted = ["config.json", "*.safetensors", "*.safetensors.index.json", FILE, *COMPANIONS, *OLD_FILES]
     logger.info("looking up %s on the Hugging Face Hub; its files are downloaded once", name[1])
     try:
-        # nothing pickled, no code, and no subfolders, which have the same model in other formats
+        # Skip pickled files, code, and subfolders, which hold the same model in other formats.
         found = huggingface_hub.snapshot_download(
             name[1], revision=name[2], allow_patterns=wanted, ignore_patterns=["*/*"]
         )

@@ -1,4 +1,4 @@
-"""The loss of `peer.lm.models.causal_lm.loss`, computed in less time and memory where the architecture allows it.
+"""A faster and more memory-efficient version of `peer.lm.models.causal_lm.loss` for supported architectures.
 
 Causal attention: transformers checks every batch for packed sequences. In eager mode that is a host sync; under
 ``torch.compile`` it results in an explicit mask, which rules out FlashAttention. Plain text has neither padding nor
@@ -37,7 +37,7 @@ class NextTokenLoss:
     """Mean cross-entropy of a model's next-token predictions.
 
     Args:
-        model: A causal language model of transformers.
+        model: A causal language model from transformers.
         compiled: Whether to use ``torch.compile``. The loop over chunks is not compiled, to avoid unrolling it.
     """
 
@@ -80,7 +80,10 @@ class NextTokenLoss:
 
 @contextmanager
 def _causal_attention(config: Any, length: int) -> Iterator[None]:
-    """Select SDPA under a name for which transformers builds no mask; temporarily, because generation needs one."""
+    """Select SDPA under a name for which transformers builds no attention mask.
+
+    The change is temporary, because generation needs the mask.
+    """
     from transformers import AttentionInterface
     from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
@@ -136,7 +139,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
             loss, grad_hidden[chunk], grad_chunk = chunk_gradients(hidden[chunk], head, targets[chunk], is_frozen)
             total += loss
             grad_head += grad_chunk
-            del grad_chunk  # before the next one is allocated
+            del grad_chunk  # free it before the next chunk's gradient is allocated
         ctx.save_for_backward(grad_hidden, grad_head)
         return total / len(hidden)
 

@@ -135,7 +135,7 @@ class Tokenizer:
             )
         if not self._warned_of_no_template:
             self._warned_of_no_template = True
-            logger.warning("the model has no chat template, so conversations are trained as plain text, on all turns")
+            logger.warning("the model has no chat template, so all turns of a conversation are treated as plain text")
         return "\n\n".join(f"{each['role']}: {each['content']}" for each in messages)
 
     def decode(self, ids: Iterable[int], skip_special: bool = False) -> str:
@@ -169,13 +169,13 @@ class Tokenizer:
         """Write the files for ``AutoTokenizer.from_pretrained``; original files are copied unchanged."""
         folder.mkdir(parents=True, exist_ok=True)
         if self._files:
-            for name in COMPANIONS:  # the model may have written some
+            for name in COMPANIONS:  # saving the model may have created some of these files
                 (folder / name).unlink(missing_ok=True)
             for name, content in self._files.items():
                 (folder / name).write_bytes(content)
         else:
             self._backend.save(str(folder / FILE))
-            (folder / SETTINGS).write_bytes(_settings(self._end, bos_token=self._end))  # as GPT-2's
+            (folder / SETTINGS).write_bytes(_settings(self._end, bos_token=self._end))  # as in GPT-2's tokenizer
 
 
 def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | None = None) -> Tokenizer:
@@ -183,7 +183,7 @@ def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | 
 
     Args:
         name: "bytes", "gpt2", or the path of a tokenizer.json or of its folder.
-        embeddings: The model's vocabulary size. Special tokens beyond it, such as an added "[PAD]", are dropped.
+        embeddings: The model's vocabulary size. Special tokens with higher ids, such as "[PAD]", are dropped.
         chat: The run's chat format, for a tokenizer.json.
     """
     if name == "bytes":
@@ -194,12 +194,12 @@ def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | 
         return Tokenizer(_byte_level(model, use_regex=True), END_OF_TEXT, name)
     path = Path(name)
     path = path / FILE if os.path.isdir(path) else path
-    if not os.path.isfile(path):  # unlike Path, it accepts any string
+    if not os.path.isfile(path):  # unlike Path.is_file, this accepts any string
         if Path(name).name != FILE:
             raise ConfigError(f"unknown tokenizer '{name}'; use bytes, gpt2, or the path of a tokenizer.json")
         raise ConfigError(
             f"there is no tokenizer at '{path}'; ask the run's organizer for its {FILE} and {SETTINGS}, and put them "
-            "there"
+            "in that folder"
         )
     return _from_file(path, embeddings, chat)
 
@@ -211,13 +211,16 @@ def fingerprints(folder: Path) -> set[str]:
 
 
 def read_files(path: Path) -> dict[str, bytes]:
-    """Return name → content of a tokenizer.json and its `COMPANIONS`; raises `ConfigError`."""
+    """Return the contents of a tokenizer.json and its `COMPANIONS` by file name; raises `ConfigError`."""
     beside = (path.with_name(name) for name in COMPANIONS)
     return {FILE: _read(path)} | {each.name: _read(each) for each in beside if each.is_file()}
 
 
 def last_gap(text: str) -> int:
-    """Return the last word boundary, where a split does not change the tokens; the text's length if none is near."""
+    """Return the last word boundary, at which the text can be split without changing its tokens.
+
+    If there is no boundary near the end of the text, its length is returned.
+    """
     found = _LAST_GAP.match(text, max(0, len(text) - _PIECE))
     return found.end() if found else len(text)
 

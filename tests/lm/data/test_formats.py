@@ -41,7 +41,7 @@ from tests.support.text_samples import (
 
 
 def missing(*names: str) -> BadRow:
-    return BadRow('the row has no "text"' + (f", but {', '.join(names)}" if names else ""))
+    return BadRow('the row has no "text"' + (f", only {', '.join(names)}" if names else ""))
 
 
 def rows(*several: Unit) -> list[Row]:

@@ -93,7 +93,7 @@ def test_reading_resumes_without_downloading_earlier_data(hub: FakeHub, tmp_path
     ("source", "words"),
     [
         ("hf:a/none", "does not provide dataset 'hf:a/none' .*check its name, and log in with `hf auth login`"),
-        ("hf:a/set", "write hf:a/set:SUBSET .*'tables'"),
+        ("hf:a/set", "use hf:a/set:SUBSET .*'tables'"),
         ("hf:a/set:none", "no subset 'none'.*'lines'"),
         ("hf:a/set:untrained", "files in the split 'train'"),
         ("hf:a/set:tables#body", '.* has no text column "body", only text'),

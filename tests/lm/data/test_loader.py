@@ -112,7 +112,7 @@ def test_remaining_sources_fill_in_for_an_unavailable_one() -> None:
     assert counts_by_source(windows) == {0: 45, 1: 45, 2: 10}
     windows, cursor = mixed.read(cursor, 100)
     assert counts_by_source(windows) == {0: 50, 1: 50}
-    assert messages == ["data 'c' cannot be reached (no route); retrying, and the other sources are used meanwhile"]
+    assert messages == ["data 'c' cannot be reached (no route); using the other sources while retrying"]
     lost.restore()
     windows, cursor = mixed.read(cursor, 100)
     assert 50 <= counts_by_source(windows)[2] <= 52  # it gets its share from now on, without catching up
@@ -127,7 +127,7 @@ def test_reading_blocks_while_all_sources_are_unavailable() -> None:
     answers = iter([False, False, True])
     with pytest.raises(Cancelled):
         mixed.read(Cursor(), 2, lambda: next(answers))
-    assert messages == ["data 'a' cannot be reached (no route); retrying, and training waits for it meanwhile"]
+    assert messages == ["data 'a' cannot be reached (no route); pausing training while retrying"]
 
     def restore() -> bool:
         lost.restore()

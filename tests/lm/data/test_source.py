@@ -41,7 +41,7 @@ def test_hub_dataset_has_a_name_and_an_optional_subset() -> None:
 @pytest.mark.parametrize(
     ("texts", "words"),
     [
-        ([""], "data is empty; specify"),
+        ([""], "data source is empty; specify"),
         (["a@0"], "data 'a@0' has the weight 0; expected a number above 0"),
         (["a@-1"], "has the weight -1;"),
         (["a@1.2.3"], r"has the weight 1\.2\.3;"),

@@ -222,7 +222,7 @@ def test_too_little_text_is_refused_with_the_required_amount(tmp_path: Path, cou
 @pytest.mark.parametrize(
     ("name", "raw", "reason"),
     [
-        ("a.jsonl", b'{"body": "a"}', 'the row has no "text", but body'),
+        ("a.jsonl", b'{"body": "a"}', 'the row has no "text", only body'),
         ("a.parquet", b"PAR1 and no more", "a.parquet"),
         ("a.bin", b"\0" * 5000, "holds tokens"),
         ("a.txt.gz", gzip.compress(b"a" * 100_000)[:-20], "is damaged"),
@@ -280,11 +280,11 @@ def test_last_5_percent_is_held_out_without_a_validation_file(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("name", "raw", "words"),
     [
-        ("a.bin", b"", "has 0 bytes, but expected tokens of 2 bytes"),
-        ("a.bin", b"abc", "has 3 bytes, but expected tokens of 2 bytes"),
+        ("a.bin", b"", "has 0 bytes (expected tokens of 2 bytes"),
+        ("a.bin", b"abc", "has 3 bytes (expected tokens of 2 bytes"),
         ("a.bin", struct.pack("<3i", 20240520, 1, 10).ljust(1042, b"\0"), "expected 10 tokens of 2 bytes"),
         ("a.bin", struct.pack("<3i", 20240801, 7, 3).ljust(1038, b"\0"), "expected 3 tokens of 4 bytes"),
-        ("a.bin", struct.pack("<3i", 20240520, 1, 10)[:12], "has 12 bytes, but expected 10 tokens"),
+        ("a.bin", struct.pack("<3i", 20240520, 1, 10)[:12], "has 12 bytes (expected 10 tokens"),
         (
             "a.bin",
             struct.pack("<2H", 5, 50257),

@@ -116,7 +116,7 @@ def test_hash_covers_names_shapes_and_float32_values() -> None:
 @pytest.mark.parametrize("config", [TINY, LLAMA])
 def test_model_must_fit_the_vocabulary_and_sequence_length(config: dict[str, Any]) -> None:
     causal_lm.check_tokenizer_fits(config, vocabulary_size=40, sequence_length=12)
-    with pytest.raises(ConfigError, match="tokenizer has 41 tokens and the model only 40"):
+    with pytest.raises(ConfigError, match="tokenizer has 41 tokens, but the model has only 40"):
         causal_lm.check_tokenizer_fits(config, vocabulary_size=41, sequence_length=12)
     with pytest.raises(ConfigError, match="sequences of 13 tokens do not fit the model's 12 positions"):
         causal_lm.check_tokenizer_fits(config, vocabulary_size=40, sequence_length=13)

@@ -106,7 +106,7 @@ def test_fixed_tensors_can_be_verified_by_their_part_of_the_hash() -> None:
         (lambda tensors: tensors.pop(NORM), f"'{NORM}' is missing"),
         (
             lambda tensors: tensors.update({NORM: torch.ones(8)}),
-            rf"'{NORM}' is \(8,\) instead of \(16,\)",
+            rf"'{NORM}' has shape \(8,\), not \(16,\)",
         ),
         (lambda tensors: tensors.update({"extra.weight": torch.ones(8)}), "'extra.weight' is unexpected"),
         (lambda tensors: tensors[NORM].fill_(torch.nan), f"'{NORM}' in '.*' is not finite"),
