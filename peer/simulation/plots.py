@@ -67,7 +67,7 @@ def draw(series: Mapping[str, Sequence[Point]], folder: Path, rows: Sequence[Row
         try:
             picture.savefig(folder / name, dpi=150)
         except OSError as error:
-            raise ConfigError(f"cannot write '{folder / name}': {error.strerror}") from error
+            raise ConfigError(f"cannot write '{folder / name}': {error.strerror}; choose another --out") from error
 
 
 def _speedup_figure(speedups: Mapping[str, float]) -> Figure:

@@ -37,7 +37,7 @@ def expand_user(path: str | Path) -> Path:
     try:
         return Path(path).expanduser()
     except RuntimeError as error:
-        raise ConfigError(f"'{path}' is in the home of an unknown user") from error
+        raise ConfigError(f"'{path}' is in the home of an unknown user; check the name after ~") from error
 
 
 def write_atomically(path: Path, data: bytes, lasting: bool = True, private: bool = False) -> None:

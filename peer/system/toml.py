@@ -39,7 +39,7 @@ def read(path: Path) -> str:
         with path.open("rb") as file:
             raw = file.read(LIMIT_BYTES + 1)
     except OSError as error:
-        raise ConfigError(f"cannot read '{path}': {error.strerror}") from error
+        raise ConfigError(f"cannot read '{path}': {error.strerror}; check the path and its permissions") from error
     if len(raw) > LIMIT_BYTES:
         raise ConfigError(f"'{path}' is larger than {LIMIT_BYTES >> 20} MiB; expected a TOML file")
     try:

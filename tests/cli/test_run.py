@@ -86,7 +86,7 @@ def test_a_lost_access_list_is_only_replaced_on_request(folder: Path) -> None:
     run("invite", BEN, "--run", "a.toml")
     for path in (folder / "home").glob("amendment-*"):
         path.unlink()
-    with pytest.raises(ConfigError, match=r"so nothing was changed; .* --bootstrap\. Only if .* --start-over"):
+    with pytest.raises(ConfigError, match=r"so nothing was changed; .* --bootstrap\. If .* --start-over"):
         run("invite", CAT, "--run", "a.toml")
     run("block", BEN, "--run", "a.toml", "--start-over")
     assert allowed() == [True, False, False]

@@ -52,7 +52,7 @@ def threads(*jobs: Callable[[], None]) -> Iterator[None]:
     yield
     for thread in running:
         thread.join(DEADLINE_S)
-        assert not thread.is_alive(), "a thread waits for ever"
+        assert not thread.is_alive(), "a thread waits forever"
 
 
 def test_readers_and_an_update_never_overlap() -> None:
