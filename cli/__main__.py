@@ -1,4 +1,7 @@
-"""Entry point of `peer`. Ctrl-C exits without a traceback even while `peer.cli.main` is being imported."""
+"""Entry point of the `peer` command.
+
+Ctrl-C exits without a traceback, even while `peer.cli.main` is still being imported.
+"""
 
 import signal
 

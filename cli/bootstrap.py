@@ -28,8 +28,8 @@ def command(**flags: Any) -> None:
     """Run a bootstrap node for peer discovery and relaying until interrupted.
 
     The node does not train, so it needs no GPU and little memory, but it must accept inbound connections. It prints the
-    join command for peers and writes its address to HOME/address. The default port is 7700. One node can serve any
-    number of runs.
+    command that peers use to join, and writes its address to HOME/address. The default port is 7700. One node can serve
+    any number of runs.
     """
     config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT})
     with suppress(KeyboardInterrupt):
@@ -59,11 +59,11 @@ def _is_loopback(address: str) -> bool:
 
 
 def _describe_node(best: str, others: list[str], isolated: bool) -> str:
-    lines = ["Peers join with:", f"  peer join --model {MODEL} --bootstrap {best}"]
+    lines = ["Peers can join with this command:", f"  peer join --model {MODEL} --bootstrap {best}"]
     if others:
         lines += ["This node's other addresses:", *(f"  {address}" for address in others)]
     if _is_loopback(best):
-        lines += ["These addresses are local to this machine; set a public one with --announce HOST."]
+        lines += ["These addresses are reachable only from this machine. Set a public address with --announce HOST."]
     if isolated:
         lines += ["No other bootstrap node is reachable; retrying."]
     return "\n".join(lines)

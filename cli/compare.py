@@ -28,7 +28,7 @@ File format:
   label = "peerloom"
   vary = { "exchange.codec" = ["rank4-int4", "none"] }    # one run per combination
 
-Relative paths are resolved from the file's folder.
+Relative paths are resolved against the folder that contains the file.
 
 """
 
@@ -53,16 +53,16 @@ LINES = 10
     type=click.Path(path_type=Path),
     help="Folder for the results.  [default: compare-FILE]",
 )
-@option("--data", metavar="PATH", help="Override the corpus under [common].")
+@option("--data", metavar="PATH", help="Override the corpus that is set in the file's [common] section.")
 @option(
     "--jobs",
     type=click.IntRange(1),
     metavar="N",
-    help="Number of parallel simulations, one core each.  [default: number of cores]",
+    help="Number of simulations to run in parallel. Each uses one core.  [default: number of cores]",
 )
-@option("--only", multiple=True, metavar="LABEL", help="Simulate only this run; repeatable.")
-@option("--seed", "seeds", type=int, multiple=True, metavar="S", help="Simulate only with this seed; repeatable.")
-@option("--device", default="auto", metavar="NAME", help="auto, cpu, cuda, cuda:1 or mps.")
+@option("--only", multiple=True, metavar="LABEL", help="Simulate only the run with this label. May be repeated.")
+@option("--seed", "seeds", type=int, multiple=True, metavar="S", help="Use only this seed. May be repeated.")
+@option("--device", default="auto", metavar="NAME", help="Device to use: auto, cpu, cuda, cuda:1 or mps.")
 @option("--json", is_flag=True, help="Print one JSON object instead of the table.")
 def command(
     file: Path,
@@ -121,13 +121,16 @@ def command(
     for failure in failures:
         click.echo(failure, err=True)
     if missing:
-        click.echo(f"{len(missing)} of the file's {len(every)} simulations are missing", err=True)
+        click.echo(f"{len(missing)} of the {len(every)} simulations in the file have no results yet", err=True)
     if interrupted or failures:
         sys.exit(INTERRUPTED if interrupted else 1)
 
 
 class Bar:
-    """A progress bar with the remaining time. Without a terminal, it prints `LINES` lines in total."""
+    """A progress bar that shows the remaining time.
+
+    If the output is not a terminal, progress is printed as at most `LINES` plain lines instead.
+    """
 
     def __init__(self, console: Console, total: int) -> None:
         self._console, self._total, self._printed = console, total, 0
@@ -143,7 +146,7 @@ class Bar:
         self._progress.stop()
 
     def show(self, done: int, text: str) -> None:
-        """Update the bar."""
+        """Set the number of completed items and the description of the progress bar."""
         self._progress.update(self._task, completed=done, description=text)
         lines = done * LINES // max(1, self._total)
         if not self._console.is_terminal and lines > self._printed:

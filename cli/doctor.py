@@ -28,10 +28,11 @@ _COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 def command(**flags: Any) -> None:
     """Diagnose problems with this machine, its network and the swarm.
 
-    Checks the GPU and the disk. With LINK, --bootstrap or a previously used home, also checks the DHT, the clock, the
-    run, and inbound and outbound connections. LINK and the options are the same as for `peer join`.
+    The GPU and the disk are always checked. If a swarm is known from LINK, --bootstrap or a previously used home, the
+    command also checks the DHT, the clock, the run, and inbound and outbound connections. LINK and the options have the
+    same meaning as for `peer join`.
 
-    This command changes nothing and is safe to use while a peer is running. The exit status is 1 if a problem would
+    This command is read-only and is safe to use while a peer is running. The exit status is 1 if a problem would
     prevent a peer from participating.
     """
     config = Config.load(flags)

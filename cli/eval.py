@@ -28,9 +28,9 @@ from .help import Command, checkpoint_option, examples, option
     epilog=examples("peer eval", "peer eval our-model --json", "peer eval hf:openai-community/gpt2 --data ~/test.txt"),
 )
 @click.argument("model", type=click.Path(path_type=Path), required=False)
-@option("--home", type=click.Path(path_type=Path), metavar="FOLDER", help=f"Home of the peer.  [default: {HOME}]")
+@option("--home", type=click.Path(path_type=Path), metavar="FOLDER", help=f"The peer's home folder.  [default: {HOME}]")
 @checkpoint_option
-@option("--data", metavar="SOURCE", help="Evaluate on this source instead; see `peer join --data`.")
+@option("--data", metavar="SOURCE", help="Data to use instead of the validation set, as for `peer join --data`.")
 @option(
     "--tokens",
     type=click.IntRange(1),
@@ -38,8 +38,8 @@ from .help import Command, checkpoint_option, examples, option
     metavar="N",
     help=f"Maximum number of tokens to evaluate.  [default: {EVALUATED_TOKENS:,}]",
 )
-@option("--device", default="auto", metavar="NAME", help="auto, cpu, cuda, cuda:1 or mps.  [default: auto]")
-@option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@option("--device", default="auto", metavar="NAME", help="Device: auto, cpu, cuda, cuda:1 or mps.  [default: auto]")
+@option("--json", "as_json", is_flag=True, help="Print the results as a JSON object.")
 @activity("evaluating")
 def command(
     model: Path | None,
@@ -50,14 +50,14 @@ def command(
     device: str,
     as_json: bool,
 ) -> None:
-    """Evaluate MODEL on its run's validation set: mean loss, perplexity and bits per byte.
+    """Compute the mean loss, perplexity and bits per byte of MODEL on its run's validation set.
 
     MODEL is a peer's home, a folder written by peer export or transformers, or hf:OWNER/NAME on the Hugging Face Hub.
     MODEL defaults to the local peer, which does not need to be stopped. For an exported model that was trained on local
     files, use --home to select a peer that has those files.
     """
     if model and home and not any(expand_user(model).glob("*config.json")) and not hub.is_on_hub(model):
-        raise click.UsageError("Specify either MODEL or --home, unless MODEL is an exported model.")
+        raise click.UsageError("--home can be combined with MODEL only if MODEL is an exported model.")
     model = model or home
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     Config.of({"device": device})  # validates the name

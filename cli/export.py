@@ -45,7 +45,10 @@ from .help import Command, bootstrap_option, checkpoint_option, examples, home_o
 @bootstrap_option
 @activity("exporting")
 def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, **flags: Any) -> None:
-    """Export a checkpoint of this machine's peer, or the model of the run at join link LINK, to the new folder OUT.
+    """Export a model in transformers format to the new folder OUT.
+
+    By default, a checkpoint of the local peer is exported. If a join link is given as LINK, the model is downloaded
+    from the peers of that run instead.
 
     The folder contains the weights, configuration and tokenizer for transformers, a model card and the run's manifest.
     The daemon does not need to be stopped. To download from a closed run, select an invited peer's home with --home.
@@ -84,7 +87,14 @@ def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, *
 
 
 def _settings(flags: dict[str, Any]) -> tuple[Config, Home | None]:
-    """Return the settings and the home, which is optional with a join link; raises `ConfigError`."""
+    """Load the settings and the home for an export.
+
+    Returns:
+        The settings and the home. The home is None if a join link is given without --home.
+
+    Raises:
+        ConfigError: If an option is invalid, or if no link is given and no peer has trained in the home.
+    """
     home = Home(Path(flags["home"])) if flags["home"] else None
     if flags["link"]:
         if home and not home.path.is_dir():

@@ -33,15 +33,15 @@ CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
     ),
 )
 @click.argument("prompt", required=False)
-@option("--home", type=click.Path(path_type=Path), metavar="FOLDER", help=f"Home of the peer.  [default: {HOME}]")
+@option("--home", type=click.Path(path_type=Path), metavar="FOLDER", help=f"The peer's home folder.  [default: {HOME}]")
 @option(
     "--model",
     type=click.Path(path_type=Path),
     metavar="FOLDER",
-    help="Use this model instead: a folder written by peer export or transformers, or hf:OWNER/NAME on the Hugging "
-    "Face Hub.",
+    help="Model to use instead of the peer's checkpoint: a folder written by peer export or transformers, or "
+    "hf:OWNER/NAME on the Hugging Face Hub.",
 )
-@option("--tokens", type=click.IntRange(1), default=200, metavar="N", help="Maximum new tokens.  [default: 200]")
+@option("--tokens", type=click.IntRange(1), default=200, metavar="N", help="Limit on new tokens.  [default: 200]")
 @option(
     "--temperature",
     type=click.FloatRange(0),
@@ -57,7 +57,7 @@ CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
     help="Cumulative probability for nucleus sampling.  [default: 0.95]",
 )
 @option("--seed", type=click.IntRange(0, 2**63 - 1), metavar="N", help="Random seed for sampling.")
-@option("--raw", is_flag=True, help="Complete PROMPT as plain text. By default, a chat model answers it as a message.")
+@option("--raw", is_flag=True, help="Complete PROMPT as plain text, without applying the model's chat template.")
 def command(
     prompt: str | None,
     home: Path | None,
@@ -68,7 +68,7 @@ def command(
     seed: int | None,
     raw: bool,
 ) -> None:
-    """Complete or answer PROMPT with the latest checkpoint of this machine's peer.
+    """Generate text from PROMPT with the latest checkpoint of the local peer.
 
     Output is streamed until the model stops or you press Ctrl-C. If PROMPT is omitted or is -, it is read from standard
     input. An empty prompt starts a new document. The peer does not need to be stopped.
@@ -76,7 +76,7 @@ def command(
     if math.isnan(temperature) or math.isnan(top_p):
         raise click.UsageError("--temperature and --top-p must be numbers.")
     if model and home:
-        raise click.UsageError("Specify either --model or --home.")
+        raise click.UsageError("Specify either --model or --home, but not both.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     prompt = _read(prompt)
     from peer.lm.export import load_model  # deferred: importing torch is slow
@@ -96,7 +96,10 @@ def command(
 
 
 def _read(prompt: str | None) -> str:
-    """Return the prompt, reading it from standard input if `prompt` is "-", or is None and input is piped."""
+    """Return the prompt text.
+
+    The text is read from standard input if `prompt` is "-", or if `prompt` is None and the input is not a terminal.
+    """
     if prompt == "-" or (prompt is None and not sys.stdin.isatty()):
         raw = sys.stdin.buffer.read().removesuffix(b"\n")  # `echo` adds a newline
     else:

@@ -19,14 +19,22 @@ WIDTH = 100
 
 
 class Option(click.Option):
-    """An option. In --help, `group` is the heading of this option and of those that follow it."""
+    """A command line option that belongs to a group in the --help output.
+
+    Args:
+        group: Heading under which this option and the following options are listed.
+    """
 
     def __init__(self, *args: Any, group: str | None = None, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.group = group
 
     def process_value(self, ctx: click.Context, value: Any) -> Any:
-        """Convert the value. Raises `ConfigError` for an empty string, which usually means an unset shell variable."""
+        """Validate and convert the option's value.
+
+        Raises:
+            ConfigError: If the value is an empty string, which usually indicates an unset shell variable.
+        """
         given = value if isinstance(value, (tuple, list)) else (value,)
         refuse_empty(self.opts[0], given)  # before the text becomes a path
         return super().process_value(ctx, value)
@@ -56,7 +64,7 @@ def refuse_empty(name: str, values: Sequence[object]) -> None:
 
 
 def option(*names: str, **kwargs: Any) -> Callable[[F], F]:
-    """Declare an option like click.option, with group=HEADING for its heading in --help."""
+    """Declare an option like `click.option`, with an additional `group` argument that sets its heading in --help."""
     return click.option(*names, cls=Option, **kwargs)
 
 
@@ -65,19 +73,19 @@ SETTINGS = {
         "--run FILE": "Manifest of the run (TOML).",
         "--init FOLDER": "Initial weights: a folder written by transformers, or hf:OWNER/NAME on the Hugging Face Hub.",
         "--lora RANK": "Freeze the --init model and train LoRA adapters of this rank, such as 16.",
-        f"--inner {'|'.join(INNER_OPTIMIZERS)}": "Inner optimizer of all peers.  [default: the run's]",
+        f"--inner {'|'.join(INNER_OPTIMIZERS)}": "Inner optimizer used by all peers.  [default: set by the run]",
         "--data SOURCE[@WEIGHT]": "A file, folder or glob of text, JSON, CSV, Parquet or tokens, or "
-        "hf:OWNER/NAME[:SUBSET]; may be repeated. For an existing run: your copy of its corpus, or your own data.",
+        "hf:OWNER/NAME[:SUBSET]. May be repeated. To join an existing run, pass a copy of its corpus or your own data.",
         "--tokens COUNT": "Length of a new run in tokens, such as 5B.  [default: the preset's, at most 4 epochs]",
-        "--epochs N": "Length of a new run in passes over the corpus, by all peers combined.",
+        "--epochs N": "Length of a new run in passes over the corpus, counted across all peers.",
         "--duration TIME": "Duration of a new run, such as 30min, 8h or 2d. The run ends at the first limit reached.",
-        "--peers N": "Start training once N peers have joined. With --data, a new run is N times as long.",
+        "--peers N": "Start training once N peers have joined. With --data, also scales a new run's length by N.",
         "--checkpoint NAME": "Checkpoint to load: latest, best, replaced, a round or a folder.  [default: latest]",
         "--serve": "Keep serving the model to other peers after the run ends.",
     },
     "Network": {
-        "--bootstrap MULTIADDR": "Address of any node in the swarm; may be repeated.",
-        "--port N": "TCP port for other peers; forward it on your router if you can. 0 selects a free port.",
+        "--bootstrap MULTIADDR": "Address of any node in the swarm. May be repeated.",
+        "--port N": "TCP port to listen on, or 0 for any free port. Forward the port on your router if possible.",
         "--listen IP": "Local address to listen on.  [default: all]",
         "--announce HOST[:PORT]": "Public address of this machine, if it cannot be detected.",
         "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",
@@ -91,31 +99,37 @@ SETTINGS = {
         "--share FRACTION": "Fraction of the measured bandwidth that exchanges may use, 0.01 to 1.  [default: 0.5]",
         "--max-disk SIZE": "Disk budget for checkpoints. The latest, best and last replaced checkpoints are always "
         "kept.  [default: two full checkpoints and ten copies of the weights; 10GB for gpt-125m]",
-        "--quota SIZE": "Monthly traffic limit, such as 200GB; the peer pauses when it is reached.  [default: none]",
+        "--quota SIZE": "Monthly traffic limit, such as 200GB. The peer pauses at this limit.  [default: none]",
         "--hours FROM-TO[,...]": "Train only during these hours (local time), such as 22:00-07:00.  [default: always]",
-        "--rounds N": "Leave after N rounds, without changing the length of the run.",
+        "--rounds N": "Leave the swarm after N rounds, without changing the length of the run.",
     },
     "This machine": {
         "--device NAME[,...]": "Device: cpu, cuda, cuda:1 or mps. Several devices split each batch.  [default: auto]",
-        "--dtype auto|bf16|fp16|fp32": "Compute precision; trained weights are always fp32.  [default: auto]",
+        "--dtype auto|bf16|fp16|fp32": "Compute precision. Trained weights are always stored in fp32.  [default: auto]",
         "--compile/--no-compile": "Use torch.compile, which adds a minute at startup.  [default: on NVIDIA GPUs]",
         "--home FOLDER": f"Data directory of the peer, with its key, checkpoints and log.  [default: {HOME}]",
     },
     "Monitoring": {
         "--web": "Serve the dashboard while training, as `peer web` does.",
         "--metrics [HOST:]PORT": "Serve Prometheus metrics at http://HOST:PORT/metrics.  [default host: 127.0.0.1]",
-        "--log tensorboard|wandb[:PROJECT]": "Log metrics to HOME/tensorboard or to Weights & Biases; may be repeated.",
+        "--log tensorboard|wandb[:PROJECT]": "Log metrics to HOME/tensorboard or to Weights & Biases. May be repeated.",
         "--json": "Print events as JSON Lines.",
     },
 }
-"""Options that set a field of `Config`, as {heading: {usage: help text}}. `Config` converts and validates them."""
+"""Options that set a field of `Config`, as {heading: {usage: help text}}.
+
+The values are converted and validated by `Config`.
+"""
 
 REPEATABLE = ("--data", "--bootstrap", "--log")
 ADDRESSES = ("bootstrap", "port", "listen", "announce", "port_mapping")
 
 
 def settings(*names: str) -> Callable[[F], F]:
-    """Declare the options for these fields of `Config`. Without names, declare all of them under their headings."""
+    """Return a decorator that declares the options for the named fields of `Config`.
+
+    If no names are given, all options are declared and grouped under their headings.
+    """
 
     def declare(command: F) -> F:
         for heading, options in reversed(SETTINGS.items()):
@@ -136,7 +150,7 @@ def model_option(default: str, group: str | None = None) -> Callable[[F], F]:
 
 
 def examples(*lines: str) -> str:
-    """Return an epilog with command lines, which click does not rewrap."""
+    """Format example commands as a help epilog that click does not rewrap."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)
 
 
@@ -153,4 +167,4 @@ home_option = settings("home")
 bootstrap_option = settings("bootstrap")
 checkpoint_option = settings("checkpoint")
 inner_option = settings("inner")
-codec_option = option("--codec", metavar="CODEC", help="Compression: none, int4, rank4-int4, ...  [default: the run's]")
+codec_option = option("--codec", metavar="CODEC", help="Codec: none, int4, rank4-int4, ...  [default: set by the run]")

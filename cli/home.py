@@ -27,9 +27,9 @@ COLUMNS = ("round", "age", "validation loss", "kept as", "size", "folder")
 
 @click.command(name="status", cls=Command)
 @home_option
-@option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@option("--json", "as_json", is_flag=True, help="Print the status as a JSON object.")
 def status_command(home: str | None, as_json: bool) -> None:
-    """Show what this machine's peer is doing: round, loss, exchanges and traffic.
+    """Show the status of the local peer, including its round, loss, exchanges and traffic.
 
     The status is read from the peer's event log, so this command also works for a stopped peer and shows why it
     stopped.
@@ -62,9 +62,10 @@ def pause_command(home: str | None) -> None:
 @click.command(name="resume", cls=Command)
 @home_option
 def resume_command(home: str | None) -> None:
-    """Undo `peer pause`: the peer catches up with the swarm and continues training.
+    """Resume a peer that was paused with `peer pause`.
 
-    The peer stays paused outside its --hours, when its --quota is exhausted, or while another program uses its GPU.
+    The peer catches up with the swarm and continues training. It remains paused outside the times set by --hours, when
+    its --quota is exhausted, or while another program uses its GPU.
     """
     owner = _used_home(home)
     click.echo("Resumed." if owner.resume() else "The peer was not paused.")
@@ -78,7 +79,7 @@ def id_command(home: str | None) -> None:
     """Print this machine's peer id.
 
     The organizer of a closed run needs this id to invite you.
-    The id is derived from the key in the home, which is generated if it does not exist.
+    The id is derived from the key stored in the home. If no key exists, a new key is generated.
     """
     from peer.identity import Identity
 
@@ -120,16 +121,16 @@ def checkpoints_command(home: str | None) -> None:
 @link_argument
 @home_option
 @option("--host", default="127.0.0.1", show_default=True, metavar="HOST", help="Local address to listen on.")
-@option("--port", type=click.IntRange(0, 65535), metavar="N", help="TCP port.  [default: 7780, or any free one]")
+@option("--port", type=click.IntRange(0, 65535), metavar="N", help="TCP port.  [default: 7780, or any free port]")
 def web_command(link: str | None, home: str | None, host: str, port: int | None) -> None:
     """Serve a live dashboard of this machine's peer, or of a whole run.
 
     With a join link, the dashboard shows the run as reported by its peers, and no home is required. Ctrl-C stops the
     dashboard, not the peer.
-    With --host 0.0.0.0, other machines can open the secret URL that is printed.
+    With --host 0.0.0.0, other machines can access the dashboard at the printed URL, which contains a secret token.
     """
     if link and home:
-        raise click.UsageError("Specify either LINK or --home.")
+        raise click.UsageError("Specify either LINK or --home, but not both.")
     from peer.web.server import serve_home, serve_run
 
     if link:
@@ -150,7 +151,11 @@ def _format_loss(entry: CheckpointEntry, best: CheckpointEntry | None) -> str:
 
 
 def _used_home(path: str | None) -> Home:
-    """Open a home; raises `ConfigError` if no peer was ever started there."""
+    """Open the home of an existing peer.
+
+    Raises:
+        ConfigError: If no peer has ever been started in the home.
+    """
     home = Home(path or HOME).or_demo()
     home.check_trained()
     return home

@@ -33,7 +33,12 @@ logger = logging.getLogger("peer")
 
 
 def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
-    """Apply --forget, and return the settings with a message that lists any remembered options."""
+    """Load the daemon's settings after removing the options named by --forget.
+
+    Returns:
+        The settings, and a message that lists the options reused from earlier starts. The message is empty if no
+        options are reused.
+    """
     flags, home = dict(flags), Home(flags["home"] or HOME)
     if names := [name.replace("-", "_") for name in flags.pop("forget")]:
         forget_options(home, REMEMBERED if "all" in names else names, flags["data"])
@@ -66,7 +71,7 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
     multiple=True,
     type=click.Choice([*(name.replace("_", "-") for name in REMEMBERED), "all"]),
     metavar="NAME|all",
-    help="Unset an option remembered from an earlier start, such as hours or data; may be repeated.",
+    help="Unset an option remembered from an earlier start, such as hours or data. May be repeated.",
 )
 @activity("preparing to train")
 def command(**flags: Any) -> None:
@@ -76,8 +81,8 @@ def command(**flags: Any) -> None:
     definition can be downloaded. Without a link, specify the run with the options below.
 
     A new peer first downloads the current state from another peer. Training continues even if no other peer is
-    reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`: the home
-    remembers the run, the data, the limits, and the network and device options. Options can also be set in
+    reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`. The home
+    stores the run, the data, the limits, and the network and device options. Options can also be set in
     HOME/config.toml. Each daemon needs its own home.
     """
     config, reused = load_config(flags)
@@ -98,7 +103,10 @@ def command(**flags: Any) -> None:
 
 
 class Printer:
-    """Prints lines unbuffered. Write errors are ignored, so that training survives a closed terminal."""
+    """Prints messages and events without buffering.
+
+    Write errors are ignored, so that training continues if the terminal is closed.
+    """
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
@@ -111,11 +119,15 @@ class Printer:
             print(line, file=self._out, flush=True)
 
     def json(self, record: Record) -> None:
-        """Print an event as written to the log."""
+        """Print an event as one line of JSON, in the format of the event log."""
         self.print(json.dumps(record))
 
     def event(self, record: Record) -> None:
-        """Print an event. Repeated failures of a partner are suppressed until an exchange with it succeeds."""
+        """Print an event in human-readable form.
+
+        After an exchange with a partner fails, further failures with that partner are not printed until an exchange
+        succeeds.
+        """
         partner = record.get("partner")
         if record["event"] == "exchange":
             self._failing.discard(record["partner"])
@@ -152,7 +164,7 @@ def describe(record: Record) -> str | None:
         case "amendment":
             return f"the organizer has amended the run: {record['detail']}"
         case "alarm":
-            return f"{'alarm' if record['on'] else 'alarm over'}: {record['detail']}"
+            return f"{'alarm' if record['on'] else 'alarm cleared'}: {record['detail']}"
         case "state-sync":
             donor, seconds = record["donor"][:8], record["seconds"]
             return f"downloaded the state of round {record['round']} from {donor} in {seconds:.1f} s"

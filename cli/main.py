@@ -22,7 +22,10 @@ from peer.system.signals import Interrupts, exit_process, has_worker_threads, in
 from .help import WIDTH
 
 HOME_COMMANDS = ("status", "web", "pause", "resume", "checkpoints", "id")
-"""Commands defined as `NAME_command` in `home.py`. Every other command is defined as `command` in `NAME.py`."""
+"""Commands that are defined as `NAME_command` in `home.py`.
+
+Every other command is defined as `command` in `NAME.py`.
+"""
 MODEL_COMMANDS = ("export", "eval", "generate")
 COMMANDS = (
     "join",
@@ -38,15 +41,18 @@ COMMANDS = (
 )
 
 USER_ERROR, INTERNAL_ERROR, TEMPORARY_ERROR, INTERRUPTED = 1, 70, 75, 130
-"""Exit statuses."""
+"""Exit statuses for a user error, an internal error, a temporary failure and an interruption."""
 
 OPENMP_SPIN_COUNT = 1_000
-"""Busy-wait iterations of an idle OpenMP thread. The default of 300,000 is a few percent faster on an idle machine,
-but much slower on shared cores: at 15,000, four gpt-nano peers on two cores ran at less than half the speed."""
+"""Number of busy-wait iterations before an idle OpenMP thread sleeps.
+
+OpenMP's default of 300,000 is a few percent faster on an idle machine, but much slower on shared cores. Even with a
+value of 15,000, four gpt-nano peers on two cores ran at less than half the speed.
+"""
 
 
 class Commands(click.Group):
-    """The subcommands, in the order of `COMMANDS`."""
+    """A command group that imports its subcommands lazily and lists them in the order of `COMMANDS`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all subcommands."""
@@ -68,7 +74,11 @@ def group() -> None:
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run `peer`. The exit status is 0, 2 for a usage error, or one of the constants above."""
+    """Run the `peer` command and exit.
+
+    The exit status is 0 on success and 2 for a usage error. Other failures exit with `USER_ERROR`, `INTERNAL_ERROR`,
+    `TEMPORARY_ERROR` or `INTERRUPTED`.
+    """
     limit_openmp_spinning(os.environ)
     print_messages(_print_message)
     if isinstance(sys.stdout, io.TextIOWrapper):  # unencodable characters must not stop training
@@ -82,7 +92,7 @@ def main(arguments: list[str] | None = None) -> None:
         error.show()
         sys.exit(error.exit_code)
     except click.UsageError as error:
-        hint = f" ('{error.ctx.command_path} --help' shows the usage.)" if error.ctx else ""
+        hint = f" (Run '{error.ctx.command_path} --help' for usage.)" if error.ctx else ""
         _fail(error.format_message() + hint, error.exit_code)
     except click.ClickException as error:
         _fail(error.format_message(), error.exit_code)

@@ -42,7 +42,7 @@ _options = settings("run", "bootstrap", "home")
 def command() -> None:
     """Create and manage a run as its organizer.
 
-    Without --run, the commands apply to the run of the home.
+    Without --run, the commands apply to the run that is stored in the home.
     """
 
 
@@ -50,13 +50,13 @@ def command() -> None:
 @click.argument("file", type=click.Path(path_type=Path))
 @model_option(MODEL)
 @settings("run", "init", "lora", "inner", "data", "tokens", "epochs", "duration", "peers", "bootstrap", "home")
-@option("--name", metavar="NAME", help="Name of the run.  [default: the model's]")
+@option("--name", metavar="NAME", help="Name of the run.  [default: the model's name]")
 @option("--closed", is_flag=True, help="Admit only peers that you invite.")
 @activity("creating the run")
 def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **flags: Any) -> None:
     """Write the manifest of a new run to FILE, signed with your organizer key.
 
-    The key lets you amend the run, and invite and block peers.
+    The organizer key is required to amend the run and to invite or block peers.
     """
     config = Config.load(flags)
     from peer.daemon.run_data import pin_corpus, pin_paths, plan_length
@@ -82,7 +82,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
         text.write(written.to_toml())
     access = "only for peers that you invite" if run.closed else "open to any peer that you do not block"
     click.echo(f"Wrote '{file}': run {run.run_id} ({run.name}), {access}.")
-    click.echo(f"It {Amendment().describe_end(run.rounds, run.tokens)}.")
+    click.echo(f"The run {Amendment().describe_end(run.rounds, run.tokens)}.")
     click.echo(f"Your organizer key is '{home.organizer_key}'. Back it up and keep it secret.")
     where = "".join(f" --bootstrap {address}" for address in config.bootstrap)
     where += f" --init {shlex.quote((run.lora and run.lora.base) or str(config.init))}" if config.init else ""
@@ -90,7 +90,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     if config.bootstrap:
         click.echo(f"Others:     peer join {JoinLink.to(run.run_id, run.organizer, config.bootstrap)}")
     else:
-        click.echo("That command prints the join link for other peers.")
+        click.echo("The command above prints the join link to share with other peers.")
 
 
 @contextmanager
@@ -116,7 +116,7 @@ _start_over = option("--start-over", is_flag=True, help="Discard earlier amendme
 @_start_over
 @_options
 def invite(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
-    """Admit peers to a closed run, or unblock them in an open one.
+    """Admit peers to a closed run, or unblock them in an open run.
 
     To get a peer's id, run `peer id` on that peer's machine.
     """
@@ -140,8 +140,8 @@ _finish_in = option("--finish-in", type=int, metavar="ROUNDS", help="Decay the l
 
 
 @command.command(name="amend", cls=Command, epilog=examples("peer run amend --finish-in 100"))
-@option("--rounds", type=int, metavar="TOTAL", help="New length in rounds; replaces all other limits.")
-@option("--tokens", metavar="TOTAL", help="New length in tokens, such as 10B; replaces all other limits.")
+@option("--rounds", type=int, metavar="TOTAL", help="New length of the run in rounds. Replaces all other limits.")
+@option("--tokens", metavar="TOTAL", help="New length of the run in tokens, such as 10B. Replaces all other limits.")
 @_lr
 @_finish_in
 @_start_over
@@ -184,7 +184,7 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
 def rollback(name: str, lr: float | None, finish_in: int | None, start_over: bool, **flags: Any) -> None:
     """Roll all peers back to a checkpoint stored in this home.
 
-    CHECKPOINT is best, latest, a round or a folder.
+    CHECKPOINT is "best", "latest", a round number or a checkpoint folder.
     This home's peer must be running, because the other peers download the weights from it.
     """
     _check_ranges(None, lr, finish_in)
@@ -219,7 +219,7 @@ def show(**flags: Any) -> None:
         found = client_session(ClientOptions(bootstraps), work)
     else:
         found = []
-        logger.info("no node of the swarm is known yet; showing the local amendment")
+        logger.info("no bootstrap address is known yet, so only the locally stored amendment is shown")
     kind = "closed" if run.closed else "open"
     click.echo(f"run {run.run_id} ({run.name}), {kind}; {counted(len(found), 'peer')} connected")
     click.echo(store.current.describe(run.rounds, run.tokens))
@@ -239,7 +239,7 @@ def _check_ranges(rounds: int | None, lr: float | None, finish_in: int | None) -
         ("--finish-in", finish_in, 1, MAX_ROUNDS),
     ):
         if value is not None and not low <= value <= high:
-            raise ConfigError(f"{flag} is {value}; expected a number from {low} to {high}")
+            raise ConfigError(f"invalid value {value} for {flag}: expected a number from {low} to {high}")
 
 
 def _change_access(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, start_over: bool) -> None:
@@ -263,7 +263,10 @@ def _publish(
     summary: str = "Amendment signed",
     needs_own_peer: bool = False,
 ) -> None:
-    """Fetch the newest amendment, revise, sign and publish it, and print when it takes effect."""
+    """Revise the latest amendment, then sign and publish the result.
+
+    A message tells the user when the change takes effect.
+    """
     run, home, bootstraps = _resolve_run(flags)
     from peer.membership import organizer
     from peer.net.network import ClientOptions, client_session
@@ -282,7 +285,7 @@ def _publish(
             click.echo(f"The early finish at round {old.decay.end} is cancelled.")
         if not confirmed:
             click.echo(
-                "No other peer was reached, so this change extends the local amendment. If the run was amended "
+                "No other peer was reached, so this change is based on the local amendment. If the run was amended "
                 "from another home in the meantime, only one change will apply. Check again when peers are online."
             )
 
@@ -296,7 +299,7 @@ def _publish(
         sign((), False)
     published = bool(bootstraps) and client_session(ClientOptions(bootstraps), work)
     if needs_own_peer and home.paused_s is not None:
-        click.echo(f"This home's peer must serve the weights but is paused; run: peer resume{home.option}")
+        click.echo(f"The local peer is paused and cannot serve the weights. Resume it with: peer resume{home.option}")
     if home.is_running or (published and not needs_own_peer):
         click.echo("Connected peers receive the change within a minute, and other peers when they restart.")
     elif home.is_library:
@@ -304,7 +307,7 @@ def _publish(
     else:
         started = not flags["run"] or os.path.exists(home.manifest)
         options = ("" if started else f" --run {shlex.quote(flags['run'])}") + home.option
-        click.echo(f"The change takes effect once this home's peer is connected: peer join{options}")
+        click.echo(f"The change takes effect once the local peer is connected. Start it with: peer join{options}")
 
 
 def _resolve_run(flags: dict[str, Any]) -> tuple[Run, Home, list[str]]:

@@ -21,13 +21,16 @@ from .main import INTERRUPTED
 
 ALGORITHMS = {
     "peerloom": "Asynchronous pairwise gossip averaging with Nesterov momentum, as in `peer join`.",
-    "gasloc": "GASLoC as published: averages results with one or two partners after each round, η 0.8, γ 0.7.",
-    "diloco": "All-reduce of local updates after each round, Nesterov momentum, η 0.7, γ 0.9.",
-    "dadam": "Decentralized Adam: averages the weights from before the round, without momentum.",
-    "noloco": "Random pairs average local updates and anchors after each round, η 0.7, μ 0.5.",
-    "ddp": "Data-parallel training: all-reduce of gradients in each step.",
+    "gasloc": "GASLoC as published. Peers average with one or two partners after each round (η = 0.8, γ = 0.7).",
+    "diloco": "All-reduce of local updates after each round, with Nesterov momentum (η = 0.7, γ = 0.9).",
+    "dadam": "Decentralized Adam. Peers average their weights from the start of the round, without momentum.",
+    "noloco": "Random pairs of peers average their local updates and anchors after each round (η = 0.7, μ = 0.5).",
+    "ddp": "Data-parallel training with an all-reduce of the gradients at every step.",
 }
-"""Help texts. The names are those of `peer.simulation.config.ALGORITHMS`, which takes a second to import."""
+"""Help text for each algorithm.
+
+The names are duplicated from `peer.simulation.config.ALGORITHMS` because that module is slow to import.
+"""
 
 GRAPHS = ("one-peer", "two-peer", "ring", "complete")
 
@@ -36,7 +39,7 @@ class Simulate(Command, click.Group):
     """A command group that can also be invoked without a subcommand."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the algorithms below the options, then the subcommands."""
+        """Write the options, the algorithms and the subcommands to the help text."""
         super().format_options(ctx, formatter)
         with formatter.section("Algorithms"):
             formatter.write_dl(list(ALGORITHMS.items()))
@@ -48,7 +51,7 @@ class Simulate(Command, click.Group):
     cls=Simulate,
     invoke_without_command=True,
     subcommand_metavar="| compare FILE.toml",
-    short_help="Try algorithms on virtual peers in one process.",
+    short_help="Run algorithms on virtual peers in one process.",
     epilog=examples(
         "peer simulate",
         "peer simulate --algorithm diloco --peers 16 --rounds 40 --out diloco",
@@ -63,10 +66,10 @@ class Simulate(Command, click.Group):
     default="peerloom",
     metavar="NAME",
     show_default=True,
-    help="Algorithm to simulate; see below.",
+    help="Algorithm to simulate. The choices are listed below.",
 )
 @option("--peers", type=int, default=8, metavar="N", show_default=True, help="Number of peers.")
-@option("--exchanges", type=int, metavar="N", help="Exchanges per round.  [default: the run's]")
+@option("--exchanges", type=int, metavar="N", help="Exchanges per round.  [default: set by the run]")
 @codec_option
 @option(
     "--graph",
@@ -80,7 +83,7 @@ class Simulate(Command, click.Group):
     "--data",
     metavar="PATH",
     help="Training data: a file, folder or glob of .txt, .jsonl or .parquet files, optionally compressed.  [default: "
-    "the run's]",
+    "set by the run]",
 )
 @option(
     "--tokenizer",
@@ -88,20 +91,20 @@ class Simulate(Command, click.Group):
     help="Override the tokenizer of the preset or manifest, for example for a custom model.",
 )
 @inner_option
-@option("--rounds", type=int, metavar="T", help="Number of rounds.  [default: the run's]")
+@option("--rounds", type=int, metavar="T", help="Number of rounds.  [default: set by the run]")
 @option(
     "--inner-steps",
     type=int,
     metavar="H",
-    help="Inner steps per round, for peers of equal speed.  [default: the run's]",
+    help="Inner steps per round, for peers of equal speed.  [default: set by the run]",
 )
-@option("--round-seconds", type=float, metavar="S", help="Duration of a round, instead of a step count.")
-@option("--seed", type=int, metavar="S", help="Random seed.  [default: the run's]")
+@option("--round-seconds", type=float, metavar="S", help="Duration of a round. Replaces --inner-steps.")
+@option("--seed", type=int, metavar="S", help="Random seed.  [default: set by the run]")
 @option(
     "--links",
     group="Environment",
     metavar="FILE",
-    help="The peers' bandwidths and speeds (TOML).  [default: one second per step, unlimited bandwidth]",
+    help="TOML file of the peers' bandwidths and speeds.  [default: one second per step, unlimited bandwidth]",
 )
 @option(
     "--churn",
@@ -121,7 +124,7 @@ class Simulate(Command, click.Group):
     metavar="N",
     help="Number of evaluations, including the final one.  [default: 10, or one per round]",
 )
-@option("--device", default="auto", metavar="NAME", help="auto, cpu, cuda, cuda:1 or mps.")
+@option("--device", default="auto", metavar="NAME", help="Device to use: auto, cpu, cuda, cuda:1 or mps.")
 @option(
     "--out",
     metavar="FOLDER",
@@ -191,7 +194,14 @@ def _table(flags: dict[str, Any]) -> dict[str, Any]:
 
 
 def _folder(out: Path | None, name: str) -> Path:
-    """Return `out`, or the first unused folder based on `name`; raises `ConfigError` if `out` is not empty."""
+    """Choose the output folder of a simulation.
+
+    Returns:
+        `out` if it is given. Otherwise, the first unused path among `name`, `name-2`, `name-3` and so on.
+
+    Raises:
+        ConfigError: If `out` is not empty.
+    """
     if out is None:
         number = 1
         while os.path.lexists(name if number == 1 else f"{name}-{number}"):

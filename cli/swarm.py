@@ -37,7 +37,7 @@ The tutorial is in docs/tutorial.md."""
 @option("--peers", type=int, default=3, metavar="N", show_default=True, help="Number of daemons.")
 @model_option("a byte-level demo model")
 @settings("run", "init", "data")
-@option("--rounds", type=int, metavar="N", help="Number of rounds.  [default: the run's]")
+@option("--rounds", type=int, metavar="N", help="Number of rounds.  [default: set by the run]")
 @option("--home", metavar="FOLDER", help="New folder for the homes of all peers.  [default: a temporary folder]")
 @option("--device", default="auto", metavar="NAME", help="Device for all peers: auto, cpu, cuda, cuda:1 or mps.")
 @option("--json", is_flag=True, help="Print the validation losses and the divergence as one JSON object.")

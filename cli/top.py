@@ -1,4 +1,4 @@
-"""peer top: a live view of this machine's peer and of the swarm around it."""
+"""peer top: a live view of the local peer and its swarm."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ REFRESH_S = 1.0
 BARS = " ▁▂▃▄▅▆▇█"
 CHART_COLUMNS, CHART_ROWS = 60, 3
 WIDTH = 120
-"""Output width without a terminal."""
+"""Output width in columns when the output is not a terminal."""
 
 
 @click.command(name="top", cls=Command)
@@ -60,7 +60,14 @@ def command(home: str | None) -> None:
 
 
 def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequence[Point] = ()) -> Group:
-    """Return this peer's status and loss curve above a table of the known peers, at Unix time `now_s`."""
+    """Render this peer's status, its loss curve and a table of the known peers.
+
+    Args:
+        status: Status of the local peer.
+        known: The other peers, or None if no member list is available.
+        now_s: Current Unix time, in seconds.
+        losses: Points of the training loss curve.
+    """
     known = known or PeerList(now_s, 0, ())
     own = Table.grid(Column(style="cyan", no_wrap=True), Column(overflow="fold"), padding=(0, 1))
     for label, text in lines(status, known.count):
@@ -79,7 +86,7 @@ def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequenc
 
 
 def chart(points: Sequence[Point], rows: int = CHART_ROWS) -> list[str]:
-    """Return a curve as rows of bars, labelled with its minimum and maximum."""
+    """Render a curve as a text bar chart, labelled with its minimum and maximum values."""
     values = [value for _, _, value in points[:: math.ceil(len(points) / CHART_COLUMNS)]]
     low, high = min(values), max(values)
     scale = (len(BARS) - 1) * rows - 1
@@ -93,7 +100,11 @@ def chart(points: Sequence[Point], rows: int = CHART_ROWS) -> list[str]:
 
 @contextmanager
 def _keys() -> Iterator[Callable[[float], str | None]]:
-    """Yield a function that waits for a key and returns the key, None on timeout, or "" if the terminal closed."""
+    """Yield a function that waits for a key press.
+
+    The function takes a timeout in seconds. It returns the key, None on timeout, or an empty string if the terminal was
+    closed.
+    """
     if not sys.stdin.isatty():
         yield time.sleep
         return

@@ -10,7 +10,7 @@ Example:
             opt.zero_grad()
     ```
 
-The public names are imported on first use, so ``import peer`` loads neither torch nor a network library.
+The public API is imported lazily, so ``import peer`` does not load torch or any networking library.
 """
 
 from importlib import import_module

@@ -1,12 +1,12 @@
-"""Exception hierarchy, and `Refusal` for expected rejections.
+"""Exception classes and the `Refusal` type, which represents an expected rejection.
 
     PeerError
     ├── ConfigError     invalid input; the message suggests a fix
     ├── ProtocolError   the partner violated the wire protocol
     └── Unreachable     a lost connection, or a peer that is unresponsive or offline
 
-Checks return a `Refusal` instead of raising. A declined or failed exchange is logged as a `peer.monitoring.events.Skip`
-event.
+Functions that validate a request return a `Refusal` instead of raising an exception. A declined or failed exchange is
+logged as a `peer.monitoring.events.Skip` event.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ _MAX_DETAIL_LENGTH = 256
 
 @dataclass(frozen=True)
 class Refusal:
-    """Why a request is refused.
+    """The reason for refusing a request.
 
     Attributes:
-        reason: A stable identifier, used in metrics and on the wire.
-        detail: One sentence for the user that says what to do.
+        reason: A stable identifier that is used in metrics and protocol messages.
+        detail: A human-readable explanation that suggests a remedy.
     """
 
     reason: str
@@ -45,9 +45,10 @@ class Refusal:
 
 
 def refusal_from_peer(reason: str, detail: str) -> Refusal:
-    """Sanitize a refusal from another peer for logging. An invalid reason becomes "malformed".
+    """Sanitize a refusal received from another peer so that it can be logged.
 
-    The detail is marked as a quotation, because "this peer" in its text refers to the sender.
+    An invalid `reason` is replaced with "malformed". The `detail` is enclosed in quotation marks, because it is written
+    from the sender's point of view.
     """
     quoted = printable(detail or reason).replace('"', "'")
     return Refusal(reason if _REASON.fullmatch(reason) else "malformed", f'the remote peer says: "{quoted}"')
@@ -59,15 +60,15 @@ def printable(text: str, max_length: int | None = _MAX_DETAIL_LENGTH) -> str:
 
 
 class PeerError(Exception):
-    """Base class of peerloom's errors. The message is one sentence for the user."""
+    """Base class for peerloom errors. The error message is intended to be shown to the user."""
 
 
 class ConfigError(PeerError):
-    """An error that the user can fix. The message names the invalid input and the remedy."""
+    """Raised for errors that the user can fix. The message identifies the invalid input and suggests a remedy."""
 
 
 class ProtocolError(PeerError):
-    """A peer violated the protocol. Nothing that it sent is applied."""
+    """Raised when a remote peer violates the protocol. The data received from that peer is discarded."""
 
     def __init__(self, reason: str, detail: str = "") -> None:
         super().__init__(f"{reason}: {detail}" if detail else reason)
@@ -76,8 +77,8 @@ class ProtocolError(PeerError):
 
 
 class Unreachable(PeerError):
-    """A peer, or the DHT, did not answer."""
+    """Raised when a peer or the DHT does not respond."""
 
 
 class Cancelled(Exception):
-    """A blocking operation was cancelled. It had no effect and can be retried."""
+    """Raised when a blocking operation is cancelled. The operation has no effect and can be retried."""

@@ -1,17 +1,21 @@
-"""Peer identity: an Ed25519 key, the peer id (a hash of the key), and TLS certificates that prove key ownership.
+"""Peer identities and TLS certificates.
+
+Each peer is identified by an Ed25519 key. The peer id is a hash of the public key, and TLS certificates prove that the
+peer owns the private key.
 
 gRPC channels do not support Ed25519 keys. At startup, a peer therefore generates an in-memory ECDSA key and signs a
-leaf certificate for that key with its identity key. The leaf's issuer name is the identity's public key.
+leaf certificate for that key with its identity key. The issuer name of the leaf certificate is the public identity key.
 
 side      sends                                               the other side trusts
 server    leaf                                                the server's identity key, known from its address
 client    leaf, identity key (certified by SHARED_ISSUER)     SHARED_ISSUER; `signer_of` then checks the leaf
 
 A server does not know its clients beforehand, but gRPC accepts only client certificates that chain to a known root.
-SHARED_ISSUER is that root. Its private key is public and can certify any key, so it provides no authentication.
+SHARED_ISSUER serves as this root. It provides no authentication, because its private key is publicly known and anyone
+can use it to issue a certificate.
 
-Certificates never expire, so that a wrong clock does not prevent connections. Expiry would add no security, because
-the leaf key and the identity key are held by the same process.
+Certificates never expire, so an incorrect system clock does not prevent connections. Expiry would add no security,
+because the leaf key and the identity key are held by the same process.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ SIGNATURE_BYTES = 64
 
 
 class Identity:
-    """A private key, with its public key and peer id."""
+    """An Ed25519 key pair and the peer id derived from it."""
 
     def __init__(self, seed: bytes) -> None:
         self._key = Ed25519PrivateKey.from_private_bytes(seed)
@@ -48,7 +52,9 @@ class Identity:
 
     @classmethod
     def load(cls, home: Path, name: str = FILE_NAME) -> Identity:
-        """Load a key file from a home, creating the file if it does not exist. Existing files are never overwritten.
+        """Load an identity from a key file in the home directory.
+
+        The file is created if it does not exist. An existing file is never overwritten.
 
         Raises:
             ConfigError: If the file cannot be read or written, or does not contain an Ed25519 key.
@@ -63,8 +69,8 @@ class Identity:
         except (ValueError, TypeError, UnsupportedAlgorithm):
             key = None
         if not isinstance(key, Ed25519PrivateKey):
-            loss = "the peer gets a new identity" if name == FILE_NAME else "its runs can no longer be amended"
-            raise ConfigError(f"{path} is not an Ed25519 key; restore it from a backup, or rename it (then {loss})")
+            loss = "this creates a new identity" if name == FILE_NAME else "existing runs can then no longer be amended"
+            raise ConfigError(f"{path} is not an Ed25519 key; restore it from a backup, or rename it ({loss})")
         with suppress(OSError):  # file system without owners, or read-only
             path.chmod(0o600)
         return cls(key.private_bytes_raw())
@@ -90,17 +96,17 @@ class Identity:
         return self._key.sign(payload)
 
     def dht_key(self) -> bytes:
-        """Derive the key of this peer's DHT node, as libp2p's PrivateKey message."""
+        """Derive the private key of this peer's DHT node, serialized as a libp2p PrivateKey message."""
         seed = hashlib.sha256(b"peerloom dht key\0" + self._key.private_bytes_raw()).digest()
         return b"\x08\x01\x12\x40" + seed + Identity(seed).public_key  # type Ed25519, 64 bytes
 
     def certify(self, builder: x509.CertificateBuilder) -> x509.Certificate:
-        """Return a certificate, signed with this key."""
+        """Build a certificate and sign it with this identity's private key."""
         return builder.sign(self._key, None)
 
 
 def verify(public_key: bytes, payload: bytes, signature: bytes) -> bool:
-    """Return whether a signature is valid. Returns False instead of raising for a malformed key or signature."""
+    """Return whether a signature is valid. A malformed key or signature is treated as invalid."""
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, payload)
     except (InvalidSignature, ValueError):
@@ -109,7 +115,10 @@ def verify(public_key: bytes, payload: bytes, signature: bytes) -> bool:
 
 
 def peer_id_of(public_key: bytes) -> str:
-    """Return the first 20 bytes of the key's SHA-256 in lower-case base32, 32 characters."""
+    """Compute the peer id of a public key.
+
+    The id consists of the first 20 bytes of the key's SHA-256 digest, encoded as 32 lowercase base32 characters.
+    """
     return base64.b32encode(hashlib.sha256(public_key).digest()[:20]).decode().lower()
 
 
@@ -119,7 +128,7 @@ def peer_id_of(public_key: bytes) -> str:
 warnings.filterwarnings("ignore", module=r"peer\.identity$")
 
 NAME = "peer"
-"""Host name in all certificates. TLS requires a host name, but peers are identified by their keys."""
+"""Host name used in all certificates. TLS requires a host name, but peers are identified by their keys."""
 
 SHARED_ISSUER = Identity(b"anybody".ljust(32))
 BEGIN, END = datetime(1970, 1, 1), datetime(9999, 12, 31, 23, 59, 59)
@@ -127,12 +136,12 @@ BEGIN, END = datetime(1970, 1, 1), datetime(9999, 12, 31, 23, 59, 59)
 
 @dataclass(frozen=True)
 class Certificate:
-    """Ephemeral key and certificates of a peer, in PEM.
+    """A peer's ephemeral TLS key and certificates in PEM format.
 
     Attributes:
         key: The private key.
-        leaf: Sent by servers.
-        chain: Sent by clients.
+        leaf: The certificate that the peer presents as a server.
+        chain: The certificate chain that the peer presents as a client.
     """
 
     key: bytes
@@ -154,14 +163,17 @@ def issue_certificate(identity: Identity) -> Certificate:
 
 
 def root_certificate(public_key: bytes) -> bytes:
-    """Return an identity's public key as a trusted root, in PEM."""
+    """Return a PEM root certificate for an identity's public key."""
     return _certify(public_key, public_key)
 
 
 def signer_of(leaf: bytes) -> bytes:
-    """Return the public key of the identity that signed a leaf (PEM); raises `ProtocolError` if none did.
+    """Return the public key of the identity that signed a PEM leaf certificate.
 
-    TLS itself checks that the sender has the leaf's private key.
+    The TLS handshake separately verifies that the sender owns the certificate's private key.
+
+    Raises:
+        ProtocolError: If the certificate is not signed by a valid identity.
     """
     try:
         certificate = x509.load_pem_x509_certificate(leaf)
@@ -170,12 +182,15 @@ def signer_of(leaf: bytes) -> bytes:
     except (ValueError, IndexError, TypeError, x509.InvalidVersion, Warning) as error:
         raise ProtocolError("identity", "the certificate does not specify an identity") from error
     if not verify(public_key, certificate.tbs_certificate_bytes, certificate.signature):
-        raise ProtocolError("identity", "the certificate is not signed by the identity that it names")
+        raise ProtocolError("identity", "the certificate's signature does not match its issuer")
     return public_key
 
 
 def _certify(public_key: bytes, issuer: bytes) -> bytes:
-    """Return a certificate of an identity key in PEM. It is always signed by SHARED_ISSUER, regardless of `issuer`."""
+    """Return a PEM certificate for an identity key.
+
+    The certificate is always signed by SHARED_ISSUER, regardless of `issuer`.
+    """
     builder = _builder(Ed25519PublicKey.from_public_bytes(public_key), _name(public_key), _name(issuer))
     return _pem(
         SHARED_ISSUER.certify(builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True))

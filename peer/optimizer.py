@@ -24,7 +24,10 @@ _GROUPS, _MODULES = "peer.param_groups", "peer.module_extra_state"
 
 
 class Stateful(Protocol):
-    """An object whose state consists of tensors, numbers, strings, None, and lists, tuples and dicts of these."""
+    """Protocol for objects that can be saved in a checkpoint.
+
+    The state may contain tensors, numbers, strings and None, optionally nested in lists, tuples and dicts.
+    """
 
     def state_dict(self) -> Any:
         """Return the state."""
@@ -35,20 +38,20 @@ class Stateful(Protocol):
 
 @dataclass(frozen=True)
 class Progress:
-    """A snapshot of a peer's progress. Work is counted in `Run.unit`.
+    """A snapshot of a peer's progress. Work is measured in the unit given by `Run.unit`.
 
     Attributes:
-        round: Completed outer steps.
-        rounds: The round at which the run ends at the latest.
+        round: Number of completed outer steps.
+        rounds: Maximum number of rounds in the run.
         fraction: Completed fraction of the current round, from 0 to 1.
-        steps: Inner steps taken in the current round.
+        steps: Number of inner steps taken in the current round.
         round_s: Duration of a round in seconds.
         step_s: Typical duration of an inner step in seconds, or 0 before the first step.
-        work: Estimated work of all peers combined since the run began.
+        work: Estimated total work done by all peers since the run began.
         budget: Total work after which the run ends, or None if there is no such limit.
-        work_per_s: This peer's speed.
-        others_per_s: Combined speed of the other peers.
-        revision: Changes whenever the model is replaced by a checkpoint or another peer's model.
+        work_per_s: Throughput of this peer, in units of work per second.
+        others_per_s: Combined throughput of the other peers, in units of work per second.
+        revision: A counter that changes whenever the weights are replaced from a checkpoint or from another peer.
     """
 
     round: int
@@ -67,26 +70,28 @@ class Progress:
 class Optimizer(torch.optim.Optimizer):
     """Wraps a torch optimizer so that its model is trained together with the other peers of a swarm.
 
-    The constructor blocks until the model has its initial state: from the home's checkpoint, from another peer, or
-    unchanged if this is the first peer. From then on, the model changes only inside `step` and `poll`, and when the
-    swarm is closed.
+    The constructor blocks until the initial state has been loaded from a local checkpoint or downloaded from another
+    peer. The first peer of a new run keeps its current weights. After construction, the model is modified only during
+    calls to `step` and `poll`, and when the swarm is closed.
 
     Args:
         swarm: An open swarm that has no optimizer yet.
-        model: The model, already on its device. Trainable parameters must be contiguous float32 tensors; use autocast
-            for mixed precision. They are averaged along with the running statistics of normalization layers.
-        optimizer: Any optimizer of the model's parameters. Its parameter groups and state are shared, not copied.
-        eval_fn: Returns the model's validation loss, or yields one loss per batch. It runs in eval mode without
-            gradients. If provided, trained weights are replaced only by weights that evaluate no worse, the best
-            checkpoint is kept, and suspicious deltas are checked. Otherwise, self-reported progress is trusted. If all
-            peers use the same validation data, set ``eval_fn.dataset`` to a name for that data so that they can
-            compare their losses.
-        offload: Keep the outer optimizer's two copies of the parameters on the CPU.
-        share_frozen: Include frozen parameters in checkpoints and downloads. Disable it if every peer loads them
-            itself, as with the base model of a LoRA adapter. In that case, they are not verified.
+        model: The model to train, which must already be on its target device. Trainable parameters must be contiguous
+            float32 tensors. Use autocast for mixed precision. The trainable parameters and the running statistics of
+            normalization layers are averaged across peers.
+        optimizer: The optimizer to wrap. Its parameter groups and state are shared, not copied.
+        eval_fn: A function that returns the model's validation loss, or yields one loss per batch. It is called in eval
+            mode with gradients disabled. If provided, it is used to select the best checkpoint, to check suspicious
+            deltas, and to ensure that trained weights are never replaced by worse weights. If omitted, the progress
+            that other peers report is trusted. If all peers use the same validation set, set ``eval_fn.dataset`` to
+            the name of that dataset so that peers can compare their losses.
+        offload: Whether to offload the outer optimizer's state (two copies of the parameters) to the CPU.
+        share_frozen: Whether to include frozen parameters in checkpoints and downloads. Set to False if every peer
+            loads the frozen parameters itself, as with the base model of a LoRA adapter. In that case, the frozen
+            parameters are not verified.
 
     Raises:
-        PeerError: If the model is not supported, does not match the checkpoint, or the swarm cannot be joined.
+        PeerError: If the model is unsupported or does not match the checkpoint, or if the swarm cannot be joined.
 
     Example:
         ```python
@@ -133,15 +138,17 @@ class Optimizer(torch.optim.Optimizer):
     def step(
         self, closure: Callable[[], Any] | None = None, *, loss: Tensor | float | None = None, work: int = 1
     ) -> Any:
-        """Take an inner step and apply the other peers' deltas. At the end of a round, take the outer step and save.
+        """Perform an inner optimization step and apply the deltas received from other peers.
+
+        At the end of a round, this method also performs the outer step and saves a checkpoint if one is due.
 
         This method never waits for another peer during training. It blocks while this peer is paused and during the
         final averaging after the last round. Once `finished` is true, it is a no-op.
 
         Args:
-            closure: Passed to the wrapped optimizer.
-            loss: The batch's training loss, for `peer status` and for detecting divergence.
-            work: Size of the batch in `Run.unit`. Required if peers use different batch sizes.
+            closure: An optional closure that is passed to the wrapped optimizer.
+            loss: Training loss of the batch. It is shown by `peer status` and used to detect divergence.
+            work: Batch size, in the unit given by `Run.unit`. Required if peers use different batch sizes.
 
         Returns:
             The result of the wrapped optimizer's step.
@@ -150,7 +157,7 @@ class Optimizer(torch.optim.Optimizer):
             PeerError: If the peer has failed, for example because training keeps diverging.
         """
         if not (closure is None or callable(closure)) or work < 0:
-            raise ConfigError("the arguments of step() are an optional closure, loss=LOSS and work=BATCH_SIZE")
+            raise ConfigError("step() expects a callable closure and work >= 0; pass the loss as step(loss=loss)")
         replica, result = self._replica, None
         with replica.queue.owner:
             if self.finished:
@@ -171,10 +178,10 @@ class Optimizer(torch.optim.Optimizer):
         return result
 
     def poll(self) -> None:
-        """Apply the other peers' deltas without taking a step, and block while this peer is paused.
+        """Apply the deltas received from other peers without performing a step.
 
-        You can optionally call this method during a long wait between steps. Do not call it between a forward and a
-        backward pass.
+        This method blocks while this peer is paused. You can optionally call it during a long wait between steps. Do
+        not call it between a forward and a backward pass.
 
         Raises:
             PeerError: If the peer has failed.
@@ -182,10 +189,12 @@ class Optimizer(torch.optim.Optimizer):
         self._node.wait_for_turn()
 
     def register_state(self, name: str, stateful: Stateful) -> None:
-        """Include an object in this peer's checkpoints, and restore it now if the peer has resumed from one.
+        """Register an object to be saved in this peer's checkpoints.
+
+        If the peer has resumed from a checkpoint that contains `name`, the object's state is restored immediately.
 
         Args:
-            name: Identifies the object across restarts.
+            name: A unique name that identifies the object across restarts.
             stateful: An object with ``state_dict`` and ``load_state_dict``, such as a learning rate scheduler, a
                 GradScaler or a stateful data loader.
 
@@ -213,7 +222,7 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def shard(self) -> int:
-        """The data shard to read, in ``range(Run.shards)``. It changes if another live peer uses the same shard."""
+        """The data shard to read, in ``range(Run.shards)``. The value changes if another peer uses that shard."""
         return self._replica.state.shard
 
     @property
@@ -245,7 +254,10 @@ class Optimizer(torch.optim.Optimizer):
         self._inner.zero_grad(set_to_none)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of the wrapped optimizer. The outer optimizer's state is in the home's checkpoints."""
+        """Return the state of the wrapped optimizer.
+
+        The outer optimizer's state is not included. It is saved in the checkpoints in the home directory.
+        """
         return self._inner.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -254,7 +266,7 @@ class Optimizer(torch.optim.Optimizer):
             self._inner.load_state_dict(state_dict)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add a group of parameters, which must have been trainable from the start."""
+        """Add a parameter group. The parameters must have been trainable when this optimizer was created."""
         self._check_unchanged()
         self._inner.add_param_group(param_group)
         _check_supported(self._model, self._inner)
@@ -262,7 +274,11 @@ class Optimizer(torch.optim.Optimizer):
     # ------------------------------------------------------------------
 
     def _unscale_gradients(self) -> bool:
-        """Unscale the gradients on behalf of a GradScaler; return False if the step must be skipped."""
+        """Unscale the gradients on behalf of a GradScaler.
+
+        Returns:
+            False if the step must be skipped because the gradients are not finite, True otherwise.
+        """
         if (scale := vars(self).get("grad_scale")) is not None:
             for parameter in (each for group in self.param_groups for each in group["params"]):
                 if parameter.grad is not None:
@@ -294,7 +310,7 @@ class Optimizer(torch.optim.Optimizer):
             try:
                 checkpoint.encode_tree(extra[name], name, {})
             except ConfigError as error:
-                logger.warning("saving without '%s': %s", name, error)
+                logger.warning("'%s' is omitted from the checkpoint: %s", name, error)
                 del extra[name]
         return replace(state, inner=self._replica.inner_state, extra=extra)
 
@@ -313,18 +329,18 @@ class Optimizer(torch.optim.Optimizer):
 
     def _warn_of_ignored_step(self) -> None:
         if not self._has_warned and self._node.end is not None:
-            logger.warning("this peer has left the swarm, so step() does nothing; end the loop when `finished` is true")
+            logger.warning("this peer has left the swarm, so step() has no effect; stop once `finished` is True")
         self._has_warned = True
 
 
 def _check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Raise `ConfigError` with the reason if a swarm cannot train this model with this optimizer."""
+    """Raise `ConfigError` if the model or the optimizer is not supported."""
     if not isinstance(model, nn.Module) or not isinstance(optimizer, torch.optim.Optimizer):
-        raise ConfigError("the arguments of peer.Optimizer are a swarm, an nn.Module and a torch.optim.Optimizer")
+        raise ConfigError("peer.Optimizer expects a Swarm, an nn.Module and a torch.optim.Optimizer, in that order")
     classes = {base.__name__ for module in model.modules() for base in type(module).__mro__}
     if wrappers := classes & {"DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}:
         raise ConfigError(
-            f"{min(wrappers)} is not supported: deltas would reach only one of its processes. Run one peer per GPU"
+            f"{min(wrappers)} is not supported because only one rank would be updated; run one peer per GPU instead"
         )
     if any(nn.parameter.is_lazy(each) or each.is_meta for each in model.parameters()):
         raise ConfigError("the model has uninitialized parameters; materialize them, or run one forward pass first")
@@ -337,9 +353,9 @@ def _check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None
         raise ConfigError("the trainable parameters are on several devices; move them to a single device")
     for name, weight in state.weights.items():
         if type(weight.detach()) is not type(torch.empty(0, device=weight.device)) or weight.layout != torch.strided:
-            raise ConfigError(f"'{name}' is sharded, sparse or quantized, so deltas cannot be added to it; freeze it")
+            raise ConfigError(f"'{name}' is sharded, sparse or quantized and cannot be averaged; freeze this parameter")
         if weight.dtype != torch.float32:
-            raise ConfigError(f"'{name}' is {weight.dtype}, but deltas are float32; use model.float() and autocast")
+            raise ConfigError(f"'{name}' must be float32, but got {weight.dtype}; use model.float() and autocast")
         if not weight.is_contiguous():
             raise ConfigError(f"'{name}' is not contiguous; use model.to(memory_format=torch.contiguous_format)")
     for name, buffer in state.buffers.items():

@@ -1,7 +1,8 @@
-"""The definition of a run: everything that its peers must agree on. Its hash is the run id.
+"""Run definitions, which contain all settings that the peers of a run must agree on.
 
-A definition that peerloom writes or sends is *complete*: fields that it does not mention are not hashed. A new field
-therefore does not change the id of an existing run, provided that its default preserves the previous behavior.
+The run id is the hash of the definition. A definition that peerloom writes or sends is treated as *complete*, which
+means that omitted fields are excluded from the hash. Adding a field in a later version therefore does not change the id
+of an existing run. The default value of a new field must preserve the previous behavior.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from peer.system import files, toml
 from peer.units import parse_count
 
 MIN_ROUNDS = 20
-"""A run with a token budget or a duration shortens its rounds so that it has about this many rounds."""
+"""Approximate minimum number of rounds in a run with a token budget or a duration. Rounds are shortened to reach it."""
 
 SIGNED_PREFIX = b"peerloom run v1\0"
 """Domain separation prefix, which ensures that a signature over any other message is never valid for a run."""
@@ -39,28 +40,28 @@ OMITTED: dict[str, Any] = {"init_hash": "", "organizer": "", "signature": "", "c
 """Default values that are omitted when writing a file."""
 
 RESTRICTED = "restricted/"
-"""Attachments whose names start with this are served only to peers that the access list admits."""
+"""Name prefix of attachments that are served only to peers admitted by the access list."""
 
 FetchFile = Callable[[str, int], Awaitable[bytes]]
-"""Downloads an attachment from a peer, given its name and maximum size in bytes."""
+"""A function that downloads an attachment from a peer, given its name and maximum size in bytes."""
 
 _NAME = toml.match("[A-Za-z0-9][A-Za-z0-9._-]{0,63}", "1 to 64 letters, digits, dots, dashes or underscores")
 
 
 @dataclass(frozen=True)
 class ExchangeConfig:
-    """Settings of pairwise averaging; section [exchange] of a manifest.
+    """Settings for pairwise averaging, corresponding to the [exchange] section of a manifest.
 
     Attributes:
-        per_round: Target number of exchanges per peer and round. Reduced on slow connections.
-        codec: Compression of the deltas; "auto" selects the most accurate codec that the bandwidth allows.
-        max_lag: Largest difference between the rounds of two partners.
-        equal_weights: Weight all peers equally when averaging, instead of by their work. Use this if slow peers hold
-            data that fast peers lack.
+        per_round: Target number of exchanges per peer per round. Peers with slow connections perform fewer exchanges.
+        codec: Codec used to compress deltas. "auto" selects the most accurate codec that the bandwidth allows.
+        max_lag: Maximum number of rounds by which two peers may differ and still average their weights.
+        equal_weights: Whether to weight all peers equally when averaging, instead of by their throughput. Enable this
+            option if slow peers have data that fast peers do not have.
         max_speed: Cap on the self-reported speed (work per second) that determines a peer's averaging weight. In an
             open run, set it to the speed of the fastest expected device to limit the effect of false reports.
         non_iid: Whether peers train and validate on different data, so that honest deltas may raise a peer's own loss.
-            Deltas are still clipped, but only peers that set ``guard`` check them on the validation set.
+            Deltas are still clipped, but they are checked on the validation set only by peers that enable ``guard``.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 8
@@ -80,22 +81,25 @@ class Run:
     """The definition of a run. Peers train together if and only if their definitions are equal.
 
     Attributes:
-        name: Up to 64 letters, digits, dots, dashes or underscores.
+        name: Name of the run, consisting of up to 64 letters, digits, dots, dashes or underscores.
         version: Version of the manifest format.
         rounds: Number of outer steps after which the run ends.
-        round_seconds: Duration of a round. Each peer takes as many inner steps as it can in this time.
-        inner_steps: Inner steps per round, instead of `round_seconds`. Only suitable for peers of equal speed.
-        unit: What the ``work`` argument of `Optimizer.step` counts, such as "images". Used for display.
-        tokens: Ends the run early once all peers combined have done this much work.
+        round_seconds: Duration of a round in seconds. Each peer takes as many inner steps as it can in this time.
+        inner_steps: Fixed number of inner steps per round, as an alternative to `round_seconds`. Use this option only
+            if all peers have the same speed.
+        unit: Display name of the unit for the ``work`` argument of `Optimizer.step`, such as "images".
+        tokens: Work budget of the run. The run ends early once the total work of all peers reaches this value.
         peers: Number of peers required to start training. Training continues if some of them leave later.
-        shards: Number of data shards; see `Optimizer.shard`.
-        task: Any JSON values that peers must agree on, such as hyperparameters. Joiners receive them with the run.
-        schedule: Scales the optimizer's learning rates by the progress of the run. Constant by default.
+        shards: Number of data shards. See `Optimizer.shard`.
+        task: JSON-serializable values that all peers must agree on, such as hyperparameters. Joining peers receive
+            these values as part of the run definition.
+        schedule: Learning rate schedule, which scales the optimizer's learning rates as the run progresses. By default,
+            the learning rates are constant.
         outer: Settings of the outer optimizer.
         exchange: Settings of pairwise averaging.
         init_hash: Hash of the initial weights. If set, a peer whose initial weights differ downloads the state from
             another peer before training.
-        organizer: Public key that signs the run and its amendments; set by `create_run`.
+        organizer: Public key of the organizer, who signs the run and its amendments. It is set by `create_run`.
         signature: The organizer's signature.
         closed: Whether only invited peers may take part.
         implied: Default values that do not affect the run id. For internal use.
@@ -131,14 +135,14 @@ class Run:
     implied: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)  # dotted key → unhashed default
 
     def check(self) -> Self:
-        """Return this run with all values converted to their types.
+        """Validate this run and return a copy with all values converted to their declared types.
 
         Raises:
             ConfigError: If a value is invalid.
         """
         run = toml.validate(type(self), self)
         if run.closed and not run.organizer:
-            raise ConfigError("a closed run needs an organizer; use peer.create_run(), or: peer run new --closed")
+            raise ConfigError("a closed run needs an organizer; use peer.create_run() or `peer run new --closed`")
         if (run.inner_steps is None) == (run.round_seconds is None):
             raise ConfigError("specify either inner_steps or round_seconds")
         negotiation.codec_ladder(run.exchange.codec)
@@ -146,7 +150,7 @@ class Run:
             run = replace(run, task=json.loads(json.dumps(run.task)))  # as joiners will see it
             run.canonical()
         except (TypeError, ValueError) as error:
-            raise ConfigError(f"the run has a value that JSON cannot represent: {error}") from error
+            raise ConfigError(f"the run has a value that is not JSON serializable: {error}") from error
         if (refusal := check_schedule(run.schedule, run.rounds)) is not None:
             raise ConfigError(refusal.detail)
         return run
@@ -154,16 +158,23 @@ class Run:
     # ------------------------------------------------------------------ progress
 
     def is_over(self, amendment: Amendment, round: int, tokens: int) -> bool:
-        """Return whether a state at this round and token count has finished the run."""
+        """Return whether the run is finished at the given round and token count."""
         return round >= amendment.last_round(self.rounds) or tokens >= (amendment.budget(self.tokens) or math.inf)
 
     def expected_rounds(self, amendment: Amendment, round: int, tokens: int) -> int:
-        """Return the round at which the run ends at its average pace so far, or 0 if not yet known."""
+        """Estimate the total number of rounds from the average number of tokens per round so far.
+
+        Returns:
+            The estimated number of rounds, or 0 if no estimate is available yet.
+        """
         last, budget = amendment.last_round(self.rounds), amendment.budget(self.tokens)
         return min(last, max(round, -(-round * budget // max(1, tokens)))) if budget else last
 
     def lr_factor(self, amendment: Amendment, round: float, tokens: int) -> float:
-        """Return the learning rate relative to its peak. The schedule follows whichever limit is closer."""
+        """Return the learning rate as a fraction of the peak learning rate.
+
+        Progress is measured against the round limit or the token budget, whichever is closer to being reached.
+        """
         rounds, budget = amendment.rounds or self.rounds, amendment.budget(self.tokens)
         schedule = self.schedule.stretched(rounds / self.rounds) if self.tokens or budget else self.schedule
         by_rounds = amended_lr_factor(schedule, rounds, amendment, round)
@@ -178,13 +189,13 @@ class Run:
         return 1.0
 
     def disk_budget(self, weights_bytes: int) -> int | None:
-        """Return the default of ``max_disk`` for trained weights of this size; None selects the standard budget."""
+        """Return the default ``max_disk`` for trained weights of the given size, or None to use the standard budget."""
 
     # ------------------------------------------------------------------ identity
 
     @cached_property
     def run_id(self) -> str:
-        """The run's id: the first 32 hexadecimal digits of the SHA-256 of its definition."""
+        """The run id, which consists of the first 32 hexadecimal digits of the definition's SHA-256 digest."""
         return hashlib.sha256(self.canonical().encode()).hexdigest()[:32]
 
     def canonical(self) -> str:
@@ -192,7 +203,7 @@ class Run:
         return json.dumps(self._definition(), sort_keys=True, separators=(",", ":"), allow_nan=False)
 
     def sign(self, organizer: Identity, closed: bool = False) -> Self:
-        """Return this run with an organizer and the organizer's signature."""
+        """Return a copy of this run that is signed by `organizer`."""
         run = replace(self, organizer=organizer.public_key.hex(), closed=closed).check()
         return replace(run, signature=organizer.sign(SIGNED_PREFIX + run.canonical().encode()).hex())
 
@@ -206,7 +217,7 @@ class Run:
         return {key: value for key, value in self._stated_values().items() if key != "signature"}
 
     def _stated_values(self) -> dict[str, Any]:
-        """Return the values that are neither None nor implied."""
+        """Return the run's fields as a dict, excluding None values and the defaults listed in `implied`."""
         values = asdict(toml.validate(type(self), self))  # 1 and 1.0 are the same learning rate
         implied = values.pop("implied")
         opaque = {key: value for key, value in values.items() if isinstance(getattr(self, key), dict)}
@@ -259,7 +270,7 @@ class Run:
             run = cls.of(toml.parse(text), base or path.parent)
             if not run.signature_valid:
                 raise ConfigError(
-                    "the signature of its organizer is not valid, so the file was modified; restore the original, or "
+                    "the organizer's signature is invalid because the file was modified; restore the original, or "
                     "remove the keys organizer, signature and closed to start a separate run"
                 )
             return run
@@ -279,7 +290,10 @@ class Run:
         return self._stated_values() | {"task": json.dumps(self.task, indent=2) if self.task else ""}
 
     def attachments(self) -> dict[str, Path]:
-        """Return the files that peers serve with the definition, by name. A subclass verifies those it downloads."""
+        """Return the files that peers serve along with the run definition, keyed by name.
+
+        Subclasses are responsible for verifying the attachments that they download.
+        """
         return {}
 
     def check_home(self, home: Home) -> None:
@@ -287,7 +301,7 @@ class Run:
         try:
             owner = self.load(home.manifest) if home.manifest.exists() else self
         except ConfigError as error:
-            raise ConfigError(f"home '{home.path}' holds another kind of run ({error}); use another home") from error
+            raise ConfigError(f"home '{home.path}' has an incompatible run ({error}); use another home") from error
         if owner.run_id != self.run_id:
             raise ConfigError(
                 f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), not to run {self.run_id} "
@@ -295,7 +309,11 @@ class Run:
             )
 
     def store(self, home: Home) -> None:
-        """Save the run in a new home, so that it can be resumed without other files; raises `ConfigError`."""
+        """Save the run in a new home, so that it can be resumed without the original files.
+
+        Raises:
+            ConfigError: If the home belongs to another run or is not writable.
+        """
         self.check_home(home)
         with home.checked_access():
             if not home.manifest.exists():
@@ -306,7 +324,7 @@ class Run:
 
 
 def _missing(values: Mapping[str, Any], table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return the values that are missing from a table, by dotted key."""
+    """Return the values that are missing from `table`, keyed by their dotted names."""
     found = {prefix + key: value for key, value in values.items() if key not in table}
     for key in values.keys() & table.keys():
         if isinstance(table[key], dict):

@@ -1,4 +1,7 @@
-"""Parsing and formatting of rates, sizes, durations and counts: "20Mbit" is bits per second, "200GB" is bytes."""
+"""Utilities for parsing and formatting rates, sizes, durations and counts.
+
+Rates such as "20Mbit" are in bits per second, and sizes such as "200GB" are in bytes.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import re
 from peer.errors import ConfigError
 
 LOWEST_RATE = 32e3
-"""Lowest accepted rate in bits per second. Below it every transfer would time out."""
+"""Lowest accepted rate in bits per second. At lower rates, every transfer would time out."""
 
 _NUMBER = r"(?P<number>\d{1,9}(?:\.\d{1,9})?)"
 _RATE = re.compile(rf"{_NUMBER}\s*(?P<prefix>[kmg]?)bit(?:/s)?", re.IGNORECASE | re.ASCII)
@@ -18,9 +21,12 @@ _POWERS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 
 
 def parse_rate(text: str) -> float:
-    """Parse a rate such as "20Mbit", "800 kbit/s" or "1.5 Gbit"; return bits per second. Raises `ConfigError`.
+    """Parse a rate such as "20Mbit", "800 kbit/s" or "1.5 Gbit" into bits per second.
 
-    A bare number, "20M" and "20 MB/s" are rejected, because they could mean bytes.
+    Values such as "20", "20M" and "20 MB/s" are rejected to avoid confusion between bits and bytes.
+
+    Raises:
+        ConfigError: If `text` is not a valid rate, or the rate is below `LOWEST_RATE`.
     """
     match = _RATE.fullmatch(text.strip())
     if match is None:
@@ -32,9 +38,12 @@ def parse_rate(text: str) -> float:
 
 
 def parse_size(text: str) -> int:
-    """Parse a size such as "200GB" or "1.5 TB" (powers of ten); return bytes. Raises `ConfigError`.
+    """Parse a size such as "200GB" or "1.5 TB" into bytes.
 
-    A bare number and "200Gb" are rejected, because they are ambiguous.
+    Unit prefixes are powers of ten. Values such as "200" and "200Gb" are rejected because they are ambiguous.
+
+    Raises:
+        ConfigError: If `text` is not a valid, positive size.
     """
     match = _SIZE.fullmatch(text.strip())
     if match is None:
@@ -46,7 +55,11 @@ def parse_size(text: str) -> int:
 
 
 def parse_count(text: str) -> int:
-    """Parse a count such as "2.5B", "300M" or "1e9"; raises `ConfigError`."""
+    """Parse a count such as "2.5B", "300M" or "1e9".
+
+    Raises:
+        ConfigError: If `text` is not a valid count.
+    """
     match = re.fullmatch(r"(\d{1,19}(?:\.\d{1,9})?(?:E\+?\d{1,2})?) ?([KMBT]?)", text.strip().upper(), re.ASCII)
     if match is None:
         raise ConfigError(f"'{text}' is not a count; specify a number such as 500K, 300M or 2.5B")
@@ -54,7 +67,11 @@ def parse_count(text: str) -> int:
 
 
 def parse_duration(text: str) -> float:
-    """Parse a duration such as "90min", "1h30m" or "2d"; return seconds. Raises `ConfigError`."""
+    """Parse a duration such as "90min", "1h30m" or "2d" into seconds.
+
+    Raises:
+        ConfigError: If `text` is not a valid duration, or the duration is shorter than 10 seconds.
+    """
     part = rf"{_NUMBER} ?({'|'.join(_SECONDS)}) ?"
     parts = re.findall(part, text) if re.fullmatch(f"(?:{part}){{1,4}}", text) else []
     seconds = sum(float(number) * _SECONDS[unit] for number, unit in parts)
@@ -70,12 +87,12 @@ def quantity(count: float) -> str:
 
 
 def describe_epoch(epoch: float | None) -> str:
-    """Return a clause such as ", epoch 0.25"; empty if the epoch is unknown."""
+    """Return a message suffix such as ", epoch 0.25", or an empty string if the epoch is unknown."""
     return "" if epoch is None else f", epoch {epoch:g}"
 
 
 def exact_size(size_bytes: int) -> str:
-    """Format a size with up to six significant digits: "200 GB", "1.5 MB"."""
+    """Format a size with up to six significant digits, such as "200 GB" or "1.5 MB"."""
     prefix, power = next(
         ((prefix, power) for prefix, power in reversed(_POWERS.items()) if size_bytes >= power), ("", 1)
     )
@@ -83,7 +100,7 @@ def exact_size(size_bytes: int) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Format a duration with a suitable unit: "45 s", "12 min", "3 h 5 min"."""
+    """Format a duration with a suitable unit, such as "45 s", "12 min" or "3 h 5 min"."""
     minutes, hours = round(seconds / 60), round(seconds / 3600)
     if seconds < 90:
         return f"{seconds:.0f} s"
@@ -93,12 +110,12 @@ def duration(seconds: float) -> str:
 
 
 def counted(number: int, noun: str) -> str:
-    """Format a count with a singular or plural noun: "1 peer", "2 peers"."""
+    """Format a count with a singular or plural noun, such as "1 peer" or "2 peers"."""
     return f"{number:,} {noun}" + ("" if number == 1 else "s")
 
 
 def size(count: float) -> str:
-    """Format a byte count with a unit and one decimal place: "1.5 MB"."""
+    """Format a byte count with a unit and one decimal place, such as "1.5 MB"."""
     if count < 1e3:
         return f"{count:.0f} B"
     factor, unit = (1e9, "GB") if count >= 1e9 else (1e6, "MB") if count >= 1e6 else (1e3, "kB")
@@ -106,17 +123,17 @@ def size(count: float) -> str:
 
 
 def rate(bits_per_s: float) -> str:
-    """Format a rate in bits per second with a unit: "20 Mbit/s"."""
+    """Format a rate in bits per second with a unit, such as "20 Mbit/s"."""
     factor, unit = next(((f, u) for f, u in ((1e9, "Gbit"), (1e6, "Mbit")) if bits_per_s >= f), (1e3, "kbit"))
     return f"{bits_per_s / factor:.3g} {unit}/s"
 
 
 def percent(share: float) -> str:
-    """Format a ratio as a percentage with two significant digits: "0.79 %", "12 %"."""
+    """Format a ratio as a percentage with two significant digits, such as "0.79 %" or "12 %"."""
     digits = 0 if share >= 0.1 else 1 if share >= 0.01 else 2
     return f"{100 * share:.{digits}f} %"
 
 
 def throughput(per_s: float) -> str:
-    """Format a throughput without its unit: "5,120" or "0.25"."""
+    """Format a throughput without its unit, such as "5,120" or "0.25"."""
     return f"{per_s:,.0f}" if per_s >= 10 else f"{per_s:.2g}"

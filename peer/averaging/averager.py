@@ -28,14 +28,20 @@ from peer.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 
 IDLE_TIMEOUT_S = 5.0
 ROUND_TRIPS = 8
-"""Receive timeout: 5 s + 8 × RTT + 2 × the slower side's announced compute time."""
+"""Number of round trips allowed for in the receive timeout.
+
+The timeout is `IDLE_TIMEOUT_S` + `ROUND_TRIPS` × RTT + 2 × the compute time announced by the slower peer.
+"""
 
 TICK_S = 0.05
 IDLE_S = 0.25
 
 
 class Averager(BaseAverager):
-    """Adds streams, timeouts and worker threads to `BaseAverager`. `run` is called for each active period."""
+    """Adds streams, timeouts and worker threads to `BaseAverager`.
+
+    The node calls `run` each time the peer starts or resumes participating in the swarm.
+    """
 
     _members: MemberList
 
@@ -50,7 +56,10 @@ class Averager(BaseAverager):
     # ------------------------------------------------------------------ an active period
 
     async def run(self) -> None:
-        """Offer exchanges at the planned rate until cancelled; re-raise any error from applying a delta."""
+        """Offer exchanges at the planned rate until cancelled.
+
+        Any exception that occurs while a delta is applied is re-raised here.
+        """
         self._leaving = False
         self._deltas.check = True
         try:
@@ -83,13 +92,13 @@ class Averager(BaseAverager):
         return stall_s
 
     def abandon(self) -> None:
-        """End all open exchanges without a delta."""
+        """Abort all open exchanges without applying their deltas."""
         for exchange in self._open:
             exchange.abandon()
 
     @contextmanager
     def suspend(self) -> Iterator[None]:
-        """Abort all open exchanges and block new ones inside the context."""
+        """Context manager that aborts all open exchanges and blocks new exchanges until it exits."""
         self._suspended = True
         try:
             self.abandon()

@@ -43,13 +43,20 @@ MAX_OPEN = 2 * MAX_ACTIVE
 """Maximum number of open exchanges, including those whose outcome is still being queried."""
 
 MAX_PENDING_FACTOR = 0.85
-"""No exchange starts while the factors of pending deltas sum to more than this, to prevent overshooting."""
+"""Limit on the sum of `Exchange.factor` over pending exchanges.
+
+To prevent overshooting, no new exchange starts while the sum exceeds this limit.
+"""
 
 ADVISED_UPLOAD_MODELS = 0.25
 """Recommended upload per round, as a fraction of the model size. Peers that upload less get a lower work weight."""
 
 MIN_RELATIVE_SPEED = MIN_UPLOAD_MODELS = 0.01
-"""Alarm thresholds for the speed relative to the median, and for the upload per round relative to the model size."""
+"""Thresholds below which an alarm is raised.
+
+`MIN_RELATIVE_SPEED` applies to this peer's training speed relative to the median of the other peers.
+`MIN_UPLOAD_MODELS` applies to the upload per round, as a fraction of the model size.
+"""
 
 
 class Members(Protocol):
@@ -92,12 +99,12 @@ class BaseAverager(ABC):
 
     @property
     def counts(self) -> Counts:
-        """Exchanges and bytes since the start."""
+        """Number of exchanges and transferred bytes since the peer started."""
         return self._stats.counts
 
     @property
     def partners(self) -> tuple[str, ...]:
-        """The partners of the active exchanges."""
+        """Peer ids of the partners in the active exchanges."""
         return tuple(exchange.partner for exchange in self._active if exchange.terms is not None)[:MAX_ACTIVE]
 
     def _adapt(self) -> None:
@@ -111,13 +118,13 @@ class BaseAverager(ABC):
         self._check_contribution()
 
     def _check_contribution(self) -> None:
-        """Raise an alarm if this peer is too slow to help, or its connection is too slow for the model."""
+        """Raise an alarm if this peer trains too slowly to contribute, or uploads too little for the model size."""
         clock, unit, live = self._replica.clock, self._run.unit, self._members.live
         speeds = [each.claims.tokens_per_s for each in live if each.claims.tokens_per_s]
         if speeds and (own := self._replica.claims.tokens_per_s) and not self._run.exchange.equal_weights:
             typical = median_low(speeds)
             detail = (
-                f"this peer is too slow to help: {own:.3g} {unit}/s, while a typical peer reaches {typical:.3g}. "
+                f"this peer is too slow to contribute: {own:.3g} {unit}/s, while a typical peer reaches {typical:.3g}. "
                 "Use a GPU, or join a run with a smaller model"
             )
             self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
@@ -127,7 +134,7 @@ class BaseAverager(ABC):
             needed = rate(8 * ADVISED_UPLOAD_MODELS * model / round_s)
             detail = (
                 f"this peer can upload {size(sent)} per round, too little for a model of {size(model)}, so most of its "
-                f"work is lost. Allow {needed} for exchanges (--max-upload, --share), or join a smaller model's run"
+                f"work is lost. Allow {needed} for exchanges (--max-upload, --share), or choose a smaller model"
             )
             self._stats.check_minimum("slow-upload", sent / model, MIN_UPLOAD_MODELS, detail)
 
@@ -154,7 +161,10 @@ class BaseAverager(ABC):
         return partner_pull(own, self._run.exchange.work_weight(claimed))
 
     def _weigh(self, exchange: Exchange, own: float, claimed: float) -> None:
-        """Split an exchange by work weights. An outlier weight counts only if its delta improves the model."""
+        """Set how far this peer moves toward its partner, based on the work weights of both peers.
+
+        If the partner reports an implausibly high work weight, the delta is kept only if it improves the model.
+        """
         exchange.pull = self._pull(own, claimed)
         exchange.must_improve = self._run.exchange.work_weight(claimed) > self._replica.max_plausible_weight
 
@@ -209,7 +219,7 @@ class BaseAverager(ABC):
         return offer
 
     def _read_answer(self, exchange: Exchange, offer: Offer, answer: Answer) -> Terms | None:
-        """Return the agreed terms; None if the offer was declined."""
+        """Return the agreed terms, or None if the offer was declined."""
         exchange.partner_round, exchange.retry_after_s = answer.round, answer.retry_after_ms / 1000
         exchange.partner_compute_ms = min(answer.compute_ms, MAX_COMPUTE_MS)
         terms = self._negotiator.accepted_terms(Terms(offer.codec, offer.budget_bytes, offer.weight), answer)
@@ -284,7 +294,7 @@ class BaseAverager(ABC):
         return self._negotiator.decide(offer, busy, offering, self._load + 1)
 
     def _is_crowding(self, offer: Offer) -> bool:
-        """Return whether low-weight peers have used up their share of exchanges, which is at least one per round."""
+        """Return whether low-weight peers have used up their share of exchanges (at least one per round)."""
         own, claimed = self._replica.work_weight, offer.summary.work_weight
         if (pull := self._pull(own, claimed)) >= LIGHT_PULL:
             return False

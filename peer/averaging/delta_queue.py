@@ -24,7 +24,7 @@ class DeltaQueue:
     Attributes:
         pending: The exchanges whose deltas have not been added yet.
         fault: The exception raised while adding a delta, if any.
-        check: Whether the loss guard checks deltas. It is disabled during shutdown to save time.
+        check: Whether the loss guard checks deltas. The checks are disabled during shutdown to save time.
     """
 
     def __init__(self, replica: Replica, view: WeightsView, stats: ExchangeStats) -> None:
@@ -36,9 +36,10 @@ class DeltaQueue:
         self._stall_s = 0.0
 
     def clip(self, exchange: Exchange) -> Refusal | None:
-        """Scale down or refuse a delta that is far larger than recent ones.
+        """Scale down or refuse a delta that is much larger than recent deltas.
 
-        Each side decides independently. Clipping shifts the swarm's mean, but less than an outlier would.
+        Each peer clips independently of its partner. Clipping therefore shifts the mean of the swarm's weights, but by
+        less than an unclipped outlier would.
         """
         assert exchange.protocol is not None and exchange.terms is not None
         norms = DeltaNorms(exchange.protocol.norms, exchange.protocol.size_bytes)
@@ -53,7 +54,11 @@ class DeltaQueue:
         return None
 
     def add(self, exchange: Exchange) -> Future[Refusal | None] | None:
-        """Queue a delta to be applied between two steps; return None if the peer has left."""
+        """Queue a delta to be applied between two inner steps.
+
+        Returns:
+            A future for the result, or None if this peer has left the swarm.
+        """
         assert exchange.protocol is not None and exchange.terms is not None
         delta = exchange.protocol.delta
         weight = -exchange.factor if exchange.role == "initiator" else exchange.factor

@@ -19,22 +19,23 @@ LEAVING = Refusal("stopping", "this peer is leaving the swarm or replacing its s
 
 @dataclass
 class Exchange:
-    """One exchange with one partner.
+    """State of a single exchange with a partner.
 
     Attributes:
-        role: "initiator" if this side offered it, else "responder".
-        terms: Set once both sides have agreed.
-        rtt_s: Round-trip time of the offer; None for the responder.
+        role: "initiator" if this peer offered the exchange, otherwise "responder".
+        terms: The agreed terms, or None until both peers have agreed.
+        rtt_s: Round-trip time of the offer in seconds, or None if this peer is the responder.
         declined: The partner's refusal of the offer. No new offer is sent for `retry_after_s` seconds.
-        failed: Why the exchange ended before its protocol began.
-        model_norm: L2 norm of this side's weights.
-        prepared_s: CPU time spent on choosing ranks and initial bases.
-        record_expires_s: Expiry time of the record used to dial the partner; 0 for the responder.
+        failed: The reason for the failure, if the exchange failed before its protocol started.
+        model_norm: L2 norm of this peer's weights.
+        prepared_s: CPU time spent choosing ranks and initial bases, in seconds.
+        record_expires_s: Expiry time of the record used to dial the partner, or 0 if this peer is the responder.
         has_other_data: Whether the partner uses a different validation set, so that its loss is not comparable.
         suspicious: Whether the delta has to be checked on the validation set.
         must_improve: Whether the delta is kept only if it lowers the validation loss.
-        pull: See `peer.core.token_count.partner_pull`; 1 until the partner has stated its work weight.
-        bytes: Bytes sent and received; set when the exchange ends.
+        pull: Multiplier of the delta, computed from both work weights by `peer.core.token_count.partner_pull`. It is 1
+            until the partner has reported its work weight.
+        bytes: Number of bytes sent and received. Set when the exchange ends.
     """
 
     role: str
@@ -72,22 +73,25 @@ class Exchange:
 
     @property
     def active(self) -> bool:
-        """Whether the exchange counts toward the concurrency limit; false once it is aborted or in doubt."""
+        """Whether the exchange counts toward the concurrency limit.
+
+        An exchange stops counting once it is aborted or its outcome is in doubt.
+        """
         return self.protocol is None or self.protocol.phase not in (Phase.ABORTED, Phase.IN_DOUBT)
 
     @property
     def factor(self) -> float:
-        """The fraction of the delta by which this side moves toward its partner; 0 until the terms are agreed."""
+        """The fraction of the delta by which this peer moves toward its partner, or 0 before terms are agreed."""
         return self.terms.weight * self.pull if self.terms else 0.0
 
     @property
     def cpu_s(self) -> float:
-        """Local CPU time spent on the exchange."""
+        """CPU time that this peer has spent on the exchange, in seconds."""
         return self.prepared_s + (self.driver.cpu_s if self.driver else 0.0)
 
     @property
     def idle_s(self) -> float:
-        """Elapsed time during which nothing was transferred."""
+        """Duration of the exchange excluding the data transfer, in seconds."""
         return time.monotonic() - self.began_s - (self.driver.transfer_s if self.driver else 0.0)
 
     @property

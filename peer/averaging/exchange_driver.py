@@ -2,7 +2,7 @@
 
 Receiving, computing (in a worker thread) and sending run as three concurrent tasks. The data in flight is limited to
 about one second of transfer, to avoid starving other traffic. The partner acknowledges bytes several times per
-second, which distinguishes a slow transfer from a dead one.
+second, so that a slow transfer can be distinguished from a lost connection.
 """
 
 from __future__ import annotations
@@ -21,24 +21,26 @@ from peer.wire.peer_pb2 import Message
 
 LAST_MESSAGE_S = 0.5
 MAX_MESSAGE_S = 3600.0
-"""Timeout of a single message. The idle timeout usually expires first."""
+"""Timeout for sending or receiving a single message, in seconds. The idle timeout usually expires first."""
 
 MAX_EXCHANGE_S = 1200.0
 MIN_BITS_PER_S = 250e3
-"""Exchange timeout: the larger of this duration and the transfer time at this rate."""
+"""An exchange times out after `MAX_EXCHANGE_S` or its transfer time at `MIN_BITS_PER_S`, whichever is longer."""
 
 ACK_S = 0.05
-"""Interval of acknowledgements."""
+"""Interval between acknowledgements, in seconds."""
 
 FRAME_S = 0.25
-"""Target transmission time of one frame, which determines the frame size."""
+"""Target transmission time of one frame, in seconds. The frame size is derived from this value."""
 
 MIN_FRAME_BYTES = 4 * 1024
 
 MIN_PROGRESS = 1 / 256
 MIN_PROGRESS_BYTES = 16 * 1024
-"""Minimum transfer that counts as progress: the smaller of this fraction of the exchange and this many bytes. It keeps
-a partner from holding a slot by trickling data.
+"""Minimum amount of transferred data that counts as progress.
+
+The threshold is `MIN_PROGRESS` times the size of the exchange, or `MIN_PROGRESS_BYTES` if that is smaller. It prevents
+a partner from occupying an exchange slot by sending data very slowly.
 """
 
 IN_FLIGHT_S = 1.0
@@ -51,7 +53,7 @@ class ExchangeDriver:
     """Drives an `ExchangeProtocol` over a stream, until it ends or makes no progress for `idle_timeout_s`.
 
     Attributes:
-        cpu_s: CPU time used so far.
+        cpu_s: CPU time used so far, in seconds.
     """
 
     def __init__(

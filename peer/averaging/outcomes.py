@@ -21,10 +21,10 @@ from peer.monitoring.events import Alarm, Skip
 from peer.wire.peer_pb2 import Inquiry, Message, Outcome
 
 PASSING = ("busy", "collision", "starting", "stopping", "budget")
-"""Transient reasons, which do not penalize the partner."""
+"""Transient refusal reasons, for which the partner is not penalized."""
 
 OFFENCES = ("harmful", "malformed", "non-finite", "oversized", "proportion", "replayed")
-"""Reasons that are penalized more than a lost connection."""
+"""Refusal reasons for which the partner is penalized more heavily than for a lost connection."""
 
 NOTICEABLE = 1.25
 """A plan is logged again when one of its values changes by this factor."""
@@ -33,7 +33,7 @@ MAX_OUTCOMES = 256
 ANSWER_S = 10.0
 QUERY_PAUSE_S, MAX_QUERY_PAUSE_S = 0.2, 5.0
 QUERY_TIMEOUT_S = 60.0
-"""Timeout for querying an exchange's outcome, equal to the lifetime of a record."""
+"""Timeout for querying an exchange's outcome, in seconds. It equals the lifetime of a peer record."""
 
 
 @dataclass
@@ -51,8 +51,8 @@ class ExchangeStats:
     """Counts and logs exchanges, and scores their partners.
 
     Args:
-        events: None for a simulated peer, which logs nothing.
-        now: The clock of the partners' backoffs.
+        events: The event log, or None to disable logging (used by simulated peers).
+        now: Function that returns the current time in seconds, used to time the backoff from partners.
     """
 
     def __init__(self, events: EventLog | None, now: Callable[[], float] = lambda: time.monotonic()) -> None:
@@ -101,7 +101,7 @@ class ExchangeStats:
             self._no_partner = refusal.reason
 
     def planned(self, plan: ExchangePlan, link: LinkEstimates, round: int) -> None:
-        """Report the plan, if it has changed noticeably."""
+        """Log the exchange plan if it has changed significantly since it was last logged."""
         if self._plan is not None and not _differs(plan, self._plan):
             return
         self._plan = plan
@@ -109,7 +109,7 @@ class ExchangeStats:
         self._log(events.Plan(round, plan.exchanges, plan.codec, plan.budget_bytes, **rates, detail=plan.why))
 
     def check_minimum(self, what: str, value: float, minimum: float, detail: str) -> None:
-        """Raise an alarm if a value is below its minimum, and clear it at twice the minimum."""
+        """Raise an alarm if a value is below its minimum, and clear the alarm once it reaches twice the minimum."""
         is_on = value < (2 * minimum if what in self._alarms else minimum)
         if is_on != (what in self._alarms):
             self._alarms ^= {what}
@@ -148,7 +148,7 @@ def _differs(new: ExchangePlan, old: ExchangePlan) -> bool:
 
 
 class OutcomeCache(OrderedDict[bytes, bool]):
-    """The responder's recent outcomes, as exchange id → whether the delta was applied."""
+    """Maps the ids of recently answered exchanges to whether their delta was applied."""
 
     def add(self, exchange_id: bytes, applied: bool) -> None:
         """Store an outcome, evicting the oldest one if the cache is full."""
@@ -164,7 +164,11 @@ def outcome_message(applied: bool | None) -> Message:
 
 
 async def query_outcome(members: MemberList, partner: Member, exchange_id: bytes) -> bool | None:
-    """Ask the responder whether it applied the delta. Return None on a timeout or if the outcome is unknown."""
+    """Ask the responder whether it applied the delta.
+
+    Returns:
+        Whether the delta was applied, or None if the query times out or the responder does not know the outcome.
+    """
     end_s, pause_s = time.monotonic() + QUERY_TIMEOUT_S, QUERY_PAUSE_S
     while (answer := await _query_once(members, partner, exchange_id)) is None:
         if time.monotonic() + pause_s > end_s:

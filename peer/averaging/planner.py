@@ -34,14 +34,17 @@ from peer.replica.round_clock import RoundClock
 from peer.wire.peer_pb2 import Answer, Offer
 
 ROUND_S = 10.0
-"""Assumed duration of a round before one has been measured."""
+"""Assumed duration of a round in seconds, used until a round has been measured."""
 
 RELAYED_BITS_PER_S = 1e6
-"""Assumed rate of a relayed connection; low, to limit the load on relays."""
+"""Assumed bandwidth of a relayed connection in bit/s. The value is low to limit the load on relays."""
 
 UNEVEN_RATIO = 1.5
-"""The initiator of a quantized whole model uploads twice as much as the responder. If a peer's download exceeds its
-upload by this factor, it offers its next exchange early, so that the roles alternate."""
+"""Ratio of received to sent bytes above which a peer offers its next exchange early.
+
+When the whole model is exchanged in quantized form, the initiator uploads twice as much as the responder. Offering
+early makes the peers alternate roles, which balances their uploads.
+"""
 
 NEWEST_WEIGHT = 0.25
 """Weight of the newest measurement in a running mean."""
@@ -78,7 +81,7 @@ class ExchangeSchedule:
         self.spend(terms.budget_bytes)
 
     def spend(self, size_bytes: int) -> None:
-        """Charge bytes to the round's budget; a negative number refunds what an exchange has not used."""
+        """Charge bytes to the round's budget. A negative value refunds unused bytes."""
         self._bytes += size_bytes
 
     def done(self, sent_bytes: int = 0, received_bytes: int = 0) -> None:
@@ -95,7 +98,7 @@ class ExchangeSchedule:
         return self._codecs
 
     def spent(self, round_bytes: float) -> bool:
-        """Return whether this round's byte budget is used up; overdraft counts against the next round."""
+        """Return whether this round's byte budget is exhausted. Any excess is charged to the next round."""
         rounds, self._paid_round = self._clock.round - self._paid_round, self._clock.round
         if rounds:
             self._bytes = max(0.0, self._bytes - rounds * round_bytes) if rounds > 0 else 0.0
@@ -103,20 +106,23 @@ class ExchangeSchedule:
 
     @property
     def left_s(self) -> float:
-        """Time until the end of this round."""
+        """Time until the end of the current round, in seconds."""
         return max(0.0, 1 - self._clock.fraction) * self._clock.round_s
 
     def rounds_in(self, seconds: float) -> int:
-        """Return the number of rounds that fit into `seconds`; 0 if the round duration is unknown."""
+        """Return the number of rounds that fit into `seconds`, or 0 if the round duration is unknown."""
         return int(seconds / self._clock.round_s) if self._clock.round_s else 0
 
     @property
     def compute_ms(self) -> int:
-        """Maximum time that this peer may compute without sending; announced to the partner."""
+        """Maximum time that this peer may compute without sending a message, in milliseconds.
+
+        The value is announced to the partner, which extends its timeout accordingly.
+        """
         return min(MAX_COMPUTE_MS, int(2000 * self._clock.step_s) + 1000)
 
     def _begin_round(self, active: int = 0) -> None:
-        """Reset the counts if the round has changed; exchanges that are still active belong to the previous one."""
+        """Reset the counts if the round has changed. Active exchanges are attributed to the previous round."""
         if self._clock.round < self._round:  # a rollback
             self._last = None
         if self._round != self._clock.round:
@@ -127,8 +133,8 @@ class Planner:
     """Plans a replica's exchanges from the measured bandwidth and CPU cost.
 
     Args:
-        replica: The replica.
-        budget: The user's limits.
+        replica: The replica whose exchanges are planned.
+        budget: The bandwidth limits set by the user.
         link: Bandwidth estimates, which the caller updates.
     """
 
@@ -165,7 +171,10 @@ class Planner:
     def codec_and_budget(self, partner: str, is_relayed: bool = False, used: Sequence[str] = ()) -> tuple[str, int]:
         """Return the codec and byte budget for a partner. A relayed connection is treated as slow.
 
-        ``used`` is `ExchangeSchedule.codecs`.
+        Args:
+            partner: Peer id of the partner.
+            is_relayed: Whether the connection to the partner goes through a relay.
+            used: Codecs of the exchanges that have started in this round (see `ExchangeSchedule.codecs`).
         """
         plan = self.plan
         if self._budget_bytes is not None:
@@ -176,7 +185,7 @@ class Planner:
         return codec_within_budget(plan, self._costs, bits_per_s, self._round_s, used)
 
     def max_bytes(self, codec: str) -> int | None:
-        """Return the largest byte budget that the CPU can sustain with this codec; None if unlimited."""
+        """Return the largest byte budget that the CPU can sustain with this codec, or None if there is no limit."""
         if self._budget_bytes is not None or not self.allocations[codec].codec.low_rank:
             return None
         cost = self._costs[codec]
@@ -188,7 +197,7 @@ class Planner:
         self._idle_s = _mean(self._idle_s, seconds)
 
     def note_cpu(self, codec: str, seconds: float, size_bytes: int) -> None:
-        """Record the CPU time of an exchange of `size_bytes`, counting both directions."""
+        """Record the CPU time of an exchange that transferred `size_bytes` in both directions combined."""
         if size_bytes:
             known = self._cpu_s_per_byte.pop(codec, 0.0)
             self._cpu_s_per_byte[codec] = _mean(known, seconds / size_bytes)  # the newest is the last one
@@ -216,7 +225,7 @@ class Planner:
 
     @property
     def _max_exchanges(self) -> float:
-        """The run's target, capped at one exchange per inner step."""
+        """The run's target number of exchanges per round, capped at one exchange per inner step."""
         clock, target = self._clock, self._exchange.per_round
         if not (self._round_seconds and clock.step_s) or clock.run_is_over:
             return target
@@ -249,7 +258,7 @@ class Negotiator:
         self._ladder = codec_ladder(replica.run.exchange.codec)
 
     def preferred_terms(self, partner: str, active: float, is_relayed: bool = False) -> Terms:
-        """Return this peer's preferred terms, given `active` exchanges including this one."""
+        """Return this peer's preferred terms, given the number of active exchanges (including the new one)."""
         codec, budget_bytes = self._planner.codec_and_budget(partner, is_relayed, self._schedule.codecs)
         return Terms(codec, budget_bytes, pair_weight(self._run.outer.alpha, active))
 
@@ -269,7 +278,7 @@ class Negotiator:
         )
 
     def accepted_terms(self, preferred: Terms, answer: Answer) -> Terms | Refusal:
-        """Return the terms resulting from an answer, or the refusal."""
+        """Return the terms that result from the partner's answer, or a refusal if the offer was declined."""
         refusal = check_answer(answer, self._ladder)
         if refusal is not None:
             return refusal
@@ -281,7 +290,7 @@ class Negotiator:
         Args:
             offer: The initiator's offer.
             busy: Whether this peer has no free exchange slot.
-            offering: Whether it has a pending offer to the same partner.
+            offering: Whether this peer has a pending offer to the same partner.
             active: Number of active exchanges, including this one.
         """
         mine = LocalState(
@@ -314,7 +323,10 @@ class Negotiator:
         return answer
 
     def _agree(self, mine: Terms, theirs: Terms) -> Terms:
-        """Return the common terms. The budget is rechecked, since a lossier codec costs more CPU time per byte."""
+        """Return terms that both peers accept.
+
+        The byte budget is checked again because a lossier codec costs more CPU time per byte.
+        """
         terms = agree_on_terms(mine, theirs, self._ladder)
         most = self._planner.max_bytes(terms.codec)
         return terms if most is None else replace(terms, budget_bytes=min(terms.budget_bytes, most))

@@ -1,9 +1,9 @@
-"""The amendment of a run: everything that its organizer has changed since signing the manifest.
+"""Amendments, which record the changes that a run's organizer has made since signing the manifest.
 
 An amendment is cumulative, so only the newest version matters. It is not part of the run id, so the join link stays
 valid.
 
-It includes the access list, which determines the peers that are admitted.
+An amendment also includes the access list, which determines which peers may join the run.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class Rollback:
     """An instruction to resume from one of the organizer's checkpoints.
 
     Attributes:
-        generation: Version of the amendment that introduced the rollback; always increases. Needs 64 bits.
+        generation: Version of the amendment that introduced the rollback. This 64-bit value increases with every
+            rollback.
         round: Round of the checkpoint.
         sha256: Hash of the checkpoint's weights.
     """
@@ -87,14 +88,15 @@ class Decay:
 
 @dataclass(frozen=True)
 class Amendment:
-    """The organizer's changes to a run. The default changes nothing.
+    """The organizer's changes to a run. A default-constructed amendment has no effect.
 
     Attributes:
         version: Version number, or 0 if no amendment is known. The highest version takes effect.
         access: The access list.
-        rounds: Replaces the manifest's `rounds` and its token budget. See `last_round` for the end of the run.
-        lr: Replaces the manifest's peak learning rate.
-        decay: Finishes the run before `rounds`.
+        rounds: Number of rounds, which overrides both `rounds` and the token budget in the manifest. See also
+            `last_round`.
+        lr: Peak learning rate, which overrides the value in the manifest.
+        decay: Final learning rate decay that ends the run early, if any.
         rollback: The latest rollback.
         tokens: The new token budget. It applies only if `rounds` is set.
     """
@@ -123,7 +125,11 @@ class Amendment:
 
     @staticmethod
     def from_wire(update: AmendmentUpdate) -> Amendment:
-        """Parse a protobuf message; raises ValueError if its terms are malformed or out of bounds."""
+        """Parse an amendment from a protobuf message.
+
+        Raises:
+            ValueError: If the terms of the amendment are malformed or out of bounds.
+        """
         peers = frozenset(re.findall(".{32}", base64.b32encode(update.peers).decode().lower()))
         return replace(_JSON.validate_json(update.terms), version=update.version, access=AccessRules(peers))
 
@@ -162,7 +168,7 @@ def next_version(known: int, now_s: float, confirmed: bool) -> int:
     """Return the version of a new amendment, normally the Unix time in microseconds.
 
     Args:
-        known: Version that the new amendment is based on; 0 if there is none.
+        known: Version that the new amendment is based on, or 0 if there is none.
         now_s: Unix time.
         confirmed: Whether another peer has confirmed that `known` is current. If not, the version stays just above
             `known`, so that an amendment based on a stale copy cannot override later versions held by the swarm.

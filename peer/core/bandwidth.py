@@ -1,10 +1,11 @@
 """Estimates upload bandwidth from the send and acknowledgement times of exchanges.
 
-No probe traffic is sent. While the path is saturated, the rate of acknowledged bytes equals its bandwidth (a
-measurement). Over a short period, or one in which the path may have been idle while this peer computed, the rate is a
-lower bound. The path is saturated while more bytes are in flight than it carries in a few round trips, which indicates
-a queue. A period begins when its first byte is sent. Acknowledgements may be late, as they queue behind the partner's
-frames, but never early. Rates are therefore underestimated, by one round trip at most, and never overestimated.
+No probe traffic is sent. While the network path is saturated, the rate of acknowledged bytes equals its bandwidth, and
+counts as a measurement. The rate is only a lower bound if the period is short, or if the path may have been idle while
+this peer was computing. The path is saturated while more bytes are in flight than it carries in a few round trips,
+which indicates a queue. A period begins when its first byte is sent. Acknowledgements can be delayed because they are
+queued behind the partner's frames, but they never arrive early. A period can therefore appear up to one round trip too
+long, so rates may be underestimated but are never overestimated.
 """
 
 from __future__ import annotations
@@ -13,10 +14,13 @@ from collections import OrderedDict, deque
 from dataclasses import dataclass
 
 MIN_PERIOD_S = 0.8
-"""Minimum duration of a measurement. Shorter periods only give a lower bound."""
+"""Minimum duration of a measurement in seconds. Shorter periods only give a lower bound."""
 
 MIN_BYTES = 16 * 1024
-"""Minimum size of a measurement. Below it, a late acknowledgement indicates a slow partner, not low bandwidth."""
+"""Minimum number of bytes in a measurement.
+
+For smaller transfers, a late acknowledgement indicates a slow partner rather than low bandwidth.
+"""
 
 QUEUED_ROUND_TRIPS = 2.0
 """A path is saturated while more bytes are in flight than it carries in this many round trips."""
@@ -25,7 +29,7 @@ OPTIMISM = 2.0
 """Assumed ratio of bandwidth to the highest observed rate, for a path that was never saturated."""
 
 START_BITS_PER_S = 10e6
-"""Assumed rate of a path before any measurement."""
+"""Bandwidth in bit/s that is assumed before the first measurement."""
 
 MAX_EXCHANGES = 16
 """Number of recent exchanges used for the estimate."""
@@ -37,7 +41,7 @@ class ThroughputEstimator:
     """Throughput of one direction of a stream.
 
     Args:
-        round_trip_s: Time from sending a byte on an idle connection to its acknowledgement.
+        round_trip_s: Round-trip time of the idle connection in seconds.
 
     Attributes:
         measure: Highest measurement in bit/s, if any.
@@ -59,20 +63,20 @@ class ThroughputEstimator:
         return max(known, default=None)
 
     def record_send(self, now_s: float, acked_bytes: int, sent_bytes: int) -> None:
-        """Record a send, given the stream's byte counts before the send."""
+        """Record that data is being sent. The byte counts are the stream's totals before this send."""
         if self._since is None:
             self._since, self._acked_bytes = (now_s, acked_bytes), acked_bytes
         if self._saturated_since is None:
             self._saturated_since = now_s, sent_bytes
 
     def record_idle(self, in_flight_bytes: int) -> None:
-        """Record that there is nothing to send for now, which ends a period unless the path has a queue."""
+        """Record that the sender is idle. This ends the measurement period unless data is still queued on the path."""
         rate = self.bits_per_s
         if rate is not None and 8 * in_flight_bytes < QUEUED_ROUND_TRIPS * rate * self._round_trip_s:
             self._saturated_since = None
 
     def record_ack(self, now_s: float, acked_bytes: int, sent_bytes: int) -> None:
-        """Record an acknowledgement, given the stream's byte counts so far."""
+        """Record an acknowledgement. The byte counts are the stream's current totals."""
         if self._since is None:
             return
         if acked_bytes > self._acked_bytes and now_s > self._since[0]:  # other messages acknowledge nothing new
@@ -95,7 +99,7 @@ def _higher_rate(known: float | None, since: tuple[float, int], now_s: float, ac
 
 @dataclass
 class _PartnerPath:
-    """Rate to one partner, whether it was ever saturated, and its round trip time if known."""
+    """Estimated bandwidth, saturation status and round-trip time of the path to one partner."""
 
     bits_per_s: float
     saturated: bool = False
@@ -112,14 +116,17 @@ class LinkEstimates:
 
     @property
     def bits_per_s(self) -> float:
-        """Estimated upload rate: the recent maximum, scaled up if the path was never saturated."""
+        """Estimated upload rate in bit/s.
+
+        The estimate is the highest recent rate, which is scaled up if the path was never saturated.
+        """
         return self._bits_per_s
 
     @property
     def seen_bits_per_s(self) -> float | None:
         """The highest rate observed in recent exchanges, or None before the first exchange.
 
-        It is capped at the user's limit, which a short burst can exceed.
+        The value is capped at the user's bandwidth limit, because a short burst can exceed that limit.
         """
         highest = max((rate for _, rate in self._rates), default=None)
         return highest if highest is None or self._max_bits_per_s is None else min(highest, self._max_bits_per_s)
@@ -135,7 +142,7 @@ class LinkEstimates:
         return self._partners[partner].bits_per_s if partner in self._partners else self._bits_per_s
 
     def add(self, partner: str, throughput: ThroughputEstimator, rtt_s: float | None) -> None:
-        """Record an exchange; `rtt_s` is None if it was not measured."""
+        """Record the throughput of an exchange. `rtt_s` is None if the round-trip time was not measured."""
         rate = throughput.bits_per_s
         if rate is None:
             return
@@ -155,7 +162,13 @@ class LinkEstimates:
 
 @dataclass(frozen=True)
 class BandwidthBudget:
-    """The user's limits for exchanges: a share of the measured bandwidth, and rates in bit/s."""
+    """The user's bandwidth limits for exchanges.
+
+    Attributes:
+        share: Fraction of the measured bandwidth that exchanges may use.
+        max_upload: Maximum upload rate in bit/s, or None for no limit.
+        max_download: Maximum download rate in bit/s, or None for no limit.
+    """
 
     share: float = 0.5
     max_upload: float | None = None

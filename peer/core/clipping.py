@@ -1,9 +1,9 @@
 """Clips deltas relative to the recent deltas of other partners.
 
 Honest partners have similar delta norms. In short runs, delta norms stayed below 3.2 times the running median (9.1
-times for single tensors) and rarely exceeded twice the median. Larger deltas are scaled down, and much larger ones are
-refused. A peer that was offline for a long time, or in the minority of a partition, has a large median, so it moves
-toward the majority but not vice versa.
+times for single tensors) and rarely exceeded twice the median. Deltas above the limit are scaled down, and deltas far
+above the limit are refused. A peer that was offline for a long time, or on the smaller side of a network partition,
+observes a large median norm. It therefore moves toward the majority, while the majority is barely affected.
 
 A larger byte budget captures more of the difference: the squared norm grows at most linearly with the budget, since the
 largest directions come first. Reference norms from smaller budgets are therefore scaled up by √(budget ratio). They are
@@ -20,27 +20,33 @@ from dataclasses import dataclass
 from peer.errors import Refusal
 
 MAX_PARTNERS = 32
-"""Number of partners in the reference set. Only the latest delta of each one is kept."""
+"""Number of partners in the reference set. Only the latest delta of each partner is kept."""
 
 MIN_PARTNERS = 4
-"""Minimum number of partners for a median. With fewer, the smallest delta is the reference and no delta is refused."""
+"""Minimum number of partners required to compute a median.
+
+With fewer partners, the smallest delta serves as the reference and no delta is refused.
+"""
 
 FIRST_SHARE = 1 / 4
-"""Limit relative to the model's norm, used until `MIN_PARTNERS` are known."""
+"""Maximum delta norm as a fraction of the model's norm, used until `MIN_PARTNERS` partners are known."""
 
 NEAR_SHARE = 1 / 64
 """Deltas up to this fraction of the model's norm are never clipped."""
 
 MAX_RATIO = 2.0
-"""A delta is scaled down to this many times the typical norm.
+"""Maximum ratio of a delta's norm to the typical norm. Larger deltas are scaled down to this limit.
 
 With a value of 4, a quarter of the swarm could drive the other peers apart faster than they converge, which would
 inflate the typical norm.
 """
 
 MAX_TENSOR_RATIO = 16.0
-"""Per-tensor limit. It exceeds `MAX_RATIO` because vectors are sent rarely but in full, whereas matrices are sent
-often but only in part."""
+"""Maximum ratio of a single tensor's delta norm to its typical norm.
+
+This limit exceeds `MAX_RATIO` because vectors are sent rarely but in full, whereas matrices are sent often but only in
+part.
+"""
 
 REFUSAL_RATIO = 2.0
 """A delta that would have to be scaled down by more than this factor is refused."""
@@ -71,10 +77,10 @@ class DeltaClipper:
         self._last: OrderedDict[str, DeltaNorms] = OrderedDict()
 
     def is_outlier(self, delta: DeltaNorms, model_norm: float) -> bool:
-        """Return whether a delta should be checked on the validation set. Call this before `clip`.
+        """Return whether a delta should be checked on the validation set. Call this method before `clip`.
 
-        An outlier exceeds `MAX_RATIO` times the median norm, or the minimum norm while few partners are known. The
-        first delta is always an outlier.
+        A delta is an outlier if its norm exceeds `MAX_RATIO` times the median norm. While fewer than `MIN_PARTNERS`
+        partners are known, the minimum norm is used instead of the median. The first delta is always an outlier.
         """
         if len(self._last) >= MIN_PARTNERS:
             return self._excess(delta, model_norm) > 1
@@ -108,7 +114,7 @@ class DeltaClipper:
         return max(ratios)
 
     def _first_excess(self, delta: DeltaNorms, model_norm: float) -> float:
-        """Like `_excess`, for fewer than `MIN_PARTNERS` known partners."""
+        """Return the ratio of a delta's norm to its limit while fewer than `MIN_PARTNERS` partners are known."""
         limit = min(FIRST_SHARE * model_norm, REFUSAL_RATIO * MAX_RATIO * self._smallest(delta, model_norm))
         return delta.norm / (limit or 1)
 

@@ -1,22 +1,24 @@
 """Compression of the difference between two models, one tensor at a time, in three messages (legs).
 
 A low-rank codec takes one step of power iteration on the difference D = X_a − X_b, as PowerGossip does (Vogels,
-Karimireddy, Jaggi 2020). a is the initiator, b the responder, X a tensor as a matrix (m × n, m ≥ n), r the rank:
+Karimireddy, Jaggi 2020). Below, a is the initiator, b is the responder, X is a tensor viewed as a matrix (m × n, m ≥
+n), and r is the rank:
 
     leg 1, a → b:   Q (n × r), P_a = X_a Q (m × r)            b computes P = P_a − X_b Q = D Q
     leg 2, b → a:   P̂ = orth(P) (m × r), Z_b = X_bᵀ P̂ (n × r)  a computes Z = X_aᵀ P̂ − Z_b = Dᵀ P̂
     leg 3, a → b:   W = Z (P̂ᵀ P̂)⁻¹ (n × r)
     both sides:     C = P̂ Wᵀ (m × n), the projection of D on the columns of P̂
 
-Vectors, and all tensors under a full codec, need two legs: X_a, then C = X_a − X_b.
+Vectors need only two legs, as do all tensors if the codec is not low-rank. The first leg carries X_a, and the second
+carries C = X_a − X_b.
 
 Two kinds of quantization are used. Q, P̂, W and C are quantized in blocks. P_a, Z_b and X_a have the magnitude of the
 weights, while D is at most about 1% of that magnitude, so blockwise rounding errors would mask D. These *references*
-are instead sent as remainders on a grid as wide as D, and the receiver decodes them using its own values (modulo
-quantization). Both kinds are implemented in `peer.core.quantization`.
+are instead sent as remainders on a grid whose range matches the magnitude of D, and the receiver decodes them using its
+own values (modulo quantization). Both kinds are implemented in `peer.core.quantization`.
 
-Both sides compute C from the rounded values that were sent, so they hold the same C, bit for bit. Only b computes a QR
-decomposition, and only a solves a linear system, because these results are machine-dependent.
+Both sides compute C from the rounded values that were sent, so their results are bitwise identical. Only b computes a
+QR decomposition, and only a solves a linear system, because these results are machine-dependent.
 """
 
 from __future__ import annotations
@@ -50,7 +52,12 @@ from peer.errors import ConfigError, ProtocolError
 
 @dataclass(frozen=True)
 class Rounding:
-    """Modulo quantization of a reference: bits per remainder, and grid step in expected standard deviations of D."""
+    """Parameters for the modulo quantization of a reference.
+
+    Attributes:
+        bits: Number of bits per remainder.
+        step: Grid step, in units of the expected standard deviation of D.
+    """
 
     bits: int
     step: float
@@ -61,10 +68,11 @@ class Codec:
     """A compression scheme for the difference of two models.
 
     Attributes:
-        rank: If set, the byte budget corresponds to this rank for every matrix; otherwise the peers negotiate it.
+        rank: If set, the byte budget corresponds to this rank for every matrix. If None, the peers negotiate the
+            budget.
         format: Format of Q, P̂, W and C.
-        p_rounding: Quantization of P_a; None for float32.
-        z_rounding: Quantization of Z_b and X_a; None for float32.
+        p_rounding: Quantization of P_a, or None to send it in float32.
+        z_rounding: Quantization of Z_b and X_a, or None to send them in float32.
     """
 
     spec: str
@@ -86,7 +94,11 @@ _ROUNDINGS = {
 
 
 def parse_codec(spec: str) -> Codec:
-    """Parse a codec name; raises `ConfigError` if it is invalid."""
+    """Parse a codec name.
+
+    Raises:
+        ConfigError: If the name is not a valid codec.
+    """
     match = _SPEC.fullmatch(spec)
     if not match:
         raise ConfigError(f"unknown codec {spec!r}: use {SPECS}")
@@ -99,10 +111,13 @@ def parse_codec(spec: str) -> Codec:
 # ------------------------------------------------------------------ tensor slices
 
 SLICE = 2**18
-"""Maximum elements of a dense slice, unless one row is longer. Such a slice fits in the CPU cache and in a frame."""
+"""Maximum number of elements in a dense slice, chosen so that a slice fits in the CPU cache and in a frame.
+
+A slice exceeds this limit only if it consists of a single longer row.
+"""
 
 _FEW_COLUMNS = 3
-"""Maximum number of columns for which the transposed product is used, which is twice as fast."""
+"""Maximum number of columns for which a product is computed in transposed form, which is twice as fast."""
 
 
 @dataclass(frozen=True)
@@ -111,9 +126,9 @@ class TensorSlice:
 
     Attributes:
         transposed: Whether X is the transposed tensor, so that rows ≥ columns for a low-rank slice.
-        rank: Number of directions; 0 sends all elements in memory order.
-        leg_bytes: Encoded size in each leg.
-        first_row: Offset of this slice, since large tensors of rank 0 are split.
+        rank: Rank of the approximation. If 0, the slice is dense and all elements are sent in memory order.
+        leg_bytes: Encoded size of the slice in each leg, in bytes.
+        first_row: Index of the first row of this slice. Large dense tensors are split into several slices.
     """
 
     name: str
@@ -161,13 +176,16 @@ def _left_product(x: Tensor, thin: Tensor) -> Tensor:
 
 
 def tensor_slices(shapes: Mapping[str, tuple[int, ...]], codec: Codec) -> list[TensorSlice]:
-    """Return the slices of a whole model in the order of `shapes`, each matrix with the codec's rank."""
+    """Return the slices of a whole model in the order of `shapes`, using the codec's rank for every matrix."""
     each = [tensor_slice(name, tuple(shape), codec, codec.rank or 1) for name, shape in shapes.items()]
     return [piece for one in each for piece in split_rows(one, codec)]
 
 
 def tensor_slice(name: str, shape: tuple[int, ...], codec: Codec, rank: int) -> TensorSlice:
-    """Return a tensor as a slice of this rank, or as a dense slice (rank 0) if the dense encoding is no larger."""
+    """Return the slice that represents a tensor at the given rank.
+
+    A dense slice (rank 0) is returned instead if the low-rank encoding would not be smaller.
+    """
     count = prod(shape)
     height = shape[0] if len(shape) > 1 and count else 1
     width = count // height
@@ -189,7 +207,7 @@ def tensor_slice(name: str, shape: tuple[int, ...], codec: Codec, rank: int) -> 
 
 
 def split_rows(whole: TensorSlice, codec: Codec) -> list[TensorSlice]:
-    """Split a dense slice that is larger than `SLICE`; other slices are unchanged."""
+    """Split a dense slice by rows if it has more than `SLICE` elements. Other slices are returned unchanged."""
     if whole.rank or whole.rows * whole.columns <= SLICE:
         return [whole]
     height = max(1, SLICE // whole.columns)
@@ -213,20 +231,24 @@ ReadTensor = Callable[[Callable[[Tensor], Tensor]], Tensor]
 """Apply a function to a parameter's live tensor while updates are blocked, and return the result."""
 
 RIDGE = 1e-4
-"""Ridge term for P̂ᵀ P̂, whose diagonal is about 1. It keeps nearly equal columns of P̂ from counting twice."""
+"""Ridge term for P̂ᵀ P̂, whose diagonal is about 1. It regularizes nearly collinear columns of P̂."""
 
 OUTSIDE = 2.0
-"""Expected size of Z's columns relative to P's estimate: P only captures the part of D that Q covers."""
+"""Expected magnitude of the columns of Z, relative to the estimate derived from P.
+
+The factor exceeds 1 because P captures only the part of D that lies in the span of Q.
+"""
 
 
 @dataclass(frozen=True)
 class InitialBasis:
-    """The starting point of a slice's leg 1.
+    """The initial values from which the first leg of a slice is computed.
 
     Attributes:
-        basis: Orthonormal Q (columns × rank); None for rank 0.
-        std: Expected standard deviation per column of P, or for rank 0 per row of D; None or 0 if unknown.
-        max_ratio: Where `std` is unknown, the largest expected difference relative to the weights.
+        basis: Orthonormal matrix Q (columns × rank), or None for a dense slice.
+        std: Expected standard deviation of each column of P, or of each row of D for a dense slice. None or 0 means
+            that the value is unknown.
+        max_ratio: Largest expected difference relative to the weights. Used only where `std` is unknown.
     """
 
     basis: Tensor | None
@@ -236,14 +258,22 @@ class InitialBasis:
 
 @dataclass(frozen=True)
 class PartialDelta:
-    """The responder's state after leg 2: P̂ (rows × rank) and the std of P's columns (rank,), or all of C."""
+    """The responder's intermediate result after leg 2.
+
+    Attributes:
+        left: P̂ (rows × rank), or the complete delta C for a dense slice.
+        std: Standard deviation of each column of P (rank,), or None for a dense slice.
+    """
 
     left: Tensor
     std: Tensor | None = None
 
 
 def encode_leg1(part: TensorSlice, codec: Codec, read: ReadTensor, start: InitialBasis) -> Buffer:
-    """Initiator: encode Q and P_a = X_a Q. For rank 0, encode X_a."""
+    """Encode leg 1 on the initiator.
+
+    The leg contains Q and P_a = X_a Q. For a dense slice, it contains X_a instead.
+    """
     if start.basis is None:
         return encode_reference(read(part.copy), start.std, codec.z_rounding, start.max_ratio)
     sent_q = encode(start.basis.T, codec.format)
@@ -253,9 +283,10 @@ def encode_leg1(part: TensorSlice, codec: Codec, read: ReadTensor, start: Initia
 
 
 def encode_leg2(part: TensorSlice, codec: Codec, read: ReadTensor, leg1: Buffer) -> tuple[Buffer, PartialDelta]:
-    """Responder: from P = P_a − X_b Q, encode P̂ = orth(P), the std of P's columns, and Z_b = X_bᵀ P̂.
+    """Encode leg 2 on the responder.
 
-    For rank 0, encode C instead.
+    The responder first computes P = P_a − X_b Q. The leg contains P̂ = orth(P), the standard deviation of each column
+    of P, and Z_b = X_bᵀ P̂. For a dense slice, it contains C instead.
     """
     view = memoryview(leg1)
     if not part.rank:
@@ -275,7 +306,10 @@ def encode_leg2(part: TensorSlice, codec: Codec, read: ReadTensor, leg1: Buffer)
 
 
 def encode_leg3(part: TensorSlice, codec: Codec, read: ReadTensor, leg2: Buffer) -> tuple[Buffer, TensorDelta]:
-    """Initiator: from Z = X_aᵀ P̂ − Z_b, encode W = Z (P̂ᵀ P̂)⁻¹ and also return C. For rank 0, nothing is sent."""
+    """Encode leg 3 on the initiator, and return it together with the delta C.
+
+    The leg contains W = Z (P̂ᵀ P̂)⁻¹, where Z = X_aᵀ P̂ − Z_b. For a dense slice, the leg is empty.
+    """
     if not part.rank:
         return b"", TensorDelta(part, decode(leg2, codec.format, (part.rows, part.columns)), None)
     view = memoryview(leg2)
@@ -291,7 +325,7 @@ def encode_leg3(part: TensorSlice, codec: Codec, read: ReadTensor, leg2: Buffer)
 
 
 def reconstruct_delta(part: TensorSlice, codec: Codec, partial: PartialDelta, leg3: Buffer) -> TensorDelta:
-    """Both sides: return C = P̂ Wᵀ."""
+    """Reconstruct the delta C = P̂ Wᵀ. Both peers call this function."""
     if not part.rank:
         return TensorDelta(part, partial.left, None)
     return TensorDelta(part, partial.left, decode(leg3, codec.format, (part.rank, part.columns)).T, partial.std)
@@ -314,9 +348,12 @@ _TINY = 1e-9
 
 @dataclass(frozen=True)
 class TensorDelta:
-    """The delta C of one slice: left (rows × rank) times right (columns × rank) transposed, or left alone at rank 0.
+    """The delta C of one slice, stored as ``left @ right.T``.
 
-    `std` (rank,) is the standard deviation of each column of P = D Q, as measured by the responder.
+    Attributes:
+        left: Left factor (rows × rank), or the complete delta for a dense slice.
+        right: Right factor (columns × rank), or None for a dense slice.
+        std: Standard deviation of each column of P = D Q (rank,), as measured by the responder.
     """
 
     part: TensorSlice
@@ -352,18 +389,24 @@ class TensorDelta:
         return float((self._gram * (right.T @ right)).sum().clamp(min=0))
 
     def reported_norm(self) -> float:
-        """Return the largest norm of a column of P = D Q, as the responder reports it; 0 for rank 0."""
+        """Return the largest norm of a column of P = D Q, as reported by the responder, or 0 for a dense slice."""
         return 0.0 if self.std is None else math.sqrt(self.part.rows) * float(self.std.max())
 
     def gram_root(self) -> Tensor:
-        """Return L (rank × rank, lower triangular) with L Lᵀ = P̂ᵀP̂: W L has the singular values of C."""
+        """Return the lower triangular Cholesky factor L (rank × rank) of P̂ᵀP̂.
+
+        The product W L has the same singular values as C.
+        """
         gram = self._gram
         lower: Tensor = torch.linalg.cholesky_ex(gram.diagonal_scatter(gram.diagonal() + _TINY))[0]
         return lower.float()
 
     @cached_property
     def _gram(self) -> Tensor:
-        """P̂ᵀP̂ in float64: in float32, a partner could hide a large delta behind factors that nearly cancel."""
+        """The Gram matrix P̂ᵀP̂, computed in float64.
+
+        In float32, a malicious partner could conceal a large delta by sending factors that nearly cancel.
+        """
         gram = self.left.new_zeros((self.left.shape[1],) * 2, dtype=torch.float64)
         for rows in map(Tensor.double, torch.split(self.left, _GRAM_ROWS)):
             gram.addmm_(rows.T, rows)
@@ -378,7 +421,7 @@ class ModelDelta:
 
     @torch.no_grad()
     def add_(self, weight: float, *models: Tensors) -> None:
-        """Add weight × C in place, to one or several models of the same shapes (weights, anchor).
+        """Add weight × C in place to one or more models of the same shapes, such as the weights and the anchor.
 
         The computation runs on the device of the first model. An offloaded tensor is copied to that device and back
         only once for all of its slices.
@@ -399,15 +442,18 @@ class ModelDelta:
 
 WRAP_RATIO = 0.85
 WRAP_FACTOR = 4.0
-"""Wraparound detection. A standard deviation above WRAP_RATIO times that of uniformly random remainders has probably
-wrapped around, and is replaced with WRAP_FACTOR times that of random remainders.
+"""Constants for detecting wraparound in modulo quantization.
+
+If a measured standard deviation exceeds `WRAP_RATIO` times the standard deviation of uniformly random remainders, the
+difference has probably wrapped around. The measurement is then replaced with `WRAP_FACTOR` times the standard deviation
+of random remainders.
 """
 
 MIN_STEP = 2.0**-21
 """Minimum grid step relative to the largest value, two bits above the resolution of float32."""
 
 MIN_STD = 0.25
-"""Smallest expected std of a column relative to the largest std of any column (`with_floor`)."""
+"""Lower bound on a column's expected standard deviation, as a fraction of the maximum over all columns."""
 
 
 def encode_reference(
@@ -415,8 +461,11 @@ def encode_reference(
 ) -> Buffer:
     """Encode values (groups × size) as one grid step per group, followed by their remainders.
 
-    Where `std` (groups,), the expected standard deviation of the difference, is None or 0, the grid covers up to
-    `max_ratio` times the root mean square of the values. Non-finite values raise `ProtocolError`.
+    `std` (groups,) is the expected standard deviation of the difference. Where it is None or 0, the grid covers
+    differences of up to `max_ratio` times the root mean square of the values.
+
+    Raises:
+        ProtocolError: If a value is not finite.
     """
     if rounding is None:
         return encode(own, Format.FP32)
@@ -425,7 +474,7 @@ def encode_reference(
 
 
 def decode_reference(reference: memoryview, own: Tensor, rounding: Rounding | None) -> Tensor:
-    """Return the partner's values minus `own` (groups × size), float32 on the CPU."""
+    """Return the partner's values minus `own` (groups × size) as a float32 tensor on the CPU."""
     if rounding is None:
         return decode(reference, Format.FP32, (own.shape[0], own.shape[1])) - own.detach().float().cpu()
     steps_bytes = encoded_bytes(Format.BF16, own.shape[0])
@@ -447,7 +496,7 @@ def measured_std(difference: Tensor, reference: memoryview, rounding: Rounding |
 
 
 def row_std(rows: Tensor, size: int) -> Tensor:
-    """Convert each row's sum of squares to the standard deviation of `size` values; the result has shape (rows,).
+    """Convert each row's sum of squares to the standard deviation of `size` values. The result has shape (rows,).
 
     With D Q = P̂ R, row j of R is at most as long as column j of Dᵀ P̂.
     """
@@ -458,7 +507,8 @@ def row_std(rows: Tensor, size: int) -> Tensor:
 def with_floor(std: Tensor) -> Tensor:
     """Clamp standard deviations to at least `MIN_STD` times their maximum.
 
-    On a grid that is too narrow, a strong direction looks like a weak one, and would never be found again.
+    Without this floor, a grid that is too narrow could make a dominant direction appear small, and later exchanges
+    would never recover that direction.
     """
     return torch.maximum(std, MIN_STD * std.max()) if len(std) else std
 

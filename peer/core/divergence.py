@@ -1,7 +1,7 @@
-"""Divergence: how far apart two models are, estimated from a random sample of their weights.
+"""Estimation of the divergence between two models from a random sample of their weights.
 
-Both peers of an exchange derive the same positions from its id, and send each other the weights at these positions.
-The sample has n_t of the N_t weights of tensor t:
+Both peers of an exchange derive the same positions from the exchange id, and send each other the weights at these
+positions. The sample contains n_t of the N_t weights of tensor t:
 
     ‖w_a − w_b‖²  ≈  Σ_t (N_t / n_t) Σ_i (a_i − b_i)²            i: positions in tensor t
     divergence    =  √½ ‖w_a − w_b‖ / (½ ‖w_a‖ + ½ ‖w_b‖)
@@ -10,7 +10,8 @@ The sample has n_t of the N_t weights of tensor t:
 the divergence over all pairs is √(n / (n − 1)) times the peers' distance from their mean, relative to its norm.
 
 The estimate of the squared distance is unbiased. The divergence has a standard error of ½ √((κ − 1) / n) if the
-differences have kurtosis κ: 2 % for normally distributed ones, 3 to 10 % between real models (docs/algorithms.md).
+differences have kurtosis κ. This error is 2 % for normally distributed differences, and 3 to 10 % for real models
+(docs/algorithms.md).
 
 `DivergenceMonitor` raises an alarm when the models are too far apart for their average to be useful.
 """
@@ -31,7 +32,7 @@ from peer.core.state import Read, upload
 from peer.errors import ProtocolError
 
 MIN_SAMPLES, MAX_SAMPLES = 128, 1024
-"""Bounds of the sample size: 0.5 to 4 kB in each direction."""
+"""Bounds on the number of sampled weights, which correspond to between 0.5 and 4 kB in each direction."""
 
 SPARSITY = 1000
 """Subsampling factor for small models, which keeps the sample cheap relative to the exchange."""
@@ -45,7 +46,10 @@ def sample_size(weights: int) -> int:
 
 
 class WeightSample:
-    """Random positions in each tensor, in proportion to its size. Both partners use the same per-exchange seed."""
+    """A random sample of weight positions, drawn from each tensor in proportion to its size.
+
+    Both partners use the same seed for an exchange, so they sample the same positions.
+    """
 
     def __init__(self, shapes: Mapping[str, Sequence[int]], seed: bytes) -> None:
         sizes = {name: size for name, shape in shapes.items() if (size := math.prod(shape))}
@@ -55,7 +59,11 @@ class WeightSample:
         self._represented = np.concatenate([np.full(counts[name], size / counts[name]) for name, size in sizes.items()])
 
     def read(self, read: Read) -> Floats:
-        """Return the weights at the sampled positions (n,); raises `ProtocolError` when they are not finite."""
+        """Return the weights at the sampled positions as an array of shape (n,).
+
+        Raises:
+            ProtocolError: If a sampled weight is not finite.
+        """
         found = [
             read(name, lambda x, at=at: x.reshape(-1)[upload(at, x.device)]).float().cpu()  # type: ignore[misc]
             for name, at in self._positions.items()
@@ -63,7 +71,7 @@ class WeightSample:
         return self.checked(torch.cat(found).numpy())
 
     def checked(self, values: Sequence[float] | Floats) -> Floats:
-        """Return a partner's values (n,) as an array.
+        """Validate a partner's sampled weights, and return them as an array of shape (n,).
 
         Raises:
             ProtocolError: If the number of values is wrong, or a value is not finite.
@@ -90,10 +98,13 @@ def _positions(seed: bytes, name: str, count: int, size: int) -> torch.Tensor:
 
 
 WINDOW = 8
-"""Window of the median divergence. Single estimates have an error of up to 10 %, and partners differ."""
+"""Number of recent exchanges over which the median divergence is computed.
+
+A single estimate has an error of up to 10 %, and the divergence varies between partners.
+"""
 
 MIN_EXCHANGES = 4
-"""Minimum number of exchanges before an alarm."""
+"""Minimum number of exchanges before the alarm can be raised."""
 
 ALARM_ON = 0.3
 """Divergence above which the alarm is raised. See docs/algorithms.md for the derivation."""
@@ -106,7 +117,7 @@ class DivergenceMonitor:
     """Raises an alarm from the median divergence of recent exchanges, which is robust to a single outlier.
 
     Attributes:
-        warning: Advice for the user while the alarm is on; otherwise None.
+        warning: Advice for the user while the alarm is active, or None otherwise.
     """
 
     def __init__(self) -> None:

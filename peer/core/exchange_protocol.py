@@ -1,7 +1,8 @@
 """The protocol of one exchange, as a state machine without I/O.
 
-Two peers learn how their models differ (`peer.core.compression`), and both apply the same delta with opposite signs, or
-neither does. The initiator has offered the exchange, and the responder has accepted it:
+Two peers compute the difference between their models (`peer.core.compression`). Either both peers apply the resulting
+delta, with opposite signs, or neither peer applies it. The initiator has offered the exchange, and the responder has
+accepted it:
 
     initiator                           responder
     Layout, Frame legs 1 and 3  ──────►
@@ -33,7 +34,10 @@ from peer.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Layout, Message
 
 
 class Phase(Enum):
-    """State of an exchange. The last three are final, except that `IN_DOUBT` can be resolved."""
+    """State of an exchange.
+
+    `APPLIED`, `ABORTED` and `IN_DOUBT` are final states, although `IN_DOUBT` can still be resolved later.
+    """
 
     INITIATING = "initiating"  # initiator: sends Layout and legs 1 and 3, receives leg 2
     COMMITTING = "committing"  # initiator: has sent Commit, and waits for Done
@@ -81,19 +85,23 @@ TABLE: dict[tuple[Phase, Event], Phase] = {
 FINAL = frozenset({Phase.APPLIED, Phase.ABORTED, Phase.IN_DOUBT})
 
 MESSAGE_EVENTS = {event.value: event for event in Event if event not in (Event.COMMIT_SENT, Event.LOST)}
-"""Name of a message's body → event."""
+"""Mapping from the name of a message body to the event that it triggers."""
 
 BATCH = 2**22
-"""Approximate number of weights processed per call of `compute`, a few milliseconds of work."""
+"""Approximate number of weights processed per call of `compute`, which takes a few milliseconds."""
 
 BACKLOG_BYTES = 4 * 2**20
-"""Limit on encoded bytes that wait to be sent, and on received bytes that are acknowledged before they are decoded."""
+"""Maximum size of a backlog in bytes.
+
+The limit applies both to encoded data that is waiting to be sent, and to received data that has been acknowledged but
+not yet decoded.
+"""
 
 MAX_OVERSTATEMENT = 10.0
 """Limit on the difference that a responder reports, relative to the largest delta that may be applied.
 
-Honest reports can exceed the true difference if the grid was too narrow. A grossly inflated report would corrupt the
-warm start of later exchanges.
+An honest report can exceed the true difference if the quantization grid was too narrow. A grossly inflated report would
+corrupt the warm start of later exchanges.
 """
 
 CheckNorm = Callable[[float], Refusal | None]
@@ -105,8 +113,8 @@ class ExchangeProtocol:
 
     Attributes:
         reason, detail: Why the exchange was aborted or lost.
-        size_bytes: Size of all three legs; 0 before Layout.
-        sent_bytes, received_bytes, acked_bytes: Frame payload so far.
+        size_bytes: Total size of all three legs in bytes. On the responder, it is 0 until Layout has arrived.
+        sent_bytes, received_bytes, acked_bytes: Number of payload bytes sent, received and acknowledged so far.
     """
 
     _active: Phase
@@ -141,14 +149,14 @@ class ExchangeProtocol:
 
     @property
     def ended(self) -> bool:
-        """Whether the phase is final."""
+        """Whether the exchange has reached a final phase."""
         return self.phase in FINAL
 
     @property
     def delta(self) -> ModelDelta:
-        """The delta that both sides apply; available only in phase `APPLIED`."""
+        """The delta that both sides apply. It is available only in phase `APPLIED`."""
         if self.phase is not Phase.APPLIED:
-            raise RuntimeError(f"there is no delta in phase {self.phase.value}")
+            raise RuntimeError(f"no delta is available in phase {self.phase.value}")
         return ModelDelta(tuple(self._deltas[index] for index in range(len(self._parts))))
 
     @property
@@ -158,12 +166,15 @@ class ExchangeProtocol:
 
     @property
     def norms(self) -> dict[str, float]:
-        """Parameter name → L2 norm of its delta."""
+        """Mapping from each parameter name to the L2 norm of its delta."""
         return {name: math.sqrt(square) for name, square in self._squared_norms.items()}
 
     @property
     def divergence(self) -> float | None:
-        """The models' divergence before the exchange (`peer.core.divergence`), once the partner's sample arrives."""
+        """Divergence of the two models before the exchange, or None until both weight samples are available.
+
+        See `peer.core.divergence` for the definition.
+        """
         if self._own_sample is None or self._partner_sample is None:
             return None
         return self._sample.divergence(self._own_sample, self._partner_sample)
@@ -176,7 +187,11 @@ class ExchangeProtocol:
         return self.phase is self._active and (self._has_tensor or self._own_sample is None)
 
     def compute(self, read: Read) -> None:
-        """Encode and decode the next tensors, up to a batch; raises `ProtocolError` if the partner sent bad data."""
+        """Encode and decode the next batch of tensors.
+
+        Raises:
+            ProtocolError: If the partner sent invalid data.
+        """
         if self._own_sample is None:
             self._own_sample = self._sample.read(read)
         left = BATCH
@@ -201,7 +216,8 @@ class ExchangeProtocol:
     def _computed(self) -> bool:
         """Whether the delta is complete.
 
-        Read this before the writers, since `compute` queues a tensor's bytes before it stores the delta.
+        Read this property before polling the frame writers, because `compute` queues a tensor's bytes before it stores
+        the delta.
         """
         return len(self._deltas) == len(self._parts) and self._own_sample is not None
 
@@ -234,14 +250,21 @@ class ExchangeProtocol:
 
     @property
     def _ackable_bytes(self) -> int:
-        """Received bytes, excluding any beyond the decoding backlog. This applies back-pressure to the partner."""
+        """Number of received bytes that may be acknowledged.
+
+        Bytes that exceed the decoding backlog are excluded, which applies back-pressure to the partner.
+        """
         waiting_bytes = sum(reader.ready_bytes for reader in self._readers.values())
         return self.received_bytes - max(0, waiting_bytes - BACKLOG_BYTES)
 
     # ------------------------------------------------------------------ receiving
 
     def receive(self, message: Message) -> None:
-        """Process a message from the partner. An invalid message aborts the exchange and raises `ProtocolError`."""
+        """Process a message from the partner.
+
+        Raises:
+            ProtocolError: If the message is invalid. This also ends the exchange.
+        """
         try:
             self._process(message)
         except ProtocolError as error:
@@ -278,7 +301,7 @@ class ExchangeProtocol:
 
     def _process_ack(self, received_bytes: int) -> None:
         if not self.acked_bytes <= received_bytes <= self.sent_bytes:
-            raise ProtocolError("malformed", f"{received_bytes} bytes acknowledged, {self.sent_bytes} sent")
+            raise ProtocolError("malformed", f"{received_bytes} bytes were acknowledged, {self.sent_bytes} were sent")
         self.acked_bytes = received_bytes
 
     def _process_layout(self, layout: Layout) -> None:
@@ -290,7 +313,10 @@ class ExchangeProtocol:
     # ------------------------------------------------------------------ endings
 
     def connection_lost(self, reason: str, detail: str = "") -> None:
-        """End the exchange because its stream has closed or timed out, unless it has ended already."""
+        """End the exchange because its stream has closed or timed out.
+
+        This method has no effect if the exchange has already ended.
+        """
         if not self.ended:
             self._end(Event.LOST, reason, detail)
 
@@ -300,7 +326,7 @@ class ExchangeProtocol:
         return Message(abort=Abort(reason=reason, detail=detail))
 
     def resolve(self, applied: bool) -> None:
-        """Resolve `IN_DOUBT`, given whether the responder has applied the delta."""
+        """Resolve the `IN_DOUBT` phase according to whether the responder has applied the delta."""
         self._advance(Event.DONE if applied else Event.ABORT)
 
     def _fail(self, reason: str, detail: str) -> None:
@@ -334,7 +360,10 @@ class ExchangeProtocol:
 class Initiator(ExchangeProtocol):
     """The side that offered the exchange. It sends legs 1 and 3, and applies −w C when Done arrives.
 
-    `ranks` is sent as the Layout, `parts` are the resulting slices, and `bases` has one entry per slice.
+    Args:
+        ranks: Rank of each tensor, which is sent in the Layout message.
+        parts: Tensor slices that result from these ranks.
+        bases: Initial basis of each slice.
     """
 
     _active = Phase.INITIATING
@@ -358,7 +387,10 @@ class Initiator(ExchangeProtocol):
         self._readers = {2: self._leg2}
 
     def next_message(self, max_bytes: int) -> Message | None:
-        """Return the next message: Layout first, then frames, and Commit last."""
+        """Return the next message, or None if no message is ready.
+
+        The initiator sends Layout first, then the frames, and finally Commit.
+        """
         if self._layout is not None:
             message, self._layout = Message(layout=self._layout), None
             return message
@@ -398,7 +430,9 @@ class Initiator(ExchangeProtocol):
 class Responder(ExchangeProtocol):
     """The side that accepted the exchange. It sends leg 2, and applies +w C once it has sent Done.
 
-    `parts_of` maps the ranks of the Layout to slices, and raises `ProtocolError` for ranks that were not agreed on.
+    Args:
+        parts_of: Function that maps the ranks in the Layout message to tensor slices. It must raise `ProtocolError` if
+            the ranks violate the agreed terms.
     """
 
     _active = Phase.RESPONDING
@@ -419,7 +453,10 @@ class Responder(ExchangeProtocol):
         self._commit_received = False
 
     def next_message(self, max_bytes: int) -> Message | None:
-        """Return the next message: frames, and Done last, once Commit has arrived and the delta is complete."""
+        """Return the next message, or None if no message is ready.
+
+        The responder sends its frames first. It sends Done once Commit has arrived and the delta is complete.
+        """
         computed = self._computed
         frame = super().next_message(max_bytes)
         if frame is None and computed and self._commit_received and self.phase is Phase.RESPONDING:

@@ -1,8 +1,9 @@
-"""Legs and frames: the byte streams of an exchange, split for the wire and reassembled.
+"""Splitting of an exchange's byte streams into frames, and their reassembly.
 
-An exchange has three legs (`peer.core.compression`). Each leg concatenates the encoded parts of all tensors, and
-both peers know all sizes before the first byte arrives. Frame boundaries are arbitrary. gRPC keeps their order, and TLS
-detects corruption, so a frame contains only its leg's number and bytes.
+An exchange consists of three byte streams, called legs (`peer.core.compression`). Each leg concatenates the encoded
+parts of all tensors, and both peers know all sizes before the first byte arrives. Frame boundaries are arbitrary.
+Because gRPC preserves the order of frames and TLS detects corruption, a frame contains only the leg number and the
+payload.
 """
 
 from __future__ import annotations
@@ -15,17 +16,17 @@ from peer.errors import ProtocolError
 Buffer = bytes | bytearray | memoryview
 
 FRAME_BYTES = 1024 * 1024
-"""Largest payload of a frame."""
+"""Maximum payload size of a frame in bytes."""
 
 
 class FrameReader:
     """Reassembles the parts of an incoming leg from frames. `add` and `next` may run on different threads.
 
     Args:
-        sizes: Size of each part in bytes; empty parts are skipped.
+        sizes: Size of each part in bytes. Empty parts are skipped.
 
     Attributes:
-        ready: Complete parts, as (index, bytes).
+        ready: Queue of fully received parts, as (index, data) tuples.
     """
 
     def __init__(self, sizes: Sequence[int]) -> None:
@@ -42,17 +43,21 @@ class FrameReader:
 
     @property
     def ready_bytes(self) -> int:
-        """Bytes of the parts in `ready`."""
+        """Total size of the parts in `ready`, in bytes."""
         return self._ready_bytes - self._read_bytes
 
     def next(self) -> tuple[int, Buffer]:
-        """Remove the first part from `ready`; return its index and bytes."""
+        """Remove the first part from `ready`, and return its index and data."""
         index, part = self.ready.popleft()
         self._read_bytes += len(part)
         return index, part
 
     def add(self, payload: bytes) -> None:
-        """Add the next frame's payload; raises `ProtocolError` if it is empty or exceeds the remaining size."""
+        """Append the payload of the next frame.
+
+        Raises:
+            ProtocolError: If the payload is empty, or exceeds `FRAME_BYTES` or the remaining size of the leg.
+        """
         if not 0 < len(payload) <= min(FRAME_BYTES, self._missing_bytes):
             raise ProtocolError("oversized", f"got a frame of {len(payload)} bytes; {self._missing_bytes} remain")
         self._missing_bytes -= len(payload)

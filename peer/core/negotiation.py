@@ -1,13 +1,13 @@
 """Exchange planning, validation of offers, and negotiation of terms.
 
-**Plan.** A peer plans the run's target number of exchanges per round, and its bandwidth determines the codec: exact,
-quantized or low-rank. At equal traffic, many small exchanges converge better than a few large ones
-(docs/algorithms.md). The number is reduced only if the budget is too small for a single tensor, or to limit latency,
-CPU time and training stalls. If the budget lies between two codecs, some exchanges of each round are *upgraded* to the
-more accurate one.
+**Plan.** Each peer aims for the run's target number of exchanges per round, and chooses an exact, quantized or low-rank
+codec according to its bandwidth. At equal traffic, many small exchanges converge better than a few large ones
+(docs/algorithms.md). The number of exchanges is reduced only if the budget is too small for a single tensor, or to
+limit latency, CPU time and training stalls. If the budget lies between two codecs, some exchanges of each round are
+*upgraded* to the more accurate one.
 
-**Terms.** The offer and the answer each state what their side can afford. Both sides use the lossier codec, the smaller
-budget and the smaller weight.
+**Terms.** The offer and the answer each state the codec, byte budget and averaging weight that the sender proposes.
+Both sides use the lossier codec, the smaller budget and the smaller weight.
 
 **Checks** return None, or a `Refusal` with its reason.
 """
@@ -28,7 +28,10 @@ MAX_TEXT_LENGTH = 128
 EXCHANGE_ID_BYTES = 16
 MAX_WEIGHT = 0.5
 MAX_COMPUTE_MS = 60_000
-"""Longest announced compute time. A partner may be silent for twice this time, during which it occupies a slot."""
+"""Maximum compute time that a partner may announce, in milliseconds.
+
+A partner may remain silent for twice the announced time, during which it occupies an exchange slot.
+"""
 
 AUTO = "auto"
 """Codec setting that lets the two peers negotiate a codec from `LADDER`."""
@@ -43,23 +46,29 @@ EXCHANGE_SHARE = 0.25
 """Maximum fraction of a round that one exchange may take."""
 
 LATENCY_SHARE = 0.3
-"""Maximum fraction of a round for the round trips and the computation of its exchanges, excluding transfer time."""
+"""Maximum fraction of a round that exchanges may spend on round trips and computation, excluding transfer time."""
 
 STALL_SHARE = 0.005
 """Maximum fraction of a round that training may lose to exchanges."""
 
 CPU_SHARE = 0.1
-"""Maximum fraction of a round that one core spends on exchanges. Without a GPU, training needs that core too."""
+"""Maximum fraction of a round that one core spends on exchanges.
+
+The limit is low because exchanges compete with training for the CPU on a machine without a GPU.
+"""
 
 CPU_SHARE_WITH_GPU = 0.5
-"""The corresponding limit for a peer that trains on a GPU. It leaves time for the transfer."""
+"""Replaces `CPU_SHARE` on a peer that trains on a GPU. The rest of the round is left for data transfer."""
 
 LOW_RANK_SHARE = 1 / 3
-"""Fraction of the maximum low-rank size above which upgrades are preferred to higher ranks. CPU time grows with the
-square of the rank, while each additional direction captures less of the difference."""
+"""Fraction of the maximum low-rank exchange size above which a more accurate codec is preferred to higher ranks.
+
+CPU time grows with the
+square of the rank, while each additional direction captures less of the difference.
+"""
 
 MIN_EXCHANGES = 2
-"""Latency and stalls never reduce the exchanges per round below this number."""
+"""Lower bound on the number of exchanges per round when latency or training stalls are the limiting factor."""
 
 MIN_FREQUENCY = 1 / 16
 """Minimum number of exchanges per round, regardless of bandwidth."""
@@ -73,8 +82,8 @@ class LocalState:
     """The local values against which an offer is validated.
 
     Attributes:
-        run_id: Must be equal on both sides.
-        init_hash: Must be equal on both sides.
+        run_id: Id of the run, which must be the same on both peers.
+        init_hash: Hash of the initial model, which must be the same on both peers.
         max_lag: Maximum difference between the partners' rounds.
         codecs: Codecs that the run allows.
     """
@@ -90,8 +99,9 @@ class LocalState:
 def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Refusal | None:
     """Validate an offer, and return a refusal or None.
 
-    Reasons, in order of precedence: "protocol", "malformed", "self", "run", "init-hash", "codec", "lag", "busy",
-    "collision". When two offers cross, the one from the smaller peer id wins.
+    The possible refusal reasons are, in order of precedence: "protocol", "malformed", "self", "run", "init-hash",
+    "codec", "lag", "busy", "collision". If two peers send each other offers simultaneously, the offer from the peer
+    with the smaller id takes precedence.
 
     Args:
         offer: The initiator's offer.
@@ -122,7 +132,7 @@ def _check_format(offer: Offer) -> Refusal | None:
 def _check_match(offer: Offer, own: LocalState) -> Refusal | None:
     """Reject an offer for a different run or model, or one that exceeds `max_lag`."""
     if offer.peer_id == own.peer_id:
-        return Refusal("self", "the offer has this peer's own id; give each daemon its own home folder")
+        return Refusal("self", "the offer came from this peer's own id; use a separate home folder for each daemon")
     if offer.run_id != own.run_id:
         detail = f"the offer is for run {offer.run_id:.12}, not run {own.run_id:.12}; join with the same manifest"
         return Refusal("run", detail)
@@ -153,7 +163,12 @@ def _check_availability(offer: Offer, own: LocalState, busy: bool, offering: boo
 
 
 def check_answer(answer: Answer, codecs: Sequence[str]) -> Refusal | None:
-    """Return the responder's refusal, a "malformed" refusal, or None if it accepted with one of `codecs`."""
+    """Validate the responder's answer to an offer.
+
+    Returns:
+        None if the responder accepted with valid terms and one of `codecs`. Otherwise, the responder's own refusal, or
+        a refusal with the reason "malformed" if the terms are invalid.
+    """
     if not answer.accepted:
         return refusal_from_peer(answer.reason, answer.detail)
     faults = _invalid_terms(answer)
@@ -167,15 +182,16 @@ def _invalid_terms(message: Offer | Answer) -> list[str]:
     if not 0 < message.weight <= MAX_WEIGHT:  # refuses NaN too
         faults.append(f"weight {message.weight:g} must be above 0 and at most {MAX_WEIGHT:g}")
     if message.budget_bytes < 1:
-        faults.append("budget_bytes is 0")
+        faults.append("budget_bytes is 0 but must be positive")
     return faults
 
 
 def check_norm(norm: float, model_norm: float) -> Refusal | None:
     """Check the L2 norm of a decoded delta against that of the model, and return a refusal or None.
 
-    The reason is "non-finite", or "proportion" if `norm` exceeds twice `model_norm`, which is the maximum distance
-    between two models of that norm. Neither side applies a refused delta. See also `peer.core.clipping`.
+    The reason is "non-finite" if either norm is NaN or infinite. It is "proportion" if `norm` exceeds twice
+    `model_norm`, which is the maximum distance between two models of that norm. Neither side applies a refused delta.
+    See also `peer.core.clipping`.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
         return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")
@@ -193,8 +209,8 @@ class Terms:
     """Terms of an exchange.
 
     Attributes:
-        budget_bytes: Total size of all legs.
-        weight: Mean of the factors with which the two sides apply the delta.
+        budget_bytes: Maximum total size of all legs in bytes.
+        weight: Averaging weight, which is the mean of the scale factors that the two peers apply to the delta.
     """
 
     codec: str
@@ -203,12 +219,20 @@ class Terms:
 
 
 def codec_ladder(codec: str) -> tuple[str, ...]:
-    """Return the codecs that two peers of a run can agree on, most accurate first; raises `ConfigError`."""
+    """Return the codecs that two peers of a run can agree on, most accurate first.
+
+    Raises:
+        ConfigError: If `codec` is neither "auto" nor a valid codec name.
+    """
     return LADDER if codec == AUTO else (parse_codec(codec).spec,)
 
 
 def codecs_of(codec: str) -> dict[str, Codec]:
-    """Return the parsed codecs of `codec_ladder` by name; raises `ConfigError`."""
+    """Return the parsed codecs of `codec_ladder` keyed by name.
+
+    Raises:
+        ConfigError: If `codec` is neither "auto" nor a valid codec name.
+    """
     return {spec: parse_codec(spec) for spec in codec_ladder(codec)}
 
 
@@ -226,10 +250,10 @@ class CodecCost:
     """Cost of exchanges with one codec. Sizes include all legs.
 
     Attributes:
-        min_bytes: Size of the smallest exchange.
-        whole_bytes: Size of the largest exchange.
-        cpu_s_per_byte: CPU time on one core.
-        cpu_share: Fraction of a round that this core may spend on exchanges.
+        min_bytes: Size of the smallest possible exchange in bytes.
+        whole_bytes: Size of the largest possible exchange in bytes.
+        cpu_s_per_byte: Single-core CPU time per exchanged byte, in seconds.
+        cpu_share: Fraction of a round that one CPU core may spend on exchanges.
     """
 
     min_bytes: int
@@ -247,13 +271,13 @@ class ResourceLimits:
     """Resources available to the exchanges of one round.
 
     Attributes:
-        bits_per_s: This peer's upload rate.
-        waiting_s: Duration of an exchange, excluding the transfer.
-        round_s: Duration of a round.
+        bits_per_s: This peer's upload rate in bit/s.
+        waiting_s: Duration of an exchange in seconds, excluding transfer time.
+        round_s: Duration of a round in seconds.
         share: Fraction of the bandwidth available to exchanges.
-        stall_s: Training time lost per exchange.
-        max_exchanges: The run's target per round.
-        budget_bytes: Size of an exchange, if the codec determines it.
+        stall_s: Training time lost per exchange, in seconds.
+        max_exchanges: The run's target number of exchanges per round.
+        budget_bytes: Size of an exchange in bytes if the codec has a fixed rank, or None otherwise.
         limited: Whether `bits_per_s` is a limit set by the user.
     """
 
@@ -272,9 +296,9 @@ class ExchangePlan:
     """The planned exchanges of one round.
 
     Attributes:
-        exchanges: Exchanges per round; may be below 1.
-        budget_bytes: Size of one exchange, including all legs.
-        round_bytes: Traffic per round in both directions.
+        exchanges: Number of exchanges per round, which may be less than 1.
+        budget_bytes: Size of one exchange in bytes, including all legs.
+        round_bytes: Traffic budget per round in bytes, summed over both directions.
         why: Description of the plan's inputs and its limiting factor.
         upgrades: Number of exchanges that send the whole model with the more accurate `upgrade_codec`.
     """
@@ -345,7 +369,7 @@ def _add_upgrades(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str
 
 
 def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, CodecCost], reason: str) -> str:
-    """Describe a plan and the factor that limits the exchange size. ``reason`` names the limit on the count."""
+    """Describe a plan and the factor that limits the exchange size. ``reason`` explains the number of exchanges."""
     cost, ladder = costs[plan.codec], list(costs)
     is_whole = plan.budget_bytes >= cost.whole_bytes
     content = (
@@ -377,7 +401,7 @@ def codec_within_budget(
 
     Args:
         costs: Costs of the allowed codecs, most accurate first.
-        bits_per_s: Bandwidth to the partner.
+        bits_per_s: Bandwidth to the partner in bit/s.
         used: Codecs of the exchanges that have begun in this round.
     """
     link = _max_exchange_bytes(bits_per_s, round_s)

@@ -1,4 +1,4 @@
-"""Peer sampling: a partial view of the swarm, at a cost that does not grow with the swarm.
+"""Peer sampling, which maintains a partial view of the swarm at a cost independent of the swarm's size.
 
 A peer knows a random sample of the live peers. Their signed records reach it in two ways:
 
@@ -28,26 +28,34 @@ from typing import Protocol, TypeVar
 from peer.core.peer_selection import Member
 
 LIFE_S = 60.0
-"""Lifetime of a record, after which a dead peer is dropped."""
+"""Lifetime of a record in seconds, after which a dead peer is dropped."""
 
 CLOCK_SLACK_S = 15.0
-"""Tolerance on `LIFE_S`. Records that expire even later are ignored, since they would crowd out honest ones."""
+"""Tolerance for clock skew in seconds, added to `LIFE_S`.
+
+Records that expire even later are ignored, because they would displace the records of honest peers.
+"""
 
 SHORTEST_INTERVAL_S, LONGEST_INTERVAL_S, SMALL_SWARM = 5.0, 25.0, 25
-"""Bounds of the refresh interval. DHT lookups are cheap in a small swarm, which therefore refreshes more often."""
+"""Bounds on the DHT refresh interval in seconds, and the swarm size at which the upper bound is reached.
+
+Peers in a small swarm refresh more often, because their DHT lookups are cheap.
+"""
 
 RECORDS_PER_KEY = 8
 KEYS_PER_READ = 3
 MAX_KEYS = 1 << 20
 FIRST_SIZE = 64.0 * RECORDS_PER_KEY
-"""Initial estimate of a joining peer."""
+"""Swarm size that a joining peer initially assumes."""
 
 CORRECTION = 0.2
-"""Weight of a peer's own count against the median of the other estimates. Its inverse is the number of reads
-that it takes to notice a change in size."""
+"""Weight of a peer's own record count relative to the median of the other peers' estimates.
+
+A change in the swarm's size is detected after about 1 / `CORRECTION` reads.
+"""
 
 MAX_PER_KEY = 4 * RECORDS_PER_KEY
-"""Maximum number of records of one key that are read at a time."""
+"""Maximum number of records that are read from one key at a time."""
 
 MAX_PER_PARTNER = 16
 """Maximum number of records in a sample that may originate from a single partner."""
@@ -90,7 +98,7 @@ def is_fresh(record: Member, now_s: float) -> bool:
 
 
 class SwarmSize:
-    """A peer's estimate of the number of live peers, itself included, and the keys that it reads."""
+    """Estimates the number of live peers, including this peer, and selects the DHT keys to read."""
 
     def __init__(self) -> None:
         self.size = FIRST_SIZE
@@ -103,8 +111,9 @@ class SwarmSize:
     def record_read(self, records: Iterable[Member], keys_read: int, now_s: float) -> None:
         """Update the estimate from the records at the keys that were read, including this peer's.
 
-        With m of K keys read, each record represents K / m peers, using its author's K if that is larger. Empty keys
-        imply a smaller K, so the caller should read again immediately, unless the estimate has reached 1.
+        If m of K keys were read, each record represents K / m peers. The K of the record's author is used instead if it
+        is larger. If all keys are empty, K is too large, and the caller should read again immediately unless the
+        estimate has reached 1.
         """
         estimates = [record.swarm_size for record in records if record.addresses and is_fresh(record, now_s)]
         if not estimates:
@@ -134,7 +143,10 @@ class PeerSample:
         self._known: dict[str, tuple[Member, str]] = {}
 
     def add(self, records: Iterable[Member], now_s: float, partner: str = "") -> None:
-        """Add the records that are new and have not expired, from a partner or, by default, from the DHT."""
+        """Add the records that are new and have not expired.
+
+        `partner` is the id of the peer that sent the records, or an empty string if they were read from the DHT.
+        """
         for record in records:
             known = self._known.get(record.peer_id)
             if record.peer_id == self._own_id or not now_s < record.expires_s <= now_s + LIFE_S + CLOCK_SLACK_S:
@@ -151,7 +163,7 @@ class PeerSample:
         return [known for _, (known, _) in sorted(self._known.items()) if known.addresses and known.expires_s > now_s]
 
     def select(self, now_s: float) -> list[Member]:
-        """Return random records for a partner, including tombstones."""
+        """Return a random sample of records to send to a partner, including the records of peers that have left."""
         known = [record for record, _ in self._known.values() if record.expires_s > now_s]
         return self._random.sample(known, min(MAX_PER_PARTNER, len(known)))
 

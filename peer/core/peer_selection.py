@@ -2,9 +2,9 @@
 
 All decisions are local and depend only on the records, counters and time that are passed in.
 
-The candidates for an exchange are the live peers within max_lag rounds that have not failed recently. Each is scored by
-its work weight times the number of exchanges since it was last chosen. The highest score wins; ties are broken at
-random.
+The candidates for an exchange are the live peers within max_lag rounds that have not failed recently. Each candidate is
+scored by its work weight times the number of exchanges since it was last chosen. The highest score wins; ties are
+broken at random.
 """
 
 from __future__ import annotations
@@ -29,13 +29,23 @@ OFFENCES_UNTIL_BAN = 3
 """Number of consecutive offences after which a peer is banned."""
 
 FIRST_BAN_S, LONGEST_BAN_S = 30.0, 86_400.0
-"""The first ban is short, since an honest peer's deltas can also be harmful after a period of training alone."""
+"""Duration of the first ban and maximum duration of a ban, in seconds.
+
+The first ban is short because an honest peer can also send harmful deltas after a period of training alone.
+"""
 
 MIN_PREFERENCE, MAX_PREFERENCE = 1 / 64, 4.0
-"""Bounds on a partner's relative selection weight. They prevent starvation and overload, and limit false claims."""
+"""Bounds on a partner's relative selection weight.
+
+The bounds keep slow peers from being starved and fast peers from being overloaded. They also limit the effect of a
+falsely reported work weight.
+"""
 
 RELAYED_EVERY = 8
-"""One in this many exchanges may use a relayed partner even if others exist, since its route may have changed."""
+"""Average interval, in exchanges, at which relayed peers are considered even if direct partners are available.
+
+Relayed peers are retried because a direct route may have become available.
+"""
 
 
 # ------------------------------------------------------------------ members
@@ -48,7 +58,7 @@ class Claims:
     Attributes:
         loss: Mean loss of the last round in nats per token.
         up_bits_per_s: Highest recent upload rate, capped at the user's limit.
-        partners: Peer ids of its current partners.
+        partners: Peer ids of the peer's current partners.
         state: See `Member.summary`.
     """
 
@@ -64,9 +74,10 @@ class Member:
     """A peer of a run, as described by its signed record.
 
     Attributes:
-        addresses: "KEY@host:port" or, through a relay, "KEY@host:port/RELAY KEY", best first. Empty once it has left.
+        addresses: The peer's addresses in order of preference, or an empty tuple if the peer has left. A direct address
+            has the form "KEY@host:port", and a relayed address has the form "KEY@host:port/RELAY KEY".
         expires_s: Expiry of the record in Unix time.
-        node: Multiaddr of its DHT node; empty if unknown.
+        node: Multiaddr of the peer's DHT node, or an empty string if it is unknown.
         swarm_size: The peer's estimate of the number of live peers.
         signed: The serialized record, for forwarding.
         version: The peer's version. If it is incompatible, only the record's envelope was parsed.
@@ -95,7 +106,7 @@ class Member:
         return replace(self.claims.state, round=self.round)
 
     def with_summary(self, summary: StateSummary) -> Member:
-        """Return this member with a more recent summary."""
+        """Return a copy of this member with an updated state summary."""
         return replace(self, round=summary.round, claims=replace(self.claims, state=summary))
 
 
@@ -113,7 +124,7 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
 
     The reference is the most advanced peer that is at most max_lag rounds ahead of the median, so that a dishonest
     minority cannot choose the reference. Peers that are ahead of the reference, or more than max_lag rounds behind it,
-    are excluded from an average. Ties are broken by own_id.
+    are excluded from an average. Ties are broken by a hash of `own_id` and the peer's id.
     """
     found = [member for member in members if member.addresses]
     middle = median_round(found, 0)
@@ -132,8 +143,9 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
     """Return the reachable donors, most advanced first. Donors far ahead of the median come last.
 
-    Ties are ordered by a hash of both peer ids, so that joiners spread over the donors. A donor with less than half of
-    the median upload rate is ranked as if it were max_lag rounds behind, as is a donor that cannot be dialled.
+    Ties are ordered by a hash of both peer ids, so that joining peers are distributed evenly among the donors. A donor
+    with less than half of the median upload rate is ranked as if it were max_lag rounds behind, as is a donor that
+    cannot be dialled.
     """
     donors = [member for member in members if member.addresses]
     rates = [member.claims.up_bits_per_s for member in donors if member.claims.up_bits_per_s is not None]
@@ -166,10 +178,11 @@ class Backoff:
     """Backoff state of one peer.
 
     Attributes:
-        failures: Consecutive failures.
+        failures: Number of consecutive failures.
         until_s: Monotonic time at which the backoff ends.
-        record_s: Expiry of the record used for the last failed dial. Offers resume only with a newer record.
-        offences: Consecutive failures of a kind that honest peers rarely cause.
+        record_s: Expiration time of the record that was used for the last failed connection attempt. No further offers
+            are sent until the peer publishes a newer record.
+        offences: Number of consecutive failures that suggest misbehavior, such as sending invalid data.
     """
 
     failures: int = 0
@@ -179,9 +192,10 @@ class Backoff:
 
 
 class PeerScores:
-    """Backoff of each peer, and the order of the last exchanges.
+    """Tracks the backoff state of each peer and the order of recent exchanges.
 
-    Memory is bounded: with more than `capacity` peers, the backoff that ends first and the oldest exchange are dropped.
+    At most `capacity` peers are tracked. Beyond that limit, the backoff entry that expires first and the oldest
+    exchange entry are evicted.
     """
 
     def __init__(self, capacity: int = MAX_SCORES) -> None:
@@ -220,7 +234,7 @@ class PeerScores:
         return self._exchanges - self.last_exchange(peer_id)
 
     def reset_failures(self, peer_id: str) -> None:
-        """Clear failures and offences, after a delta was kept."""
+        """Reset a peer's failure and offence counts after a delta from that peer has been kept."""
         self._backoffs.pop(peer_id, None)
 
     def record_busy(self, peer_id: str, now_s: float, rest_s: float = 0.0) -> None:
@@ -232,7 +246,7 @@ class PeerScores:
     def record_failure(self, peer_id: str, now_s: float, record_s: float = 0.0) -> None:
         """Back off exponentially, from 2 s to 5 min, after a failed connection or a permanent refusal.
 
-        `record_s` is the expiry of the record that was dialled, if any.
+        `record_s` is the expiration time of the record that was used for the connection attempt, if any.
         """
         known = self.backoff(peer_id)
         failures = known.failures + 1
@@ -241,7 +255,10 @@ class PeerScores:
         self._set(peer_id, Backoff(failures, until_s, record_s, known.offences))
 
     def record_offence(self, peer_id: str, now_s: float) -> None:
-        """Record invalid data as a failure. The third offence starts a ban of 30 s, which doubles up to a day."""
+        """Record that a peer sent invalid data, which also counts as a failure.
+
+        The third consecutive offence bans the peer for 30 s. Each further offence doubles the ban, up to one day.
+        """
         self.record_failure(peer_id, now_s)
         known = self.backoff(peer_id)
         offences, until_s = known.offences + 1, known.until_s
@@ -285,12 +302,15 @@ def choose_partner(
 ) -> Member | Refusal:
     """Return the next partner, or a refusal with the reason "alone", "address", "lag" or "backoff".
 
-    Peers that need a relay are considered in only one of `RELAYED_EVERY` cases, unless there are no others.
-    `now_s` is on the clock of `scores`, and `relative_weight` returns a member's work weight relative to this peer's.
+    If direct partners are available, peers that need a relay are considered with probability 1 / `RELAYED_EVERY`.
+
+    Args:
+        now_s: Current time, on the same clock as the times in `scores`.
+        relative_weight: Function that returns a member's work weight relative to this peer's work weight.
     """
     others = [member for member in members if member.peer_id != own_id]
     if not others:
-        return Refusal("alone", "no other live peer of this run is known; others join with --bootstrap")
+        return Refusal("alone", "no other live peer of this run is known; other peers can join with --bootstrap")
     reachable = [member for member in others if member.addresses]
     if not reachable:
         detail = f"none of {len(others)} live peers has an address; keep this peer's port open so that they can connect"
@@ -327,6 +347,10 @@ def _too_far(members: Sequence[Member], round: int, max_lag: int) -> Refusal:
 
 
 def choose_shard(peer_id: str, shards: int, taken: Collection[int]) -> int:
-    """Return the first free shard at or after an index derived from the peer id, or that index if none is free."""
+    """Choose a data shard for a peer.
+
+    The search starts at an index derived from the peer id and returns the first free shard. If all shards are taken,
+    the starting index is returned.
+    """
     first = zlib.crc32(peer_id.encode())
     return next((at % shards for at in range(first, first + shards) if at % shards not in taken), first % shards)

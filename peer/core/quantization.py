@@ -21,8 +21,8 @@ larger difference wraps around, in which case d is unrelated to the true differe
 
 On a grid that is far wider than the difference, c is mostly rounding noise. The shrinkage factor β of the optimal
 linear (Wiener) estimate removes this noise. Let q be the mean of c². Normally distributed differences with standard
-deviation τ s have q ≈ τ² + 1/6 for large τ, and q ≈ √(2/π) τ for small τ. The estimate is therefore τ² = π q² / 2 for
-q < 1/π and its tangent τ² = q − 1/2π otherwise, with β = τ² / q. Each group of values has its own step size.
+deviation τ s have q ≈ τ² + 1/6 for large τ, and q ≈ √(2/π) τ for small τ. The variance is therefore estimated as τ² = π
+q² / 2 for q < 1/π and its tangent τ² = q − 1/2π otherwise, with β = τ² / q. Each group of values has its own step size.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ BLOCK = 64
 
 
 class Format(Enum):
-    """How `encode` represents numbers."""
+    """Number format used by `encode`."""
 
     FP32 = "fp32"
     BF16 = "bf16"
@@ -52,7 +52,7 @@ class Format(Enum):
 
 
 CHUNK = 2**18
-"""Number of values processed per chunk, chosen to fit the CPU cache; a multiple of `BLOCK`."""
+"""Number of values processed per chunk, chosen to fit in the CPU cache. It must be a multiple of `BLOCK`."""
 
 _DTYPE = {
     Format.FP32: torch.float32,
@@ -75,9 +75,12 @@ def encoded_bytes(format: Format, count: int) -> int:
 
 
 def encode(x: Tensor, format: Format) -> Buffer:
-    """Encode a tensor of any shape, dtype and device, row by row; raises `ProtocolError` when it is not finite.
+    """Encode a tensor of any shape, dtype and device in row-major order.
 
-    The result may share memory with x, which must not be modified afterwards.
+    The result may share memory with `x`, which must not be modified afterwards.
+
+    Raises:
+        ProtocolError: If the tensor contains non-finite values.
     """
     if format is Format.FP32:
         return _raw(x)
@@ -93,7 +96,7 @@ def encode(x: Tensor, format: Format) -> Buffer:
 
 
 def decode(payload: Buffer, format: Format, shape: tuple[int, ...]) -> Tensor:
-    """Decode float32 numbers of a given shape on the CPU.
+    """Decode a payload into a float32 CPU tensor of the given shape.
 
     The result may share memory with the payload.
 
@@ -170,7 +173,7 @@ def _check_finite(numbers: Tensor, detail: str) -> None:
 
 
 _REMAINDER_DTYPE = {4: torch.int8, 8: torch.int8, 16: torch.int16}
-"""Casts and subtraction wrap around in these types, which computes the remainder for free."""
+"""Integer type for each remainder width. Overflow in these types wraps around, which implements the modulo."""
 
 _MAX_STEPS = 2.0**22
 """Largest |k| for which float32 still resolves half steps. Valid step sizes never exceed this range."""
@@ -182,7 +185,9 @@ def packed_bytes(bits: int, count: int) -> int:
 
 
 def encode_remainders(x: Tensor, steps: Tensor, bits: int) -> bytearray:
-    """Return k mod L of x (groups × size), packed group by group, given the positive steps s (groups,).
+    """Quantize `x` (groups × size), and return the remainders k mod L, packed group by group.
+
+    `steps` (groups,) contains the positive step size s of each group.
 
     Raises:
         ProtocolError: If x is not finite.
@@ -195,7 +200,7 @@ def encode_remainders(x: Tensor, steps: Tensor, bits: int) -> bytearray:
 
 
 def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor, bits: int) -> Tensor:
-    """Return d, the partner's values minus `own` (groups × size), float32 on the CPU.
+    """Return the difference d between the partner's values and `own` (groups × size) as a float32 CPU tensor.
 
     Raises:
         ProtocolError: If `packed` has the wrong size or `own` is not finite.
@@ -216,21 +221,21 @@ def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor
 
 
 def shrinkage_factor(c: Tensor) -> Tensor:
-    """Return β of every group of c (groups × size), float32 (groups,)."""
+    """Return the shrinkage factor β for each group of `c` (groups × size) as a float32 tensor of shape (groups,)."""
     squares = c.float().square().mean(1)
     variance = torch.where(squares < 1 / math.pi, squares**2 * (math.pi / 2), squares - 1 / (2 * math.pi))
     return torch.where(squares > 0, variance / squares, squares)
 
 
 def _spans(x: Tensor) -> Iterator[tuple[int, int]]:
-    """Yield (begin, end) of consecutive groups that fit into the CPU cache."""
+    """Yield (begin, end) index ranges of consecutive groups, each small enough to fit in the CPU cache."""
     groups, size = x.shape
     height = max(1, CHUNK // max(1, size))
     return ((first, min(first + height, groups)) for first in range(0, groups, height))
 
 
 def _rounded(x: Tensor, steps: Tensor) -> Tensor:
-    """Return k, int32 (groups × size)."""
+    """Return the grid indices k as an int32 tensor (groups × size)."""
     numbers = x.detach().float().cpu()
     if not bool(torch.isfinite(numbers.sum())):
         raise ProtocolError("non-finite", "the values computed by this peer contain NaN or infinity")

@@ -5,14 +5,14 @@ Weights and round are decided separately, because only the weights can be verifi
 * **Weights are decided by measurement.** Trained weights are replaced only by weights whose loss on this peer's
   validation set is no higher, or on the organizer's signed order to roll back.
 * **The round is decided by majority.** It is the median over the peers whose models are about as good as the one that
-  is kept, ignoring rounds that the elapsed time cannot explain.
+  is kept, ignoring rounds that are implausibly high for the elapsed time.
 
 In two cases the model that claims more progress wins instead (`_goes_by_claims`): if the peer has no way to measure a
 loss, and if two models with different initial weights have only just begun to train.
 
-A published `StateSummary` is unverified. It selects the states that are worth downloading
-(`find_donors`) and keeps unequal models from being averaged (`check_partner`). `decide_replacement` makes the final
-decision.
+A published `StateSummary` is unverified. It is used to select the states that are worth downloading
+(`find_donors`) and to prevent models of very different quality from being averaged (`check_partner`).
+`decide_replacement` makes the final decision.
 """
 
 from __future__ import annotations
@@ -29,13 +29,16 @@ from peer.errors import ProtocolError, Refusal
 from peer.wire.peer_pb2 import Summary
 
 CLEAR_MARGIN = 0.10
-"""Relative difference in validation loss beyond which two models are not averaged, and the worse model has no vote."""
+"""Relative difference in validation loss above which one model counts as clearly worse than another.
+
+Two such models are not averaged, and the worse model is excluded from the vote on the round.
+"""
 
 NOISE_MARGIN = 0.02
-"""Relative difference in validation loss below which a model is not downloaded for its quality."""
+"""Relative difference in validation loss that is treated as noise and does not justify downloading a model."""
 
 NEW_ROUNDS, NEW_S = 2, 60.0
-"""A model counts as new until it exceeds both thresholds."""
+"""A model counts as new until it has trained for at least `NEW_ROUNDS` rounds and `NEW_S` seconds."""
 
 CLOCK_TOLERANCE = 1.05
 MAX_ROUND = 10**9
@@ -47,14 +50,15 @@ WeightsStatus = Literal["missing", "initial", "trained"]
 
 @dataclass(frozen=True)
 class StateSummary:
-    """The summary of its training state that a peer publishes.
+    """The published summary of a peer's training state.
 
     Attributes:
-        round: Completed outer steps.
+        round: Number of completed outer steps.
         generation: See `peer.core.state.State`.
         age_s: Seconds since the training of this model began, including pauses.
-        validation: The latest measurement, if any.
-        weights: "initial" before any training worth keeping; "missing" if they are unavailable or not finite.
+        validation: The latest validation result, if any.
+        weights: Status of the weights. It is "initial" before any significant training, "missing" if the weights are
+            unavailable or not finite, and "trained" otherwise.
         tokens: See `peer.core.state.State`.
         init_hash: The first 16 digits of `State.init_hash`.
         work_weight: See `Replica.work_weight`.
@@ -81,7 +85,11 @@ class StateSummary:
 
     @classmethod
     def from_wire(cls, message: Summary) -> StateSummary:
-        """Parse another peer's message; raises `ProtocolError` for out-of-range values."""
+        """Parse a summary received from another peer.
+
+        Raises:
+            ProtocolError: If a value is out of range.
+        """
         in_range = all(0 <= value < 1e30 for value in (message.age_s, abs(message.loss)))  # False for NaN
         if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
             raise ProtocolError("malformed", "the state summary has values out of range")
@@ -100,7 +108,7 @@ class RoundLimits:
 
     Attributes:
         max_lag: Largest difference between the rounds of two peers that average their weights.
-        min_round_s: Shortest possible duration of a round.
+        min_round_s: Shortest possible duration of a round in seconds.
     """
 
     max_lag: int
@@ -125,15 +133,16 @@ class SwarmView:
 
     Attributes:
         own: This peer's state.
-        others: Peer id → summary, of the other live peers.
-        generation: Generation of the organizer's latest rollback; 0 if there is none.
+        others: State summaries of the other live peers, keyed by peer id.
+        generation: Generation of the organizer's latest rollback, or 0 if there is none.
         limits: Bounds on the rounds of the run.
         best: This peer's lowest validation loss so far. A slightly better model from an earlier round must also beat
             this loss, since the loss rises temporarily whenever the learning rate increases.
-        is_returning: Whether this peer is not training yet. If so, a tied vote goes to the peers that are training.
-        is_overdue: Whether this peer has been out of sync with the swarm's round for too long. Until then, it waits for
-            the other peers to adopt its weights if those are better. Once overdue, it rejoins, and averaging merges the
-            models.
+        is_returning: Whether this peer has yet to start or resume training. If True, a tied vote is decided in favor of
+            the peers that are already training.
+        is_overdue: Whether this peer has been out of sync with the swarm's round for too long. A peer with better
+            weights first waits for the other peers to adopt them. Once it is overdue, it rejoins the swarm, and the
+            models are merged by averaging.
         can_measure: Whether this peer has a function that measures the loss.
     """
 
@@ -166,12 +175,16 @@ class Decision:
     """The decision about a downloaded state.
 
     Attributes:
-        action: "replace" continues from the donor's weights, "rejoin" from this peer's own weights at the swarm's
-            round, and "keep" changes nothing.
-        reason: One word; see docs/protocol.md.
+        action: The action to take, which is one of the following:
+
+            * "replace": Continue from the donor's weights.
+            * "rejoin": Keep this peer's weights and continue at the swarm's round.
+            * "keep": Leave the state unchanged.
+
+        reason: Short identifier of the reason, as listed in docs/protocol.md.
         detail: A human-readable explanation.
         round: The round at which to continue.
-        age_s: The age of the model after the decision.
+        age_s: The age of the model in seconds after the decision is applied.
     """
 
     action: Literal["replace", "rejoin", "keep"]
@@ -199,12 +212,18 @@ def have_different_inits(one: StateSummary, other: StateSummary) -> bool:
 
 
 def validate_on_different_data(one: StateSummary, other: StateSummary) -> bool:
-    """Return whether the losses of two peers cannot be compared, so that `check_partner` does not protect them."""
+    """Return whether two peers use different validation sets.
+
+    In that case, `check_partner` cannot compare their losses and does not detect a difference in model quality.
+    """
     return bool(one.validation and other.validation) and not _are_comparable(one.validation, other.validation)
 
 
 def find_donors(view: SwarmView) -> list[str]:
-    """Return the ids of the peers whose state is worth downloading and measuring; empty in a healthy swarm."""
+    """Return the ids of the peers whose state is worth downloading and evaluating.
+
+    The list is empty in a healthy swarm.
+    """
     own, limits = view.own, view.limits
     if own.weights == "missing" or own.generation < view.generation:
         return list(view.candidates)
@@ -242,7 +261,8 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
     """Decide whether to adopt a donor's state. The same rule applies at startup, after a pause and during training.
 
     Args:
-        view: The swarm, including the donor. ``view.own.validation`` was measured together with ``measured``.
+        view: The state of the swarm, including the donor. ``view.own.validation`` must have been measured at the same
+            time as ``measured``.
         donor: Peer id of the donor.
         measured: This peer's measurement of the donor's weights, or None if this peer has no validation data.
     """
@@ -286,7 +306,7 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
 
 
 def vote_on_tokens(view: SwarmView, round: int) -> int:
-    """Return the token count with which to continue at a round after a replacement, by majority."""
+    """Return the token count to use at the given round after a replacement, determined by majority vote."""
     own = view.own
     # A stale count cannot be scaled to a much later round, since the swarm may have grown meanwhile.
     voters = [*view.others.values(), *([own] if own.tokens and own.round + view.limits.max_lag >= round else [])]
@@ -330,12 +350,20 @@ def _is_new(summary: StateSummary) -> bool:
 
 
 def _goes_by_claims(view: SwarmView, other: StateSummary) -> bool:
-    """Return whether to compare claims instead of losses. New models improve too fast for a fair measurement."""
+    """Return whether to compare self-reported progress instead of validation losses.
+
+    This is the case if this peer cannot measure a loss, or if both models are new and have different initial weights.
+    New models improve too quickly for their losses to be compared fairly.
+    """
     return not view.can_measure or (have_different_inits(view.own, other) and _is_new(view.own) and _is_new(other))
 
 
 def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
-    """Rank two models that cannot be averaged: by work if it differs clearly, then round, then initial weights."""
+    """Return whether the first of two models that cannot be averaged is ahead of the second.
+
+    The models are compared by token count if the counts differ by more than a factor of 2. Otherwise they are compared
+    by round or, if their rounds are close, by the hash of their initial weights.
+    """
     is_near = limits.are_near(one.round, other.round)
     if is_near and not have_different_inits(one, other):
         return False
@@ -347,8 +375,9 @@ def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bo
 def _is_behind(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
     """Return whether one model has had less training.
 
-    Such a model must be clearly better to win. A peer that loses its swarm lowers its learning rate, which lowers its
-    loss by a few percent at once, although the swarm will end with the better model.
+    A model with less training must be clearly better to replace another model. A peer that is disconnected from its
+    swarm reduces its learning rate, which immediately lowers its loss by a few percent, even though the swarm will
+    eventually produce the better model.
     """
     return one.round < other.round - limits.max_lag and one.tokens < other.tokens
 
@@ -379,10 +408,12 @@ def _outclasses(one: Validation | None, other: Validation | None) -> bool:
 
 
 class ReplacementPolicy:
-    """Applies the replacement rule with backoff from rejected donors, which bounds the traffic caused by false claims.
+    """Applies the replacement rule, and backs off from donors whose state was rejected.
+
+    The backoff limits the download traffic that a peer can cause by publishing a false summary.
 
     Attributes:
-        patience_s: The initial backoff, and the time after which a peer is overdue (see `SwarmView`).
+        patience_s: The initial backoff in seconds. It is also the time after which a peer is overdue (see `SwarmView`).
     """
 
     def __init__(self, patience_s: float) -> None:
@@ -400,7 +431,7 @@ class ReplacementPolicy:
         return {donor: count for donor, (count, until_s) in history.items() if now_s >= until_s}
 
     def decide(self, view: SwarmView, donor: str, measured: Validation | None, now_s: float) -> Decision:
-        """Return the result of `decide_replacement`, and remember a rejection."""
+        """Return the result of `decide_replacement`, and back off from the donor if it is rejected."""
         decision = decide_replacement(self._at(view, now_s), donor, measured)
         # A donor that stays at another round would look promising again, and repeatedly reset this peer.
         stays_apart = decision.reason == "no-worse" and decision.round != view.others[donor].round
@@ -426,7 +457,7 @@ class RecoveryPolicy:
 
     SOURCES = ("anchor", "latest", "best", "donor")
     HEALTHY_ROUNDS = 10
-    """Rounds beyond the last failure after which training counts as recovered."""
+    """Number of rounds without a failure after which training is considered to have recovered."""
 
     def __init__(self) -> None:
         self._failures = self._failed_round = 0

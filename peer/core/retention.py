@@ -1,4 +1,4 @@
-"""Checkpoint retention: which checkpoints to keep within a disk budget, and why."""
+"""Retention policy that selects the checkpoints to keep within a disk budget."""
 
 from __future__ import annotations
 
@@ -10,19 +10,27 @@ from typing import Literal, TypeVar
 from peer.core.validation import Validation
 
 Kind = Literal["regular", "best", "replaced"]
-"""Why a checkpoint was written: to resume from, as a copy of the best weights, or before weights were replaced."""
+"""The purpose of a checkpoint.
+
+* "regular": A checkpoint from which training can resume.
+* "best": A copy of the weights with the lowest validation loss.
+* "replaced": A backup that was written before the weights were replaced.
+"""
 
 Reason = Literal["latest", "previous", "best", "replaced", "history"]
 
 Series = tuple[str, int]
-"""A validation set and a generation. Each series has its own best checkpoint, and a rollback starts a new series."""
+"""A pair of a validation set hash and a generation, which identifies a series of comparable checkpoints.
+
+Each series has its own best checkpoint, and a rollback starts a new series.
+"""
 
 MAX_REPLACED = 3
-"""Number of replaced states that take precedence over the history."""
+"""Maximum number of "replaced" checkpoints that take precedence over historical checkpoints."""
 
 DEFAULT_WEIGHT_COPIES = 10
 AGE_RATIO = 2.0
-"""A checkpoint of the history is redundant if the ages of its two neighbours differ by at most this factor."""
+"""A historical checkpoint is redundant if the ages of its two neighbours differ by at most this factor."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,11 +39,12 @@ class CheckpointInfo:
 
     Attributes:
         time: Unix time at which the state was captured.
-        weights_bytes: Size of the weights.
-        optimizer_bytes: Size of anchor and optimizer state; 0 for a weights-only checkpoint.
+        weights_bytes: Size of the weights in bytes.
+        optimizer_bytes: Size of the anchor and the optimizer state in bytes, or 0 for a weights-only checkpoint.
         kind: Why the checkpoint was written.
-        validation: The last measurement before the state was captured.
-        measured: Whether `validation` was measured on these weights. Only such a checkpoint can be the best.
+        validation: The last validation result before the state was captured.
+        measured: Whether `validation` was measured on these weights. If False, the checkpoint cannot be selected as the
+            best checkpoint.
         generation: See `peer.core.state.State`.
     """
 
@@ -49,7 +58,7 @@ class CheckpointInfo:
 
     @property
     def size_bytes(self) -> int:
-        """Size of all tensors."""
+        """Total size of all tensors in bytes."""
         return self.weights_bytes + self.optimizer_bytes
 
 
@@ -62,7 +71,7 @@ def default_budget(weights_bytes: int, optimizer_bytes: int) -> int:
 
 
 def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> list[list[Reason]]:
-    """Decide which checkpoints to keep. Rounds are ignored, since they can decrease.
+    """Decide which checkpoints to keep. Round numbers are ignored, because they can decrease over time.
 
     The latest checkpoint, the best checkpoint of each series and the most recent replaced checkpoint are kept even if
     they exceed the budget. The remaining budget goes to the predecessor of the latest checkpoint, then to older
@@ -70,10 +79,11 @@ def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> l
 
     Args:
         checkpoints: Existing checkpoints, most recently written first.
-        max_bytes: Disk budget.
+        max_bytes: Disk budget in bytes.
 
     Returns:
-        The reasons to keep each checkpoint; empty if it should be deleted. See also `keeps_optimizer`.
+        For each checkpoint, the list of reasons to keep it. An empty list means that the checkpoint should be deleted.
+        See also `keeps_optimizer`.
     """
     plan: list[list[Reason]] = [[] for _ in checkpoints]
     regular = [index for index, each in enumerate(checkpoints) if each.kind == "regular"]
@@ -119,7 +129,7 @@ def best_by_series(checkpoints: Sequence[Info]) -> dict[Series, Info]:
 
 
 def current_best(checkpoints: Sequence[Info]) -> Info | None:
-    """Return the best checkpoint of the most recent series; `checkpoints` are newest first."""
+    """Return the best checkpoint of the most recent series. `checkpoints` must be sorted newest first."""
     best = best_by_series(checkpoints)
     series = ((each.validation.dataset, each.generation) for each in checkpoints if each.validation)
     return next((best[each] for each in series if each in best), None)

@@ -1,4 +1,4 @@
-"""Training state of a peer, as stored in checkpoints and partly sent to joiners."""
+"""Training state of a peer, which is stored in checkpoints and sent in part to joining peers."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ from torch import Tensor, nn
 from peer.core.validation import Validation
 
 Tensors = dict[str, Tensor]
-"""Parameter name → tensor, in the model's own order."""
+"""Mapping from parameter names to tensors, in the order in which the model defines them."""
 
 Read = Callable[[str, Callable[[Tensor], Tensor]], Tensor]
-"""Apply a function to a parameter, given by name, while no other thread can modify it, and return the result."""
+"""Callable that applies a function to the named parameter and returns the result.
+
+No other thread can modify the parameter during the call.
+"""
 
 
 SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "started_s")
@@ -28,26 +31,27 @@ SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation"
 class State:
     """The model and the optimizers of one peer.
 
-    Anchor and optimizer state may be offloaded to the CPU; compute with them inside `on_device`.
+    The anchor and the optimizer state may be offloaded to the CPU. Use `on_device` to compute with them.
 
     Attributes:
         weights: The averaged tensors (trainable parameters and running statistics). They are the model's own float32
             tensors, not copies.
         anchor: The weights at the start of the round, plus all deltas applied since then.
-        outer: State of the outer optimizer, as slot → tensors shaped like the weights.
-        inner: State of the inner optimizer, as slot → parameter name → value. Only in checkpoints and downloads.
-        round: Completed outer steps.
-        step: Inner steps that this peer has taken.
-        work: Work done in these steps, in `Run.unit`.
-        shard: The part of the data that this peer reads.
+        outer: State of the outer optimizer, mapping each slot name to tensors shaped like the weights.
+        inner: State of the inner optimizer, indexed by slot name and then by parameter name. It is populated only in
+            checkpoints and downloaded states.
+        round: Number of completed outer steps.
+        step: Number of inner steps that this peer has taken.
+        work: Amount of work done in these inner steps, measured in `Run.unit`.
+        shard: Index of the data shard that this peer reads.
         init_hash: `hash_model` of the initial model. Only peers with the same hash average their weights.
         fixed: The model's frozen parameters.
         buffers: The model's other persistent buffers. They are saved and downloaded, but not averaged.
         extra: State of the objects that the training loop has registered. It is saved, but never sent.
-        validation: The latest measurement; the weights may have been trained further since.
-        generation: Identifies the organizer's latest rollback that this state descends from; 0 if there is none.
+        validation: The latest validation result, which may predate the current weights.
+        generation: Identifier of the latest rollback that was applied to this state, or 0 if there was none.
         started_s: Unix time, by this machine's clock, at which the training of this model began.
-        tokens: Estimate of the work that all peers combined have done on this model.
+        tokens: Estimated total work that all peers have contributed to this model.
     """
 
     weights: Tensors
@@ -74,12 +78,12 @@ class State:
 
     @property
     def is_finite(self) -> bool:
-        """Whether the weights are finite, and no buffer holds NaN. Buffers may be masks with infinities."""
+        """Whether the weights are finite, and no buffer holds NaN. Buffers may contain infinities, as masks do."""
         return all_finite(self.weights) and not any(each.isnan().any() for each in self.buffers.values())
 
 
 class _LiveBuffers(Mapping[str, Tensor]):
-    """Looks buffers up on each access, since a forward pass may assign new tensors to them."""
+    """Mapping that looks up the model's buffers on each access, because a forward pass may reassign them."""
 
     def __init__(self, model: nn.Module, names: list[str]) -> None:
         self._model, self._names = model, {name: name for name in names}
@@ -106,22 +110,31 @@ def state_of(model: nn.Module, with_frozen: bool = True) -> State:
 
 
 def is_statistic(name: str) -> bool:
-    """Return whether a tensor is a running statistic of a normalization layer: averaged, but without momentum."""
+    """Return whether a tensor is a running statistic of a normalization layer.
+
+    Running statistics are averaged between peers, but outer momentum is not applied to them.
+    """
     return name.endswith(("running_mean", "running_var"))
 
 
 def hash_model(state: State) -> str:
-    """Return the hash of a model, followed by `hash_frozen`, which joiners can still verify after training."""
+    """Return the hash of all model tensors, concatenated with the hash of the frozen parameters.
+
+    Joining peers can verify the second part (`hash_frozen`) even after the model has been trained.
+    """
     return hash_tensors(state.model_tensors) + hash_frozen(state)
 
 
 def hash_frozen(state: State) -> str:
-    """Return the hash of the frozen parameters; empty if there are none."""
+    """Return the hash of the frozen parameters, or an empty string if there are none."""
     return hash_tensors(state.fixed) if state.fixed else ""
 
 
 def hash_tensors(weights: Mapping[str, Tensor]) -> str:
-    """Return the SHA-256, in hex, of names, shapes and little-endian float32 values, by name in sorted order."""
+    """Return the hexadecimal SHA-256 digest of a set of tensors.
+
+    The digest covers the name, shape and little-endian float32 values of each tensor, sorted by name.
+    """
     digest = hashlib.sha256()
     for name in sorted(weights):
         weight = weights[name].detach().to("cpu", torch.float32, copy=True)  # numpy() pins the size of a storage
@@ -132,7 +145,7 @@ def hash_tensors(weights: Mapping[str, Tensor]) -> str:
 
 @torch.no_grad()
 def copy_tensors(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> None:
-    """Copy tensors by name, in place. A target that is expanded or has another shape gets new storage."""
+    """Copy tensors by name, in place. A target is reallocated if it is an expanded view or its shape differs."""
     for name, source in sources.items():
         target = targets[name]
         if target.shape != source.shape or 0 in target.stride():
@@ -180,17 +193,20 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def l2_norm(tensor: Tensor) -> float:
-    """Return the L2 norm, accumulated by row, since a single float32 sum over an embedding is off by 1e-3."""
+    """Return the L2 norm of a tensor.
+
+    The norm is accumulated row by row, because a single float32 sum over an embedding matrix has an error of 1e-3.
+    """
     rows = torch.linalg.vector_norm(tensor, dim=-1).cpu()  # MPS has no float64
     return float(torch.linalg.vector_norm(rows, dtype=torch.float64))
 
 
 def all_finite(tensors: Mapping[str, Tensor]) -> bool:
-    """Return whether no element is NaN or infinite. Allocates no tensor of a parameter's size."""
+    """Return whether all elements are finite, without allocating a temporary tensor as large as a parameter."""
     extremes = (torch.stack(torch.aminmax(tensor.detach().to_dense())) for tensor in tensors.values() if tensor.numel())
     return all(bool(each.isfinite().all()) for each in extremes)
 
 
 def shapes_of(tensors: Mapping[str, Tensor]) -> dict[str, tuple[int, ...]]:
-    """Return name → shape."""
+    """Return a mapping from tensor names to shapes."""
     return {name: tuple(tensor.shape) for name, tensor in tensors.items()}

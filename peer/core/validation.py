@@ -11,7 +11,8 @@ TOLERANCE = 0.05
 SPIKE = 0.2
 """Relative increase in validation loss that counts as a spike.
 
-The baseline is the lower of the previous two measurements, or the best loss if the training loss is high.
+The increase is measured from the lower of the previous two measurements. If the training loss is not below the best
+validation loss, the increase is measured from the best validation loss instead.
 """
 
 
@@ -28,8 +29,8 @@ class Validation:
     """One measurement of the validation loss.
 
     Attributes:
-        loss: Mean loss; for language models, cross-entropy in nats per token.
-        round: Round of the measurement.
+        loss: Mean loss. For language models, this is the cross-entropy in nats per token.
+        round: Round in which the loss was measured.
         dataset: Hash of the validation set. Losses are comparable only if their datasets are equal.
     """
 
@@ -39,7 +40,7 @@ class Validation:
 
 
 class ValidationMonitor:
-    """Tracks the best validation loss, and raises alarms when the loss moves away from it.
+    """Tracks the best validation loss, and raises alarms when the loss rises significantly above it.
 
     Args:
         best: The best measurement before a restart.
@@ -57,7 +58,12 @@ class ValidationMonitor:
         self._recent = deque([] if latest is None else [latest.loss], maxlen=3)
 
     def add(self, validation: Validation, training_loss: float) -> Validation:
-        """Record a measurement together with the latest training loss (NaN if unknown), and return the best so far."""
+        """Record a measurement, and return the best measurement so far.
+
+        Args:
+            validation: The new measurement.
+            training_loss: The latest training loss, or NaN if it is unknown.
+        """
         loss = validation.loss
         if self.best is None or self.best.dataset != validation.dataset or loss < self.best.loss:
             self.best = validation

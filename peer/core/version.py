@@ -8,7 +8,10 @@ from peer import __version__
 from peer.errors import Refusal
 
 PROTOCOL = 12
-"""Version of the wire protocol. Peers are compatible if and only if it matches, regardless of package version."""
+"""Version of the wire protocol.
+
+Two peers are compatible if and only if their protocol versions match, regardless of their package versions.
+"""
 
 UPGRADE = "in the peerloom clone, run: git pull && make install"
 
@@ -19,7 +22,7 @@ class Version:
 
     Attributes:
         protocol: Version of the wire protocol.
-        release: Version of the package, for display; empty if the peer does not state it.
+        release: Package version, used only for display. Empty if the peer does not report it.
     """
 
     protocol: int = PROTOCOL
@@ -35,7 +38,7 @@ class Version:
 
 
 def describe_skew(other: Version, who: str = "the peers of this run") -> str:
-    """Return a message that names both versions, the side that must upgrade, and how.
+    """Return a message that describes a version mismatch and explains which side must upgrade.
 
     Args:
         other: An incompatible version.
@@ -46,12 +49,19 @@ def describe_skew(other: Version, who: str = "the peers of this run") -> str:
 
 
 def describe_unknown_format(what: str) -> str:
-    """Return the message for data that only a newer version can read. `what` names the data."""
+    """Return the error message for data that only a newer version can read.
+
+    Args:
+        what: Description of the data, used as the subject of the message.
+    """
     return f"{what} is in a format unknown to {Version()}; this machine must upgrade: {UPGRADE}"
 
 
 def check_protocol(protocol: int) -> Refusal | None:
-    """Return a refusal for an incompatible protocol version, otherwise None. Both sides display its text."""
+    """Return a refusal if the protocol version is incompatible, or None otherwise.
+
+    The text of the refusal is displayed on both peers.
+    """
     if protocol == PROTOCOL:
         return None
     side = "called" if protocol > PROTOCOL else "calling"

@@ -1,17 +1,17 @@
-"""Warm starts: the expected difference in the next exchange, and the allocation of ranks to tensors.
+"""Warm starts for the power iteration of an exchange, and allocation of ranks to tensors.
 
 A tensor's **warm start** holds the directions and magnitudes of the differences that recent exchanges found. The
-next exchange, with any partner, begins its power iteration there (`peer.core.compression`). A peer differs from others
-mostly along its own recent updates, so the initiator first rotates the known directions Q₀ by a step of power iteration
-on its own outer momentum M (m × n), to Q = orth(Mᵀ M Q₀ + ε ‖M‖² / n Q₀). With the second term, directions in which M
-is zero are still found.
+next exchange, with any partner, starts its power iteration from these directions (`peer.core.compression`). A peer
+differs from others mostly along its own recent updates, so the initiator first rotates the known directions Q₀ by a
+step of power iteration on its own outer momentum M (m × n), to Q = orth(Mᵀ M Q₀ + ε ‖M‖² / n Q₀). The second term
+preserves directions in which M is zero.
 
 **Choice of ranks.** An exchange with a low-rank codec has a budget in bytes. The initiator spends it greedily, one
 direction after another, by expected gain per byte. Averaging a direction in which two peers differ by an energy of σ²
 (a squared singular value of the difference) lowers the loss by about h σ², where h is how sensitive the loss is to the
-tensor (`Replica.sensitivity`). σ² comes from the warm start. New directions are scored like the weakest known one, so
-a tensor's rank grows gradually while the gain justifies the cost. A tensor's energy estimates grow with each
-exchange that does not measure them.
+tensor (`Replica.sensitivity`). The estimate of σ² is taken from the warm start. A new direction receives the same score
+as the weakest known direction, so a tensor's rank grows gradually while the gain justifies the cost. A tensor's energy
+estimates grow with each exchange that does not measure them.
 """
 
 from __future__ import annotations
@@ -51,13 +51,19 @@ MIN_RANGE = 1e-3
 """Grid range below which an unresolved difference is assumed to be zero."""
 
 FADING = 0.5
-"""Decay factor of an expected difference after a smaller measurement, as the next partner may be further away."""
+"""Factor by which an expected difference decays after a smaller difference is measured.
+
+The estimate decays gradually because the next partner's model may differ more.
+"""
 
 MIN_SIZE = 0.1
-"""Lower bound on a direction's expected difference relative to the largest one, since small ones may grow."""
+"""Lower bound on a direction's expected difference, as a fraction of the largest expected difference.
+
+The bound allows for small differences that grow before the next exchange.
+"""
 
 FLOOR = 0.1
-"""ε: weight of the known directions relative to Mᵀ M, whose mean eigenvalue counts as 1."""
+"""Weight ε of the known directions, relative to the mean eigenvalue of Mᵀ M."""
 
 TINY = 1e-12
 """Absolute term added to the `FLOOR` weight, which preserves the known directions while M is zero."""
@@ -72,9 +78,12 @@ class WarmStart:
 
     Attributes:
         basis: Orthonormal directions (columns × known), largest first.
-        energy: Squared norm per direction (known,). If the tensor was sent densely, each entry is the mean.
-        std, row_std, max_ratio: See `InitialBasis`; per direction and per row, respectively.
-        idle: Consecutive exchanges without this tensor.
+        energy: Squared norm per direction (known,). If the tensor was sent densely, every entry holds the mean over all
+            directions.
+        std: Expected standard deviation per direction. See `InitialBasis`.
+        row_std: Expected standard deviation per row, used if the tensor is sent densely.
+        max_ratio: See `InitialBasis`.
+        idle: Number of consecutive exchanges that omitted this tensor.
     """
 
     basis: Tensor | None = None
@@ -91,7 +100,7 @@ class WarmStart:
         return float(self.energy[min(rank, len(self.energy)) - 1]) * GROWTH**self.idle
 
     def initial_basis(self, part: TensorSlice, generator: torch.Generator) -> InitialBasis:
-        """Return the initial basis for a slice's next exchange; unknown directions are random."""
+        """Return the initial basis for a slice's next exchange. Unknown directions are initialized randomly."""
         if not part.rank:
             if self.row_std is not None:
                 return InitialBasis(None, self.row_std[part.first_row : part.first_row + part.rows], self.max_ratio)
@@ -132,7 +141,7 @@ class WarmStart:
         return found if self.basis is None or self.energy is None or self.std is None else self._merged(found)
 
     def _unmeasured_energy(self) -> Tensor | None:
-        """Return the energy after a zero delta; None while the grid is too coarse to resolve a difference."""
+        """Return the energy after a zero delta, or None while the grid is too coarse to resolve a difference."""
         if self.energy is not None:
             return FADING**2 * self.energy
         return None if self.max_ratio > MIN_RANGE else torch.zeros(1)
@@ -158,7 +167,7 @@ class WarmStart:
 
 
 WarmStarts = dict[str, WarmStart]
-"""Parameter name → warm start."""
+"""Mapping from parameter names to warm starts."""
 
 
 def initial_warm_starts(names: Iterable[str]) -> WarmStarts:
@@ -216,18 +225,21 @@ VECTOR_SHARE = 1 / 4
 """Fraction of the vectors' total size that is added to the byte budget of a fixed-rank codec."""
 
 MAX_GROWTH = 4
-"""Limit on rank growth per exchange: 25% of the known directions, but at least one."""
+"""Divisor that limits rank growth. Per exchange, a rank can grow by 25% or by one, whichever is larger."""
 
 MAX_QR_WORK = 2**32
-"""Largest rows × rank² of a slice, about a second of CPU time. Nothing is sent while a slice is computed."""
+"""Upper bound on rows × rank² for a slice, which corresponds to about one second of CPU time.
+
+The bound is needed because no data is sent while a slice is being computed.
+"""
 
 MAX_IDLE = 16
-"""A tensor that was omitted from this many exchanges gets one direction, regardless of its expected energy."""
+"""Number of consecutive omissions after which a tensor is assigned rank 1 or more, regardless of its energy."""
 
 
 @dataclass(frozen=True, order=True)
 class _Candidate:
-    """An additional direction of a tensor, ordered by cost and then by rank."""
+    """A candidate for increasing a tensor's rank by one. Candidates are ordered by cost and then by rank."""
 
     cost: float  # −(h σ²) per byte
     rank: int
@@ -253,7 +265,7 @@ class Allocation:
         return max(int(total), self.min_bytes)
 
     def rank_for_bytes(self, budget_bytes: int) -> int:
-        """Return the largest rank of every matrix that a budget allows, at least 1."""
+        """Return the largest uniform rank that fits within a byte budget. The result is at least 1."""
         ranks = range(2, max(self._max_ranks.values()) + 1)
         return 1 + bisect_right(ranks, budget_bytes, key=self.bytes_for_rank)
 
@@ -262,7 +274,8 @@ class Allocation:
     ) -> list[int]:
         """Return the rank of every tensor (0 if omitted), or an empty list for codecs that send all tensors in full.
 
-        Missing sensitivities count as 1. The budget covers all three legs, and defaults to that of the codec.
+        Tensors that are missing from `sensitivity` have a sensitivity of 1. `budget_bytes` covers all three legs, and
+        defaults to the budget implied by the codec's rank.
         """
         if not self.codec.low_rank:
             return []
@@ -280,7 +293,7 @@ class Allocation:
         return list(ranks.values())
 
     def parts(self, ranks: Sequence[int], budget_bytes: int | None = None) -> list[TensorSlice]:
-        """Return the slices that are exchanged, in the order of the legs; both sides call this with the same ranks.
+        """Return the slices to exchange, in transmission order. Both peers call this method with the same ranks.
 
         Raises:
             ProtocolError: If the ranks exceed the budget, or do not match the codec and the model.
@@ -290,11 +303,11 @@ class Allocation:
                 raise ProtocolError("malformed", f"received ranks for codec {self.codec.spec}, which has none")
             return tensor_slices(self._shapes, self.codec)
         if len(ranks) != len(self._shapes):
-            raise ProtocolError("malformed", f"there are {len(ranks)} ranks for {len(self._shapes)} tensors")
+            raise ProtocolError("malformed", f"received {len(ranks)} ranks for {len(self._shapes)} tensors")
         chosen = [self._slice(name, rank) for name, rank in zip(self._shapes, ranks, strict=True) if rank]
         size, limit = sum(map(_bytes, chosen)), self._budget(budget_bytes)
         if not chosen or size > limit:
-            detail = f"the ranks need {size} bytes; expected 1 to {limit}"
+            detail = f"the requested ranks need {size} bytes, but the size must be between 1 and {limit} bytes"
             raise ProtocolError("malformed", detail)
         return [piece for each in _in_order(chosen) for piece in split_rows(each, self.codec)]
 
@@ -311,7 +324,7 @@ class Allocation:
         warm_starts: Mapping[str, WarmStart],
         sensitivity: Mapping[str, float],
     ) -> Iterator[_Candidate]:
-        """Yield direction number `rank` of a tensor, unless that exceeds its maximum rank."""
+        """Yield the candidate that raises a tensor to `rank`, unless this would exceed the tensor's maximum rank."""
         start, before = warm_starts[name], self._slice(name, rank - 1) if rank > 1 else None
         if before is not None and not before.rank:
             return  # the whole tensor is sent already
@@ -335,10 +348,11 @@ def _max_rank(shape: tuple[int, ...]) -> int:
 
 
 def _in_order(parts: list[TensorSlice]) -> list[TensorSlice]:
-    """Reorder the slices so that the largest one follows slices that total at least half of its size.
+    """Move the largest slice away from the start of the transmission order.
 
-    This slice, usually the embedding, is slow to compute. Placing it first would leave the partner idle, and placing it
-    last would leave both sides waiting.
+    The largest slice, usually the embedding, is slow to compute. It is placed at the first position where the preceding
+    slices add up to at least half of its size. Placing it first would leave the partner idle, and placing it last would
+    leave both sides waiting.
     """
     largest = max(parts, key=_bytes)
     others, before = [each for each in parts if each is not largest], 0

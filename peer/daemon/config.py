@@ -48,10 +48,11 @@ class Config(SwarmConfig):
 
     Attributes:
         home: Data directory.
-        run: Manifest file.
-        model: A preset or a transformers config.json; empty if `run`, `init` or `link` name the model.
+        run: Path of the run's manifest.
+        model: Name of a preset, or path of a transformers config.json. Empty if the model is determined by `run`,
+            `init` or `link`.
         init: Folder with the initial weights, or hf:OWNER/NAME.
-        lora: Rank of the LoRA adapters of a new run; by default all weights are trained.
+        lora: Rank of the LoRA adapters of a new run. By default, all weights are trained.
         inner: Inner optimizer, which overrides the preset's optimizer.
         data: Data sources to train on instead of the run's corpus.
         tokens: Length of a new run in tokens.
@@ -59,11 +60,12 @@ class Config(SwarmConfig):
         duration: Length of a new run in seconds.
         device: "auto", or torch devices separated by commas.
         dtype: Precision of forward and backward passes.
-        compile: Whether to use torch.compile. By default, it is enabled on devices where it is faster.
+        compile: Whether to use torch.compile. By default, compilation is enabled on devices where it speeds up
+            training.
         metrics: Host and port of the Prometheus endpoint.
-        web: Serve the dashboard.
+        web: Whether to serve the dashboard.
         log: Experiment trackers: "tensorboard", "wandb" or "wandb:PROJECT".
-        json: Print events as JSON.
+        json: Whether to print events as JSON.
     """
 
     yield_gpu: bool = True
@@ -88,20 +90,27 @@ class Config(SwarmConfig):
 
     @classmethod
     def of(cls, values: Mapping[str, Any]) -> Self:
-        """Parse settings from command line or config.toml values; raises `ConfigError`."""
+        """Parse settings from command line or config.toml values.
+
+        Raises:
+            ConfigError: If a setting is unknown or has an invalid value.
+        """
         config = super().of(values)
         source.parse(config.data)
         return config
 
     @classmethod
     def load(cls, flags: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> Config:
-        """Combine command line options, HOME/config.toml, remembered options and defaults; raises `ConfigError`.
+        """Combine command line options, HOME/config.toml, remembered options and defaults.
 
         If neither a run nor a model is specified, the home's existing run is resumed.
 
         Args:
-            flags: Command line options; None or an empty tuple means unset.
-            defaults: Overrides of the class defaults.
+            flags: Command line options. A value of None or an empty tuple means that the option is unset.
+            defaults: Values that override the class defaults.
+
+        Raises:
+            ConfigError: If a setting is invalid, or a settings file cannot be read.
         """
         given = _given(flags)
         values = {"home": HOME, **(defaults or {})}
@@ -119,17 +128,17 @@ class Config(SwarmConfig):
 
     @property
     def length(self) -> tuple[int | None, float | None, float | None]:
-        """The arguments of `Manifest.with_length`."""
+        """The requested run length as (tokens, epochs, duration), for use with `Manifest.with_length`."""
         return self.tokens, self.epochs, self.duration
 
 
 @dataclass(frozen=True)
 class SavedSettings:
-    """Settings that persist across restarts, in HOME/settings.json.
+    """Settings that persist across restarts and are stored in HOME/settings.json.
 
     Attributes:
         options: Command line options, with absolute paths.
-        fingerprints: Last known fingerprint of each local source that the user has specified, by absolute path.
+        fingerprints: Last known fingerprint of each local source that the user has specified, keyed by absolute path.
         request: Hash of the options that defined the home's run.
     """
 
@@ -139,7 +148,11 @@ class SavedSettings:
 
     @classmethod
     def load(cls, home: Home) -> SavedSettings:
-        """Return a home's saved settings, or empty settings if there are none; raises `ConfigError` if corrupt."""
+        """Return a home's saved settings, or empty settings if none have been saved.
+
+        Raises:
+            ConfigError: If the settings file is corrupt.
+        """
         if not os.path.exists(home.settings):
             return cls()
         try:
@@ -148,21 +161,25 @@ class SavedSettings:
             raise ConfigError(f"'{home.settings}' is damaged ({error}); delete it and re-enter your options") from error
 
     def save(self, home: Home) -> None:
-        """Write the settings atomically, if they have changed; raises `ConfigError`."""
+        """Write the settings atomically if they have changed.
+
+        Raises:
+            ConfigError: If the settings file cannot be read or written.
+        """
         with home.checked_access():
             if self != self.load(home):
                 files.write_atomically(home.settings, json.dumps(asdict(self), indent=2).encode())
 
 
 def reused_options(home: Home, flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the remembered options that neither the command line nor config.toml replaces."""
+    """Return the remembered options that are not overridden by the command line or config.toml."""
     replaced = {*_given(flags), *_read(home.config), *(["bootstrap"] if flags.get("link") else [])}
     saved = SavedSettings.load(home).options
     return {name: saved[name] for name in REMEMBERED if name in saved and name not in replaced}
 
 
 def options_to_remember(config: Config, flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options to save after a start with these flags, excluding those set in config.toml."""
+    """Return the options to save for later starts, excluding options that are set in config.toml."""
     home = Home(config.home)
     lists = {"data": tuple(map(source.absolute, config.data)), "bootstrap": config.bootstrap}
     values, names = reused_options(home, flags) | _given({**flags, **lists}), {*REMEMBERED} - {*_read(home.config)}

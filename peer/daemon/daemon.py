@@ -30,7 +30,10 @@ from peer.system.signals import on_shutdown_signal
 from peer.system.subprocesses import running_peer
 
 STEP_GRACE_S = 1.0
-"""Time to wait for the training thread at shutdown. A step may take minutes, so the peer then saves and exits."""
+"""Seconds to wait for the training thread at shutdown.
+
+A step may take minutes, so after this timeout the peer saves its state and exits without finishing the step.
+"""
 
 logger = logging.getLogger(__name__)
 
@@ -55,13 +58,20 @@ class Daemon:
         self._is_stopping = self._is_interrupted = False
 
     def stop(self) -> None:
-        """Abandon the current step, and ask the peer to leave."""
+        """Abandon the current step, and ask the peer to leave the swarm."""
         self._is_stopping = True
         self.swarm.stop()
         self._abandon_step()
 
     async def run(self) -> Stop:
-        """Participate until the run ends or `stop` is called; raises `PeerError`."""
+        """Participate in training until the run ends or `stop` is called.
+
+        Returns:
+            The event that describes why the peer stopped.
+
+        Raises:
+            PeerError: If the peer cannot start or fails during training.
+        """
         async with self.swarm as swarm:
             if not (swarm.is_run_over or self._is_stopping):
                 swarm.register_pause_hook(self._abandon_step)
@@ -118,13 +128,13 @@ class Daemon:
         home = self._home.option
         if checkpoint.newest(self._home.path) is None:
             link = self._config.link or self.swarm.link
-            logger.info(f"this run is over; fetch its model with: peer export FOLDER {link}{home}")
+            logger.info(f"this run is over. Download its model with: peer export FOLDER {link}{home}")
         else:
             logger.info(
                 f"this run is over. Save its model with: peer export FOLDER{home}\n"
                 f"Serve it to other peers with: peer join --serve{home}\n"
                 "If the run was extended, retry once the organizer's peer is online.\n"
-                "For another run, specify a new folder with --home."
+                "To start or join another run, specify a new folder with --home."
             )
 
 
@@ -135,7 +145,7 @@ MAX_OPEN_FILES = 8192
 
 
 def main(config: Config, on_event: Callable[[Record], None], options: Mapping[str, Any] | None = None) -> Stop:
-    """Run one peer until it stops. Messages for the user go to the logger "peer".
+    """Run one peer until it stops. User-facing messages are sent to the "peer" logger.
 
     Args:
         config: The daemon's settings.

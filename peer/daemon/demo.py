@@ -1,6 +1,7 @@
-"""Fallback for a new peer whose dataset on the Hugging Face Hub is unreachable: train a demo, or wait.
+"""Fallback for a new peer whose dataset on the Hugging Face Hub is unreachable.
 
-A demo is a separate run in a subfolder of the requested home, so that home remains available for the real run.
+The peer either waits for the Hub or trains a demo. The demo is a separate run in a subfolder of the requested home, so
+the home itself remains available for the real run.
 """
 
 from __future__ import annotations
@@ -26,16 +27,19 @@ from peer.storage.home import Home
 HUB_TIMEOUT_S, RETRY_S = 15.0, 3.0
 RATE_LIMIT_WINDOW_S = 300.0
 ROUNDS, ROUND_S, BATCH, SEQUENCE_LENGTH = 5, 20.0, 2, 128
-"""Size of a demo. The batch is small so that a CPU can complete steps even for a large model."""
+"""Number of rounds, seconds per round, batch size and sequence length of a demo.
+
+The batch is small so that a CPU can complete steps even for a large model.
+"""
 
 MAX_TOKENS = 1_000_000
-"""Token budget of a demo: about three passes over the bundled text."""
+"""Token budget of a demo, which corresponds to about three passes over the bundled text."""
 
 logger = logging.getLogger(__name__)
 
 
 def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
-    """Return the settings of a demo if the command starts a new run whose dataset is unreachable, else `config`.
+    """Fall back to the demo configuration if a new run's dataset is unreachable.
 
     If a manifest file or a bootstrap address is given, the run is shared with others, so this function waits for the
     Hub instead. It also waits in a systemd service, which would not be restarted after a demo.
@@ -44,8 +48,11 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
         config: Settings of the daemon.
         options: Command line options to remember.
 
+    Returns:
+        The settings of the demo, or `config` unchanged if no fallback is needed.
+
     Raises:
-        ConfigError: If the options are invalid, or the Hub refuses a dataset that the user has specified.
+        ConfigError: If the options are invalid, or the Hub denies access to a dataset that the user has specified.
     """
     home = Home(config.home)
     if config.link is not None or config.lora or home.manifest.exists():
@@ -101,10 +108,13 @@ def demo_run(run: Manifest) -> Manifest:
 
 
 def _probe_hub(datasets: Sequence[source.HubDataset]) -> str:
-    """Probe the datasets for up to `HUB_TIMEOUT_S`, and return an error message ("" on success).
+    """Check that the datasets are reachable, retrying for up to `HUB_TIMEOUT_S` seconds.
+
+    Returns:
+        An error message, or an empty string on success.
 
     Raises:
-        ConfigError: If the Hub refuses a dataset.
+        ConfigError: If the Hub denies access to a dataset.
     """
 
     def probe(result: Future[object]) -> None:

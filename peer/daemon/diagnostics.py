@@ -1,6 +1,6 @@
 """Checks that `peer doctor` runs on this machine, its network and the swarm.
 
-The checks are read-only: they do not write to the home, publish a record or download a state.
+The checks are read-only. They do not write to the home, publish DHT records or download the training state.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from peer.system.gpu_usage import installed_gpus
 from peer.units import counted, size
 
 WEIGHTS_BYTES, OPTIMIZER_BYTES = 4, 16
-"""Checkpoint size in bytes per parameter, with AdamW."""
+"""Checkpoint size in bytes per parameter, for the weights and for the optimizer state with AdamW."""
 
 DEFAULT_PARAMETERS = 124_000_000
-"""Size of gpt-125m, assumed for a home without a model."""
+"""Parameter count of gpt-125m, which is assumed if the home has no model yet."""
 
 SWARM_TIMEOUT_S = 40.0
 BOOTSTRAP_TIMEOUT_S, RUN_TIMEOUT_S, CALL_TIMEOUT_S, REACHABILITY_TIMEOUT_S = 5.0, 8.0, 8.0, 10.0
@@ -56,7 +56,7 @@ class Finding:
 
     Attributes:
         level: "ok", "warning" (degraded) or "error" (the peer cannot take part).
-        detail: The result and, for a problem, how to fix it.
+        detail: Description of the result, including a suggested fix if a problem was found.
     """
 
     check: str
@@ -70,7 +70,7 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
     report(check_device(config.device, installed_gpus()))
     report(check_disk(home, config.max_disk))
     if not (bootstraps := known_bootstraps(home, config.bootstrap)):
-        report(Finding("swarm", "warning", "not checked; run: peer doctor LINK, or pass --bootstrap"))
+        report(Finding("swarm", "warning", "skipped (no known peers); run peer doctor LINK, or pass --bootstrap"))
         return
     options = ClientOptions(bootstraps, listen=config.listen, port_mapping=config.port_mapping)
     if not home.is_running:  # otherwise the daemon holds the port
@@ -84,7 +84,10 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
 
 
 def check_device(name: str, gpus: Sequence[str]) -> Finding:
-    """Check that torch can use a device, and that "auto" finds the NVIDIA `gpus`."""
+    """Check that torch can use the requested device.
+
+    A warning is reported if "auto" selects the CPU although NVIDIA GPUs are installed.
+    """
     try:
         backends = [choose_backend(each) for each in name.split(",")]
     except ConfigError as error:
@@ -95,7 +98,10 @@ def check_device(name: str, gpus: Sequence[str]) -> Finding:
 
 
 def check_disk(home: Home, max_disk: int | None = None) -> Finding:
-    """Check that the home can be written, and has room for the disk budget plus the checkpoint being written."""
+    """Check that the home is writable and has enough free space.
+
+    The required space is the disk budget plus the size of one checkpoint that is being written.
+    """
     path = home.path.absolute()
     folder = next(each for each in (path, *path.parents) if os.path.exists(each))
     if not folder.is_dir():
@@ -109,14 +115,18 @@ def check_disk(home: Home, max_disk: int | None = None) -> Finding:
     budget = max(always_kept, max_disk or default_budget(weights, optimizer))
     free, needed = files.free_bytes(folder), budget + weights + optimizer - saved_bytes
     if free is None or free >= needed:
-        return Finding("disk", "ok", f"'{path}' can be written" if free is None else f"{size(free)} free for '{path}'")
-    model = f"checkpoints of a model of {parameters / 1e6:.0f} M parameters need {size(needed)}"
-    advice = "free some space there, lower --max-disk of peer join, or use a folder on another disk with --home"
-    return Finding("disk", "warning", f"only {size(free)} free for '{path}', and {model}; {advice}")
+        return Finding("disk", "ok", f"'{path}' is writable" if free is None else f"{size(free)} free for '{path}'")
+    model = f"checkpoints of a model with {parameters / 1e6:.0f} M parameters need {size(needed)}"
+    advice = "free some space, pass a lower --max-disk to peer join, or use a folder on another disk with --home"
+    return Finding("disk", "warning", f"only {size(free)} free for '{path}', but {model}; {advice}")
 
 
 async def check_swarm(network: Network, config: Config, report: Callable[[Finding], None]) -> None:
-    """Check the DHT, the clock, the run and the connections; raises `PeerError` if the checks cannot continue."""
+    """Check the DHT, the clock, the run and the connections to other peers.
+
+    Raises:
+        PeerError: If a failure prevents the remaining checks from running.
+    """
     home = Home(config.home)
     await _wait_while(lambda: network.is_isolated, BOOTSTRAP_TIMEOUT_S)
     if network.is_isolated:
@@ -139,7 +149,11 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
 
 
 async def _find_run(network: Network, config: Config) -> Run:
-    """Return the run that `peer join` would take part in; raises `PeerError`."""
+    """Return the run that `peer join` would participate in.
+
+    Raises:
+        PeerError: If the run cannot be loaded or downloaded.
+    """
     if config.run and config.link is None and Home(config.home).is_library:
         return Run.load(config.run)
     run = complete_run(config, requested_run(config)) if config.run or config.model else None
@@ -151,7 +165,14 @@ async def _find_run(network: Network, config: Config) -> Run:
 
 
 def check_run(run: Run, amendments: AmendmentStore, own_id: str, others: int) -> Finding:
-    """Check that the peer `own_id` (empty if it has no key) may join a run, and that the run has other peers."""
+    """Check that this peer may join the run, and that the run has other peers.
+
+    Args:
+        run: The run to check.
+        amendments: The run's amendments, which list the invited and blocked peers.
+        own_id: The id of this peer, or an empty string if it has no key yet.
+        others: Number of other peers in the run.
+    """
     name = f"{run.name} {run.run_id}"
     if run.closed and not own_id:
         return Finding("run", "error", f"{name} is closed; ask its organizer to invite the id printed by: peer id")
@@ -163,7 +184,7 @@ def check_run(run: Run, amendments: AmendmentStore, own_id: str, others: int) ->
 
 
 async def check_connections(network: Network, addresses: Sequence[str]) -> Finding:
-    """Check that at least one of these addresses of other peers accepts a connection."""
+    """Check that at least one of the given peer addresses accepts a connection."""
 
     async def probe(address: str) -> None:
         stream = await network.dial(address, CALL_TIMEOUT_S)
@@ -177,7 +198,12 @@ async def check_connections(network: Network, addresses: Sequence[str]) -> Findi
 
 
 async def check_reachability(network: Network, port: int = 0) -> Finding:
-    """Check how other peers can connect to this machine. `port` is the configured port, or 0."""
+    """Check whether and how other peers can connect to this machine.
+
+    Args:
+        network: The network connection to check.
+        port: The configured port, or 0 if no port is configured.
+    """
     await _wait_while(lambda: network.reachability.route == "unknown", REACHABILITY_TIMEOUT_S)
     found, port = network.reachability, port or SUGGESTED_PORT
     if found.route in ("direct", "mapped"):

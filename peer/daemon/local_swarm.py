@@ -1,4 +1,4 @@
-"""Runs and evaluates a local swarm: a bootstrap node and several daemons, each in its own process.
+"""Runs and evaluates a local swarm, in which a bootstrap node and several daemons run as separate processes.
 
 The processes run the same commands as volunteers do. They are monitored only through their event logs and
 checkpoints.
@@ -45,7 +45,10 @@ BOOTSTRAP_TIMEOUT_S = 60.0
 POLL_S = 0.2
 
 STARTING_PER_CORE = 4
-"""Maximum number of daemons that start concurrently. Beyond it, DHT nodes time out waiting for the CPU."""
+"""Maximum number of daemons per CPU core that may start concurrently.
+
+With more daemons, DHT nodes time out while waiting for the CPU.
+"""
 
 
 DEMO = Path(str(files("peer.lm") / "presets" / "swarm-demo.toml"))
@@ -62,12 +65,16 @@ def swarm_manifest(
     file: Path | None = None,
     init: Path | None = None,
 ) -> Manifest:
-    """Return the manifest for a local swarm: a file or preset, overridden by the other arguments.
+    """Build the manifest for a local swarm from a file or a preset.
 
-    If none of `model`, `file` and `init` is given, `DEMO` is used. Raises `ConfigError` for invalid values.
+    The other arguments override the values in the file or preset. If none of `model`, `file` and `init` is given,
+    `DEMO` is used.
+
+    Raises:
+        ConfigError: If an argument is invalid.
     """
     if not 1 <= peers <= MAX_PEERS:
-        raise ConfigError(f"peers is {peers}; expected a number from 1 to {MAX_PEERS}")
+        raise ConfigError(f"the number of peers must be between 1 and {MAX_PEERS}, but got {peers}")
     run = Manifest.choose(file if file or model or init else DEMO, model, None, init)
     if run.is_pretrained and init is None:
         raise ConfigError("this run starts from pretrained weights; specify their folder with --init")
@@ -153,13 +160,13 @@ def run_swarm(
     Args:
         run: The run's manifest.
         peers: Number of daemons.
-        folder: Empty or missing folder for the manifest and the homes.
+        folder: Folder for the manifest and the peers' homes. It must be empty or not exist yet.
         on_poll: Called with the started peers several times per second.
         init: Folder of the run's initial weights, if any.
         device: Device shared by all daemons and the evaluation.
 
     Raises:
-        ConfigError: For invalid arguments, before any process starts.
+        ConfigError: If an argument is invalid. Arguments are checked before any process starts.
         Unreachable: If the bootstrap node does not start.
     """
     chosen = choose_device(device)
@@ -198,7 +205,11 @@ def run_swarm(
 
 
 def heldout_tokens(run: Manifest) -> Tokens:
-    """Return the validation tokens for the evaluation; raises `ConfigError` when there is too little data."""
+    """Return the validation tokens for the evaluation.
+
+    Raises:
+        ConfigError: If the corpus is too small to provide a validation set.
+    """
     length = run.data.sequence_length
     tokenizer = run.load_tokenizer()
     with tempfile.TemporaryDirectory() as cache:
@@ -209,7 +220,14 @@ def heldout_tokens(run: Manifest) -> Tokens:
 
 
 def _bootstrap_address(bootstrap: ChildProcess, interrupts: Interrupts) -> str:
-    """Return the bootstrap node's address once it is up, or "" when interrupted; raises `Unreachable`."""
+    """Wait for the bootstrap node to start.
+
+    Returns:
+        The node's address, or an empty string if the wait is interrupted.
+
+    Raises:
+        Unreachable: If the node exits or does not start in time.
+    """
     deadline = time.monotonic() + BOOTSTRAP_TIMEOUT_S
     while not interrupts.count:
         ended = bootstrap.process.poll() is not None

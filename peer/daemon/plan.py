@@ -16,13 +16,13 @@ from peer.storage.home import Home
 from peer.units import counted, duration, quantity, rate, size
 
 SETTLED_STEPS, SLOW_STEP_S = 10, 3.0
-"""The speed is reported after this many steps, or after a single CPU step that exceeds this duration."""
+"""The speed is reported after `SETTLED_STEPS` steps, or once a CPU step takes more than `SLOW_STEP_S` seconds."""
 
 MIN_ROUND_STEPS = 8
 """A machine that takes fewer inner steps per round than this is reported as too slow."""
 
 SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
-"""The preset to suggest on a slow machine, and its parameters × tokens per step."""
+"""The preset to suggest on a slow machine, and its cost per step (parameter count × tokens per step)."""
 
 EXAMPLE_BITS_PER_S = 20e6
 
@@ -64,7 +64,10 @@ class PlanReporter:
         logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
 
     def update(self) -> None:
-        """Log the estimated time left and any warnings, once each. Called after every step."""
+        """Log the estimated remaining time and any warnings.
+
+        This method is called after every step, but logs each message only once.
+        """
         progress, self._steps = self._optimizer.progress, self._steps + 1
         is_slow_cpu = progress.step_s > SLOW_STEP_S and self._is_cpu
         if self._optimizer.finished or not progress.step_s or (self._steps < SETTLED_STEPS and not is_slow_cpu):
@@ -87,12 +90,16 @@ class PlanReporter:
             )
 
     def describe_progress(self) -> str:
-        """Return a line about the current round; empty while the peer only serves the final model."""
+        """Describe the progress of the current round in one line.
+
+        Returns:
+            The description, or an empty string if the peer is only serving the final model.
+        """
         progress = self._optimizer.progress
         if progress.round >= progress.rounds:
             return "" if self._config.serve else "still averaging with the other peers"
         if not progress.step_s:
-            return f"round {progress.round + 1}: still at the first step"
+            return f"round {progress.round + 1}: the first step is still running"
         left_s, _ = self._forecast(progress.work_per_s + progress.others_per_s)
         steps = counted(progress.steps, "step")
         return (
@@ -100,7 +107,7 @@ class PlanReporter:
         )
 
     def _forecast(self, tokens_per_s: float) -> tuple[float, float]:
-        """Return the seconds until the end of the run at this speed, and the token count at the end."""
+        """Estimate the remaining time in seconds and the final token count for the given throughput."""
         progress = self._optimizer.progress
         tokens = progress.work
         round_s = max(self._run.round_seconds or progress.round_s, self._run.tokens_per_step / progress.work_per_s)

@@ -1,7 +1,7 @@
-"""Maps between a run's corpus and the files of this machine.
+"""Resolves a run's corpus to files on this machine.
 
 A manifest identifies local files by name, size and fingerprint (a *pinned* source), never by path. A peer looks for
-them only among the paths that its user has specified.
+these files only among the paths that its user has specified.
 """
 
 from __future__ import annotations
@@ -26,25 +26,28 @@ from peer.system import toml
 from peer.system.progress import activity
 
 DEFAULT_EPOCHS = 4
-"""For up to four epochs, repeated data is almost as useful as new data (Muennighoff et al., arXiv:2305.16264)."""
+"""Default limit on the number of passes over a custom corpus.
+
+For up to four epochs, repeated data is almost as useful as new data (Muennighoff et al., arXiv:2305.16264).
+"""
 
 BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
-"""Block size and maximum number of blocks per fingerprint. Sources larger than 256 MiB are sampled evenly."""
+"""Block size in bytes and maximum number of blocks per fingerprint. Sources larger than 256 MiB are sampled evenly."""
 
 logger = logging.getLogger(__name__)
 
 
 class MissingData(ConfigError):
-    """The peer has neither the run's corpus nor data of its own."""
+    """Raised when a peer has neither the run's corpus nor its own training data."""
 
 
 @dataclass(frozen=True)
 class DataSources:
-    """A peer's data sources, in the format of `SourceLoader.open`.
+    """A peer's data sources, in the format that `SourceLoader.open` accepts.
 
     Attributes:
         train: Sources to train on.
-        corpus: The run's corpus, resolved to local paths; empty if any part of it is missing.
+        corpus: The run's corpus, resolved to local paths. Empty if any part of the corpus is missing.
     """
 
     train: tuple[str, ...]
@@ -52,12 +55,16 @@ class DataSources:
 
     @property
     def validation(self) -> tuple[str, ...]:
-        """Sources whose held-out part is the validation set."""
+        """Sources from which the validation set is drawn."""
         return self.corpus or self.train
 
 
 def pin_files(where: str) -> Pin:
-    """Return the name, size and fingerprint of a file, folder or glob; raises `ConfigError` if it cannot be read."""
+    """Return the name, size and fingerprint of a file, folder or glob.
+
+    Raises:
+        ConfigError: If the files cannot be read.
+    """
     try:
         sizes = {path: path.stat().st_size for path in find_files(where)}
         digest, total = hashlib.sha256(",".join(map(str, sizes.values())).encode()), sum(sizes.values())
@@ -74,7 +81,11 @@ def pin_files(where: str) -> Pin:
 
 
 def pin_paths(sources: Sequence[str]) -> dict[str, Pin]:
-    """Return the pins of the local sources, by absolute path; raises `ConfigError`."""
+    """Return the name, size and fingerprint of each local source, keyed by absolute path.
+
+    Raises:
+        ConfigError: If a source is invalid or cannot be read.
+    """
     local = [each for each in source.parse(sources) if each.local]
     return {each.location: pin_files(each.location) for each in local}
 
@@ -94,7 +105,7 @@ def pin_corpus(run: Manifest) -> Manifest:
 
 
 def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
-    """Return a new run whose length is determined by the options, its manifest file or the size of its corpus.
+    """Set the length of a new run from the options, the manifest file or the size of the corpus.
 
     If no length is specified, a run on a custom corpus is limited to `DEFAULT_EPOCHS` epochs.
 
@@ -108,7 +119,7 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
         PeerError: If the size of the corpus is needed and cannot be determined.
     """
     if config.lora and not (config.data or config.run):
-        raise ConfigError("--lora needs data to fine-tune on; add --data FILE")
+        raise ConfigError("--lora needs data to fine-tune on; specify a dataset with --data FILE")
     if config.peers and config.data:
         run = replace(run, peers=config.peers)
     elif (config.peers or 1) > (run.peers or 1):  # storing it would change the id of a shared run
@@ -118,7 +129,7 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
     @activity("measuring the corpus")
     def tokens_in(epochs: float) -> int:
         if is_pinned:
-            raise ConfigError(f"counting epochs needs a copy of {run.data.description}; pass its path with --data")
+            raise ConfigError(f"counting epochs requires a copy of {run.data.description}; pass its path with --data")
         per_epoch = estimate_tokens(sources, run.load_tokenizer(), cache, run.data.sequence_length)
         return max(run.tokens_per_step, round(epochs * per_epoch * (run.peers or 1)))
 
@@ -136,7 +147,7 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
 
 
 def complete_run(config: Config, run: Manifest) -> Manifest:
-    """Return the run with its length planned and its corpus pinned, as `peer join` would start it."""
+    """Set the run's length and pin its corpus in the same way as `peer join`."""
     if run.organizer:
         return run
     return pin_corpus(plan_length(replace(config, data=()), run, run.data.corpus, Home(config.home).cache))
@@ -145,11 +156,12 @@ def complete_run(config: Config, run: Manifest) -> Manifest:
 def select_data(config: Config, run: Manifest) -> DataSources:
     """Return the sources that a peer trains and validates on.
 
-    If `config.data` names copies of the run's files, the peer trains on the run's corpus, with the run's weights and
-    columns. Any other `config.data` is the peer's own data. The run's Hub datasets are read at the run's commits.
+    If `config.data` names copies of the run's files, the peer trains on the run's corpus, using the run's sampling
+    weights and columns. Otherwise, `config.data` is treated as the peer's own data. The run's Hub datasets are read at
+    the commits that are pinned in its manifest.
 
     Raises:
-        MissingData: If the peer has nothing to train on.
+        MissingData: If the peer has no training data.
     """
     wanted = source.parse(run.data.corpus)
     pinned = {Source.parse(each.at_commit("")).where: each.where for each in wanted}
@@ -173,7 +185,7 @@ def select_data(config: Config, run: Manifest) -> DataSources:
 
 
 def _supplies(given: Sequence[Source], corpus: Sequence[Source]) -> bool:
-    """Return whether sources list exactly the files of a corpus, without overriding weights or columns."""
+    """Return whether `given` lists exactly the files of `corpus`, without overriding weights or columns."""
     files = {each.location for each in corpus if each.local}
     forms = {source.absolute(form) for each in corpus for form in (each.where, each.name, each.written)}
     has_files = bool(files) and files <= {each.location for each in given}
@@ -181,9 +193,13 @@ def _supplies(given: Sequence[Source], corpus: Sequence[Source]) -> bool:
 
 
 def with_validation_data(run: Manifest, home: Path) -> Manifest:
-    """Return a run for evaluation only, whose corpus is the validation sources of a home; raises `ConfigError`.
+    """Return a copy of the run whose corpus is replaced by the home's validation sources.
 
-    If the home belongs to another run, it can provide a copy of the corpus, but its other data is not used.
+    The result is intended for evaluation only. If the home belongs to another run, it can provide a copy of the corpus,
+    but its other data is not used.
+
+    Raises:
+        ConfigError: If the home's settings are invalid, or the data is not available.
     """
     config, manifest = Config.load({"home": str(home)}), Home(home).manifest
     if config.data and not (manifest.exists() and Manifest.load(manifest).run_id == run.run_id):

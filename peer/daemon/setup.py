@@ -1,4 +1,7 @@
-"""Builds a `Trainer` from configuration: model, initial weights and data, without the network."""
+"""Builds a `Trainer` from the configuration.
+
+The model, its initial weights and the data are loaded without contacting other peers.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +33,17 @@ from peer.system.gpu_usage import installed_gpus
 from peer.system.progress import activity
 
 VALIDATION_TOKENS, MIN_SEQUENCES, MAX_SEQUENCES = 16_384, 8, 32
-"""Size of the validation set. It depends on the run alone, so that the losses of its peers are comparable."""
+"""Target number of tokens, and minimum and maximum number of sequences, in the validation set.
+
+The size depends only on the run, so that validation losses are comparable across peers.
+"""
 
 CORPUS_SIZE_WAIT_S = 5.0
 NEW_WAIT_S, RESUMED_WAIT_S, GUARD_WAIT_S = 5.0, 30.0, 300.0
-"""Time to wait for the validation set in a new home, when resuming from a checkpoint, and with --guard."""
+"""Seconds to wait for the validation set at startup.
+
+`GUARD_WAIT_S` applies with --guard, `RESUMED_WAIT_S` when resuming from a checkpoint, and `NEW_WAIT_S` otherwise.
+"""
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +52,14 @@ logger = logging.getLogger(__name__)
 def set_up_training(
     config: Config, run: Manifest, home: Home, info: TaskInfo, workers: WorkerGroup | None = None
 ) -> tuple[Trainer, ValidationSet]:
-    """Build the model, open the data, and describe both in `info`; raises `ConfigError`."""
+    """Build the model and open the data, recording their properties in `info`.
+
+    Returns:
+        The trainer and the validation set.
+
+    Raises:
+        ConfigError: If the device, the model or the data cannot be used.
+    """
     device = config.device if workers is None else workers.device(config.device)
     backend = choose_backend(device, config.dtype, config.compile)
     if warning := unused_gpu_warning(device, backend.device, installed_gpus()):
@@ -83,13 +99,21 @@ def set_up_training(
 
 
 def _validation_windows(reader: Mixture, length: int) -> Ints:
-    """Return (sequences, length + 1) held-out token ids; raises `ConfigError` if there is too little data."""
+    """Return validation token ids of shape (sequences, length + 1).
+
+    Raises:
+        ConfigError: If the data is too small to provide a validation set.
+    """
     count = min(MAX_SEQUENCES, max(MIN_SEQUENCES, VALIDATION_TOKENS // length))
     return next(heldout_batches(reader.heldout(count * length + 1, length + 1), length, count, count))
 
 
 def _initial_model(config: Config, run: Manifest, home: Home) -> nn.Module:
-    """Return the model, with the run's initial weights if available; raises `ConfigError` on a hash mismatch."""
+    """Build the model, and load the run's initial weights if they are available.
+
+    Raises:
+        ConfigError: If the hash of the weights does not match the manifest.
+    """
     if not run.init_hash or config.init is None or checkpoint.newest(home.path) is not None:
         return causal_lm.initial_weights(run.config, run.seed)
     model = causal_lm.read_weights(config.init, run.config)
@@ -113,7 +137,7 @@ def _gradient_accumulator(
         model = _initial_model(config, run, home)
     if workers is None:
         return GradientAccumulator(model, backend, batch, length)
-    logger.info("%d processes share each batch", workers.size)
+    logger.info("splitting each batch across %d processes", workers.size)
     task = WorkerTask(run.config, -(-batch // workers.size), length, config.dtype, config.compile)
     if run.lora:
         task = replace(task, lora=asdict(run.lora), base=str(base))

@@ -39,8 +39,8 @@ def open_run(
         config: Settings of the daemon.
         home: The data directory, which must exist.
         options: Command line options to remember.
-        has_started: Whether the daemon has started to train. If a `ConfigError` occurs earlier, the previous run
-            and settings are restored, so that a mistyped option or an unusable corpus does not persist.
+        has_started: Returns whether the daemon has started training. If a `ConfigError` occurs before training starts,
+            the previous run and settings are restored, so that a mistyped option or an unusable corpus is not saved.
 
     Raises:
         PeerError: If the run or its data cannot be found, or the home is in use or belongs to another run.
@@ -72,9 +72,12 @@ def open_run(
 
 
 def requested_run(config: Config) -> Manifest:
-    """Return the run that --run, --model, --init and --inner specify; raises `ConfigError`.
+    """Return the run that --run, --model, --init and --inner specify.
 
-    The options that a home was started with always select that home's run, even if a preset has changed since.
+    If the options match those that created the home's run, that run is returned even if its preset has since changed.
+
+    Raises:
+        ConfigError: If the options are invalid or conflict with the run that is stored in the home.
     """
     home = Home(config.home)
     if os.path.exists(home.manifest) and SavedSettings.load(home).request == _hash_request(config):
@@ -126,7 +129,10 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
 
 
 def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
-    """Create and sign a new run that trains on --data, unless --data only supplies the corpus of a shared run."""
+    """Create and sign a new run that trains on the sources given by --data.
+
+    If --data only supplies a copy of a shared run's corpus, the shared run is returned instead.
+    """
     data = select_data(config, run)
     run = plan_length(config, run, data.train, home.cache)
     if data.train == data.corpus and (config.run is not None or config.init is None):
@@ -136,7 +142,7 @@ def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     if run.lora and not run.peers:
         logger.warning("this run may end before others join; to wait for 2 more peers, use --peers 3 and a new --home")
     if config.bootstrap:
-        logger.info("to use this data in an existing run instead, pass that run's join link, --data and a new --home")
+        logger.info("to use this data in an existing run instead, pass its join link with --data and a new --home")
     return run
 
 
@@ -153,7 +159,11 @@ def _check_length(config: Config, run: Manifest, home: Home) -> None:
 
 
 def _check_unchanged(sources: tuple[str, ...], run: Manifest, saved: SavedSettings, home: Home) -> dict[str, str]:
-    """Return the fingerprints of local sources by path; raises `ConfigError` if a copy of the run's data changed."""
+    """Return the fingerprints of the local sources, keyed by path.
+
+    Raises:
+        ConfigError: If a local copy of the run's corpus has changed since the last start.
+    """
     needed = {pin.fingerprint for pin in run.data.pins}
     found = {path: pin.fingerprint for path, pin in pin_paths(sources).items()}
     for path, fingerprint in found.items():
@@ -170,7 +180,11 @@ def _check_unchanged(sources: tuple[str, ...], run: Manifest, saved: SavedSettin
 
 
 def _report_data(config: Config, run: Manifest, home: Home) -> None:
-    """Log what the peer trains and validates on; raises `MissingData` with the command that supplies the corpus."""
+    """Log the sources that the peer uses for training and validation.
+
+    Raises:
+        MissingData: If the peer has no training data. The message explains how to supply the corpus.
+    """
     try:
         data = select_data(config, run)
     except MissingData as error:
@@ -195,12 +209,12 @@ def _check_link(link: JoinLink, run: Manifest, home: Home) -> None:
     if run.run_id != link.run_id:
         raise ConfigError(
             f"the link refers to run {link.run_id}, but home '{home.path}' or the other options are for run "
-            f"{run.run_id} ({run.name}); use a new --home, and omit --run and --model"
+            f"{run.run_id} ({run.name}); select a new folder with --home, and omit --run and --model"
         )
     if run.organizer != link.organizer:
         raise ConfigError(
-            f"the link does not match the organizer of run {run.run_id} ({run.name}), so the link was modified; "
-            "get it again from a trusted source"
+            f"the link does not match the organizer of run {run.run_id} ({run.name}) and may have been tampered with; "
+            "get a new link from a trusted source"
         )
 
 

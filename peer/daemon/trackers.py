@@ -34,14 +34,18 @@ _START_FIELDS = ("peer_id", "model", "parameters", "device", "dtype", "round", "
 _NOT_LOGGED = ("round", "partner", "event", "time")
 
 Listener = Callable[[Record], None]
-"""Receives each logged event, on any thread. It must neither block nor raise."""
+"""A callback that receives each logged event.
+
+It may be called from any thread, and must not block or raise exceptions.
+"""
 
 
 @contextmanager
 def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator[Listener]:
     """Yield a listener that passes events to the printer and to all configured trackers.
 
-    Raises `ConfigError` if a package is missing, or the port for metrics is taken.
+    Raises:
+        ConfigError: If a tracker's package is not installed, or the metrics port is already in use.
     """
     listeners = [printer]
     with ExitStack() as stack:
@@ -50,7 +54,7 @@ def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator
 
             collector = StatusCollector()
             url = stack.enter_context(serve_metrics(collector, *config.metrics))
-            logger.info(f"metrics for Prometheus are at {url}")
+            logger.info(f"serving Prometheus metrics at {url}")
             listeners.append(collector.update)
         for name in dict.fromkeys(config.log):
             package, _, project = name.partition(":")
@@ -69,10 +73,12 @@ def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator
 
 @contextmanager
 def tracker_thread(name: str, track: Callable[[Record, Iterator[Record]], None]) -> Iterator[Listener]:
-    """Run a tracker in a thread, and yield its listener. Events beyond `QUEUE_EVENTS` are dropped.
+    """Run a tracker in a thread, and yield its listener.
+
+    New events are dropped while the tracker's queue holds `QUEUE_EVENTS` events.
 
     Args:
-        name: Name of the tracker, for messages.
+        name: Name of the tracker, used in log messages.
         track: Called with the `start` event and an iterator over the subsequent `round` and `validation` events. If it
             raises an exception, the tracker is disabled.
     """
@@ -100,7 +106,7 @@ def tracker_thread(name: str, track: Callable[[Record, Iterator[Record]], None])
 
 
 def scalars(record: Record) -> dict[str, float]:
-    """Return the finite metrics of a `round` or `validation` event by name."""
+    """Return the finite metrics of a `round` or `validation` event, keyed by name."""
     if record["event"] == "validation":
         names = ("loss", "best_loss", "best_round")
         return {f"validation/{name}": record[name] for name in names if record[name] is not None}
@@ -111,7 +117,7 @@ def scalars(record: Record) -> dict[str, float]:
 
 
 def _log_to_tensorboard(home: Path, run: Manifest, start: Record, records: Iterator[Record]) -> None:
-    """Write event files. A restarted daemon continues the same curves from the round of its checkpoint."""
+    """Write TensorBoard event files. A restarted daemon continues the same curves from the round of its checkpoint."""
     from torch.utils.tensorboard import SummaryWriter
 
     writer: Any = SummaryWriter(home / "tensorboard", purge_step=start["round"] + 1, flush_secs=TENSORBOARD_FLUSH_S)
@@ -123,7 +129,10 @@ def _log_to_tensorboard(home: Path, run: Manifest, start: Record, records: Itera
 
 
 def _log_to_wandb(project: str, home: Path, run: Manifest, start: Record, records: Iterator[Record]) -> None:
-    """Create one Weights & Biases run for each start of the daemon, in a group for the whole swarm."""
+    """Log metrics to Weights & Biases.
+
+    Each start of the daemon creates a new W&B run. The runs of all peers in the swarm share one group.
+    """
     import wandb
 
     settings = wandb.Settings(

@@ -1,4 +1,4 @@
-"""The device that a peer trains on, and the precision it computes in."""
+"""Selection of the training device and the compute precision."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from peer.errors import ConfigError
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
 _BF16_CAPABILITY, _TENSOR_CORE_CAPABILITY = (8, 0), (7, 0)
-"""Lowest CUDA compute capability with bfloat16 and with tensor cores for float16."""
+"""Minimum CUDA compute capabilities for bfloat16 support and for float16 tensor cores, respectively."""
 
 _CUDA_13_CAPABILITY = (7, 5)
-"""Lowest compute capability that torch's default build has kernels for."""
+"""Minimum CUDA compute capability supported by the default PyTorch build."""
 
 
 @dataclass(frozen=True)
@@ -41,9 +41,11 @@ class Backend:
 
 
 def choose_device(name: str) -> torch.device:
-    """Return a device by name; "auto" is CUDA if torch supports the GPU, else the CPU.
+    """Return the device with the given name.
 
-    An Apple GPU must be selected explicitly: torch may crash when several threads use it.
+    The name "auto" selects CUDA if PyTorch supports the GPU, and the CPU otherwise.
+
+    An Apple GPU must be selected explicitly, because PyTorch may crash when several threads use it.
 
     Raises:
         ConfigError: If torch cannot run a kernel on the device.
@@ -68,7 +70,7 @@ def unused_gpu_warning(name: str, device: torch.device, gpus: Sequence[str]) -> 
     """Return a warning if the name "auto" resolved to the CPU although the NVIDIA driver lists ``gpus``."""
     if name != "auto" or device.type != "cpu" or not gpus or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return None
-    return f"PyTorch cannot use the {gpus[0]}, only the CPU; {_installation_advice(torch.device('cuda'))}"
+    return f"PyTorch cannot use the {gpus[0]} and will run on the CPU; {_installation_advice(torch.device('cuda'))}"
 
 
 def _installation_advice(gpu: torch.device) -> str:
@@ -92,12 +94,16 @@ def memory_error(device: torch.device, purpose: str) -> ConfigError:
 
 
 def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None) -> Backend:
-    """Return the device and precision; raises `ConfigError` if the device is unusable.
+    """Select the device, the precision and whether to compile the model.
 
     Args:
         name: Device name.
         dtype: A key of `DTYPES`, or "auto" for `default_dtype`.
-        compiled: Whether to use torch.compile. None enables it on GPUs with tensor cores if Triton has a C compiler.
+        compiled: Whether to use torch.compile. If None, compilation is enabled on GPUs with tensor cores, provided that
+            a C compiler is available for Triton.
+
+    Raises:
+        ConfigError: If the device is unusable.
     """
     device = choose_device(name)
     capability = torch.cuda.get_device_capability(device) if device.type == "cuda" else None
@@ -108,9 +114,11 @@ def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None)
 
 
 def default_dtype(capability: tuple[int, int] | None) -> torch.dtype:
-    """Return the fastest safe dtype for a CUDA compute capability, which is None for other devices.
+    """Return the fastest safe dtype for a CUDA compute capability.
 
-    torch emulates bfloat16 slowly on GPUs without native support, so these use float16 if they have tensor cores.
+    `capability` is None for non-CUDA devices, which use float32.
+
+    PyTorch's bfloat16 emulation is slow, so GPUs with tensor cores but no native bfloat16 support use float16.
     """
     if capability is None or capability < _TENSOR_CORE_CAPABILITY:
         return torch.float32

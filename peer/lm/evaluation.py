@@ -28,7 +28,7 @@ from peer.lm.models.chat import UNLABELED, count_labels
 from peer.lm.models.tokenizer import Tokenizer
 
 COMPARED_TOKENS, MIN_WINDOWS = 16384, 8
-"""Number of tokens on which peers are compared, and the minimum number of windows."""
+"""Number of tokens used to compare peers, and the minimum number of windows in the comparison."""
 
 
 @dataclass(frozen=True)
@@ -49,21 +49,25 @@ class Evaluation:
 
     @property
     def perplexity(self) -> float:
-        """exp(loss); infinite if that overflows."""
+        """The perplexity, exp(loss), or infinity if the result would overflow."""
         return math.exp(self.loss) if self.loss < 700 else self.loss if math.isnan(self.loss) else math.inf
 
     @property
     def bits_per_byte(self) -> float:
-        """Total loss in bits divided by the number of bytes; NaN if there are no bytes."""
+        """Total loss in bits divided by the number of bytes, or NaN if there are no bytes."""
         return self.loss * self.tokens / math.log(2) / self.bytes if self.bytes else math.nan
 
 
 def heldout_text(
     run: Manifest, tokenizer: Tokenizer, data: str | None, cache: Path | None, max_tokens: int = EVALUATED_TOKENS
 ) -> Tokens:
-    """Return the (n,) validation tokens of a run, or all tokens of the source ``data``.
+    """Return the validation tokens of a run, or the tokens of the source ``data`` if it is given.
 
-    Streamed sources are truncated to ``max_tokens``. Raises `ConfigError`, or `Unreachable` for a remote source.
+    The result is a one-dimensional array. Streamed sources are truncated to ``max_tokens``.
+
+    Raises:
+        ConfigError: If the data is missing or unusable.
+        Unreachable: If a remote source cannot be reached.
     """
     length = run.data.sequence_length
     loader = SourceLoader(tokenizer, length, run.shards, run.seed, cache)
@@ -79,9 +83,12 @@ def evaluate(
     device: torch.device,
     max_tokens: int = EVALUATED_TOKENS,
 ) -> Evaluation:
-    """Return the float32 loss on up to ``max_tokens`` of (n,) token ids, in windows of ``length`` tokens.
+    """Evaluate a model in float32 on a one-dimensional array of token ids.
 
-    Raises `ConfigError` if there is no complete window.
+    Up to ``max_tokens`` tokens are evaluated, in windows of ``length`` tokens.
+
+    Raises:
+        ConfigError: If there is no complete window.
     """
     batch_size = max(1, MICRO_TOKENS.get(device.type, MICRO_TOKENS["cpu"]) // length)
     windows = max(1, max_tokens // length)
@@ -93,7 +100,7 @@ def evaluate(
 
 
 def mean_loss(model: nn.Module, batches: Sequence[Ints], device: torch.device) -> float:
-    """Return the mean loss in nats per token over batches of windows, each (sequences, length + 1) token ids."""
+    """Return the mean loss in nats per token over batches of token ids with shape (sequences, length + 1)."""
     model.eval()
     total = sum(batch_loss(model, batch, Backend(device), len(batch)) * count_labels(batch) for batch in batches)
     return total / sum(map(count_labels, batches))
@@ -104,7 +111,7 @@ def mean_loss(model: nn.Module, batches: Sequence[Ints], device: torch.device) -
 
 @dataclass(frozen=True)
 class PeerLoss:
-    """Validation losses in nats per token; None for missing weights.
+    """Validation losses in nats per token. A value is None if the corresponding weights are missing.
 
     Attributes:
         start: Loss of the initial weights.
@@ -123,7 +130,7 @@ class WeightSpread:
     """Mean of several models and their distance from it, updated one model at a time (Welford's method).
 
     Attributes:
-        mean: Mean of the models added so far; initially empty.
+        mean: Mean of the models added so far. It is empty until the first model is added.
     """
 
     def __init__(self) -> None:
@@ -143,7 +150,10 @@ class WeightSpread:
             self._squares += count * l2_norm(difference) ** 2 * (1 - count / self._count)
 
     def distance(self, weights: Tensors) -> float:
-        """Return ‖w − w̄‖ / min(‖w‖, ‖w̄‖); infinite if the denominator is zero or not finite."""
+        """Return the relative distance of a model from the mean, ‖w − w̄‖ / min(‖w‖, ‖w̄‖).
+
+        The result is infinite if the denominator is zero or not finite.
+        """
         away = sum(l2_norm(weight.detach() - self.mean[name]) ** 2 for name, weight in weights.items())
         size = min(sum(l2_norm(each) ** 2 for each in model.values()) for model in (weights, self.mean))
         distance = math.sqrt(away / size) if 0 < size < math.inf else math.inf
@@ -151,9 +161,10 @@ class WeightSpread:
 
     @property
     def divergence(self) -> float | None:
-        """Root mean square distance from the mean, sqrt(mean_i ‖w_i − w̄‖²) / ‖w̄‖; None if no model was added.
+        """Relative root mean square distance from the mean, sqrt(mean_i ‖w_i − w̄‖²) / ‖w̄‖.
 
-        The value is 0 if all models are equal. At 0.01, the typical distance is 1% of the weights' norm.
+        The value is None if no model has been added, and 0 if all models are equal. A value of 0.01 means that the
+        typical distance is 1% of the norm of the weights.
         """
         if not self.mean:
             return None
@@ -162,10 +173,10 @@ class WeightSpread:
 
 
 class HeldOutComparison:
-    """Evaluates several models in turn, and their mean.
+    """Evaluates several models one at a time, as well as the mean of their weights.
 
     Args:
-        model: Used for evaluation; its parameters are overwritten.
+        model: The model used for evaluation. Its parameters are overwritten.
         windows: Batches of (sequences, length + 1) token ids.
     """
 
@@ -206,7 +217,8 @@ def measure_losses(
     Args:
         run: The run's manifest.
         heldout: (n,) token ids.
-        peers: Weights on the CPU, or None if missing. Only one model and the mean are in memory at a time.
+        peers: The weights of each peer on the CPU, or None for a peer whose weights are missing. Only one model and the
+            mean are kept in memory at a time.
         device: Device to evaluate on.
         init: Folder with the initial weights, unless they are derived from the seed.
 

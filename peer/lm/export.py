@@ -1,4 +1,4 @@
-"""Export a run's model, from a checkpoint or as the average of several peers, as a folder for transformers."""
+"""Exports a run's model in transformers format, from a checkpoint or from the average of several peers."""
 
 from __future__ import annotations
 
@@ -60,18 +60,21 @@ CONFIG_FILE = "config.json"
 
 POLL_S = 1.0
 SEARCH_S = 20.0
-"""Timeout of the DHT search, after which the peers found so far are used."""
+"""Timeout of the DHT search in seconds. When it expires, the peers found so far are used."""
 
 MAX_DOWNLOADS = 64
 DOWNLOAD_S = 150.0
 SLOWEST_BITS_PER_S = 1e6
-"""Minimum download rate. The timeout is `DOWNLOAD_S` plus the transfer time at this rate."""
+"""Minimum download rate in bit/s. The timeout is `DOWNLOAD_S` plus the transfer time at this rate."""
 
 MIN_RELATIVE_WEIGHT = 0.01
 """A peer is skipped if its work weight is below this fraction of the weight of the first peer in the average."""
 
 MAX_DISTANCE = 0.5
-"""Maximum relative distance from the mean; outliers are excluded. Honest peers are within a few percent."""
+"""Maximum relative distance of a model from the mean.
+
+More distant models are excluded as outliers. The models of honest peers are within a few percent of the mean.
+"""
 
 OTHER_MODEL = "its model differs from that of the other peers"
 
@@ -90,7 +93,8 @@ class ModelSource:
     """The tensors of a model, and the peers that contributed them.
 
     Attributes:
-        divergence: See `peer.lm.evaluation.WeightSpread`; None for a local checkpoint.
+        divergence: Divergence of the averaged models (see `peer.lm.evaluation.WeightSpread`), or None for a local
+            checkpoint.
     """
 
     weights: Tensors
@@ -110,12 +114,15 @@ class ModelSource:
 
 
 def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> ModelSource:
-    """Return the weights of a checkpoint; raises `ConfigError` if it does not exist or is damaged.
+    """Return the weights of a checkpoint.
 
     Args:
-        home: The peer's home.
-        run: The home's run.
-        name: See `peer.storage.checkpoint.select`; by default the latest readable checkpoint.
+        home: The peer's home directory.
+        run: The manifest of the run that the checkpoint belongs to.
+        name: The checkpoint to load (see `peer.storage.checkpoint.select`). Defaults to the latest readable checkpoint.
+
+    Raises:
+        ConfigError: If the checkpoint does not exist or is damaged.
     """
     parts = checkpoint.MODEL_PARTS
     if name is None or name == "latest":
@@ -136,10 +143,11 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
 
 
 class WeightsAverager:
-    """Downloads weights and averages them by work weight; keeps only the average in memory.
+    """Downloads the weights of peers and averages them in proportion to their work weights.
 
-    If peers serve different models, the majority wins. `expected` holds the names and shapes of the weights; see
-    `peer.statesync.transfer.state_layout`.
+    Models are added to a running average instead of being stored individually. If peers serve different models, the
+    model of the majority is used. `expected` holds the names and shapes of the weights (see
+    `peer.statesync.transfer.state_layout`).
     """
 
     def __init__(
@@ -150,7 +158,11 @@ class WeightsAverager:
         self._refused: dict[str, str] = {}
 
     async def average(self, count: int) -> ModelSource:
-        """Average the weights of up to `count` peers; raises `Unreachable` if none serves them."""
+        """Average the weights of up to `count` peers.
+
+        Raises:
+            Unreachable: If no peer provides its weights.
+        """
         mean, peers, others, first = WeightSpread(), list[PeerWeights](), list[str](), None
         deadline = time.monotonic() + self._search_s
         while len(peers) < count and len(self._tried) < MAX_DOWNLOADS:
@@ -202,7 +214,10 @@ class WeightsAverager:
         logger.info(f"skipping peer {peer_id[:8]}: {why}")
 
     async def _next_peer(self, wanted: int, deadline: float) -> Member | None:
-        """Return the untried peer with the highest work weight, once enough peers are known or the deadline passes."""
+        """Return the peer with the highest work weight among those not yet tried.
+
+        This method waits until `wanted` peers are known or the deadline has passed.
+        """
         while True:
             members, now_s = await self._members.refresh(), self._members.now()
             order, found = self._members.amendment.rollback, []
@@ -240,9 +255,12 @@ class WeightsAverager:
 
 
 def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home | None = None) -> Manifest:
-    """Return the run of a join link, with its tokenizer stored in a folder; raises `PeerError`.
+    """Download the manifest of the run in a join link, and store the run's tokenizer in `folder`.
 
     If `home` is given, discovered peers are saved in it, in case the bootstrap node is offline when the daemon starts.
+
+    Raises:
+        PeerError: If the manifest cannot be downloaded or is invalid.
     """
     logger.info("fetching the definition of run %s from its peers", link.run_id)
     options = ClientOptions(
@@ -260,7 +278,11 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
 
 
 def swarm_weights(run: Manifest, count: int, config: SwarmConfig, home: Home | None) -> ModelSource:
-    """Download and average the weights of up to `count` peers without joining the run; raises `PeerError`."""
+    """Download and average the weights of up to `count` peers without joining the run.
+
+    Raises:
+        PeerError: If the weights cannot be downloaded.
+    """
     expected = weights_layout(state_of(run.build_on_meta(), with_frozen=not run.lora))
     logger.info(f"looking for peers of run {run.run_id} ({run.name})")
 
@@ -273,7 +295,10 @@ def swarm_weights(run: Manifest, count: int, config: SwarmConfig, home: Home | N
 
 
 def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None:
-    """Get the base model of a LoRA run, if it is not on this machine: from the Hub, or otherwise from peers."""
+    """Download the base model of a LoRA run if it is not available locally.
+
+    The Hub is tried first, followed by the peers of the run.
+    """
     if (settings := run.lora) is None:
         return
     folder, total = run.base_cache, size(settings.size_bytes)
@@ -336,7 +361,7 @@ class LoadedModel:
 
     Attributes:
         run: The model's run. If peerloom did not train the model, this is a default run and `run_id` is None.
-        round: Round of the checkpoint; None for a model folder.
+        round: Round of the checkpoint, or None if the model was loaded from a model folder.
         cache: Folder for tokenized text.
     """
 
@@ -349,7 +374,11 @@ class LoadedModel:
 
 
 def load_model(path: Path, checkpoint_name: str | None = None) -> LoadedModel:
-    """Load a home's checkpoint, an exported or transformers folder, or hf:OWNER/NAME; raises `ConfigError`."""
+    """Load a model from a peer's home directory, from a model folder, or from the Hub (hf:OWNER/NAME).
+
+    Raises:
+        ConfigError: If the model is missing or invalid.
+    """
     path = Home(hub.local_folder(path)).or_demo().path
     is_adapter = os.path.exists(path / lora.WEIGHTS_FILE)  # Path.exists raises for a folder without permission
     has_config = os.path.exists(path / CONFIG_FILE)
@@ -386,7 +415,13 @@ def write_hf_folder(
     out: Path,
     texts: Mapping[str, str] | None = None,
 ) -> None:
-    """Atomically write a model, its tokenizer and extra `texts` for ``from_pretrained``; raises `ConfigError`."""
+    """Atomically write a model folder that ``from_pretrained`` can load.
+
+    The folder contains the model, its tokenizer and the additional files in `texts`.
+
+    Raises:
+        ConfigError: If the weights are invalid, or `out` is in use or cannot be written.
+    """
     _save_model(load_weights(causal_lm.build_model(config, seed=0), weights), config, tokenizer, out, texts or {})
 
 
@@ -405,7 +440,10 @@ def _save_model(model: Any, config: dict[str, Any], tokenizer: Tokenizer, out: P
 
 @contextmanager
 def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> Iterator[Path]:
-    """Yield a temporary folder for the weights; then add the other files, and rename it to `out`."""
+    """Yield a temporary folder in which to save the weights.
+
+    On exit, the tokenizer and `texts` are added and the folder is moved to `out`.
+    """
     check_free(out)
     out = out.resolve()
     parent = out if out.exists() else out.parent
@@ -441,9 +479,12 @@ def check_free(out: Path) -> None:
 
 
 def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
-    """Copy all trainable parameters, and any other tensors of its state_dict, into a model and return it.
+    """Copy `weights` into a model and return the model.
 
-    Raises `ConfigError` if names or shapes do not fit the config, or a parameter is not finite.
+    `weights` must contain all trainable parameters, and may contain other tensors of the model's state_dict.
+
+    Raises:
+        ConfigError: If the names or shapes do not match the model, or a parameter is not finite.
     """
     parameters, tensors = causal_lm.trained_parameters(model), model.state_dict()
     wrong = {name for name, weight in weights.items() if name not in tensors or tensors[name].shape != weight.shape}

@@ -15,23 +15,29 @@ from peer.lm.models.chat import count_labels, split_windows
 from peer.lm.models.loss import NextTokenLoss, fuse_rms_norms
 
 MICRO_TOKENS = {"cpu": 1024, "cuda": 16384, "mps": 8192}
-"""Device type → size of a micro-batch in tokens, if memory allows it."""
+"""Maximum number of tokens per micro-batch, by device type."""
 
 MAX_CPU_ADAPTER_TOKENS = 512
-"""On a CPU, larger LoRA micro-batches use gradient checkpointing, since the OS swaps instead of raising an error."""
+"""Maximum number of tokens in a LoRA micro-batch on the CPU before gradient checkpointing is enabled.
+
+A fixed limit is needed because the operating system swaps instead of raising an out-of-memory error.
+"""
 
 GROWTH_STEPS = 50
-"""Steps after which a reduced micro-batch grows again. Every reduction doubles the interval."""
+"""Number of steps after which a reduced micro-batch size is increased again. Each reduction doubles this interval."""
 
 logger = logging.getLogger(__name__)
 
 
 class GradientAccumulator:
-    """Accumulates the gradients of up to ``batch`` sequences of ``length`` tokens; moves the model to the device.
+    """Accumulates the gradients of up to ``batch`` sequences of ``length`` tokens.
+
+    The model is moved to the backend's device.
 
     Attributes:
-        micro_batch: Sequences per forward pass. It is halved when memory runs out; at 1, gradient checkpointing is
-            enabled. Both are reverted periodically, since other programs may have released memory.
+        micro_batch: Number of sequences per forward pass. It is halved after an out-of-memory error. If it is already
+            1, gradient checkpointing is enabled instead. Both changes are reverted periodically, since other programs
+            may have released memory.
     """
 
     def __init__(self, model: nn.Module, backend: Backend, batch: int, length: int) -> None:
@@ -50,21 +56,24 @@ class GradientAccumulator:
         self._forward_done: torch.cuda.Event | None = None
 
     def begin(self) -> None:
-        """Start or restart with the largest micro-batch, since memory may have been freed."""
+        """Start or restart training with the largest micro-batch size, since memory may have been freed."""
         self._abandoned = False
         self.micro_batch = self._max_micro_batch
 
     def abandon(self) -> None:
-        """Interrupt the current `accumulate`, which then returns None. Thread-safe."""
+        """Interrupt the current call to `accumulate`, which then returns None. This method is thread-safe."""
         self._abandoned = True
 
     def accumulate(self, windows: NDArray[np.int64], share: float = 1.0, scale: float = 1.0) -> Tensor | None:
-        """Add the gradients of scale × share × mean loss; return share × mean loss, or None if abandoned.
+        """Accumulate the gradients of a batch's mean loss, multiplied by ``scale`` and ``share``.
 
         Args:
             windows: (sequences, length + 1) token ids, which may carry the flags of `peer.lm.models.chat`.
             share: This process's fraction of a data-parallel batch.
             scale: Loss scale for float16.
+
+        Returns:
+            The mean loss multiplied by ``share``, or None if the computation was abandoned.
 
         Raises:
             ConfigError: If a single sequence does not fit into memory.
@@ -168,7 +177,7 @@ def batch_loss(model: nn.Module, windows: NDArray[np.int64], backend: Backend, m
 
     Args:
         windows: (sequences, length + 1) token ids.
-        micro_batch: Sequences per forward pass; halved while the device is out of memory.
+        micro_batch: Number of sequences per forward pass. It is halved after each out-of-memory error.
 
     Raises:
         ConfigError: If a single sequence does not fit into memory.

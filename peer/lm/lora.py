@@ -1,4 +1,4 @@
-"""Low-rank adaptation (LoRA, arXiv:2106.09685) with peft, and the files of the frozen base model.
+"""Low-rank adaptation (LoRA, arXiv:2106.09685) using peft, and management of the frozen base model's files.
 
 The adapters are injected in place, so the result is still a transformers model. Its only trainable parameters are the
 adapters, in float32, and the swarm averages them like any other weights.
@@ -28,17 +28,17 @@ WEIGHTS_FILE, PREFIX = "adapter_model.safetensors", "base_model.model."
 _FILE_NAME = r"^(config\.json|model[A-Za-z0-9._-]{0,64}\.safetensors|model\.safetensors\.index\.json)$"
 
 MAX_FLOAT32_BYTES = 2**31
-"""A base model with larger files is evaluated and merged in bfloat16."""
+"""Maximum size in bytes of a base model that is evaluated and merged in float32. Larger models use bfloat16."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LoraConfig:
-    """Section [lora] of a manifest. Every linear layer except the output head gets an adapter.
+    """The [lora] section of a manifest. An adapter is added to every linear layer except the output head.
 
     Attributes:
         rank: Rank of the adapters.
         alpha: The adapters' output is scaled by ``alpha / rank``.
-        base: The base model as hf:OWNER/NAME@COMMIT; empty if it is not on the Hub.
+        base: The base model as hf:OWNER/NAME@COMMIT, or an empty string if the model is not on the Hub.
         files: Name, size in bytes and SHA-256 of each file of the base model.
     """
 
@@ -67,9 +67,10 @@ class LoraConfig:
     def find_base(self, cache: Path, init: Path | None = None) -> Path:
         """Return a folder that contains the verified base model.
 
-        This is `cache` if it already holds the model or if `init` is given, in which case the files are symlinked into
-        `cache`. Otherwise, it is the copy downloaded from the Hub. Peers serve only `cache`, so a manifest cannot make
-        them redistribute a private model that their Hub account can access.
+        If `cache` already holds the model, `cache` is returned. If `init` is given, its files are symlinked into
+        `cache`, and `cache` is returned. Otherwise, the model is downloaded from the Hub and the download folder is
+        returned. Peers serve only `cache`, so a manifest cannot make them redistribute a private model that their Hub
+        account can access.
 
         Raises:
             PeerError: If the model is not available, or its checksums do not match.
@@ -77,7 +78,7 @@ class LoraConfig:
         if _hash_files(cache) == self.files:
             return cache
         if not (init or self.base):
-            raise ConfigError("the base model has no intact local copy; pass a copy to peer join with --init")
+            raise ConfigError("the base model is missing or damaged; pass its folder to peer join with --init")
         folder = hub.local_folder(init or Path(self.base))
         if _hash_files(folder) != self.files:
             raise ConfigError(f"checksum mismatch: '{folder}' is not the run's base model; change or omit --init")
@@ -95,7 +96,11 @@ class LoraConfig:
         return cache
 
     def inject(self, model: nn.Module) -> nn.Module:
-        """Freeze a model and add adapters to it in place; raises `ConfigError` if peft does not support it."""
+        """Freeze a model and add adapters to it in place.
+
+        Raises:
+            ConfigError: If peft does not support the model.
+        """
         import peft  # slow to import
 
         config = peft.LoraConfig(r=self.rank, lora_alpha=self.alpha, target_modules="all-linear", task_type="CAUSAL_LM")
@@ -110,7 +115,10 @@ class LoraConfig:
         return model
 
     def load(self, folder: Path, config: dict[str, Any], dtype: torch.dtype, seed: int = 0) -> nn.Module:
-        """Return the base model in `dtype` with adapters initialized as in peft, identically on every machine."""
+        """Load the base model in `dtype` and add adapters.
+
+        The adapters use peft's initialization scheme and have identical values on every machine.
+        """
         model = self.inject(causal_lm.read_weights(folder, config, dtype))
         with causal_lm.PortableRandomInit(seed):
             for name, weight in sorted(causal_lm.trained_parameters(model).items()):
@@ -119,7 +127,10 @@ class LoraConfig:
         return model
 
     def save_adapter(self, model: Any, weights: Mapping[str, Tensor], folder: Path, cache: Path) -> None:
-        """Write the files for ``PeftModel.from_pretrained``; `model` is a result of `inject`, on any device."""
+        """Save the adapters in the format that ``PeftModel.from_pretrained`` reads.
+
+        `model` must have been returned by `inject`, and may be on any device.
+        """
         config, (repository, _, commit) = model.peft_config["default"], self.base.removeprefix(hub.HUB).partition("@")
         config.base_model_name_or_path, config.revision = repository or str(cache), commit or None
         config.save_pretrained(folder)
@@ -130,7 +141,11 @@ class LoraConfig:
 
 
 def read_adapter(folder: Path) -> dict[str, Tensor]:
-    """Return the weights that `LoraConfig.save_adapter` has written, by parameter name; raises `ConfigError`."""
+    """Return the weights saved by `LoraConfig.save_adapter`, keyed by parameter name.
+
+    Raises:
+        ConfigError: If the adapter file cannot be read.
+    """
     try:
         saved = load_file(folder / WEIGHTS_FILE)
     except (OSError, SafetensorError) as error:
@@ -139,7 +154,7 @@ def read_adapter(folder: Path) -> dict[str, Tensor]:
 
 
 def merge(model: Any) -> nn.Module:
-    """Add the adapters to the base weights in place, and remove them."""
+    """Merge the adapters into the base weights in place, and remove the adapter modules."""
     for name, module in list(model.named_modules()):
         if hasattr(module, "lora_A"):
             module.merge()

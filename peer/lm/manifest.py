@@ -1,8 +1,9 @@
 """The manifest of a language model's run: a `Run` whose task is a model, a tokenizer, data and an inner optimizer.
 
-A manifest is a TOML file, as in `peer join --run FILE`. The file needs only `model`. Everything else defaults to the
-preset of that model (peer/lm/presets/), or, for a model from a config.json, to the preset nearest in size. A manifest
-that peerloom writes is *complete* and takes nothing from a preset, so a changed preset does not change its id.
+A manifest is a TOML file, such as the one passed to `peer join --run FILE`. Only the `model` key is required. All other
+values default to the model's preset (see peer/lm/presets/). A model defined by a config.json uses the preset that is
+closest in size. Manifests written by peerloom are *complete*: they take no values from a preset, so changing a preset
+does not change their run id.
 """
 
 from __future__ import annotations
@@ -37,10 +38,13 @@ from peer.units import parse_duration
 
 LENGTH_KEYS = frozenset({"rounds", "tokens", "epochs", "duration"})
 ROUND_S = 120.0
-"""Default duration of a round."""
+"""Default duration of a round, in seconds."""
 
 MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1
-"""With a token budget, the warm-up takes at least this many steps, or this fraction of the budget if smaller."""
+"""Minimum warm-up of a run with a token budget.
+
+The warm-up lasts at least `MIN_WARMUP_STEPS` steps or `MAX_WARMUP_SHARE` of the budget, whichever is shorter.
+"""
 
 NOT_A_LANGUAGE_MODEL = "this run belongs to a program that uses peer.Swarm; train or load its model with that program"
 
@@ -48,15 +52,16 @@ FINE_TUNING_LR = 0.1
 """Multiplier of the preset's learning rate for fine-tuning. The full rate would degrade pretrained weights."""
 
 LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3.0, 4, 1024, 60.0
-"""Defaults of a LoRA run."""
+"""Default number of epochs, batch size, sequence length and round duration in seconds for a LoRA run."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class DataConfig:
-    """Section [data].
+    """The [data] section of a manifest.
 
     Attributes:
-        corpus: Sources, in the syntax of `peer.lm.data.source`. Paths are pinned when the run starts.
+        corpus: The data sources, in the syntax of `peer.lm.data.source`. When the run starts, local paths are replaced
+            by fingerprints of the files' content.
         sequence_length: Tokens per sequence.
         batch: Sequences per inner step.
     """
@@ -82,7 +87,11 @@ class DataConfig:
 
     @property
     def text(self) -> str:
-        """The only source of the corpus, for the simulator; raises `ConfigError` if there are several."""
+        """The single source of the corpus, used by the simulator.
+
+        Raises:
+            ConfigError: If the corpus has several sources.
+        """
         if len(self.corpus) == 1:
             return self.corpus[0]
         raise ConfigError("data.corpus has several sources, but the simulator reads only one")
@@ -93,13 +102,13 @@ class Manifest(Run):
     """A run that trains a language model. The fields below are sent to other peers as the run's task.
 
     Attributes:
-        model: Name of a preset, or the type of another model, such as "llama". It is not hashed.
+        model: Name of a preset, or the type of another model, such as "llama". It does not affect the run id.
         config: The model's configuration, as returned by `peer.lm.models.configs`.
         tokenizer: "bytes", "gpt2", or the absolute path of a tokenizer.json, which is hashed by its content.
-        seed: Determines the data order, and the initial weights unless `init_hash` is set.
-        epochs: Passes over the corpus, from which `tokens` is computed for a new run.
+        seed: Random seed for the data order. It also determines the initial weights unless `init_hash` is set.
+        epochs: Number of passes over the corpus, from which `tokens` is computed for a new run.
         data: The corpus and the batch size.
-        chat: The format of conversations; None if the model has no supported chat template.
+        chat: The format of conversations, or None if the model has no supported chat template.
         lora: If set, only adapters of a frozen base model are trained.
         inner: The inner optimizer.
     """
@@ -122,12 +131,15 @@ class Manifest(Run):
 
     @classmethod
     def of(cls, table: Mapping[str, Any], base: Path | None = None, config: Mapping[str, Any] | None = None) -> Self:
-        """Build a manifest from parsed TOML; raises `ConfigError`.
+        """Build a manifest from parsed TOML.
 
         Args:
             table: The parsed values.
             base: Folder against which relative paths are resolved.
-            config: Overrides of the model's configuration, for the simulator.
+            config: Overrides of the model's configuration, used by the simulator.
+
+        Raises:
+            ConfigError: If a value is missing or invalid.
         """
         values = with_defaults(table, base, config or {}) | {"implied": {}}
         if table.get("complete") or table.get("version", 1) != 1:
@@ -164,14 +176,17 @@ class Manifest(Run):
 
     @classmethod
     def preset(cls, model: str, base: Path | None = None) -> Manifest:
-        """Return the default run of a model: a preset's name, or the path of a transformers config.json."""
+        """Return the default run for `model`, which is a preset name or the path of a transformers config.json."""
         return cls.of({"model": model}, base)
 
     @classmethod
     def from_folder(cls, folder: Path, model: str = "") -> Manifest:
-        """Return the default run of a folder written by transformers, with its tokenizer; raises `ConfigError`.
+        """Return the default run for a model folder saved by transformers, using the folder's tokenizer.
 
-        If given, `model` replaces the folder's config.json.
+        If given, `model` is used instead of the folder's config.json.
+
+        Raises:
+            ConfigError: If the folder has no usable config or tokenizer.
         """
         run = cls.preset(model or str(folder))
         if (folder / tokenizer.FILE).is_file():
@@ -186,12 +201,15 @@ class Manifest(Run):
 
     @classmethod
     def from_weights(cls, init: Path, model: str = "", rank: int | None = None) -> Manifest:
-        """Return the run that fine-tunes a model; raises `PeerError`.
+        """Return a run that fine-tunes a pretrained model.
 
         Args:
             init: A folder or hf:OWNER/NAME. If `peer export` wrote the model, the settings of its run are inherited.
-            model: Replaces the folder's config.json.
-            rank: Train LoRA adapters of this rank instead of all weights.
+            model: If given, the model configuration to use instead of the folder's config.json.
+            rank: If given, LoRA adapters of this rank are trained instead of all weights.
+
+        Raises:
+            PeerError: If the model cannot be downloaded or loaded.
         """
         folder = hub.local_folder(init)
         if os.path.exists(folder / WEIGHTS_FILE):
@@ -252,7 +270,11 @@ class Manifest(Run):
             raise ConfigError(f"run {self.name} does not use --lora {rank}; omit --lora, or use a new --home")
 
     def check(self) -> Self:
-        """Return this run with values converted to their types; raises `ConfigError` if a value is invalid."""
+        """Validate this run and return it with its values converted to their declared types.
+
+        Raises:
+            ConfigError: If a value is invalid.
+        """
         run = super().check()
         if run.task:
             raise ConfigError("a manifest that names a model cannot have a task; remove that key")
@@ -264,7 +286,11 @@ class Manifest(Run):
         return run
 
     def with_optimizer(self, name: str) -> Manifest:
-        """Return a copy with a different inner optimizer; raises `ConfigError` if the name is unknown."""
+        """Return a copy with a different inner optimizer.
+
+        Raises:
+            ConfigError: If the optimizer name is unknown.
+        """
         return replace(self, inner=replace(self.inner, optimizer=name)).check()
 
     def _with_chat_format(self) -> Manifest:
@@ -288,7 +314,11 @@ class Manifest(Run):
         return replace(run, round_seconds=LORA_ROUND_S, inner_steps=None).with_length(None, LORA_EPOCHS, None)
 
     def with_corpus(self, corpus: Sequence[str]) -> Manifest:
-        """Return a copy with a different corpus; raises `ConfigError` if the corpus is invalid."""
+        """Return a copy with a different corpus.
+
+        Raises:
+            ConfigError: If the corpus is invalid.
+        """
         return replace(self, data=replace(self.data, corpus=tuple(corpus))).check()
 
     def with_length(self, tokens: int | None, epochs: float | None, duration_s: float | None) -> Self:
@@ -307,7 +337,11 @@ class Manifest(Run):
         return min(MIN_WARMUP_STEPS * self.tokens_per_step, MAX_WARMUP_SHARE * budget)
 
     def disk_budget(self, weights_bytes: int) -> int | None:
-        """Limit a LoRA run to one full checkpoint (five times the adapters), three more adapters, and file headers."""
+        """Return the disk budget in bytes for a LoRA run, or None for other runs.
+
+        The budget covers one full checkpoint (five times the size of the adapters), three more copies of the adapters,
+        and file headers.
+        """
         return 8 * weights_bytes + 2**20 if self.lora else None
 
     def with_bundled_text(self) -> Manifest:
@@ -321,7 +355,7 @@ class Manifest(Run):
 
     @property
     def tokens_per_step(self) -> int:
-        """Tokens that a peer trains on in an inner step."""
+        """Number of tokens that a peer trains on per inner step."""
         return self.data.batch * self.data.sequence_length
 
     @property
@@ -331,7 +365,10 @@ class Manifest(Run):
 
     @property
     def base_cache(self) -> Path:
-        """Folder for the base model of a LoRA run. Each run has its own, so a model is never served to another run."""
+        """Folder for the base model of a LoRA run.
+
+        Each run has a separate folder, so that its base model is never served to peers of another run.
+        """
         return Path(constants.HF_ASSETS_CACHE) / "peerloom" / self.run_id
 
     def build_on_meta(self) -> nn.Module:
@@ -340,13 +377,17 @@ class Manifest(Run):
         return self.lora.inject(model) if self.lora else model
 
     def initial_model(self, init: Path | None = None) -> nn.Module:
-        """Return the untrained model for inference, from the seed or the folder `init`; raises `PeerError`."""
+        """Return the run's initial model for inference, initialized from the seed or loaded from the folder `init`.
+
+        Raises:
+            PeerError: If the initial weights are unavailable or invalid.
+        """
         if lora := self.lora:
             return lora.load(lora.find_base(self.base_cache, init), self.config, lora.inference_dtype, self.seed)
         return causal_lm.initial_weights(self.config, self.seed, init)
 
     def attachments(self) -> dict[str, Path]:
-        """Return the files of the run's own tokenizer and base model, if it has them."""
+        """Return the files of the run's custom tokenizer and LoRA base model, if any."""
         base = {RESTRICTED + name: self.base_cache / name for name, _, _ in self.lora.files} if self.lora else {}
         if self.tokenizer in tokenizer.SHIPPED:
             return base
@@ -379,7 +420,11 @@ class Manifest(Run):
 
 
 def load_run(path: Path) -> Run:
-    """Read a manifest, or the plain run of a program that uses the library; raises `ConfigError`."""
+    """Read a `Manifest`, or a plain `Run` if the file belongs to a program that uses peerloom as a library.
+
+    Raises:
+        ConfigError: If the file is unreadable or invalid.
+    """
     return (Manifest if "model" in toml.parse(toml.read(path)) else Run).load(path)
 
 
@@ -414,7 +459,7 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
 
 
 def _preset(model: str, config: dict[str, Any], base: Path | None) -> dict[str, Any]:
-    """Return a model's preset; for a custom model, adapt the preset nearest in size."""
+    """Return the preset of a model. For a custom model, the preset that is closest in size is adapted."""
     if model in configs.preset_names():
         return _read_preset(model)
     size = _estimate_parameters(config)
@@ -443,13 +488,13 @@ def _estimate_parameters(config: dict[str, Any]) -> float:
 
 
 def _positions(config: dict[str, Any]) -> float:
-    """Return a model's maximum sequence length; infinite if its configuration has no limit."""
+    """Return a model's maximum sequence length, or infinity if its configuration has no limit."""
     positions = config.get("n_positions", config.get("max_position_embeddings"))
     return positions if isinstance(positions, int) else math.inf
 
 
 def _fingerprints(folder: Path) -> set[str]:
-    """Return the possible fingerprints of the tokenizer in a folder; empty if it cannot be read."""
+    """Return the possible fingerprints of the tokenizer in a folder, or an empty set if it cannot be read."""
     try:
         return tokenizer.fingerprints(folder)
     except ConfigError:

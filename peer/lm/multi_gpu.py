@@ -48,10 +48,13 @@ START_TIMEOUT = timedelta(minutes=30)
 """Timeout of the initial rendezvous."""
 
 WORKER_TIMEOUT = timedelta(minutes=30)
-"""Timeout for a worker, which may be loading or compiling the model."""
+"""Timeout for the leader to wait for a worker, which may be loading or compiling the model."""
 
 IDLE_TIMEOUT = timedelta(days=365)
-"""Timeout for idle workers, since the leader may pause for weeks. A leader that dies is still detected immediately."""
+"""Timeout for idle workers, which is long because the leader may pause for weeks.
+
+Workers still detect immediately if the leader exits.
+"""
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +69,7 @@ class WorkerTask:
         length: Tokens per sequence.
         dtype: See `peer.lm.device.choose_backend`.
         compile: Whether to use torch.compile.
-        lora: The values of a `LoraConfig`, if any.
+        lora: The fields of a `LoraConfig`, or None if the run does not use LoRA.
         base: Folder from which each process loads the frozen base model.
     """
 
@@ -90,7 +93,9 @@ def is_worker(environment: Mapping[str, str]) -> bool:
 
 
 class WorkerGroup:
-    """Collective operations of a peer's processes: messages over gloo, tensors over the devices' own backend.
+    """Collective operations among the processes of a peer.
+
+    Messages are sent over Gloo, and tensors over the default backend of their device.
 
     All processes call the same methods in the same order. The methods raise `Unreachable` if a process has exited.
     """
@@ -130,7 +135,7 @@ class WorkerGroup:
                 dist.broadcast(tensor.data.contiguous(), LEADER, self._tensors)
 
     def reduce_gradients(self, parameters: Sequence[Tensor], loss: Tensor) -> Tensor:
-        """Sum the gradients of all processes in the leader's parameters, and return the sum of the losses.
+        """Sum the gradients of all processes into the leader's parameters, and return the sum of the losses.
 
         A parameter's gradient remains None if it is None in every process.
         """
@@ -172,12 +177,12 @@ class DataParallelGradients(GradientAccumulator):
         self._parameters = list(causal_lm.trained_parameters(model).values())
 
     def begin(self) -> None:
-        """Start or restart, resending frozen parameters since they may have changed."""
+        """Start or restart training. Frozen parameters are sent again, because they may have changed."""
         super().begin()
         self._fixed_sent = bool(self._task.lora)
 
     def accumulate(self, windows: NDArray[np.int64], share: float = 1.0, scale: float = 1.0) -> Tensor | None:
-        """Add the gradients of a batch; see `GradientAccumulator.accumulate`."""
+        """Accumulate the gradients of a batch across all processes (see `GradientAccumulator.accumulate`)."""
         if self._unreduced:  # the leader abandoned the last batch, but the workers are waiting to reduce its gradients
             self._reduce(torch.zeros((), device=self.backend.device))
             self.zero_grad()
@@ -198,7 +203,10 @@ class DataParallelGradients(GradientAccumulator):
 def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
     """Compute this process's share of each batch until the leader tells it to exit.
 
-    `device` is the value of --device. Raises `ConfigError` if the device does not exist or has too little memory.
+    `device` is the value of --device.
+
+    Raises:
+        ConfigError: If the device does not exist or has too little memory.
     """
     for number in SHUTDOWN_SIGNALS:
         signal.signal(number, signal.SIG_IGN)  # the leader also receives the signal, and stops the workers
@@ -226,7 +234,7 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
 
 
 def _own_share(windows: NDArray[np.int64], share: float, workers: WorkerGroup) -> tuple[NDArray[np.int64], float]:
-    """Return this process's sequences of a batch, and their share of the gradient."""
+    """Return the sequences of a batch that are assigned to this process, and their weight in the gradient."""
     own = np.array_split(windows, workers.size)[workers.rank]
     return own, share * count_labels(own) / count_labels(windows)
 
@@ -251,10 +259,16 @@ def _unreachable_if_lost() -> Iterator[None]:
 
 @contextmanager
 def launch_workers(device: str, home: Path) -> Iterator[WorkerGroup | None]:
-    """Set up the peer's process group for the duration of the context; yield None for a single process.
+    """Set up the peer's process group for the duration of the context.
 
-    One process is started per comma-separated `device`, unless torchrun has started them. Raises `Unreachable` on exit
-    if a worker ended early.
+    One process is used for each comma-separated entry of `device`. The processes are started here unless torchrun has
+    already started them.
+
+    Yields:
+        The process group, or None if there is only one process.
+
+    Raises:
+        Unreachable: When the context exits, if a worker terminated prematurely.
     """
     count = len(device.split(","))
     if count == 1 and not has_several_processes(os.environ):

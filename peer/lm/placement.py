@@ -1,10 +1,12 @@
 """Decides which parts of the training state are offloaded from the GPU to the CPU.
 
-Weights, gradients and activations stay on the GPU. The outer momentum is used once per round, the anchor also in every
-exchange, and the inner optimizer's state in every step. They are offloaded in this order, one parameter at a time,
-until the rest fits. All computation still runs on the GPU (`peer.core.state.on_device`), so results are bit-identical.
+Weights, gradients and activations stay on the GPU. The remaining state is offloaded one parameter at a time until the
+rest fits, starting with the least frequently used: first the outer momentum (used once per round), then the anchor
+(also used in every exchange), and finally the inner optimizer's state (used in every step). All computation still runs
+on the GPU (see `peer.core.state.on_device`), so results are bit-identical.
 
-torchao's CPUOffloadOptimizer is not used: it keeps a second copy of the weights, which would miss the deltas.
+torchao's CPUOffloadOptimizer is not used, because it keeps a second copy of the weights that would not receive the
+deltas from other peers.
 """
 
 from __future__ import annotations
@@ -27,7 +29,10 @@ from peer.optim.inner import InnerConfig
 from peer.units import size
 
 PART = 2**26
-"""Number of elements updated per chunk, unless one tensor is larger. It bounds the optimizer's temporaries."""
+"""Maximum number of elements updated per chunk, which limits the optimizer's temporary memory.
+
+A larger tensor is updated as a single chunk.
+"""
 
 SPARE_BYTES = 2**29
 """GPU memory reserved for library workspaces and fragmentation."""
@@ -36,16 +41,19 @@ HOST_SHARE = 0.5
 """Maximum fraction of CPU memory used for offloaded state."""
 
 LAYER_ACTIVATIONS = 24
-"""Values that a layer saves per token and hidden unit: 17 in GPT-2 (arXiv:2205.05198), more with SwiGLU and QK norm."""
+"""Number of activations that a layer saves per token and hidden unit.
+
+GPT-2 saves 17 (arXiv:2205.05198). Models with SwiGLU and QK normalization save more.
+"""
 
 Shapes = Mapping[str, tuple[int, ...]]
 Sizes = dict[str, dict[str, int]]
-"""Part of the state ("momentum", "anchor", "inner" or "resident") → parameter name → bytes."""
+"""Sizes in bytes, keyed by state category ("momentum", "anchor", "inner" or "resident") and parameter name."""
 
 
 @dataclass(frozen=True)
 class Placement:
-    """The offloaded part of the state.
+    """Describes which parts of the training state are offloaded to the CPU.
 
     Attributes:
         moved: Names of the offloaded parameters for each part of the state (see `Sizes`).
@@ -59,7 +67,7 @@ class Placement:
 
 
 def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes: int) -> Placement:
-    """Return the part of `sizes` to offload so that the rest and `needed_bytes` fit into the free GPU memory."""
+    """Choose which state to offload so that the remaining state and `needed_bytes` fit into the free GPU memory."""
     total = needed_bytes + sum(sum(each.values()) for each in sizes.values())
     missing, moved = total - gpu_bytes, dict[str, list[str]]()
     reason = f"training needs {size(total)}, and the GPU has {size(gpu_bytes)} free"
@@ -78,7 +86,9 @@ def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes
 
 
 def place_state(run: Manifest, backend: Backend, shapes: Shapes) -> Placement:
-    """Return the placement for the currently free memory. The weights must already be on the device.
+    """Choose a placement based on the currently free GPU memory.
+
+    The weights must already be on the device.
 
     Memory is reserved for a micro-batch of one sequence. Only NVIDIA and AMD GPUs use offloading.
     """
@@ -96,9 +106,10 @@ def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch
     Args:
         config: The model's configuration.
         shapes: Shapes of the trainable parameters.
-        tokens: Size of the micro-batch.
+        tokens: Number of tokens in the micro-batch.
         dtype: The autocast type, in which a copy of the trainable parameters is kept.
-        checkpointing: Whether layers save only their float32 input. The layer that is recomputed counts twice.
+        checkpointing: Whether gradient checkpointing is enabled. If True, each layer saves only its float32 input, and
+            the activations of the layer being recomputed are counted twice.
     """
     model = causal_lm.config_settings(config).get_text_config()
     layers, width, vocabulary = (getattr(model, key, 0) for key in ("num_hidden_layers", "hidden_size", "vocab_size"))
@@ -110,9 +121,10 @@ def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch
 
 
 def state_sizes(inner: InnerConfig, shapes: Shapes) -> Sizes:
-    """Return the sizes of the optimizers' state, from one step on the meta device.
+    """Measure the size of the optimizer state by running one step on the meta device.
 
-    Inner state that exists before the first step is "resident": it is used outside of steps, so it is not offloaded.
+    Inner optimizer state that exists before the first step is classified as "resident". Such state is also used between
+    steps, so it is never offloaded.
     """
     weights = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
     optimizer = inner.build(weights)
@@ -132,10 +144,11 @@ def state_sizes(inner: InnerConfig, shapes: Shapes) -> Sizes:
 
 
 class PartwiseOptimizer(torch.optim.Optimizer):
-    """Steps another optimizer on a few parameters at a time, so that only their state has to be on the GPU.
+    """Wraps an optimizer to update a few parameters at a time, so that only their state has to be on the GPU.
 
     The result equals that of a single step, since each weight has its own state. The state of `offloaded` weights is
-    kept on the CPU. `step` frees the gradients. If it raises, some weights are not updated, but the state stays usable.
+    kept on the CPU. `step` frees the gradients. If `step` raises an exception, some weights may not have been updated,
+    but the optimizer state remains valid.
     """
 
     def __init__(
@@ -152,7 +165,7 @@ class PartwiseOptimizer(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
-        """Take one step on every weight that has a gradient; closures are not supported."""
+        """Update every weight that has a gradient. Closures are not supported."""
         # load_state_dict rebinds both attributes
         self._optimizer.state, self._optimizer.param_groups = self.state, self.param_groups
         gradients = {weight: weight.grad for weight in self._weights if weight.grad is not None}

@@ -32,7 +32,10 @@ MAX_FAILED_UPDATES = 3
 """Maximum number of consecutive out-of-memory errors in the optimizer."""
 
 VALIDATION_BATCH_TOKENS, MIN_VALIDATION_BATCHES = 1024, 4
-"""The validation set is evaluated in several batches in order to estimate the standard error of a change in loss."""
+"""Target validation batch size in tokens, and the minimum number of validation batches.
+
+Several batches are needed to estimate the standard error of a change in loss.
+"""
 
 RETRY_S = 30.0
 
@@ -40,14 +43,14 @@ logger = logging.getLogger(__name__)
 
 
 class Trainer:
-    """Takes the inner steps of a language model.
+    """Performs the inner optimization steps of a language model.
 
     Args:
         run: The run's manifest.
         gradients: The gradient accumulator, which holds the model.
         reader: The training data.
         placement: The state to offload to the CPU.
-        info: Receives statistics for the event log.
+        info: Object in which statistics for the event log are recorded.
 
     Attributes:
         inner: The run's inner optimizer, to be wrapped in a `peer.Optimizer` together with `model` and `offload`.
@@ -75,7 +78,10 @@ class Trainer:
         self._reset_scaler()
 
     def step(self, optimizer: Optimizer) -> None:
-        """Take one inner step, unless the peer leaves or the gradients are abandoned before the step completes."""
+        """Perform one inner step.
+
+        The step is skipped if the peer leaves the run or the gradient computation is abandoned.
+        """
 
         def is_cancelled() -> bool:
             optimizer.poll()
@@ -109,7 +115,7 @@ class Trainer:
         self.cursor = Cursor(**state | {"places": {name: DataCursor(**each) for name, each in state["places"].items()}})
 
     def close(self) -> None:
-        """Close the data reader; no step can be taken afterwards."""
+        """Close the data reader. No further steps can be taken afterwards."""
         self._reader.close()
 
     def _reset_scaler(self) -> None:
@@ -147,7 +153,7 @@ class Trainer:
 
 
 def clip_gradients(weights: list[Tensor], max_norm: float) -> None:
-    """Clip the norm of the gradients, and zero them if it is not finite."""
+    """Clip the norm of the gradients. If the norm is not finite, the gradients are set to zero."""
     norm = nn.utils.clip_grad_norm_(weights, max_norm)
     # One bad batch must not corrupt the weights. On a GPU, branching on the norm would force a host sync.
     if norm.device.type != "cpu" or not norm.isfinite():
@@ -158,12 +164,15 @@ def clip_gradients(weights: list[Tensor], max_norm: float) -> None:
 
 
 class ValidationSet:
-    """A trainer's ``eval_fn``. Its data is read in a thread, so that a remote source does not delay training.
+    """Computes validation losses, for use as a trainer's ``eval_fn``.
+
+    The data is read in a background thread so that a remote source does not delay training.
 
     Args:
         trainer: The trainer, whose last batch is used until the validation set is available.
-        read: Returns (sequences, length + 1) token ids. It is retried if it raises `Unreachable`.
-        retry_s: Minimum time between two attempts.
+        read: Function that returns token ids of shape (sequences, length + 1). The call is retried if it raises
+            `Unreachable`.
+        retry_s: Minimum time between two read attempts, in seconds.
     """
 
     def __init__(self, trainer: Trainer, read: Callable[[], Ints], retry_s: float = RETRY_S) -> None:
@@ -182,12 +191,12 @@ class ValidationSet:
 
     @property
     def dataset(self) -> str:
-        """Hash of the validation set; empty while it is not available."""
+        """Hash of the validation set, or an empty string if the set is not available yet."""
         windows = self.windows()
         return "" if windows is None else hashlib.sha256(windows.astype("<i8").tobytes()).hexdigest()[:16]
 
     def windows(self, timeout_s: float = 0.0) -> Ints | None:
-        """Return the token ids; None if they are not available within the timeout."""
+        """Return the token ids, or None if they do not become available within the timeout."""
         has_failed = not self._reading.is_alive() and self._windows is None
         if has_failed and not isinstance(self.error, ConfigError) and time.monotonic() >= self._next_s:
             self._start_reading()

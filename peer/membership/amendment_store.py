@@ -1,4 +1,4 @@
-"""Keeps the newest amendment of a run, and gossips it.
+"""Storage of a run's newest amendment, and its distribution to other peers by gossip.
 
 Two peers compare version numbers, and the peer that is behind receives the newer amendment. Every peer saves the
 amendment in its home, so that it does not accept an older version after a restart.
@@ -27,16 +27,19 @@ if TYPE_CHECKING:  # peer.run imports torch, which `peer top` does not need
     from peer.run import Run
 
 COMPARE_S = 30.0
-"""Mean time between two comparisons with a random peer, while nothing changes."""
+"""Mean interval between version comparisons with a random peer while the amendment is unchanged, in seconds."""
 
 FILE_POLL_S = 1.0
-"""Polling interval for the amendment file, which the organizer's commands write to."""
+"""Seconds between checks of the amendment file, which the organizer's commands write to."""
 
 SPREAD = 4
-"""Gossip fan-out of a new amendment. Gossip reaches 98% of the peers, and periodic comparisons reach the rest."""
+"""Number of peers to which each peer forwards a new amendment.
+
+Gossip reaches 98% of the peers, and the periodic version comparisons reach the rest.
+"""
 
 ANSWER_TIMEOUT_S = 20.0
-"""Timeout per message. It allows for an access list of 50,000 peers, which is 1 MB."""
+"""Timeout per message in seconds, which is long enough to transfer an access list of 50,000 peers (1 MB)."""
 
 _MAX_FILE_BYTES = 2 * MAX_LISTED_PEERS * PEER_ID_BYTES
 
@@ -46,7 +49,7 @@ class AmendmentStore:
 
     Args:
         run: The run to track. A run without an organizer is never amended.
-        file: Where the amendment is saved; None keeps it in memory only.
+        file: Path at which the amendment is saved. If None, the amendment is kept in memory only.
     """
 
     def __init__(self, run: Run, file: Path | None = None) -> None:
@@ -56,12 +59,12 @@ class AmendmentStore:
         self._changed = asyncio.Event()
         self.current = Amendment()
         self.refreshed = False
-        """Whether the swarm has been queried. Until then, the amendment may be outdated or missing."""
+        """Whether other peers have been asked for the amendment. While False, it may be outdated or missing."""
 
         self._read_file()
 
     def check(self, peer_id: str) -> Refusal | None:
-        """Return a refusal if the access list excludes the peer, otherwise None."""
+        """Return a refusal if the access list excludes the peer, or None if the peer is admitted."""
         if not self._run.organizer:
             return None
         return self.current.access.check(peer_id, self._run.closed)
@@ -75,8 +78,8 @@ class AmendmentStore:
 
         Args:
             network: The network used to contact other peers.
-            known: Returns the live members.
-            changed: Called after each change.
+            known: Function that returns the live members of the run.
+            changed: Callback that is invoked whenever the amendment changes.
         """
         due_s = time.monotonic() + 2 * COMPARE_S * self._random.random()
         async with asyncio.TaskGroup() as comparisons:  # a peer that does not answer must not delay the next change
@@ -91,14 +94,18 @@ class AmendmentStore:
                 await wait_for_event(self._changed, min(FILE_POLL_S, due_s - time.monotonic()))
 
     async def refresh(self, network: Network) -> bool:
-        """Compare the amendment with several peers; return whether a peer or the file had a newer version."""
+        """Compare the amendment with several peers, and return whether a peer or the file had a newer version."""
         before = self.current
         await self.synchronize(network)
         self.refreshed = True
         return self.current != before
 
     async def serve(self, stream: Stream, request: AmendmentRequest) -> None:
-        """Serve an amendment request; raises `Unreachable`."""
+        """Answer an amendment request by sending or receiving the newer version.
+
+        Raises:
+            Unreachable: If the other peer disconnects or does not respond.
+        """
         if request.run_id != self._run.run_id:
             await refuse(stream, Refusal("run", f"this peer trains run {self._run.run_id}; contact a peer of your run"))
         elif request.version < self.current.version:
@@ -110,7 +117,7 @@ class AmendmentStore:
     async def synchronize(self, network: Network, among: Sequence[Member] = (), count: int = SPREAD) -> bool:
         """Synchronize the amendment with `count` random members, and return whether any of them is now in sync.
 
-        Members are drawn from `among`, or from the DHT if that is empty.
+        Members are drawn from `among`, or from the DHT if `among` is empty.
         """
         if not self._run.organizer:
             return False
@@ -138,7 +145,7 @@ class AmendmentStore:
         return Message(amendment_request=AmendmentRequest(run_id=self._run.run_id, version=self.current.version))
 
     def _take(self, message: Message | None) -> bool:
-        """Adopt and save a received amendment if it is newer; return whether it was adopted."""
+        """Adopt and save a received amendment if it is newer, and return whether it was adopted."""
         if message is None or not message.HasField("amendment_update") or not self.merge(message.amendment_update):
             return False
         if not self._read_file():  # a command may have written a newer one meanwhile
@@ -149,7 +156,11 @@ class AmendmentStore:
     # ------------------------------------------------------------------ versions
 
     def merge(self, change: AmendmentUpdate) -> bool:
-        """Adopt an amendment if it is newer, signed by the organizer and within bounds; return True if adopted."""
+        """Adopt an amendment if it is newer than the current one, is signed by the organizer, and has valid values.
+
+        Returns:
+            True if the amendment was adopted.
+        """
         if change.version <= self.current.version:
             return False
         if not verify(bytes.fromhex(self._run.organizer), signed_content(self._run.run_id, change), change.signature):
@@ -163,18 +174,26 @@ class AmendmentStore:
         return True
 
     def sign(self, amendment: Amendment, key: Identity) -> bool:
-        """Sign an amendment and adopt it; return False if it is out of bounds or not newer than the current one."""
+        """Sign an amendment and adopt it.
+
+        Returns:
+            True on success, or False if the amendment has a value out of range or is not newer than the current one.
+        """
         update = amendment.to_wire()
         update.signature = key.sign(signed_content(self._run.run_id, update))
         return self.merge(update)
 
     def save(self) -> None:
-        """Write the amendment into the home; raises OSError."""
+        """Save the amendment to its file, if a file is configured.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
         if self._file is not None:
             files.write_atomically(self._file, self._signed.SerializeToString())
 
     def _read_file(self) -> bool:
-        """Adopt the amendment on disk if it is newer; return whether it was adopted."""
+        """Adopt the amendment on disk if it is newer, and return whether it was adopted."""
         if self._file is None or not self._run.organizer:
             return False
         with suppress(OSError, DecodeError), self._file.open("rb") as file:

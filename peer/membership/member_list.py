@@ -1,4 +1,4 @@
-"""Swarm membership: publishes this peer's DHT record, reads those of others, and checks access.
+"""Swarm membership: publishes this peer's DHT record, reads the records of other peers, and checks access.
 
 HOME/swarm.json holds the member list for `peer top` and other local processes.
 """
@@ -40,7 +40,7 @@ class PeerList:
     """Snapshot of the other peers.
 
     Attributes:
-        time_s: Unix time of the snapshot. This and the records' expiry times use the local clock.
+        time_s: Unix time of the snapshot. This time and the expiry times of the records refer to the local clock.
         count: Number of other peers.
         peers: Records of all other peers, or a sample of them in a large swarm.
     """
@@ -54,26 +54,38 @@ _JSON = TypeAdapter(PeerList)
 
 
 def write(path: Path, known: PeerList) -> None:
-    """Replace the file atomically; raises OSError."""
+    """Write a peer list to a file, replacing the file atomically.
+
+    Raises:
+        OSError: If the file cannot be written.
+    """
     text = _JSON.dump_json(known, exclude={"peers": {"__all__": {"signed"}}})
     files.write_atomically(path, text, lasting=False)  # rewritten every few seconds
 
 
 def read(path: Path) -> PeerList | None:
-    """Read the list; return None if the file is missing or invalid."""
+    """Read a peer list from a file, or return None if the file is missing or invalid."""
     with suppress(OSError, ValueError):
         return _JSON.validate_json(path.read_bytes())
     return None
 
 
 def require_compatible(members: Sequence[Member]) -> None:
-    """Raise `ConfigError`, naming both versions, if there are live members and all use another protocol version."""
+    """Check that the live members, if there are any, include one with a compatible protocol version.
+
+    Raises:
+        ConfigError: If all live members use another protocol version. The message names both versions.
+    """
     if (version := _foreign_version(members)) is not None:
         raise ConfigError(describe_skew(version))
 
 
 def _foreign_version(members: Sequence[Member]) -> Version | None:
-    """Return the median version of the live members, or None if there are none or any is compatible."""
+    """Return the median version of the live members if all of them are incompatible with this peer.
+
+    Returns:
+        The median version, or None if there are no live members or at least one of them is compatible.
+    """
     versions = [member.version for member in members if member.addresses]
     return median_low(versions) if versions and not any(each.is_compatible for each in versions) else None
 
@@ -87,8 +99,8 @@ class MemberList:
     Args:
         network: The network used to publish and read records.
         run: The run whose members are tracked.
-        amendments: Provides the access list. Members that are denied access are omitted.
-        file: Where the list is written for other processes on this machine.
+        amendments: The store that provides the access list. Members that are denied access are omitted.
+        file: Path to which the member list is written for other processes on this machine.
         is_client: If True, list the peer that shares this network's key like any other member.
     """
 
@@ -114,7 +126,7 @@ class MemberList:
 
     @property
     def live(self) -> list[Member]:
-        """The other live, compatible members known here: all of a small swarm, a random sample of a large one."""
+        """The other live members with a compatible version. In a large swarm, this is a random sample of them."""
         return [member for member in self._admitted if member.version.is_compatible]
 
     @property
@@ -135,12 +147,12 @@ class MemberList:
 
     @property
     def record_age_s(self) -> float:
-        """Maximum age of a live member's record."""
+        """Maximum age of a live member's record, in seconds."""
         return greatest_age_s(self._size.size)
 
     @property
     def expected_rounds(self) -> int:
-        """Median of the live members' `Run.expected_rounds`."""
+        """The expected length of the run in rounds, as the median of `Run.expected_rounds` over the live members."""
         states = [member.summary for member in self.live] or [StateSummary()]
         return median_low(self._run.expected_rounds(self.amendment, each.round, each.tokens) for each in states)
 
@@ -149,27 +161,37 @@ class MemberList:
         return self.network.now()
 
     async def dial(self, member: Member) -> Stream:
-        """Open a stream to a member, using its first reachable address; raises `Unreachable`."""
+        """Open a stream to a member, using its first reachable address.
+
+        Raises:
+            Unreachable: If none of the member's addresses is reachable.
+        """
         return await dial_any(self.network, member.addresses)
 
     async def request(self, member: Member, message: Message, timeout_s: float) -> Message | None:
-        """Send one message on a new stream and return the answer, if any; raises `Unreachable`."""
+        """Send a message on a new stream, and return the response, or None if the member sends none.
+
+        Raises:
+            Unreachable: If the member cannot be reached or does not respond within the timeout.
+        """
         async with open_request(self.network, member, message, timeout_s) as stream:
             return await stream.receive(timeout_s)
 
     async def refresh(self) -> list[Member]:
-        """Read some records from the DHT, and return the live members."""
+        """Read a sample of records from the DHT, and return the live members."""
         self._sample.add(await self.network.members(self.run_id), self.now())
         return self.live
 
     async def check_versions(self, has_checkpoint: bool = False) -> None:
-        """Check, before joining, that the swarm is not entirely on another protocol version.
+        """Check that this peer's protocol version is compatible with the swarm before joining it.
 
         Args:
-            has_checkpoint: Whether this peer can resume without a donor. If so, it may be the first peer to upgrade.
+            has_checkpoint: Whether this peer can resume from a local checkpoint. If so, it may be the first peer to
+                upgrade.
 
         Raises:
-            ConfigError: If only incompatible members are found, unless they are older and there is a checkpoint.
+            ConfigError: If only incompatible members are found. No error is raised if they use an older version and
+                `has_checkpoint` is True.
         """
         if not await self.refresh() and self._admitted and not self.knows_all:  # a sample may miss compatible ones
             self._sample.add(await self.network.members(self.run_id, everyone=True), self.now())
@@ -187,7 +209,10 @@ class MemberList:
                 logger.warning(describe_skew(member.version, who))
 
     def records_for_partner(self) -> list[bytes]:
-        """Return signed records to gossip to a partner; none if the swarm is small enough to be fully known."""
+        """Return the signed records to forward to an exchange partner.
+
+        The list is empty if the swarm is small enough for this peer to know all members.
+        """
         return [] if self.knows_all else [record.signed for record in self._sample.select(self.now())]
 
     def add_records(self, signed: Sequence[bytes], partner: str) -> None:
@@ -197,7 +222,7 @@ class MemberList:
         self._sample.add(ours, self.now(), partner)
 
     async def publish(self, round: int, shard: int, claims: Claims | None = None) -> bool:
-        """Publish this peer's record. Returns False if the DHT rejected it."""
+        """Publish this peer's record, and return whether the DHT accepted it."""
         self._own = replace(
             self._own,
             addresses=self.network.addresses,
@@ -215,7 +240,10 @@ class MemberList:
         await self.network.withdraw(self._own)
 
     async def run(self, progress: Callable[[], tuple[int, int]], claims: Callable[[], Claims] = Claims) -> None:
-        """Publish and refresh forever, and publish immediately when progress (round, shard) has changed."""
+        """Periodically publish this peer's record and refresh the member list, until cancelled.
+
+        The record is also published as soon as the round or shard returned by `progress` changes.
+        """
         while True:
             published = progress()
             await self.refresh()  # read first: publishing would overwrite the record of a duplicate peer
@@ -233,7 +261,7 @@ class MemberList:
     # ------------------------------------------------------------------ access
 
     def check_access(self, peer_id: str) -> Refusal | None:
-        """Return a refusal if the access list excludes the peer, otherwise None."""
+        """Return a refusal if the access list excludes the peer, or None if the peer is admitted."""
         return self.amendments.check(peer_id)
 
     async def refresh_amendment(self) -> bool:
@@ -247,7 +275,10 @@ class MemberList:
         return self.network.swarm_size(self.run_id)
 
     def _next_expiry(self) -> float:
-        """Return the expiry of a new record. It must exceed the previous one for the DHT to accept it."""
+        """Return the expiry time of a new record.
+
+        The DHT accepts a new record only if it expires later than the previous record.
+        """
         now_s, last_s = self.now(), self._own.expires_s
         return max(now_s + LIFE_S, last_s + 0.001 if last_s < now_s + LONGEST_LIFE_S else 0.0)
 

@@ -39,7 +39,7 @@ from peer.units import quantity
 RunT = TypeVar("RunT", bound=Run)
 
 SHORT_ID = 8
-"""Length of abbreviated peer ids in logs."""
+"""Number of characters in the abbreviated peer ids that appear in logs."""
 
 _PEER_ID = re.compile("[a-z2-7]{32}")
 
@@ -51,7 +51,7 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
 
     Args:
         run: The run to sign.
-        home: The organizer's home. A signing key is created there if it has none.
+        home: The organizer's home. A signing key is created there if it does not exist yet.
         closed: If True, admit only invited peers. Otherwise, admit any peer that is not blocked.
 
     Returns:
@@ -78,7 +78,10 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
 
 
 def first_amendment(home: Home, run: Run) -> Amendment:
-    """Return an amendment that changes nothing, except that it invites this home's peer to a closed run."""
+    """Return the initial amendment of a run.
+
+    For a closed run, the amendment invites this home's peer. It makes no other changes.
+    """
     return Amendment(1, AccessRules(frozenset([Identity.load(home.path).peer_id] if run.closed else [])))
 
 
@@ -91,7 +94,11 @@ def amendment_lock(home: Home) -> Iterator[None]:
 
 
 def organizer_key(home: Home, run: Run) -> Identity:
-    """Return the run's organizer key; raises `ConfigError` if it is not in this home."""
+    """Return the run's organizer key.
+
+    Raises:
+        ConfigError: If the run has no organizer, or the key is not in this home.
+    """
     if not run.organizer:
         raise ConfigError(f"run {run.run_id} ({run.name}) has no organizer; create a signed run: peer run new FILE")
     if os.path.exists(home.organizer_key):
@@ -105,12 +112,16 @@ def organizer_key(home: Home, run: Run) -> Identity:
 
 
 def own_peer_id(home: Home) -> str:
-    """Return the id of this home's peer; empty if it has none yet."""
+    """Return the id of this home's peer, or an empty string if the home has no identity yet."""
     return Identity.load(home.path).peer_id if os.path.exists(home.identity_key) else ""
 
 
 def resolve_peer_id(peer: str, known: Collection[str]) -> str:
-    """Return a full peer id, given that id or a unique prefix of a known one; raises `ConfigError`."""
+    """Expand a unique prefix of a known peer id to the full id. A full id is returned unchanged.
+
+    Raises:
+        ConfigError: If `peer` is neither a full peer id nor a unique prefix of a known id.
+    """
     if _PEER_ID.fullmatch(peer):
         return peer
     found = [each for each in known if each.startswith(peer)] if len(peer) >= SHORT_ID else []
@@ -123,13 +134,13 @@ def resolve_peer_id(peer: str, known: Collection[str]) -> str:
 
 
 def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, start_over: bool) -> Amendment:
-    """Return the known amendment with the next version.
+    """Return a copy of the newest known amendment with the next version number.
 
     Args:
         home: The organizer's home.
         run: The run to amend.
         known: The newest amendment found in the home or received from a peer.
-        confirmed: See `next_version`.
+        confirmed: Whether other peers have confirmed that `known` is the newest amendment. See `next_version`.
         start_over: Whether to start from the manifest if no amendment is known.
 
     Raises:
@@ -146,22 +157,29 @@ def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, sta
 
 
 def with_access(draft: Amendment, run: Run, peers: Collection[str], invite: bool) -> Amendment:
-    """Invite or block peers; raises `ConfigError` if the access list becomes too long."""
+    """Return a copy of the draft in which the given peers are invited or blocked.
+
+    Raises:
+        ConfigError: If the access list would become too long.
+    """
     listed = draft.access.peers | set(peers) if invite == run.closed else draft.access.peers - set(peers)
     if len(listed) > MAX_LISTED_PEERS:
-        raise ConfigError(f"the access list would have {len(listed)} peers, more than {MAX_LISTED_PEERS}; remove some")
+        raise ConfigError(f"the access list would exceed the limit of {MAX_LISTED_PEERS} peers; remove some peers")
     return replace(draft, access=AccessRules(listed))
 
 
 def with_rounds(draft: Amendment, run: Run, present: int, rounds: int) -> Amendment:
-    """Set the length of a run that is at round `present`, and cancel a token budget and an early finish.
+    """Return a copy of the draft that sets the total length of the run to `rounds`.
+
+    Any token budget or scheduled early finish is cancelled. `present` is the current round of the run.
 
     Raises:
-        ConfigError: If the run has already reached this length, or it is too short for the schedule.
+        ConfigError: If the run has already reached this length, or the length is too short for the learning rate
+            schedule.
     """
     if rounds <= present:
         raise ConfigError(
-            f"the run is at round {present} already; set --rounds to a larger total, or end the run with --finish-in"
+            f"the run is already at round {present}; set --rounds to a larger total, or end the run with --finish-in"
         )
     if not run.tokens and check_schedule(run.schedule, rounds) is not None:
         raise ConfigError(f"{rounds} rounds are too few for the run's warm-up and decay; add more, or use --finish-in")
@@ -169,7 +187,11 @@ def with_rounds(draft: Amendment, run: Run, present: int, rounds: int) -> Amendm
 
 
 def with_tokens(draft: Amendment, spent: int, tokens: int) -> Amendment:
-    """Make a token budget the only limit of a run; raises `ConfigError` if it is already exhausted."""
+    """Return a copy of the draft in which only a token budget limits the length of the run.
+
+    Raises:
+        ConfigError: If the run has already consumed at least `tokens` tokens.
+    """
     if tokens <= spent:
         raise ConfigError(f"the run is at {quantity(spent)} tokens; increase --tokens, or use --finish-in")
     return replace(draft, rounds=UNLIMITED_ROUNDS, tokens=tokens, decay=None)
@@ -181,7 +203,7 @@ def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: i
     The learning rate decays from its value at round `present` and token count `tokens`.
 
     Raises:
-        ConfigError: If the run has not begun, or would end earlier anyway.
+        ConfigError: If the run has not started, or is already scheduled to end earlier.
     """
     last, end = draft.last_round(run.rounds), present + rounds
     if not present:
@@ -194,13 +216,13 @@ def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: i
 
 
 def with_rollback(draft: Amendment, run: Run, round: int, sha256: str) -> Amendment:
-    """Request a rollback to a checkpoint, and cancel an early finish that began after it.
+    """Request a rollback to a checkpoint, and cancel any early finish that began after that checkpoint.
 
     Raises:
         ConfigError: If the checkpoint is beyond the end of the run.
     """
     if round > (last := draft.last_round(run.rounds)):
-        raise ConfigError(f"the checkpoint is from round {round}, but the run ends at {last}; extend the run first")
+        raise ConfigError(f"the checkpoint is from round {round}, but the run ends at round {last}; extend the run")
     decay = draft.decay if draft.decay and draft.decay.start <= round else None
     return replace(draft, rollback=Rollback(draft.version, round, sha256), decay=decay)
 
@@ -208,8 +230,9 @@ def with_rollback(draft: Amendment, run: Run, round: int, sha256: str) -> Amendm
 def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
     """Return the swarm's current round.
 
-    Other peers' rounds are self-reported, so they are used only if this home's peer is not training, and only if a
-    majority agrees within `max_lag`. The home's latest checkpoint has one vote, and decides if there is no majority.
+    If this home's peer is training, its round is returned. Otherwise, the rounds of other peers are used, but only if a
+    majority of them agree to within `max_lag` rounds, because they are self-reported. The home's latest checkpoint
+    counts as one vote, and its round is used if there is no majority.
 
     Raises:
         ConfigError: If there is no majority and `strict` is set.
@@ -226,14 +249,18 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
         return median
     if strict and votes:
         raise ConfigError(
-            f"the current round is unclear: this home and the peers report {min(votes)} to {max(votes)}; try again "
-            f"while this home's peer trains; {home.start_advice}"
+            f"the current round is unclear: this home and the peers report rounds {min(votes)} to {max(votes)}; try "
+            f"again while this home's peer is training; {home.start_advice}"
         )
     return saved.round if saved else 0
 
 
 def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
-    """Return the swarm's token count at a round, from this home's peer if available, otherwise the median."""
+    """Return the number of tokens that the swarm has trained on at a given round.
+
+    The count of this home's peer is used if it is available. Otherwise, the count is the median of the estimates from
+    the latest checkpoint and the connected members.
+    """
     with suppress(ConfigError):  # no peer has run in this home
         if (status := read_status(home)).round == round and status.swarm_tokens:
             return status.swarm_tokens
@@ -242,11 +269,11 @@ def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
 
 
 def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
-    """Verify a checkpoint and link or copy it to `Home.rollback`, where retention does not remove it.
+    """Verify a checkpoint and link or copy it to `Home.rollback`, where it is protected from automatic deletion.
 
     Raises:
         ConfigError: If the checkpoint is damaged, has non-finite weights, belongs to another run, or cannot be copied.
-            The previously pinned checkpoint is then kept.
+            In these cases, the previously pinned checkpoint is kept.
     """
     new, old = home.rollback.with_suffix(".new"), home.rollback.with_suffix(".old")
     try:
@@ -271,13 +298,17 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
 
 
 def sign_and_save(store: AmendmentStore, amendment: Amendment, key: Identity) -> None:
-    """Sign an amendment and save it in the home, before any peer sees it; raises `ConfigError`."""
+    """Sign an amendment and save it in the home before it is sent to any peer.
+
+    Raises:
+        ConfigError: If a value is out of range, or the amendment cannot be saved.
+    """
     if not store.sign(amendment, key):
-        raise ConfigError("a value is out of range, so nothing was changed; see --help")
+        raise ConfigError("a value is out of range, so nothing was changed; see --help for the allowed values")
     try:
         store.save()
     except OSError as error:
         raise ConfigError(
             f"the amendment cannot be saved in this home ({error.strerror}), so nothing was changed; free some space "
-            "there, or make it writable"
+            "on the disk, or make the home writable"
         ) from error

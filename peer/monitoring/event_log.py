@@ -1,4 +1,4 @@
-"""The event log, a file of JSON lines: writing with rotation, reading and tailing."""
+"""Utilities for writing, rotating and reading the event log, which is a JSON Lines file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ KEPT_FILES = 3
 
 
 class EventLog:
-    """Append events to a file, one write per line; thread-safe.
+    """Thread-safe writer that appends events to a log file.
 
     Write errors are suppressed. The latest unwritten alarm of each kind is retried with the next write.
 
@@ -29,7 +29,7 @@ class EventLog:
         on_record: Called with every record, in order.
         limit_bytes: Size at which the file is rotated to PATH.1. The new file begins with a copy of the last `start`
             event, marked "copy": true, so that it is self-contained.
-        now: Returns Unix time.
+        now: Function that returns the current Unix time.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class EventLog:
         self._pending_alarms: dict[str, Record] = {}
 
     def write(self, event: Event) -> None:
-        """Append an event; does not raise if the file cannot be written."""
+        """Append an event to the log. Write errors are suppressed."""
         with self._lock:
             entry = record(event, self._now())
             if isinstance(event, Start):
@@ -67,7 +67,7 @@ class EventLog:
                 self._on_record(entry)
 
     def close(self) -> None:
-        """Close the file; idempotent. A later write opens it again."""
+        """Close the file if it is open. A later write reopens the file."""
         with self._lock:
             self._close_file()
 
@@ -105,7 +105,7 @@ class EventLog:
 
 
 class Tail:
-    """Reads a log as it grows, across rotations."""
+    """Incremental reader that follows a growing log across file rotations."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -113,7 +113,7 @@ class Tail:
         self._has_read = False
 
     def new(self) -> Iterator[Record]:
-        """Yield the events written since the last call; the first call yields the whole log."""
+        """Yield the events written since the last call. The first call yields the whole log."""
         for line in self._new_lines():
             entry = _parse(line)
             if entry is not None and not (entry.pop("copy", False) and self._has_read):
@@ -136,7 +136,10 @@ class Tail:
                     yield line
 
     def _is_current(self, file: BinaryIO) -> bool:
-        """Return whether the last line was read from this file. The inode is not enough, as it can be reused."""
+        """Return whether the last line was read from this file.
+
+        The line's contents are compared as well as the inode, because inode numbers can be reused.
+        """
         line = os.pread(file.fileno(), len(self._line), self._offset - len(self._line))
         return (os.fstat(file.fileno()).st_ino, line) == (self._inode, self._line)
 

@@ -1,7 +1,7 @@
-"""The kinds of events that a daemon logs, one JSON object each.
+"""Event types of the daemon's log. Each event is written as one JSON object.
 
-A record is {"time": ISO-8601 in UTC with milliseconds, "event": kind, ...the fields below}. Numbers that are not finite
-become null. docs/events.md shows the same tables as the docstrings here.
+A record is {"time": ISO-8601 in UTC with milliseconds, "event": kind, ...the fields below}. Non-finite numbers are
+written as null. The docstrings in this module are mirrored in docs/events.md.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ Record = dict[str, Any]
 
 @dataclass
 class TaskInfo:
-    """Details supplied by the training loop. All attributes are optional; most are fields of `Start` or `Round`.
+    """Details supplied by the training loop.
+
+    All attributes are optional. Most of them are copied to the `Start` or `Round` event.
 
     Attributes:
         data_wait_s: Seconds spent waiting for data. Accumulated by the loop and reset after each round.
         dataset_size: Size of the run's data in `Run.unit`, for counting epochs.
-        join_command: The command shown to other users, with {} for the join link.
+        join_command: The command shown to other users, with {} as a placeholder for the join link.
     """
 
     model: str = ""
@@ -36,41 +38,41 @@ class TaskInfo:
     join_command: str = "{}"
 
     def epoch(self, work: int) -> float | None:
-        """Convert an amount of work to epochs; return None if the dataset's size is unknown."""
+        """Return the number of epochs that corresponds to `work`, or None if the dataset's size is unknown."""
         return round(work / self.dataset_size, 3) if self.dataset_size else None
 
 
 @dataclass(frozen=True)
 class Event:
-    """Base class of all events; `kind` is the field "event" of the record."""
+    """Base class of all events. `kind` is written to the "event" field of the record."""
 
     kind: ClassVar[str]
 
 
 @dataclass(frozen=True)
 class Start(Event):
-    """The daemon has its initial state and begins to train.
+    """The daemon has loaded its initial state and is starting to train.
 
     peer_id: this peer's id
     run_id: hash of the run's manifest
     name: name of the run
-    model: preset, or the model type of a custom config, such as "llama"
-    parameters: number of the model's parameters
+    model: name of the preset, or the model type of a custom config, such as "llama"
+    parameters: number of model parameters
     device: torch device
     dtype: torch dtype of the forward and backward pass
     round: completed outer steps
     rounds: total number of outer steps; estimated if there is a token budget, and 0 if unknown
     how: source of the initial state: "fresh" (the run's initial weights), "resumed" (a checkpoint), "caught-up"
         (another peer), "fresh-alone" (initial weights, because no other peer was found)
-    addresses: "host:port" at which other peers reach this one, best first
+    addresses: this peer's "host:port" addresses in order of preference
     bootstraps: multiaddrs of this peer's DHT node, in the format of --bootstrap
     pid: process id
     version: version of peerloom
-    processes: number of this peer's processes, one for each GPU
+    processes: number of training processes of this peer (one per GPU)
     link: join link of the run, for `peer join`
     max_upload: upload limit in bits per second, null if unlimited
     max_download: download limit in bits per second, null if unlimited
-    quota: limit of bytes sent and received in a calendar month, null if unlimited
+    quota: monthly traffic limit in bytes (sent and received), null if unlimited
     unit: unit of the `tokens` and `swarm_tokens` fields of later events, such as "tokens" or "images"
     """
 
@@ -99,29 +101,29 @@ class Start(Event):
 
 @dataclass(frozen=True)
 class Round(Event):
-    """An outer step has completed. Counts of exchanges and their bytes are cumulative.
+    """An outer step has completed. The exchange counts and byte counts are cumulative.
 
     round: completed outer steps
-    steps: inner steps of this round
-    loss: mean training loss of the round, nats per token
+    steps: number of inner steps in this round
+    loss: mean training loss of the round, in nats per token
     lr: inner learning rate at the end of the round
-    tokens: tokens trained on in this round
+    tokens: number of tokens processed in this round
     seconds: wall time of the round
-    local_update_norm: L2 norm of the local update, weights minus anchor
-    peers: live peers known, excluding this one
-    exchanges: exchanges done
-    declined: exchanges declined, by either side
-    failed: exchanges failed
+    local_update_norm: L2 norm of the local update (weights minus anchor)
+    peers: number of known live peers, excluding this peer
+    exchanges: number of completed exchanges
+    declined: number of exchanges declined by either side
+    failed: number of failed exchanges
     bytes_sent: bytes sent in exchanges
     bytes_received: bytes received in exchanges
     stall_s: seconds that training waited for exchanges in this round
     micro_batch: sequences per forward pass; smaller than the batch when memory is low
-    optimizer_bytes: memory of the inner optimizer's state
+    optimizer_bytes: size of the inner optimizer's state in bytes
     data_wait_s: seconds that training waited for data in this round
-    bad_rows: unusable rows of the data that were skipped since the start
+    bad_rows: number of invalid data rows skipped since the daemon started
     relayed_bytes: bytes that this peer has relayed for others since the start
     others_loss: median loss reported by the other live peers, null if there is none
-    epoch: estimated passes over the run's corpus by all peers combined, null if its size is unknown
+    epoch: estimated number of passes over the corpus by all peers combined, null if the corpus size is unknown
     swarm_tokens: estimated total of training tokens across all peers
     rounds: as in the `start` event
     work_share: this peer's fraction of the swarm's total work weight, from 0 to 1
@@ -160,9 +162,9 @@ class Evaluation(Event):
 
     round: completed outer steps
     epoch: as in the `round` event
-    loss: validation loss, nats per token
+    loss: validation loss, in nats per token
     best_loss: lowest validation loss so far
-    best_round: round in which that loss was measured
+    best_round: round in which the lowest validation loss was measured
     seconds: wall time of the measurement
     """
 
@@ -177,24 +179,24 @@ class Evaluation(Event):
 
 @dataclass(frozen=True)
 class ExchangeDone(Event):
-    """An exchange has completed: both peers agreed on the delta, and apply it between two inner steps.
+    """An exchange has completed. Both peers apply the resulting delta between two inner steps.
 
     partner: peer id of the partner
     role: this peer's role, "initiator" or "responder"
     round: outer steps completed by this peer
     partner_round: outer steps completed by the partner
-    codec: compression of the delta that both sides agreed on, such as "rank-int4"
-    budget_bytes: byte budget that both sides agreed on, sent and received together
+    codec: negotiated codec for compressing the delta, such as "rank-int4"
+    budget_bytes: negotiated byte budget, counting both directions
     weight: factor by which this peer applies the delta; reduced when the delta is unusually large
     bytes_sent: bytes sent in this exchange
     bytes_received: bytes received in this exchange
-    seconds: wall time from the offer to the end
+    seconds: wall time of the exchange, measured from the offer
     rtt_s: round-trip time of the offer in seconds, null for the responder
     up_bits_per_s: highest measured upload rate in bits per second, null if it could not be measured
     delta_norm: L2 norm of the delta
-    divergence: distance of the two peers' weights from their mean before the exchange, relative to its norm; null
-        if it was not measured
-    exchange_id: 32 hexadecimal digits, the same on both sides
+    divergence: distance of the two peers' weights from their mean before the exchange, relative to the norm of the
+        mean, or null if it was not measured
+    exchange_id: identifier of the exchange (32 hexadecimal digits), shared by both peers
     """
 
     kind = "exchange"
@@ -217,15 +219,15 @@ class ExchangeDone(Event):
 
 @dataclass(frozen=True)
 class Skip(Event):
-    """An exchange or a download of state was declined or failed; this peer's weights did not change.
+    """An exchange or a state download was declined or failed, leaving this peer's weights unchanged.
 
-    partner: peer id, null if no partner was available
+    partner: peer id of the partner, null if no partner was available
     outcome: "declined" or "failed"
-    reason: one word, listed in docs/protocol.md
+    reason: one of the reason codes listed in docs/protocol.md
     detail: explanation and suggested action
-    bytes_sent: bytes sent before it ended
-    bytes_received: bytes received before it ended
-    exchange_id: id of an exchange that failed after it had begun, else null
+    bytes_sent: bytes sent before the attempt ended
+    bytes_received: bytes received before the attempt ended
+    exchange_id: id of the exchange, or null if the exchange never started
     """
 
     kind = "skip"
@@ -244,8 +246,8 @@ class Plan(Event):
 
     round: completed outer steps
     exchanges: exchanges per round; may be less than 1
-    codec: codec to offer; `detail` names any more accurate one
-    budget_bytes: byte budget to offer for an exchange, sent and received together
+    codec: codec to offer to partners (if a more accurate codec is also offered, `detail` names it)
+    budget_bytes: byte budget to offer for an exchange, counting both directions
     up_bits_per_s: estimated upload rate in bits per second
     rtt_s: median round-trip time to partners in seconds
     detail: reason for this plan
@@ -263,12 +265,12 @@ class Plan(Event):
 
 @dataclass(frozen=True)
 class ReachabilityChange(Event):
-    """The route by which other peers connect to this one was determined or has changed.
+    """The route for incoming connections was determined or has changed.
 
-    route: "direct" (they dial it), "mapped" (they dial a port that the router forwards on request), "relayed" (they
-        connect through a relay), "unknown" (no other peer could be asked yet) or "none"
+    route: "direct" (reachable directly), "mapped" (through a port mapping on the router), "relayed" (through a
+        relay), "unknown" (no other peer was available to test the route) or "none" (unreachable)
     detail: explanation and suggested action
-    addresses: "host:port" at which other peers reach this one, best first; relayed addresses end in "/RELAY-KEY"
+    addresses: this peer's "host:port" addresses in order of preference; relayed addresses end in "/RELAY-KEY"
     """
 
     kind = "reachability"
@@ -286,8 +288,8 @@ class Alarm(Event):
         "overfitting" (validation loss rises while training loss falls) or "loss-spike" (validation loss has jumped)
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action
-    value: median of the last 8 exchanges for "divergence", otherwise null
-    threshold: value at which the "divergence" alarm begins; it ends below 0.8 times that
+    value: median divergence over the last 8 exchanges, or null for alarms other than "divergence"
+    threshold: value at which the "divergence" alarm is raised (the alarm is cleared below 0.8 times this value)
     """
 
     kind = "alarm"
@@ -304,7 +306,7 @@ class Checkpoint(Event):
 
     round: completed outer steps
     path: folder of the checkpoint
-    size_bytes: size of its tensors
+    size_bytes: size of the checkpoint's tensors in bytes
     seconds: wall time of the write
     """
 
@@ -337,9 +339,9 @@ class StateDecision(Event):
     """The peer decided whether to replace its training state.
 
     round: completed outer steps, after the decision
-    source: origin of the other state: a donor's peer id, "anchor" or "checkpoint"
-    replaced: whether the peer continues from the other state's weights
-    reason: one word, listed in docs/protocol.md
+    source: origin of the candidate state: a donor's peer id, "anchor" or "checkpoint"
+    replaced: whether the peer adopted the candidate state's weights
+    reason: one of the reason codes listed in docs/protocol.md
     detail: explanation, with the measured losses
     """
 
@@ -353,7 +355,7 @@ class StateDecision(Event):
 
 @dataclass(frozen=True)
 class Amended(Event):
-    """The peer follows a new amendment by the run's organizer. Also logged before `start` in an amended run.
+    """The peer applied an amendment from the run's organizer. In an amended run, this event also precedes `start`.
 
     version: version of the amendment
     rounds: new total number of outer steps
@@ -373,7 +375,7 @@ class Pause(Event):
     round: completed outer steps
     reason: "paused" (peer pause), "hours", "quota", "gpu" (another program uses the GPU), "blocked" or "uninvited"
         (not admitted by the run's organizer)
-    detail: explanation, and when or how it resumes
+    detail: explanation, including when or how the peer will resume
     """
 
     kind = "pause"
@@ -397,7 +399,7 @@ class Resume(Event):
 
 @dataclass(frozen=True)
 class Stop(Event):
-    """The daemon is exiting. A killed daemon logs no such event.
+    """The daemon is exiting. This event is not logged if the daemon is killed.
 
     round: completed outer steps
     reason: "finished" (all rounds done), "signal" (asked to stop) or "error"
@@ -411,7 +413,7 @@ class Stop(Event):
 
 
 def record(event: Event, time_s: float) -> Record:
-    """Return the event's record for the log; time_s is Unix time."""
+    """Convert an event to a log record with the Unix timestamp `time_s`."""
     stamp = datetime.fromtimestamp(time_s, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     values = {field.name: _json_value(getattr(event, field.name)) for field in fields(event)}
     return {"time": stamp, "event": event.kind, **values}

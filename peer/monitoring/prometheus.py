@@ -1,4 +1,4 @@
-"""Prometheus metrics of a daemon, read from its status at every scrape. docs/metrics.md lists them."""
+"""Prometheus exporter for the daemon's status. See docs/metrics.md for the list of metrics."""
 
 from __future__ import annotations
 
@@ -37,33 +37,33 @@ def _metric(name: str, text: str, value: float | Mapping[str, float] | None, lab
 
 def _training_metrics(status: Status) -> Iterator[Family]:
     if status.started:
-        yield InfoMetricFamily("peerloom_peer", "run and device", {name: getattr(status, name) for name in INFO})
+        yield InfoMetricFamily("peerloom_peer", "peer metadata", {name: getattr(status, name) for name in INFO})
         yield _metric("round", "completed outer steps", status.round)
     if status.round_s:
-        yield _metric("loss_nats", "mean training loss of the last round, nats per token", status.loss)
-        yield _metric("epoch", "passes of all peers over the corpus", status.epoch)
+        yield _metric("loss_nats", "mean training loss of the last round in nats per token", status.loss)
+        yield _metric("epoch", "number of epochs completed by all peers combined", status.epoch)
         yield _metric("tokens_per_second", "training speed in the last round", status.tokens_per_s)
         yield _metric("stall_ratio", "fraction of the last round stalled by exchanges", status.stall_s / status.round_s)
         yield _metric("local_update_norm", "L2 norm of the last local update", status.local_update_norm)
-        yield _metric("peers", "other live peers of the run, estimated in a large swarm", status.peers)
+        yield _metric("peers", "number of other live peers (estimated in large swarms)", status.peers)
     if validation := status.validation:
-        yield _metric("validation_loss_nats", "latest validation loss, nats per token", validation.loss)
-        yield _metric("best_validation_loss_nats", "lowest validation loss, nats per token", validation.best_loss)
+        yield _metric("validation_loss_nats", "latest validation loss in nats per token", validation.loss)
+        yield _metric("best_validation_loss_nats", "lowest validation loss in nats per token", validation.best_loss)
         yield _metric("best_validation_round", "round of the lowest validation loss", validation.best_round)
     if status.checkpoint_time:
         saved_s = datetime.fromisoformat(status.checkpoint_time).timestamp()
         yield _metric("checkpoint_timestamp_seconds", "Unix time of the last checkpoint", saved_s)
     if status.paused:
         yield _metric("paused", "1 while the peer is paused", {status.paused.reason: 1}, "reason")
-    yield _metric("tokens_total", "tokens trained on", status.total_tokens)
-    yield _metric("alarm", "1 while an alarm is on", dict.fromkeys(status.alarms, 1), "alarm")
+    yield _metric("tokens_total", "number of training tokens processed", status.total_tokens)
+    yield _metric("alarm", "1 while an alarm is active", dict.fromkeys(status.alarms, 1), "alarm")
 
 
 def _exchange_metrics(status: Status) -> Iterator[Family]:
     outcomes = {"done": status.exchanges, "declined": status.declined, "failed": status.failed}
     yield _metric("exchanges_total", "exchanges by outcome", outcomes, "outcome")
     yield _metric("skips_total", "declined and failed exchanges and state downloads", status.skipped, "reason")
-    yield _metric("state_syncs_total", "state downloads, adopted or not", status.state_syncs)
+    yield _metric("state_syncs_total", "number of state downloads, including rejected states", status.state_syncs)
     yield _metric("sent_bytes_total", "bytes sent in exchanges", status.bytes_sent)
     yield _metric("received_bytes_total", "bytes received in exchanges", status.bytes_received)
     yield _metric("rtt_seconds", "last round-trip time to a partner", status.rtt_s)
@@ -73,11 +73,11 @@ def _exchange_metrics(status: Status) -> Iterator[Family]:
         yield _metric("uplink_bytes_per_second", "highest upload rate in the last exchange", status.up_bits_per_s / 8)
     if status.codec:
         yield _metric("plan_codec", "1 for the most accurate codec offered", {status.codec: 1}, "codec")
-        yield _metric("plan_budget_bytes", "byte budget of an exchange, both directions", status.budget_bytes)
+        yield _metric("plan_budget_bytes", "byte budget per exchange (sent and received)", status.budget_bytes)
 
 
 class StatusCollector(Collector):
-    """Collect a daemon's metrics, given its events as they are logged. Counters restart with the process."""
+    """Prometheus collector that derives metrics from the daemon's events. Counters reset when the daemon restarts."""
 
     def __init__(self) -> None:
         self._status = Status()
@@ -87,27 +87,31 @@ class StatusCollector(Collector):
         ProcessCollector(registry=self.registry)
         self._exchange_seconds = Histogram(
             "peerloom_exchange_seconds",
-            "duration of exchanges, from offer to end",
+            "duration of exchanges, measured from the offer",
             registry=self.registry,
             buckets=EXCHANGE_SECONDS,
         )
 
     def update(self, record: Record) -> None:
-        """Apply an event."""
+        """Update the metrics with a logged event."""
         with self._lock:
             self._status = update(self._status, record)
         if record["event"] == "exchange":
             self._exchange_seconds.observe(record["seconds"])
 
     def collect(self) -> list[Family]:
-        """Return all metrics; called by each scrape, on a thread of the HTTP server."""
+        """Return all metrics. This method is called from an HTTP server thread on every scrape."""
         with self._lock:
             return [*_training_metrics(self._status), *_exchange_metrics(self._status)]
 
 
 @contextmanager
 def serve_metrics(collector: StatusCollector, host: str, port: int) -> Iterator[str]:
-    """Serve metrics over HTTP and yield their URL; port 0 selects a free port. Raises `ConfigError`."""
+    """Serve metrics over HTTP and yield their URL. If `port` is 0, a free port is selected.
+
+    Raises:
+        ConfigError: If the server cannot listen on the given address.
+    """
     try:
         server, thread = start_http_server(port, host, collector.registry)
     except OSError as error:

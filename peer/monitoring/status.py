@@ -1,4 +1,7 @@
-"""Status of a daemon, derived from its event log. Used by `peer status`, `peer top`, `peer swarm` and the metrics."""
+"""Status of a daemon, derived from its event log.
+
+The status is used by `peer status`, `peer top`, `peer swarm` and the Prometheus exporter.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,12 @@ from peer.storage.home import Holder, Home, MonthlyTraffic
 from peer.system import files
 
 RECENT_EXCHANGES = 8
-"""Number of exchanges whose median divergence is shown. A single estimate is off by several percent."""
+"""Number of recent exchanges over which the median divergence is computed, since single estimates are noisy."""
 
 
 @dataclass(frozen=True)
 class Incident:
-    """A pause, a stop, or a failed exchange with `partner`, with its reason and ISO-8601 `time`."""
+    """The reason and ISO 8601 time of a pause, a stop or a failed exchange."""
 
     reason: str
     detail: str
@@ -31,25 +34,34 @@ class Incident:
 
 @dataclass
 class Status:
-    """Status since the daemon's last `start` event. Fields named like those of an event have the same meaning.
+    """Status of a daemon since its last `start` event.
 
-    running, pid, uptime_s: from the home's lock; pid and uptime_s are None unless the daemon runs
-    is_library: whether the peer is a user's own script, to which `peer join` and `peer export` do not apply
-    is_bootstrap: whether the process is a bootstrap node, which does not train; `bootstraps` then holds its address
-    stall_s, data_wait_s, round_s, tokens_per_s: measured in the last round
-    total_tokens: tokens trained on
-    loss: None before the first round, and when it was not finite
-    validation: the latest `validation` event; None before the first evaluation and after reverting to an earlier round
-    plan: reason for the current plan of exchanges, with its codec and budget_bytes
-    up_bits_per_s, rtt_s: last measured values
-    divergence: median of `divergences`, the values measured in the last `RECENT_EXCHANGES` exchanges
-    alarms: kind → detail of the alarms that are on
-    skipped: reason → number of declined and failed exchanges and downloads
-    reachability: human-readable description of how other peers connect to this peer
-    month_bytes: bytes sent and received in this calendar month
-    state_syncs: downloads of state from another peer since training began
-    paused, stopped: None unless the daemon paused or stopped; `stopped` is also None if the daemon was killed
-    started, last_event: times of the `start` event and of the last event, ISO-8601
+    Attributes that are not listed here have the same meaning as the event field of the same name.
+
+    Attributes:
+        running: Whether a daemon holds the lock on the home directory.
+        pid: Process ID of the daemon, or None if it is not running.
+        uptime_s: Seconds since the daemon started, or None if it is not running.
+        is_library: Whether the peer is a custom training script. `peer join` and `peer export` do not apply to scripts.
+        is_bootstrap: Whether the process is a bootstrap node. If True, `bootstraps` contains the node's address.
+        round_s: Duration of the last round in seconds.
+        tokens_per_s: Training throughput in the last round.
+        total_tokens: Number of training tokens processed.
+        loss: Training loss of the last round, or None if no round has completed or the loss was not finite.
+        validation: The latest `validation` event, or None before the first evaluation and after a rollback.
+        plan: Explanation of the current exchange plan.
+        up_bits_per_s: Most recently measured upload rate in bit/s.
+        rtt_s: Most recently measured round-trip time in seconds.
+        divergence: Median of `divergences`, the values measured in the last `RECENT_EXCHANGES` exchanges.
+        alarms: Maps the kind of each active alarm to its description.
+        skipped: Number of declined or failed exchanges and downloads, keyed by reason.
+        reachability: Human-readable description of how other peers connect to this peer.
+        month_bytes: Bytes sent and received in this calendar month.
+        state_syncs: Number of state downloads from other peers since training began.
+        paused: Details of the current pause, or None if the daemon is not paused.
+        stopped: Details of the shutdown, or None if the daemon is still running or was killed.
+        started: ISO 8601 timestamp of the `start` event.
+        last_event: ISO 8601 timestamp of the most recent event.
     """
 
     home: str = ""
@@ -121,7 +133,7 @@ class Status:
 
     @property
     def invitation(self) -> str:
-        """What other users need in order to join: a command, or the link alone for a training script."""
+        """The command that other users run to join, or only the join link if the peer is a training script."""
         return self.link if self.is_library else f"peer join {self.link}"
 
 
@@ -132,12 +144,15 @@ _COUNTS = ("exchanges", "declined", "failed", "bytes_sent", "bytes_received")
 
 
 def fold(records: Iterable[Record]) -> Status:
-    """Return the status after these events, oldest first."""
+    """Compute the status from events in chronological order."""
     return reduce(update, records, Status())
 
 
 def update(status: Status, record: Record) -> Status:
-    """Apply an event to a status and return it; a `start` event resets the status. Unknown events are ignored."""
+    """Apply an event to a status and return the updated status.
+
+    A `start` event resets the status. Unknown events are ignored.
+    """
     kind = record["event"]
     if kind == "start":
         status = Status(
@@ -230,12 +245,12 @@ def _incident(record: Record) -> Incident:
 
 
 def read_status(home: Home, now_s: float | None = None, logged: Status | None = None) -> Status:
-    """Return the status of a home's peer, running or not.
+    """Return the status of the peer in a home directory, whether or not the peer is running.
 
     Args:
-        home: The peer's home.
-        now_s: Unix time; defaults to the current time.
-        logged: Status derived from the event log, if the caller has it already.
+        home: The peer's home directory.
+        now_s: The current Unix time. Defaults to the system clock.
+        logged: Status derived from the event log, if already available. If None, the log is read.
 
     Raises:
         ConfigError: If no peer has ever run in this home.
@@ -256,9 +271,9 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
         status.uptime_s = max(0.0, (time.time() if now_s is None else now_s) - holder.started)
         if status.paused is None and (asked_s := home.paused_s) is not None:
             asked = datetime.fromtimestamp(asked_s).astimezone().isoformat(timespec="seconds")
-            status.paused = Incident("paused", "a pause was requested, and the peer is about to leave", asked)
+            status.paused = Incident("paused", "a pause was requested, and the peer is leaving the swarm", asked)
         if error := files.disk_error(home.path):  # the daemon may be unable to log this alarm
-            status.alarms = {"saving": f"nothing can be saved: {error}", **status.alarms}
+            status.alarms = {"saving": f"cannot save checkpoints: {error}", **status.alarms}
     else:
         status.pid = None
     if address:
@@ -268,7 +283,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
 
 
 def _is_before(time: str, holder: Holder) -> bool:
-    """Return whether an event is older than the daemon that holds the lock; the log's times have 1 ms resolution."""
+    """Return whether an event is older than the daemon that holds the lock, allowing 1 ms for rounding."""
     return datetime.fromisoformat(time).timestamp() + 0.001 < holder.started
 
 

@@ -1,8 +1,8 @@
 """Parsing and formatting of addresses and join links. Host names are not resolved.
 
-An address contains the public key of the peer or node that is expected there. There are three kinds:
+An address includes the public key of the peer or node that it refers to. There are three kinds of addresses:
 
-peer       "KEY@host:port", with the key in hexadecimal and an IPv6 host in brackets. Records omit the key.
+peer       "KEY@host:port", with the key in hexadecimal and an IPv6 host in brackets. DHT records omit the key.
 relayed    "KEY@host:port/RELAY KEY": the peer is only reachable through the relay at host:port.
 DHT node   a multiaddr such as /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW… (https://multiformats.io/multiaddr).
 
@@ -10,9 +10,9 @@ A join link encodes everything needed to join a run:
 
     peerloom:3vQB7B6MrGQZaxCuFg4oh…
 
-The prefix is followed by base58 with a checksum. It encodes a format version, the run id, the organizer's public key if
-the run has one, and up to three bootstrap addresses. Line breaks, quotes and other characters that chat programs add
-are skipped.
+The prefix is followed by a base58 string with a checksum. This string encodes a format version, the run id, the
+organizer's public key if the run has one, and up to three bootstrap addresses. Line breaks, quotes and other characters
+that chat programs add are ignored when a link is parsed.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Multiaddr:
 
     @property
     def transport(self) -> str:
-        """Host and port without the key."""
+        """The host and port part of the multiaddr, without the key."""
         return f"/{self.kind}/{self.host}/tcp/{self.port}"
 
     def __str__(self) -> str:
@@ -74,7 +74,11 @@ class Multiaddr:
 
 
 def parse_multiaddr(text: str) -> Multiaddr:
-    """Parse /KIND/HOST/tcp/PORT/p2p/KEY; raises `ConfigError`."""
+    """Parse a multiaddr of the form /KIND/HOST/tcp/PORT/p2p/KEY.
+
+    Raises:
+        ConfigError: If the address is malformed or incomplete.
+    """
     match text.strip().split("/"):
         case ["", kind, host, "tcp", port, "p2p" | "ipfs", key]:
             if _host_matches_kind(kind, host) and _port(port) and _KEY.fullmatch(key):
@@ -83,12 +87,16 @@ def parse_multiaddr(text: str) -> Multiaddr:
 
 
 def parse_bootstrap(text: str) -> str:
-    """Return a bootstrap's normalized multiaddr; raises `ConfigError`."""
+    """Return the normalized multiaddr of a bootstrap node.
+
+    Raises:
+        ConfigError: If the address is malformed or incomplete.
+    """
     return str(parse_multiaddr(text))
 
 
 def parse_announce(text: str) -> tuple[str, int | None]:
-    """Parse HOST or HOST:PORT, the address that other peers should use.
+    """Parse the address that is announced to other peers, given as HOST or HOST:PORT.
 
     An IPv6 host with a port must be enclosed in brackets. The returned host has no brackets.
 
@@ -97,16 +105,19 @@ def parse_announce(text: str) -> tuple[str, int | None]:
     """
     host, port = _split(text.strip())
     if host is None or not (port is None or _port(port)):
-        raise ConfigError(f"The announced address {text!r} is malformed: it should look like {EXAMPLE_ANNOUNCE}.")
+        raise ConfigError(f"The announced address {text!r} is malformed; use a form such as {EXAMPLE_ANNOUNCE}.")
     if ip_version(host) is not None and ip_address(host).is_unspecified:
         raise ConfigError(f"Peers cannot dial {text!r}: announce an address of this machine, like {EXAMPLE_ANNOUNCE}.")
     return host, None if port is None else int(port)
 
 
 def parse_listen(text: str) -> tuple[str, int]:
-    """Parse PORT or HOST:PORT to listen on; raises `ConfigError`.
+    """Parse a listening address, given as PORT or HOST:PORT.
 
-    The default host is loopback. Port 0 selects a free port.
+    The host defaults to the loopback address. Port 0 selects a free port.
+
+    Raises:
+        ConfigError: If the address is malformed.
     """
     host, port = (LOOPBACK, text.strip()) if text.strip().isdigit() else _split(text.strip())
     if host is None or port is None or not (port == "0" or _port(port)):
@@ -124,7 +135,7 @@ def parse_address(text: str) -> tuple[str, int]:
     """
     host, port = _split(text)
     if host is None or port is None or not _port(port):
-        raise InvalidAddress(f"{text[:80]!r} is not host:port")
+        raise InvalidAddress(f"the address {text[:80]!r} is not host:port")
     return host, int(port)
 
 
@@ -134,7 +145,7 @@ def with_key(public_key: bytes, location: str) -> str:
 
 
 def location_of(address: str) -> str:
-    """Return "host:port" of a peer's address, without the key."""
+    """Return the "host:port" part of a peer's address."""
     return address.rpartition("@")[2]
 
 
@@ -146,7 +157,7 @@ def parse_peer(address: str) -> tuple[bytes, str, int]:
     """
     key, _, location = address.partition("@")
     if not _PUBLIC_KEY.fullmatch(key):
-        raise InvalidAddress(f"{address[:80]!r} is not KEY@host:port")
+        raise InvalidAddress(f"the peer address {address[:80]!r} is not KEY@host:port")
     return bytes.fromhex(key), *parse_address(location)
 
 
@@ -172,7 +183,7 @@ def format_transport(host: str, port: int) -> str:
 
 
 def ip_version(host: str) -> int | None:
-    """Return 4 or 6 for an IP address, None for a name."""
+    """Return the version (4 or 6) of an IP address, or None for a host name."""
     # A zone id ("%eth0") is meaningless on another machine, so a host that has one is not treated as an IP address.
     try:
         return None if "%" in host else ip_address(host).version
@@ -229,7 +240,7 @@ def _port(text: str) -> bool:
 PREFIX = "peerloom:"
 MAX_BOOTSTRAPS = 3
 MAX_CHARACTERS = 2000
-"""Enough for three bootstrap addresses with host names of maximum length."""
+"""Maximum length of a join link, which is enough for three bootstrap addresses with the longest valid host names."""
 
 _VERSION = 2
 
@@ -239,8 +250,8 @@ class JoinLink:
     """A decoded join link.
 
     Attributes:
-        run_id: 32 hexadecimal digits.
-        organizer: Public key in hexadecimal, or empty.
+        run_id: Id of the run, as 32 hexadecimal digits.
+        organizer: The organizer's public key in hexadecimal, or an empty string if the run has no organizer.
         bootstraps: Multiaddrs of DHT nodes.
     """
 
@@ -255,7 +266,11 @@ class JoinLink:
 
     @classmethod
     def parse(cls, text: str) -> JoinLink:
-        """Decode a pasted link; raises `ConfigError`."""
+        """Decode a join link from text that the user has pasted.
+
+        Raises:
+            ConfigError: If the text is not a join link, or the link is damaged or has an unknown format.
+        """
         _, prefix, rest = text.partition(PREFIX)
         if not prefix:
             raise ConfigError(f"{text[:40]!r} is not a join link; join links begin with {PREFIX}")

@@ -1,7 +1,8 @@
 """The interface between a peer and the network.
 
-The daemon is given a `Network`. `peer.net.network` implements this interface with hivemind's DHT and gRPC, and
-`tests.support.memory_network` implements it within a single process. Both pass the same contract tests.
+The daemon accesses the network through the `Network` interface. `peer.net.network` implements this interface with
+hivemind's DHT and gRPC, and `tests.support.memory_network` implements it within a single process. Both implementations
+pass the same contract tests.
 """
 
 from __future__ import annotations
@@ -19,21 +20,25 @@ from peer.errors import Refusal, Unreachable
 from peer.wire.peer_pb2 import Abort, Message
 
 LONGEST_LIFE_S = 300.0
-"""Maximum lifetime of a DHT value. Values that expire later than this are ignored."""
+"""Maximum lifetime of a DHT value, in seconds. Values with a longer remaining lifetime are ignored."""
 
 REFUSAL_TIMEOUT_S = 15.0
 DIAL_S = 10.0
-"""Timeout for connecting to a peer. On a saturated uplink the first packets are lost and retransmitted after 3 s."""
+"""Timeout for connecting to a peer, in seconds.
+
+The timeout allows for a saturated uplink, on which the first packets are lost and retransmitted after 3 s.
+"""
 
 
 @dataclass(frozen=True)
 class Reachability:
-    """How other peers connect to this one.
+    """Describes how other peers can connect to this peer.
 
     Attributes:
-        route: "direct", "mapped" (through a port mapping on the router), "relayed", "unknown" (not measured yet) or
+        route: One of "direct", "mapped" (through a port mapping on the router), "relayed", "unknown" (not measured yet)
+            or
             "none".
-        detail: Explanation for the user.
+        detail: Human-readable explanation of the route.
     """
 
     route: Literal["direct", "mapped", "relayed", "unknown", "none"]
@@ -41,7 +46,11 @@ class Reachability:
 
 
 async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
-    """Open a stream to a peer, using its first reachable address; raises `Unreachable`."""
+    """Open a stream to a peer, using its first reachable address.
+
+    Raises:
+        Unreachable: If none of the addresses is reachable.
+    """
     *others, last = addresses
     for address in others:
         with suppress(Unreachable):
@@ -51,7 +60,11 @@ async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
 
 @asynccontextmanager
 async def open_request(network: Network, member: Member, request: Message, timeout_s: float) -> AsyncIterator[Stream]:
-    """Send a request on a new stream, which is closed after the block; raises `Unreachable`."""
+    """Context manager that sends a request on a new stream, yields the stream, and closes it on exit.
+
+    Raises:
+        Unreachable: If the member cannot be reached.
+    """
     stream = await dial_any(network, member.addresses)
     try:
         await stream.send(request, timeout_s)
@@ -61,12 +74,16 @@ async def open_request(network: Network, member: Member, request: Message, timeo
 
 
 async def refuse(stream: Stream, refusal: Refusal) -> None:
-    """Send a refusal to the caller; raises `Unreachable`."""
+    """Send a refusal to the peer that opened the stream.
+
+    Raises:
+        Unreachable: If the peer has disconnected or does not respond.
+    """
     await stream.send(Message(abort=Abort(reason=refusal.reason, detail=refusal.detail)), REFUSAL_TIMEOUT_S)
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
-    """Wait for an event for at most `timeout_s`; return whether it is set."""
+    """Wait up to `timeout_s` seconds for an event, and return whether the event is set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
@@ -86,26 +103,29 @@ async def cancel_tasks(tasks: Iterable[asyncio.Future[Any]], timeout_s: float | 
 
 
 class Stream(Protocol):
-    """One bidirectional, ordered stream of messages with one other peer.
+    """A bidirectional, ordered stream of messages between two peers.
 
     `send` and `receive` raise `Unreachable` when the other side disconnects or does not respond within the timeout.
-    Time spent waiting for this peer's own rate limits (`peer.net.limits`) does not count.
+    Time spent waiting for this peer's own rate limits (`peer.net.limits`) does not count towards the timeout.
     """
 
     @property
     def sent_bytes(self) -> int:
-        """Size of all messages sent so far."""
+        """Total size of the messages sent so far, in bytes."""
 
     @property
     def received_bytes(self) -> int:
-        """Size of all messages received so far."""
+        """Total size of the messages received so far, in bytes."""
 
     @property
     def is_relayed(self) -> bool:
         """Whether the traffic passes through a relay, whose bandwidth is limited."""
 
     async def send(self, message: Message, timeout_s: float) -> None:
-        """Send a message; return once the transport has accepted it, which applies back-pressure."""
+        """Send a message.
+
+        This method waits until the transport has accepted the message, which applies back-pressure to the caller.
+        """
 
     async def receive(self, timeout_s: float) -> Message | None:
         """Return the next message, or None when the other side has closed the stream."""
@@ -130,18 +150,22 @@ Serve = Callable[[IncomingStream], Awaitable[None]]
 
 
 class Network(Protocol):
-    """Peer discovery, and streams between peers."""
+    """Interface for discovering peers and opening streams to them."""
 
     async def start(self, serve: Serve) -> None:
-        """Connect to the DHT and accept streams; raises `ConfigError` if a port is in use."""
+        """Connect to the DHT and start accepting streams.
+
+        Raises:
+            ConfigError: If a port is already in use.
+        """
 
     @property
     def peer_id(self) -> str:
-        """Peer id of this peer."""
+        """The id of this peer."""
 
     @property
     def transferred_bytes(self) -> int:
-        """Bytes sent and received on all streams so far."""
+        """Number of bytes sent and received on all streams so far."""
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -149,11 +173,14 @@ class Network(Protocol):
 
     @property
     def bootstraps(self) -> tuple[str, ...]:
-        """Multiaddrs of this peer's DHT node, to be given to others as --bootstrap."""
+        """Multiaddrs of this peer's DHT node, which other peers can pass to --bootstrap."""
 
     @property
     def is_isolated(self) -> bool:
-        """Whether bootstrap nodes are configured but no node is reachable. Connection attempts continue."""
+        """Whether bootstrap nodes are configured but no node is reachable.
+
+        An isolated peer keeps trying to connect in the background.
+        """
 
     @property
     def reachability(self) -> Reachability:
@@ -161,22 +188,25 @@ class Network(Protocol):
 
     @property
     def relayed_bytes(self) -> int:
-        """Bytes that this peer has relayed for others."""
+        """Number of bytes that this peer has relayed for other peers."""
 
     def now(self) -> float:
-        """Return the DHT's Unix time, which is used for record expiry, independent of this machine's clock."""
+        """Return the DHT's current time as a Unix timestamp.
+
+        This time determines when records expire, and is independent of this machine's clock.
+        """
 
     async def publish(self, member: Member) -> bool:
         """Store this peer's record until `member.expires_s`, and return whether the DHT accepted it."""
 
     async def withdraw(self, member: Member) -> None:
-        """Replace this peer's record with a tombstone, if the DHT is reachable. Never raises."""
+        """Replace this peer's record with a tombstone, if the DHT is reachable. This method never raises."""
 
     async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
         """Return a random sample of a run's valid records, including this peer's and those of departed peers.
 
         Args:
-            run_id: The run.
+            run_id: Id of the run.
             everyone: If True, return all records. The lookup time then grows with the size of the swarm.
 
         Raises:
@@ -190,7 +220,11 @@ class Network(Protocol):
         """Return the number of live peers of a run, as estimated by `members`."""
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
-        """Open a stream to a peer; raises `Unreachable` if the peer does not respond or has the wrong key."""
+        """Open a stream to a peer.
+
+        Raises:
+            Unreachable: If the peer does not respond or its key does not match the address.
+        """
 
     async def close(self) -> None:
         """Close all streams and terminate all child processes. This method is idempotent."""

@@ -1,15 +1,16 @@
-"""The DHT: discovery of peers by signed, expiring records.
+"""Peer discovery through signed, expiring records in a distributed hash table (DHT).
 
-The records of a run are spread over keys "RUN_ID/0", "RUN_ID/1" and so on, each with entries peer id → signed record.
+The records of a run are spread over keys "RUN_ID/0", "RUN_ID/1" and so on. Each key maps peer ids to signed records.
 The number of keys scales with the size of the swarm, which bounds the storage and traffic of each node. A peer reads
-a few random keys at a time (`peer.core.peer_sampling`). A node accepts and stores a value only if it is valid and is
-under the correct key.
+a few random keys at a time (`peer.core.peer_sampling`). A node accepts and stores a value only if it is valid and
+belongs to the given key.
 
-The node is kept running: p2pd is restarted with the same key and port when it dies, unreachable bootstraps are tried
-again, and the addresses of other nodes are saved, so that a swarm survives the loss of its bootstraps.
+The node recovers from failures automatically. If p2pd exits, it is restarted with the same key and port. Connections to
+unreachable bootstrap nodes are retried. The addresses of other nodes are saved, so that a swarm survives the loss of
+its bootstrap nodes.
 
 Records are defined by SignedRecord and Record in proto/peer.proto. Any node can store a record, but not modify it.
-All fields are bounded and checked before use.
+All fields have size or range limits, and are validated before use.
 """
 
 from __future__ import annotations
@@ -42,14 +43,17 @@ ENVELOPE = 2
 _ENVELOPE_FIELDS = frozenset(
     ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "expires_s", "node", "swarm_size")
 )
-"""These fields, their checks, and the three constants below must be the same in all versions."""
+"""Record fields that every protocol version can read.
+
+These fields, their validation, and the three constants below must be the same in all versions.
+"""
 
 RECORD_DOMAIN = b"peerloom record v1\0"
 MAX_RECORD_BYTES = 2048
 MAX_ADDRESSES = 8
 MAX_PARTNERS = 3
 _MEASURES = {"loss": 1e4, "tokens_per_s": 1e12, "up_bits_per_s": 1e15}
-"""Field of `Claims` → its highest plausible value."""
+"""Maps each numeric field of `Claims` to its highest plausible value."""
 
 MAX_ROUND = MAX_SWARM_SIZE = 10**9
 _PEER_ID = re.compile(r"[a-z2-7]{32}")
@@ -59,7 +63,11 @@ _PUBLIC_KEY = re.compile("[0-9a-f]{64}")
 
 
 def sign_record(member: Member, identity: Identity) -> bytes:
-    """Return a member's signed record; raises `ProtocolError` if `open_record` would refuse it."""
+    """Serialize and sign a member's record.
+
+    Raises:
+        ProtocolError: If the record is invalid, so that `open_record` would reject it.
+    """
     claims = member.claims
     record = Record(
         envelope=ENVELOPE,
@@ -85,18 +93,21 @@ def sign_record(member: Member, identity: Identity) -> bytes:
 
 
 def open_record(data: bytes, envelope_only: bool = False) -> Member:
-    """Return the content of a signed record after all time-independent checks; raises `ProtocolError`.
+    """Validate a signed record and return its content.
 
-    A record without addresses is a tombstone. With `envelope_only`, and for a record of another protocol
-    version, all fields outside the envelope are ignored.
+    This function does not check whether the record has expired. A record without addresses is a tombstone. If
+    `envelope_only` is set or the record has another protocol version, all fields outside the envelope are ignored.
+
+    Raises:
+        ProtocolError: If the record is too large, is malformed, or has an invalid signature.
     """
     if len(data) > MAX_RECORD_BYTES:
-        raise ProtocolError("bad-record", f"size {len(data)} exceeds {MAX_RECORD_BYTES}")
+        raise ProtocolError("bad-record", f"the record size of {len(data)} bytes exceeds {MAX_RECORD_BYTES} bytes")
     try:
         signed = SignedRecord.FromString(data)
         record = Record.FromString(signed.record)
     except DecodeError as error:
-        raise ProtocolError("bad-record", "decoding failed") from error
+        raise ProtocolError("bad-record", "the record cannot be decoded") from error
     if record.peer_id != peer_id_of(signed.public_key):
         raise ProtocolError("bad-record", "the peer id does not match the public key")
     if not verify(signed.public_key, RECORD_DOMAIN + signed.record, signed.signature):
@@ -174,13 +185,14 @@ _open_record = functools.lru_cache(maxsize=4096)(open_record)  # several nodes r
 def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | None:
     """Return the DHT key and sub-key of a signed record, or None if the record is invalid.
 
-    Expired values count as valid, because nodes may still return them and hivemind rejects a whole response for one
-    invalid value. For the same reason only the envelope must be valid: other versions cannot check the rest.
+    Expired values count as valid, because nodes may still return them and hivemind rejects a whole response if it
+    contains one invalid value. For the same reason, only the envelope is required to be valid, since nodes with other
+    protocol versions cannot check the remaining fields.
 
     Args:
         signed: The serialized record.
-        expires_s: Expiry of the DHT value, which must equal the record's.
-        now_s: DHT time.
+        expires_s: Expiry time of the DHT value, which must equal the expiry time of the record.
+        now_s: The DHT's current Unix time.
     """
     if expires_s > now_s + LONGEST_LIFE_S + CLOCK_SLACK_S:
         return None
@@ -189,7 +201,7 @@ def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | 
 
 
 def _record_key(member: Member) -> str:
-    """Return the DHT key of a record; the sub-key is the peer id."""
+    """Return the DHT key of a record. Within this key, the record is stored under its peer id."""
     return f"{member.run_id}/{key_of(member.peer_id, member.swarm_size)}"
 
 
@@ -204,13 +216,13 @@ def verified_record(signed: object, envelope_only: bool = False) -> Member | Non
 
 
 class Dht:
-    """DHT node that publishes a peer's records, which the caller renews periodically, and reads those of others.
+    """DHT node that publishes this peer's records and reads the records of other peers.
 
     Args:
-        home: Folder with the list of known nodes, and the identity from which the node's key is derived.
+        home: Folder that contains the list of known nodes and the identity from which the node's key is derived.
         bootstraps: Multiaddrs of other nodes.
         announce: Host and port (0 for the node's own port) to advertise instead of this machine's addresses.
-        retry_s: Initial delay between reconnection attempts.
+        retry_s: Initial delay between reconnection attempts, in seconds.
         clock: Source of DHT time.
     """
 
@@ -239,7 +251,7 @@ class Dht:
         self.multiaddrs: tuple[str, ...] = ()
 
     async def start(self, port: int = 0, listen: str | None = None) -> None:
-        """Listen on a TCP port (0 selects a free port), and try to connect to the bootstraps for a few seconds.
+        """Listen on a TCP port (0 selects a free port), and try to connect to the bootstrap nodes for a few seconds.
 
         Raises:
             ConfigError: If the port is in use or the key is corrupted.
@@ -267,7 +279,7 @@ class Dht:
     async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
         """Return the valid records at a few random keys of a run, or at all keys if `everyone` is set.
 
-        Returns an empty list if the lookup times out. Never raises.
+        If the lookup times out, an empty list is returned instead of raising an exception.
         """
         swarm, found, is_done = self._sizes[run_id], list[Member](), False
         while not is_done:
@@ -306,13 +318,16 @@ class Dht:
         return [[record for record in records if record and record.expires_s > now_s] for records in opened]
 
     async def join(self, address: Multiaddr) -> None:
-        """Connect to another node, retrying later if it does not respond. Never raises."""
+        """Connect to another node. If the node does not respond, retry later instead of raising an exception."""
         self._known = list(dict.fromkeys([*self._known, str(address)]))[:MAX_KNOWN]
         if self._node is not None:
             await self._join(self._node, [address])
 
     async def close(self) -> None:
-        """Stop the node and its child process; idempotent. Takes at most a few seconds, never raises."""
+        """Stop the node and its child process.
+
+        This method is idempotent, takes at most a few seconds, and never raises.
+        """
         tasks, self._tasks = self._tasks, []
         await cancel_tasks(tasks)
         node, self._node = self._node, None
@@ -330,7 +345,7 @@ class Dht:
                     self._key, self.port, self._announce, value_key, self._clock, self._listen
                 )
         except TimeoutError:
-            raise Unreachable(f"p2pd did not start on this machine in {STARTUP_TIMEOUT_S:g} s; try again") from None
+            raise Unreachable(f"p2pd did not start on this machine within {STARTUP_TIMEOUT_S:g} s; try again") from None
         self.port, self.multiaddrs = node.port, node.multiaddrs
         self._bootstraps = [address for address in self._bootstraps if address.key != node.key]
         self._node = node
@@ -349,7 +364,7 @@ class Dht:
         return [address for address in remembered if address.key not in {node.key, *node.neighbours}]
 
     async def _watch(self) -> None:
-        """Restart the node when it fails, and reconnect it, until cancelled."""
+        """Monitor the node until cancelled, restarting it after a failure and restoring lost connections."""
         pause_s, tries = self._retry_s, 0
         while True:
             node = self._node
@@ -392,7 +407,13 @@ class Dht:
             seen = node.neighbours
 
     async def publish(self, signed: bytes) -> bool:
-        """Store a signed record, and return whether any node accepted it as new. Never raises."""
+        """Store a signed record in the DHT.
+
+        Records expire, so the caller must renew them periodically. Network failures do not raise an exception.
+
+        Returns:
+            True if at least one node accepted the record as new.
+        """
         member = open_record(signed)
         self._own_id = member.peer_id
         if self._node is None or member.expires_s <= self.now():

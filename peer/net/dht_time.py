@@ -1,9 +1,9 @@
-"""The DHT's time: a clock on which all nodes agree, although their machines' clocks differ.
+"""A shared clock that keeps DHT nodes synchronized even if their system clocks differ.
 
-Records expire at a Unix time, so every node that stores or reads one has to agree on the time. A node reads its
-machine's clock once, at startup. It adopts the time of the first node that it connects to, and from then on the
-median of its neighbours' times, which a minority of wrong clocks cannot move. A tie between two nodes is broken at
-random.
+Records expire at a Unix time, so every node that stores or reads records has to agree on the time. A node reads its
+machine's clock once, at startup. It then adopts the time of the first node that it connects to. Afterwards it follows
+the median of its neighbours' times, which is robust to a minority of incorrect clocks. A tie between two nodes is
+broken at random.
 """
 
 from __future__ import annotations
@@ -18,13 +18,19 @@ from datetime import timedelta
 from statistics import median_low
 
 TOLERANCE_S = 2.0
-"""Clock tolerance. It is small relative to a record's one-minute lifetime, and covers a busy neighbour's latency."""
+"""Largest clock difference that is left uncorrected, in seconds.
+
+The tolerance is small relative to the one-minute lifetime of a record, but covers the latency of a busy neighbour.
+"""
 
 WARNING_OFFSET_S = 30.0
-"""Offset of this machine's clock above which the user is warned."""
+"""Difference between the system clock and the DHT's time above which the user is warned, in seconds."""
 
 REFRESH_S = 20.0
-"""Interval between time queries to all neighbours. Unresponsive ones are dropped from the routing table."""
+"""Seconds between time queries to all neighbours.
+
+Neighbours that do not respond are removed from the routing table.
+"""
 
 MAX_TIME_SOURCES = 16
 
@@ -33,9 +39,9 @@ class DhtClock:
     """One node's estimate of the DHT's time.
 
     Args:
-        wall: Returns Unix time; called once.
-        monotonic: A monotonic clock.
-        chance: Returns a uniform random number in [0, 1).
+        wall: Function that returns the current Unix time. It is called only once, at construction.
+        monotonic: Function that returns the time of a monotonic clock, in seconds.
+        chance: Function that returns a uniform random number in [0, 1).
     """
 
     def __init__(
@@ -51,13 +57,14 @@ class DhtClock:
         self._refresh_s = monotonic() + REFRESH_S
 
     def now(self) -> float:
-        """Return the DHT's time (Unix time)."""
+        """Return the DHT's current time as a Unix timestamp."""
         return self._monotonic() + self._offset_s
 
     def due_neighbours(self, neighbours: Collection[str]) -> list[str]:
         """Return the neighbours whose time should be queried.
 
-        New neighbours are always due. All neighbours are due after `REFRESH_S`, or after the clock has been adjusted.
+        New neighbours are queried immediately. All neighbours are queried again every `REFRESH_S` seconds, and after
+        the clock has been adjusted.
         """
         if self._monotonic() > self._refresh_s:
             self._fresh, self._refresh_s = set(), self._monotonic() + REFRESH_S
@@ -68,17 +75,17 @@ class DhtClock:
         return [key for key in neighbours if key not in self._fresh][: MAX_TIME_SOURCES - len(self._fresh)]
 
     def record_time(self, neighbour: str, time_s: float) -> None:
-        """Record the current time of a neighbour (Unix time)."""
+        """Record the current time of a neighbour, given as a Unix timestamp."""
         self._fresh.add(neighbour)
         if math.isfinite(time_s):
             self._neighbour_offsets_s[neighbour] = time_s - self._monotonic()
 
     def adopt(self, neighbour: str) -> bool:
-        """Adopt the time of the first neighbour; return whether the time has changed."""
+        """Adopt the time of the first neighbour, and return whether this clock has changed."""
         return self._set_offset(self._neighbour_offsets_s.get(neighbour, self._offset_s))
 
     def update(self) -> bool:
-        """Adopt the median time of this node and its neighbours; return whether the time has changed."""
+        """Adopt the median time of this node and its neighbours, and return whether this clock has changed."""
         others = list(self._neighbour_offsets_s.values())
         if len(others) == 1 and self._chance() < 0.5:
             return self._set_offset(others[0])
@@ -105,7 +112,15 @@ class DhtClock:
 
 
 def clock_warning(own_s: float, dht_s: float) -> str | None:
-    """Return a warning about this machine's clock, or None if it is accurate. Both arguments are Unix times."""
+    """Return a warning if this machine's clock differs too much from the DHT's time.
+
+    Args:
+        own_s: This machine's Unix time.
+        dht_s: The DHT's Unix time.
+
+    Returns:
+        The text of the warning, or None if the difference is less than `WARNING_OFFSET_S`.
+    """
     offset_s = own_s - dht_s
     if abs(offset_s) < WARNING_OFFSET_S:
         return None
@@ -120,6 +135,9 @@ _CLOCK: ContextVar[DhtClock | None] = ContextVar("dht_clock", default=None)
 
 
 def dht_time() -> float:
-    """Return the time of the context's `DhtClock`, or the system time. Replaces hivemind's function."""
+    """Return the time of the active `DhtClock`, or the system time if no clock is active.
+
+    This function replaces hivemind's `get_dht_time`.
+    """
     clock = _CLOCK.get()
     return time.time() if clock is None else clock.now()

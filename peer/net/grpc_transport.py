@@ -1,12 +1,13 @@
 """Streams between peers over gRPC, using the Peer service of proto/peer.proto.
 
-A stream is one call of Talk on a dedicated connection, over TLS 1.3, on which both sides prove their identity keys
-(`peer.identity`).
+Each stream is one call of the Talk method on a dedicated TLS 1.3 connection. Both sides authenticate with their
+identity keys (see `peer.identity`).
 
-Messages are serialized here instead of by grpc, so that their size is known without serializing twice; HTTP/2 and TLS
-add about 0.2 % to large frames. Reads and writes run as tasks of the stream, because grpc ends the whole call when one
-of them is cancelled. This way, a timeout or a cancelled caller leaves the stream intact. One task may send while
-another one receives, but concurrent sends or concurrent receives are not allowed.
+Messages are serialized here instead of by gRPC, so that their size is known without serializing them twice. HTTP/2 and
+TLS add about 0.2 % of overhead to large frames. Reads and writes run in separate tasks owned by the stream, because
+gRPC ends the whole call when a read or write is cancelled. As a result, a timeout or a cancelled caller leaves the
+stream intact. One task may send while another one receives, but concurrent sends or concurrent receives are not
+allowed.
 """
 
 from __future__ import annotations
@@ -43,18 +44,21 @@ SERVICE: str = DESCRIPTOR.services_by_name["Peer"].full_name
 METHOD = "Talk"
 
 MAX_STREAMS = 1024
-"""Server-wide limit. Streams are admitted once the peer is known (`peer.net.limits`)."""
+"""Maximum number of concurrent calls on the server.
+
+The stricter limits of `peer.net.limits` apply once the calling peer has been identified.
+"""
 
 MAX_MESSAGE_BYTES = 4 << 20
 
 MAX_INCOMING_MESSAGE_BYTES = FRAME_BYTES + 4096
-"""Largest message that a server accepts. No message from a client is longer than a frame."""
+"""Maximum size of a message that the server accepts, in bytes. Clients never send more than one frame per message."""
 
 HANDSHAKE_TIMEOUT_S, IDLE_S = 10, 30
-"""Timeouts for the handshake and for idle connections."""
+"""Timeouts in seconds: `HANDSHAKE_TIMEOUT_S` for the handshake, and `IDLE_S` for idle connections."""
 
 LINGER_S = 2.0
-"""Time for sent messages to arrive when a stream is closed."""
+"""Seconds to wait for sent messages to be delivered when a stream is closed."""
 
 DRAIN_TIMEOUT_S = 0.25
 STOP_S = 1.0
@@ -82,7 +86,10 @@ _CHANNEL_OPTIONS = [
     ("grpc.enable_retries", 0),
 ]
 _SMALL_WINDOW = [("grpc.http2.bdp_probe", 0)]
-"""With a download limit: buffer one message and 64 KB ahead of the reader, not megabytes as gRPC otherwise does."""
+"""gRPC options that are used when a download limit is set.
+
+They restrict read-ahead to one message plus 64 KB. By default, gRPC buffers several megabytes.
+"""
 
 _FAILURES = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 _EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in its stubs
@@ -90,7 +97,7 @@ _CLOSED = "the stream is closed"
 
 
 class _GrpcStream:
-    """Base class of both sides of a stream; wraps a gRPC call with `read` and `write`."""
+    """Base class for both ends of a stream, which wraps a gRPC call that has `read` and `write` methods."""
 
     is_relayed = False
 
@@ -105,10 +112,10 @@ class _GrpcStream:
         self._lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     async def send(self, message: Message, timeout_s: float) -> None:
-        """Send a message; see `peer.net.base.Stream`."""
+        """Send a message, as described in `peer.net.base.Stream.send`."""
         data = message.SerializeToString()
         if len(data) > MAX_MESSAGE_BYTES:
-            raise ValueError(f"a message of {len(data)} bytes is larger than {MAX_MESSAGE_BYTES}")
+            raise ValueError(f"a message of {len(data)} bytes is larger than the limit of {MAX_MESSAGE_BYTES} bytes")
         if self._writing is not None:  # left by a send that timed out
             await self._result(self._writing, timeout_s, "accepted")
         await self._wait_for_limit(self._limits.wait_to_send(len(data), self._lost))
@@ -118,7 +125,11 @@ class _GrpcStream:
         self.sent_bytes += len(data)
 
     async def receive(self, timeout_s: float) -> Message | None:
-        """Return the next message; see `peer.net.base.Stream`. Raises `ProtocolError` if it is malformed."""
+        """Return the next message, as described in `peer.net.base.Stream.receive`.
+
+        Raises:
+            ProtocolError: If the message is malformed.
+        """
         if self._closed:
             raise Unreachable(_CLOSED)
         if self._reading is None:
@@ -141,7 +152,11 @@ class _GrpcStream:
         """Raise `Unreachable` if the other side disconnected without closing the stream."""
 
     async def _wait_for_limit(self, waiting: Awaitable[bool]) -> None:
-        """Wait for a rate limit; raises `Unreachable` when the stream is closed first."""
+        """Wait until a rate limit allows the transfer.
+
+        Raises:
+            Unreachable: If the stream is closed first.
+        """
         if not await waiting or self._closed:
             raise Unreachable(self._lost.result() if self._lost.done() else _CLOSED)
 
@@ -174,7 +189,7 @@ class _GrpcStream:
 
 
 class OutboundStream(_GrpcStream):
-    """The side that opened the stream and owns the connection."""
+    """The client end of a stream, which owns the connection."""
 
     def __init__(self, channel: Any, siblings: set[OutboundStream], limits: RateLimits) -> None:
         super().__init__(channel.stream_stream(f"/{SERVICE}/{METHOD}")(), limits)
@@ -184,7 +199,7 @@ class OutboundStream(_GrpcStream):
         siblings.add(self)
 
     async def close(self) -> None:
-        """Close the stream; wait at most `LINGER_S` for sent messages to arrive."""
+        """Close the stream, waiting up to `LINGER_S` seconds for sent messages to be delivered."""
         if self._call is None:
             return
         if self._closing is None:
@@ -221,7 +236,7 @@ class OutboundStream(_GrpcStream):
 
 
 class InboundStream(_GrpcStream):
-    """The side that accepted the stream from the authenticated peer `peer_id`."""
+    """The server end of a stream that was opened by the authenticated peer `peer_id`."""
 
     def __init__(self, call: Any, limits: RateLimits, peer_id: str) -> None:
         super().__init__(call, limits)
@@ -276,9 +291,9 @@ class GrpcTransport:
 
         Args:
             serve: Handler of incoming streams.
-            port: TCP port; 0 selects a free port.
+            port: TCP port to listen on. If 0, a free port is selected.
             relay: A RelayServicer to serve on the same port.
-            listen: IP address to bind; None binds all interfaces.
+            listen: IP address to bind. If None, the server listens on all interfaces.
 
         Raises:
             ConfigError: If the port is in use.
@@ -308,7 +323,7 @@ class GrpcTransport:
             await asyncio.wait({starting})  # grpc cannot stop a server that is still starting
 
     def address(self, host: str = LOOPBACK, port: int | None = None) -> str:
-        """Return this peer's address "KEY@host:port"; the port defaults to the server's."""
+        """Return this peer's address as "KEY@host:port", using the server's port if `port` is not given."""
         return with_key(self._public_key, format_address(host, port or self.port))
 
     async def dial(self, address: str, timeout_s: float) -> OutboundStream:
@@ -320,7 +335,7 @@ class GrpcTransport:
         return OutboundStream(await self.connect(address, timeout_s), self._outbound, self._limits)
 
     async def connect(self, address: str, timeout_s: float) -> Any:
-        """Return a grpc channel to "KEY@host:port" on a dedicated connection.
+        """Return a gRPC channel to "KEY@host:port" on a dedicated connection.
 
         Raises:
             Unreachable: If the connection fails.
@@ -342,7 +357,10 @@ class GrpcTransport:
         return channel
 
     async def close(self) -> None:
-        """Abort all streams and stop listening; idempotent. Takes at most a few seconds, never raises."""
+        """Abort all streams and stop listening.
+
+        This method is idempotent, takes at most a few seconds, and never raises.
+        """
         server, self._server = self._server, None
         for stream in list(self._outbound):
             await stream.abort()
@@ -351,7 +369,7 @@ class GrpcTransport:
             await server.stop(STOP_S)
 
     async def _handle(self, serve: Serve, context: Any) -> None:
-        """Run the handler in a separate task, because grpc cancels the current task when the client disconnects."""
+        """Run the handler in a separate task, because gRPC cancels the current task when the client disconnects."""
         stream = InboundStream(context, self._limits, peer_id_of(await caller_key(context)))
         task = asyncio.ensure_future(serve(stream))
         self._serving.add(task)
@@ -405,7 +423,7 @@ async def _connect(channel: Any, place: str) -> None:
 
 
 async def _connection_error(channel: Any, place: str) -> str:
-    """Return the reason for a connection failure, which grpc reports only to calls on that connection."""
+    """Return the reason for a connection failure, which gRPC reports only to calls on that connection."""
     details = await channel.stream_stream(f"/{SERVICE}/{METHOD}")().details() or ""
     if "CERTIFICATE_VERIFY_FAILED" in details:
         return f"a different host answers at {place}, or the connection is intercepted: key verification failed"

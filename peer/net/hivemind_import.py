@@ -1,8 +1,8 @@
 """Imports a private copy of hivemind's DHT modules, under another package name.
 
-`import hivemind` loads torch (2.4 s and 200 MB that a bootstrap node does not need), and changes torch's sharing
-strategy and the logging configuration of the process. The private copy does none of this, and can be patched without
-affecting a program that uses hivemind itself.
+`import hivemind` loads torch (which takes 2.4 s and 200 MB of memory), although a bootstrap node does not need torch.
+The import also changes torch's sharing strategy and the logging configuration of the process. The private copy has none
+of these side effects, and can be patched without affecting a program that uses hivemind itself.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class _Importer(SourceFileLoader):
 
 
 def _redirect_import(name: str, *args: Any, **kwargs: Any) -> ModuleType:
-    """Execute an import statement of the private copy, in which `hivemind` refers to that copy."""
+    """Replacement for `__import__` that redirects imports of `hivemind` to the private copy."""
     if name.partition(".")[0] == "hivemind":
         name = PACKAGE + name.removeprefix("hivemind")
     return importlib.__import__(name, *args, **kwargs)

@@ -38,10 +38,10 @@ PORTS_FILE = "ports"
 logger = logging.getLogger(__name__)
 
 PORT_TIMEOUT_S = 3.0
-"""Time to wait for a port to become free. p2pd keeps its port open for a second after the daemon is killed."""
+"""Seconds to wait for a port to become free, since p2pd keeps its port open briefly after the daemon is killed."""
 
 MAX_TEMP_PATH_BYTES = 50
-"""Maximum path length of the temporary folder. Socket paths are limited to 103 bytes."""
+"""Maximum path length of the temporary folder in bytes, since Unix socket paths are limited to 103 bytes."""
 
 TICK_S = 0.1
 
@@ -55,34 +55,46 @@ SEARCH_WORKERS = 64
 """Number of concurrent requests in a thorough lookup, so that dead nodes do not delay live ones."""
 
 BEAM = 8
-"""Number of nodes nearest to the key that a lookup queries. hivemind stores a value at 5 of them."""
+"""Number of nodes closest to the key that are queried in a lookup. hivemind stores each value on 5 of these nodes."""
 
 CONNECTION_S = 20
-"""Grace period before p2pd may close a connection. The p2pd default is two minutes, regardless of load."""
+"""Seconds for which p2pd keeps a new connection before it may close it.
+
+The default of p2pd is two minutes, regardless of load.
+"""
 
 MAX_NEIGHBOURS = 16
 
 MAX_STORED_VALUES = 16_384
 MAX_VALUES_PER_KEY = 480
-"""Maximum number of stored values, each up to 2 kB. A 4 MiB response holds the values of four keys."""
+"""Maximum number of stored values: `MAX_STORED_VALUES` in total, and `MAX_VALUES_PER_KEY` per key.
+
+A value has up to 2 kB, so the values of four keys fit in a 4 MiB response.
+"""
 
 MAX_REQUESTED_KEYS = 64
-"""Maximum number of keys per request, which `peer.net.dht` respects."""
+"""Maximum number of keys per request. Lookups by `peer.net.dht` stay within this limit."""
 
 HANDOVER_SHARE, HANDOVER_S = 0.05, 0.5
-"""Time budget for replicating values to new nodes: the fraction of wall time, and the burst duration."""
+"""Time budget for replicating values to new nodes.
+
+Replication may use the fraction `HANDOVER_SHARE` of the wall-clock time, in bursts of `HANDOVER_S` seconds.
+"""
 
 RECOUNT_S = 1.0
-"""Minimum time between counts of the stored values. Values expire, so a node at capacity has to recount them."""
+"""Minimum interval between counts of the stored values, in seconds.
+
+A node whose storage is full has to recount its values, because some of them may have expired.
+"""
 
 ValueKey = Callable[[bytes, float], tuple[str, str] | None]
-"""(value, expiry in Unix time) → the value's DHT key and sub-key, or None if the value is invalid."""
+"""Function that maps a value and its expiry (Unix time) to its DHT key and sub-key, or to None if it is invalid."""
 
 _LOADING = threading.Lock()
 
 
 def load_hivemind() -> tuple[Any, Any]:
-    """Return the patched modules of the DHT node and of p2pd's control; thread-safe."""
+    """Return hivemind's patched DHT node module and its p2pd control module. This function is thread-safe."""
     with _LOADING:
         return _patch_hivemind()
 
@@ -102,9 +114,10 @@ def _patch_hivemind() -> tuple[Any, Any]:
 
 
 def load_ports(home: Path) -> tuple[int, int]:
-    """Return the last gRPC and DHT ports of a home, which are reused because other peers know them.
+    """Return the gRPC and DHT ports that a home used last.
 
-    Waits up to `PORT_TIMEOUT_S` for a port that is in use, and returns 0 for a port that remains unavailable.
+    These ports are reused because other peers already know them. If a port is in use, this function waits up to
+    `PORT_TIMEOUT_S` seconds, and returns 0 in its place if the port remains unavailable.
     """
     try:
         port, dht_port = map(int, (home / PORTS_FILE).read_text("ascii").split())
@@ -117,7 +130,7 @@ def load_ports(home: Path) -> tuple[int, int]:
 
 
 def save_ports(home: Path, port: int, dht_port: int) -> None:
-    """Save the ports for the next start; a disk error is ignored."""
+    """Save the ports for the next start, ignoring disk errors."""
     with suppress(OSError):
         files.write_atomically(home / PORTS_FILE, f"{port} {dht_port}\n".encode())
 
@@ -152,9 +165,10 @@ def _is_free(port: int) -> bool:
 async def start_p2pd(
     key: bytes, port: int, announce: tuple[str, int] | None, listen: str | None, folder: Path
 ) -> tuple[Any, int]:
-    """Start p2pd with its key and sockets in `folder`; return hivemind's P2P object and the port.
+    """Start p2pd with its key and sockets in `folder`, and return hivemind's P2P object and the port.
 
-    No bootstraps are passed, since p2pd fails if none of them responds, and they cannot be changed later.
+    No bootstrap nodes are passed to p2pd, because it fails to start if none of them responds, and because they cannot
+    be changed later.
     """
     hivemind, control = load_hivemind()
     (folder / "key").write_bytes(key)
@@ -193,7 +207,7 @@ async def start_p2pd(
 
 
 async def stop_p2pd(p2p: Any) -> None:
-    """Stop p2pd: first the tasks that wait for it, then the process, then its sockets."""
+    """Cancel the tasks that wait for p2pd, terminate the process, and then clean up its sockets."""
     control, child = p2p._client.control, p2p._child
     tasks = {task for task in (control._read_task, control._write_task, *control._handler_tasks.values()) if task}
     await asyncio.sleep(0)  # a task that never ran would leave its connection open
@@ -209,7 +223,7 @@ async def stop_p2pd(p2p: Any) -> None:
 
 
 class HivemindNode:
-    """A running DHT node, created by `start`. It cannot be used after `stop`, or once p2pd has died."""
+    """A running DHT node, created by `start`. It cannot be used after `stop`, or once p2pd has exited."""
 
     def __init__(self, p2p: Any, dht: Any, port: int, clock: DhtClock, cleanup: AsyncExitStack) -> None:
         hivemind, control = load_hivemind()
@@ -239,12 +253,12 @@ class HivemindNode:
         """Start a node.
 
         Args:
-            key: See `peer.identity.Identity.dht_key`.
-            port: TCP port; 0 selects a free port.
+            key: The node's private key, as returned by `peer.identity.Identity.dht_key`.
+            port: TCP port to listen on. If 0, a free port is selected.
             announce: Host and port to advertise instead of this machine's addresses.
             value_key: Validation function. A value is accepted only under the key that this function returns.
-            clock: Clock by which values expire; see `sync_clock`.
-            listen: IP address to bind; None binds all interfaces.
+            clock: Clock that determines when values expire. It is synchronized by `sync_clock`.
+            listen: IP address to bind. If None, the node listens on all interfaces.
 
         Raises:
             ConfigError: If the port is in use.
@@ -283,7 +297,11 @@ class HivemindNode:
         return frozenset(peer.to_base58() for peer in self._dht.protocol.routing_table.peer_id_to_uid)
 
     async def connect(self, address: Multiaddr, timeout_s: float) -> bool:
-        """Connect to the node at an address, and to its neighbours; return whether it answered. Never raises."""
+        """Connect to the node at an address, and then to its neighbours.
+
+        Returns:
+            True if the node answered, or False if the connection failed for any reason.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 with self._clock.use():
@@ -310,7 +328,7 @@ class HivemindNode:
         return True
 
     async def sync_clock(self) -> None:
-        """Ask neighbours for their time if due, and adopt the median. Never raises."""
+        """Query the neighbours whose time is due for a refresh, and adopt the median time. This method never raises."""
         with self._clock.use():
             async with asyncio.TaskGroup() as group:
                 for key in self._clock.due_neighbours(self.neighbours):
@@ -319,7 +337,7 @@ class HivemindNode:
                 self._clear_storage()
 
     async def _ask_time(self, key: str) -> None:
-        """Ask a node for its time; remove it from the routing table if it does not answer."""
+        """Query a node's time, and remove the node from the routing table if it does not answer."""
         peer, protocol = self._hivemind.PeerID.from_base58(key), self._dht.protocol
         request = import_hivemind("proto.dht_pb2").PingRequest()  # empty, so the remote node does not add the sender
         asked_s = time.monotonic()
@@ -331,12 +349,12 @@ class HivemindNode:
             self._clock.record_time(key, answer.dht_time + (time.monotonic() - asked_s) / 2)
 
     def _clear_storage(self) -> None:
-        """Remove values stored before a clock change, whose expiries could mask newer values."""
+        """Remove the values stored before a clock change, because their expiry times could mask newer values."""
         for timed in (self._dht.protocol.storage, self._dht.protocol.cache, self._dht.blacklist):
             timed.clear()
 
     async def neighbour_addresses(self, timeout_s: float) -> list[Multiaddr] | None:
-        """Return addresses of up to `MAX_NEIGHBOURS` connected nodes; None if p2pd does not respond."""
+        """Return the addresses of up to `MAX_NEIGHBOURS` connected nodes, or None if p2pd does not respond."""
         pb, found = self._control.p2pd_pb, []
         try:
             async with asyncio.timeout(timeout_s):
@@ -353,7 +371,11 @@ class HivemindNode:
         return found
 
     async def store(self, key: str, subkey: str, value: bytes, expires_s: float) -> bool:
-        """Store a value near its key; return False if it is rejected or a duplicate. Never raises."""
+        """Store a value on the nodes closest to its key.
+
+        Returns:
+            True if the value was stored, or False if it was rejected, is a duplicate, or the request failed.
+        """
         with suppress(*self._failures), self._clock.use():
             async with asyncio.timeout(STORE_TIMEOUT_S):
                 return bool(await self._dht.store(key, value, expires_s, subkey=subkey, beam_size=BEAM))
@@ -362,11 +384,11 @@ class HivemindNode:
     async def get(
         self, keys: Sequence[str], timeout_s: float, sufficient_expiry_s: float = math.inf
     ) -> dict[str, dict[str, bytes]]:
-        """Return key → subkey → value. Never raises.
+        """Look up keys in the DHT, and return each key's values by sub-key. This method never raises.
 
         Args:
             keys: Keys to look up.
-            timeout_s: Keys whose lookup takes longer are omitted.
+            timeout_s: Timeout in seconds. Keys whose lookup takes longer are omitted from the result.
             sufficient_expiry_s: A lookup stops at the first value that expires after this time. By default, the values
                 of all nodes near the key are merged.
         """
@@ -392,7 +414,10 @@ class HivemindNode:
         }
 
     async def stop(self) -> None:
-        """Stop p2pd, with SIGKILL if necessary. Takes at most a few seconds, never raises."""
+        """Stop p2pd, using SIGKILL if necessary.
+
+        This method takes at most a few seconds and never raises.
+        """
         self._dht.is_alive = False
         await self._cleanup.aclose()
 
@@ -441,7 +466,7 @@ def _checked_expiry(entry: Any) -> Any:
 def limit_storage(storage: Any, max_values: int = MAX_STORED_VALUES, max_per_key: int = MAX_VALUES_PER_KEY) -> None:
     """Make hivemind's unlimited storage refuse new values when it is full.
 
-    Stored values can always be renewed, so a flood of values only blocks new entries, and only on this node.
+    Stored values can always be renewed, so flooding a node with values can only block new entries on that node.
     """
     store, count, counted_s = storage.store_subkey, 0, -math.inf
 
@@ -464,7 +489,7 @@ def limit_storage(storage: Any, max_values: int = MAX_STORED_VALUES, max_per_key
 
 
 class _Validator:
-    """Checks each value that is stored here or returned by other nodes; a RecordValidatorBase of hivemind."""
+    """Record validator for hivemind that checks each value stored on this node or returned by other nodes."""
 
     def __init__(self, value_key: ValueKey) -> None:
         hivemind, _ = load_hivemind()
@@ -473,7 +498,7 @@ class _Validator:
         self._pack = hivemind.MSGPackSerializer.dumps
 
     def validate(self, record: Any) -> bool:
-        """Return whether a record (key, subkey, value, expiration_time; msgpack) is valid under its key."""
+        """Return whether a msgpack-encoded hivemind record is valid and is stored under the correct key and sub-key."""
         # Unpacked manually, because hivemind's unpacking would create objects chosen by the sender.
         value = record.value[2:] if record.value[:1] == b"\xc4" else record.value[3:]
         if self._pack(value) != record.value:
@@ -485,7 +510,7 @@ class _Validator:
         return bool((record.key, record.subkey) == (self._hash(source=key).to_bytes(), self._pack(subkey)))
 
     def sign_value(self, record: Any) -> Any:
-        """Return the value unchanged; values are signed by `peer.net.dht`."""
+        """Return the value unchanged, because `peer.net.dht` has already signed it."""
         return record.value
 
     strip_value = sign_value

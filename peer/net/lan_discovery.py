@@ -1,7 +1,7 @@
 """Peer discovery on the local network with mDNS (RFC 6762) and DNS-SD (RFC 6763).
 
 Each peer announces two addresses: its own, and that of its DHT node. Announcements are not authenticated, so they are
-only hints: a peer has to prove its key on every connection, and records in the DHT are signed.
+treated only as hints. Peers still authenticate on every connection, and records in the DHT are signed.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from peer.net.reachability import local_hosts
 
 SERVICE = "_peerloom._tcp.local."
 MAX_LAN_PEERS = 64
-"""Limit on known peers and pending updates. Any beyond the limit are ignored."""
+"""Maximum number of discovered peers, and of pending updates. Additional peers and updates are ignored."""
 
 RESOLVE_TIMEOUT_MS = 3000
 TICK_S = 5.0
-"""Polling interval for changes of the local address."""
+"""Seconds between checks for a change of the local address."""
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ class Announcement:
 
     @property
     def properties(self) -> dict[str, str]:
-        """The service's properties, each below the limit of 255 bytes."""
+        """The service's properties, each of which is shorter than the DNS-SD limit of 255 bytes."""
         return {"peer": self.peer, "node": str(self.node)}
 
 
@@ -83,21 +83,21 @@ def is_own_address(host: str) -> bool:
 
 
 class LanDiscovery:
-    """Announces this peer on the local network, and finds others there.
+    """Announces this peer on the local network, and discovers other peers on that network.
 
-    Uses the interface of the IPv4 default route, and only if its address is private: a public server should not answer
-    multicast DNS. Otherwise it does nothing.
+    Discovery uses the interface of the IPv4 default route. It is disabled unless the address of that interface is
+    private, because a public server should not answer multicast DNS queries.
 
     Args:
-        announcement: Returns this peer's announcement for a host address.
-        join: Called with each discovered DHT node; must not raise.
+        announcement: Function that returns this peer's announcement for a host address.
+        join: Callback that is invoked with each discovered DHT node. It must not raise an exception.
     """
 
     def __init__(
         self, announcement: Callable[[str], Announcement], join: Callable[[Multiaddr], Awaitable[None]]
     ) -> None:
         self.searched = asyncio.Event()
-        """Set once a DHT node was found and joined, or there is no network to search."""
+        """Event that is set once a DHT node has been found and joined, or if there is no local network to search."""
 
         self._announcement, self._join = announcement, join
         self._peers: dict[str, str] = {}  # name of the service → "KEY@host:port"
@@ -111,7 +111,7 @@ class LanDiscovery:
         return next((found for found in self._peers.values() if found.startswith(f"{key}@")), None)
 
     async def run(self) -> None:
-        """Announce and browse until cancelled, restarting when the local address changes."""
+        """Announce this peer and search for other peers until cancelled, restarting when the local address changes."""
         while True:
             if is_local(host := own_host()):
                 with suppress(OSError, zeroconf.Error):
@@ -121,7 +121,7 @@ class LanDiscovery:
             await asyncio.sleep(TICK_S)
 
     async def _search(self, host: str) -> None:
-        """Announce and browse on one interface until its address changes."""
+        """Announce this peer and search for other peers on one interface, until the interface's address changes."""
         own = self._announcement(host)
         name = f"{own.peer[:32]}.{SERVICE}"  # a prefix of the key, so the name is unique
         port = parse_peer(own.peer)[2]

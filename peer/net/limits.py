@@ -13,30 +13,40 @@ from typing import Any
 from peer.errors import Refusal
 
 MAX_INCOMING_STREAMS = 64
-"""Global limit of open streams. Peer ids are free to create, so a per-peer limit is not enough."""
+"""Maximum total number of open incoming streams.
+
+A per-peer limit alone is not sufficient, because anyone can create any number of peer ids.
+"""
 
 MAX_STREAMS_PER_PEER = 8
-"""Per-peer limit of open streams: an exchange, a download, and leftovers of broken connections."""
+"""Maximum number of open incoming streams per peer.
+
+The limit allows for an exchange, a download, and stale streams from broken connections.
+"""
 
 MAX_STREAMS_PER_MINUTE = 600
-"""Maximum number of streams per peer per minute. An exchange takes at least 0.1 s."""
+"""Maximum number of new streams per peer per minute, given that an exchange takes at least 0.1 s."""
 
 FIRST_MESSAGE_TIMEOUT_S, MIN_FIRST_MESSAGE_TIMEOUT_S = 15.0, 2.0
-"""Timeouts for the first message of a stream, with no other streams open and with `MAX_INCOMING_STREAMS` open."""
+"""Seconds to wait for the first message of a stream.
+
+The timeout decreases from `FIRST_MESSAGE_TIMEOUT_S` to `MIN_FIRST_MESSAGE_TIMEOUT_S` as more streams are opened.
+"""
 
 REMEMBERED_PEERS = 1024
 
 MAX_RELAYED_BITS_PER_S, RELAY_SHARE = 20e6, 0.25
-"""Total rate limit of relayed traffic, and its maximum fraction of the upload limit."""
+"""Relayed traffic is limited to `MAX_RELAYED_BITS_PER_S`, and to the fraction `RELAY_SHARE` of the upload limit."""
 
 BURST_BYTES = 64 << 10
-"""Burst size, which keeps small control messages from being delayed."""
+"""Number of bytes that may be transferred in a burst, so that small control messages are not delayed."""
 
 
 class ConnectionLimiter:
-    """Admits incoming streams, by peer id.
+    """Limits the number of incoming streams, both per peer and in total.
 
-    Memory is bounded: beyond `REMEMBERED_PEERS`, the peer with the fewest recent streams is forgotten.
+    To bound memory usage, at most `REMEMBERED_PEERS` peers are tracked. When this limit is exceeded, the peer with the
+    fewest recent streams is evicted.
     """
 
     def __init__(self) -> None:
@@ -44,9 +54,15 @@ class ConnectionLimiter:
         self._recent: dict[str, tuple[float, float]] = {}  # peer id → (streams in the last minute, timestamp)
 
     def enter(self, peer_id: str, now_s: float) -> Refusal | None:
-        """Admit a stream, and count it until `leave`; return the reason if it is refused.
+        """Try to admit a stream, which then counts as open until `leave` is called.
 
-        `now_s` is monotonic time. The reason is "too-many" for a per-peer limit and "busy" for the global limit.
+        Args:
+            peer_id: Id of the peer that opened the stream.
+            now_s: Current monotonic time, in seconds.
+
+        Returns:
+            None if the stream is admitted, or a refusal otherwise. The reason of the refusal is "too-many" for a
+            per-peer limit and "busy" for the global limit.
         """
         recent = self._recent_streams(peer_id, now_s) + 1
         if recent > MAX_STREAMS_PER_MINUTE:
@@ -67,7 +83,7 @@ class ConnectionLimiter:
 
     @property
     def first_message_timeout_s(self) -> float:
-        """Timeout for the first message of a new stream. It shrinks as more streams are open."""
+        """Seconds to wait for the first message of a new stream, which decreases as more streams are opened."""
         return max(
             MIN_FIRST_MESSAGE_TIMEOUT_S, FIRST_MESSAGE_TIMEOUT_S * (1 - self._open.total() / MAX_INCOMING_STREAMS)
         )
@@ -83,9 +99,10 @@ class ConnectionLimiter:
 
 
 class TokenBucket:
-    """Token bucket with debt, so that frames larger than the burst size can also pass.
+    """Token bucket whose balance may become negative, so that frames larger than the burst size can also pass.
 
-    At most rate × T + burst bytes pass in the first T seconds, and at most one frame more in any later T seconds.
+    At most rate × T + burst bytes pass in the first T seconds. Any later interval of T seconds may exceed this bound by
+    at most one frame.
     """
 
     def __init__(self, bits_per_s: float, burst_bytes: float) -> None:
@@ -116,14 +133,14 @@ class RateLimits:
     """Upload and download limits shared by all streams of a peer. DHT traffic is not limited.
 
     Args:
-        max_upload: Limit in bit/s, or None.
-        max_download: Limit in bit/s, or None.
-        relay: Whether this peer relays for others.
+        max_upload: Maximum upload rate in bit/s, or None for no limit.
+        max_download: Maximum download rate in bit/s, or None for no limit.
+        relay: Whether this peer relays traffic for other peers.
 
     Attributes:
-        sent_bytes: Total size of sent messages, without about 0.1 % of transport overhead.
-        received_bytes: Total size of received messages.
-        relay_bits_per_s: Rate at which this peer relays for others; 0 if it does not.
+        sent_bytes: Total size of sent messages in bytes, excluding about 0.1 % of transport overhead.
+        received_bytes: Total size of received messages in bytes.
+        relay_bits_per_s: Maximum rate of relayed traffic in bit/s, or 0 if relaying is disabled.
     """
 
     def __init__(self, max_upload: float | None = None, max_download: float | None = None, relay: bool = True) -> None:
@@ -136,13 +153,21 @@ class RateLimits:
         self._down = _bucket(max_download)
 
     async def wait_to_send(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
-        """Wait until a message may be sent, and count its bytes. Return False if the stream is closed first."""
+        """Wait until the upload limit allows a message to be sent, and add its size to `sent_bytes`.
+
+        Returns:
+            True if the message may be sent, or False if the stream was closed first.
+        """
         passed = await _wait(self._up, size_bytes, closed)
         self.sent_bytes += size_bytes * passed
         return passed
 
     async def wait_to_receive(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
-        """Wait until a message may be delivered, and count its bytes. Return False if the stream is closed first."""
+        """Wait until the download limit allows a message to be delivered, and add its size to `received_bytes`.
+
+        Returns:
+            True if the message may be delivered, or False if the stream was closed first.
+        """
         passed = await _wait(self._down, size_bytes, closed)
         with self._counting:
             self.received_bytes += size_bytes * passed
@@ -161,7 +186,7 @@ def _bucket(bits_per_s: float | None) -> TokenBucket | None:
 
 
 async def _wait(bucket: TokenBucket | None, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
-    """Wait for the bucket. The tokens are refunded if the wait is cancelled or the stream is closed."""
+    """Wait until the bucket has enough tokens, and refund them if the wait is cancelled or the stream is closed."""
     if bucket is None:
         return not closed.done()
     wait_s, passed = bucket.take(size_bytes, asyncio.get_running_loop().time()), False

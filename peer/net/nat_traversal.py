@@ -1,11 +1,12 @@
 """NAT traversal: streams to peers whose router or firewall blocks inbound connections.
 
 Such a peer registers with a few relays (`peer.net.relay`) and lists them in its addresses. To connect, another peer
-sends it an invitation through one of these relays. The following routes are then tried in order:
+sends an invitation through one of these relays. The following routes are then tried in order:
 
     reversed   if the inviting peer can be dialled, the invited peer connects to it
-    punched    both open a TCP connection to each other simultaneously, from ports whose external addresses the relay
-               has seen: each router treats the other side's packets as replies
+    punched    both peers open a TCP connection to each other simultaneously, from ports whose external addresses the
+    relay
+               has observed, so that each router treats the other side's packets as replies
     relayed    the relay forwards the traffic
 
 In all three cases gRPC connects to a port on loopback, which forwards the traffic to the other peer's server. TLS
@@ -58,7 +59,7 @@ MAX_ATTEMPTS = 32
 
 
 RELAY_ONLY_S = 600.0
-"""Time for which hole punching with a peer is skipped after a failure."""
+"""Seconds for which hole punching with a peer is skipped after a failed attempt."""
 
 MAX_ANSWERS = 16
 """Maximum number of invitations handled concurrently."""
@@ -71,7 +72,7 @@ class TcpPipe:
         self._reader, self._writer = reader, writer
 
     async def read(self) -> bytes:
-        """Return the next bytes, or empty bytes at EOF."""
+        """Return the next chunk of data, or an empty bytes object at EOF."""
         return await self._reader.read(PACKET_BYTES)
 
     async def write(self, data: bytes) -> None:
@@ -80,7 +81,7 @@ class TcpPipe:
         await self._writer.drain()
 
     async def close(self) -> None:
-        """Flush for up to `LINGER_S`, then close the connection; idempotent."""
+        """Flush buffered data for up to `LINGER_S` seconds, then close the connection. This method is idempotent."""
         with suppress(OSError, RuntimeError):  # closing alone sends nothing while a forked worker holds the socket
             self._writer.write_eof()
         self._writer.close()
@@ -113,7 +114,11 @@ class RelayConnection:
         self._reading: asyncio.Task[Any] | None = None
 
     async def connect(self, token: bytes) -> str:
-        """Wait for the peer with the same token, and return its external address; raises `Unreachable`."""
+        """Wait for the peer that presents the same token, and return its external address.
+
+        Raises:
+            Unreachable: If the other peer does not connect, or the relay ends the connection.
+        """
         self._call = self.stub.Connect()
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
@@ -126,7 +131,12 @@ class RelayConnection:
         return str(first.seen)
 
     def check(self, address: str) -> None:
-        """Raise `Unreachable` if the relay supplied a malformed address, or one in this peer's LAN."""
+        """Validate an address that the relay has supplied.
+
+        Raises:
+            Unreachable: If the address is malformed, or if a remote relay points to this peer's machine or a public
+                relay points to a local network.
+        """
         host, _ = parse_address(location_of(address))
         is_in_lan = is_routable(self._host) and not is_routable(host)
         if ip_version(host) is None or is_in_lan or (is_own_machine(host) and not is_own_machine(self._host)):
@@ -140,7 +150,7 @@ class RelayConnection:
         return not reading.cancelled() and reading.exception() is None and reading.result() is not EOF
 
     async def read(self) -> bytes:
-        """Return the next bytes, or empty bytes at EOF."""
+        """Return the next chunk of data, or an empty bytes object at EOF."""
         reading = self._reading or asyncio.create_task(self._call.read())
         self._reading = None
         packet = await reading
@@ -151,7 +161,7 @@ class RelayConnection:
         await self._call.write(Packet(payload=data))
 
     async def close(self) -> None:
-        """End the connection; idempotent."""
+        """Close the connection. This method is idempotent."""
         await self._channel.close()
         if self._reading is not None:
             await asyncio.gather(self._reading, return_exceptions=True)
@@ -197,14 +207,14 @@ async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, 
 class HolePunch:
     """One attempt at a TCP simultaneous open.
 
-    Each side dials and listens on the port that the relay observed, so it also works if only one router accepts inbound
-    connections. If several connections succeed, the inviter selects the first.
+    Each side both dials from and listens on the port that the relay observed, so the attempt also succeeds if only one
+    router accepts inbound connections. If several connections succeed, the inviting peer selects the first one.
 
     Args:
         seen: The other peer's external address.
-        port: Local port.
+        port: Local port to dial from and listen on.
         token: Shared secret that identifies the attempt.
-        is_inviter: Whether this side selects the connection.
+        is_inviter: Whether this peer sent the invitation, and therefore selects the connection.
     """
 
     def __init__(self, seen: str, port: int, token: bytes, is_inviter: bool) -> None:
@@ -214,7 +224,7 @@ class HolePunch:
         self._accepted: set[socket.socket] = set()  # connections whose tasks may never start
 
     async def run(self) -> TcpPipe | None:
-        """Return the connection, or None after `PUNCH_TIMEOUT_S`."""
+        """Return the established connection, or None if no connection succeeds within `PUNCH_TIMEOUT_S` seconds."""
         with shared_socket(self._other[0], self._port) as listener:
             listener.listen()
             self._tasks = {asyncio.create_task(self._dial()), asyncio.create_task(self._listen(listener))}
@@ -245,7 +255,7 @@ class HolePunch:
             self._tasks.add(asyncio.create_task(self._check(connected)))
 
     async def _check(self, connected: socket.socket) -> None:
-        """Keep a connection if it reaches the expected peer and the inviter selects it; otherwise close it."""
+        """Close a connection unless it reaches the expected peer and is selected by the inviting peer."""
         self._accepted.discard(connected)
         reader, writer = await open_streams(connected)
         try:
@@ -273,7 +283,7 @@ class NatTraversal:
     """Opens streams to peers with or without NAT, and answers invitations.
 
     Attributes:
-        own_addresses: "KEY@host:port" at which this peer can be dialled, if any.
+        own_addresses: The "KEY@host:port" addresses at which this peer can be dialled directly, if any.
     """
 
     def __init__(self, transport: GrpcTransport, relay: RelayServer) -> None:
@@ -284,7 +294,11 @@ class NatTraversal:
         self._relay_only: dict[str, float] = {}
 
     async def dial(self, address: str, timeout_s: float) -> OutboundStream:
-        """Open a stream to "KEY@host:port" or, through a relay, "KEY@host:port/RELAY KEY"; raises `Unreachable`."""
+        """Open a stream to a direct ("KEY@host:port") or relayed ("KEY@host:port/RELAY KEY") address.
+
+        Raises:
+            Unreachable: If no connection to the peer can be established within the timeout.
+        """
         address, relay = split_relay(address)
         if relay is None:
             return await self._transport.dial(address, timeout_s)
@@ -302,7 +316,11 @@ class NatTraversal:
         return stream
 
     async def dial_back(self, observer: str, port: int) -> DialBackResponse:
-        """Ask another peer to dial this peer at a port; raises `Unreachable` if the observer does not answer."""
+        """Ask the peer at `observer` to test whether this peer can be dialled at a port.
+
+        Raises:
+            Unreachable: If the observer does not answer.
+        """
         channel = await self._transport.connect(observer, ANSWER_TIMEOUT_S)
         try:
             answer: DialBackResponse = await RelayStub(channel).DialBack(
@@ -316,7 +334,10 @@ class NatTraversal:
             await channel.close()
 
     async def register(self, relay: str, registered: asyncio.Future[None]) -> None:
-        """Register at a relay, resolve `registered`, and answer invitations until the relay is lost."""
+        """Register with a relay, and answer invitations until the connection to the relay is lost.
+
+        The future `registered` is resolved when the relay confirms the registration.
+        """
         connection = await self._open(relay)
         try:
             async for invitation in connection.stub.Register(RegisterRequest()):
@@ -338,7 +359,7 @@ class NatTraversal:
     # ------------------------------------------------------------------
 
     async def _reach(self, peer_id: str, relay: str) -> tuple[Pipe, Route]:
-        """Return a pipe to the server of a registered peer, and its route."""
+        """Return a pipe to the server of a peer that is registered with the relay, and the type of route used."""
         token, connection = os.urandom(TOKEN_BYTES), await self._open(relay)
         own, keep = self._own_address(relay), False
         arriving = self._relay.expect(token) if own else None
@@ -392,7 +413,11 @@ class NatTraversal:
                 await splice(TcpPipe(*await open_streams(server)), pipe)
 
     async def _open(self, relay: str) -> RelayConnection:
-        """Connect to a relay from a known local port; raises `Unreachable`."""
+        """Connect to a relay from a known local port.
+
+        Raises:
+            Unreachable: If the connection fails.
+        """
         public_key, host, port = parse_peer(relay)
         try:
             own = shared_socket(host)

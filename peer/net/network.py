@@ -41,33 +41,38 @@ from peer.system.signals import run_until_signal
 logger = logging.getLogger(__name__)
 
 LAST_FILE = "last-record"
-"""File with the expiry of the last record that this home has published."""
+"""Name of the file that stores the expiry time of the last record published from this home."""
 
 RELAYS = "relays"
-"""Placeholder run id in the records of relays, which serve all runs."""
+"""Placeholder run id that is used in the records of relays, since a relay serves all runs."""
 
 RELAY_LIFE_S = 120.0
 MEASURE_TIMEOUT_S = 10.0
 WITHDRAW_TIMEOUT_S = 3.0
 LOOK_UP_TIMEOUT_S = 2.0
 LAN_SEARCH_S = 5.0
-"""Timeout of local discovery before a peer starts alone. It covers three queries, since Wi-Fi is lossy."""
+"""Seconds to search the local network before a peer starts alone.
+
+The timeout allows for three queries, because packets are often lost on Wi-Fi.
+"""
 
 LAN_DIAL_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Where a peer listens, and how it finds others.
+    """Settings for the ports that a peer listens on, and for how it discovers other peers.
 
     Attributes:
         bootstraps: Multiaddrs of DHT nodes.
-        port: Port of the gRPC server; the DHT uses the next one. 0 reuses the home's last ports, or selects free ports.
+        port: Port of the gRPC server. The DHT uses `port + 1`. If 0, the ports that the home used last are reused if
+            possible, and free ports are selected otherwise.
         announce: HOST or HOST:PORT to advertise, if a router forwards both ports to this machine.
-        dht_first: Swap the two ports.
-        lan: Discover peers on the local network, unless all bootstraps are on this machine.
-        listen: IP address to which both ports are bound; None binds all interfaces.
-        port_mapping: Request a port mapping (UPnP) if this peer cannot be dialled directly.
+        dht_first: If True, the DHT uses `port` and the gRPC server uses `port + 1`.
+        lan: Whether to discover peers on the local network. This has no effect if all bootstrap nodes are on this
+            machine.
+        listen: IP address to which both ports are bound. If None, the peer listens on all interfaces.
+        port_mapping: Whether to request a port mapping (UPnP) if this peer cannot be dialled directly.
     """
 
     bootstraps: Sequence[str] = ()
@@ -81,10 +86,10 @@ class Endpoint:
 
 
 class InternetNetwork:
-    """`peer.net.base.Network` over TCP.
+    """Implementation of `peer.net.base.Network` over TCP.
 
-    It can run on an event loop in any thread, and several instances can share a process. Child processes must not use
-    an inherited instance.
+    An instance can run on an event loop in any thread, and several instances can share a process. Child processes must
+    not use an inherited instance.
 
     Args:
         identity: This peer's key.
@@ -126,7 +131,12 @@ class InternetNetwork:
             self._last_expiry_s = float(self._last_file.read_text("ascii"))
 
     async def start(self, serve: Serve) -> None:
-        """Start the gRPC server and the DHT; raises `ConfigError` for a port in use, `Unreachable` if p2pd fails."""
+        """Start the gRPC server and the DHT node.
+
+        Raises:
+            ConfigError: If a port is already in use.
+            Unreachable: If p2pd does not start.
+        """
         async with AsyncExitStack() as undo:
             undo.push_async_callback(self.close)
             port, dht_port = self._ports if any(self._ports) else await asyncio.to_thread(load_ports, self._home)
@@ -146,7 +156,7 @@ class InternetNetwork:
 
     @property
     def transferred_bytes(self) -> int:
-        """Bytes sent and received on all streams so far, including streamed datasets."""
+        """Number of bytes sent and received on all streams so far, including streamed datasets."""
         return self._limits.sent_bytes + self._limits.received_bytes
 
     @property
@@ -159,7 +169,7 @@ class InternetNetwork:
 
     @property
     def bootstraps(self) -> tuple[str, ...]:
-        """Multiaddrs of the DHT node, the announced one first."""
+        """Multiaddrs of the DHT node, starting with the announced address."""
         first = format_transport(self._host, self._dht.port)
         return tuple(sorted(self._dht.multiaddrs, key=lambda text: not text.startswith(f"{first}/")))
 
@@ -175,15 +185,15 @@ class InternetNetwork:
 
     @property
     def relayed_bytes(self) -> int:
-        """Bytes that this peer has relayed for others."""
+        """Number of bytes that this peer has relayed for other peers."""
         return self._relay.relayed_bytes
 
     def now(self) -> float:
-        """Return the DHT's time (Unix time)."""
+        """Return the DHT's current time as a Unix timestamp."""
         return self._dht.now()
 
     async def publish(self, member: Member) -> bool:
-        """Sign this peer's record and store it. Return False on failure."""
+        """Sign this peer's record and store it in the DHT, and return whether the record was accepted."""
         try:
             signed = sign_record(member, self._identity)
         except ProtocolError:
@@ -202,14 +212,23 @@ class InternetNetwork:
                 await self._dht.publish(sign_record(gone, self._identity))
 
     async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
-        """Return a sample of the run's valid records; raises `ConfigError` if another daemon uses this peer's key."""
+        """Return a sample of the run's valid records.
+
+        Raises:
+            ConfigError: If another daemon uses this peer's key.
+        """
         found = await self._dht.members(run_id, everyone)
         for member in found:
             self._check_key(member)
         return found
 
     def _check_key(self, found: Member) -> None:
-        """Raise `ConfigError` for a live record of this peer that expires later than any this home has published."""
+        """Check whether a record shows that another daemon is using this peer's key.
+
+        Raises:
+            ConfigError: If the record is a live record of this peer, and expires later than every record published from
+                this home.
+        """
         is_own = found.peer_id == self.peer_id and not self._is_client
         if found.addresses and is_own and found.expires_s > self._last_expiry_s:
             where = ", ".join(map(location_of, found.addresses))
@@ -258,7 +277,7 @@ class InternetNetwork:
         return [address for address in found if split_relay(address)[1] is None]
 
     async def _advertise(self) -> None:
-        """Publish this peer as a relay while others can dial it."""
+        """Advertise this peer as a relay for as long as other peers can dial it."""
         while True:
             if self._announce is None:  # the local address may have changed, or been unknown at startup
                 found = self._listen or await _own_host(self._bootstraps)
@@ -275,7 +294,11 @@ class InternetNetwork:
 
 
 def _check_listen(host: str | None) -> str | None:
-    """Return the IP address to bind, or None for all interfaces; raises `ConfigError`."""
+    """Return the IP address to bind, or None to bind all interfaces.
+
+    Raises:
+        ConfigError: If the host is not an IP address of this machine.
+    """
     if not host or host in ("0.0.0.0", "::"):
         return None
     if not is_own_address(host):
@@ -293,9 +316,10 @@ def _two_ports(port: int, dht_first: bool) -> tuple[int, int]:
 
 
 async def _own_host(bootstraps: Sequence[Multiaddr]) -> str:
-    """Return this machine's address on the route to the first bootstrap whose name can be resolved.
+    """Return this machine's address on the route to the first bootstrap node whose name can be resolved.
 
-    Falls back to the default route, and then to loopback. Nothing is sent.
+    If there is no such node, the address on the default route is used, or the loopback address as a last resort. No
+    packets are sent to the bootstrap nodes.
     """
     for bootstrap in bootstraps:
         with suppress(OSError):
@@ -314,13 +338,14 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class ClientOptions(Endpoint):
-    """The endpoint of a client. It publishes no record, so it can use the identity of a running peer.
+    """Network settings of a client, which publishes no record and can therefore share a running peer's identity.
 
     Attributes:
-        limits: Rate limits.
-        identity: Defaults to a temporary identity, which closed runs refuse.
-        known_peers_file: File in which to save the addresses of discovered DHT nodes, unless it already exists.
-        ports_of: A home whose last ports are reused if `port` is 0.
+        limits: Upload and download rate limits.
+        identity: The client's identity. If None, a temporary identity is used, which closed runs do not admit.
+        known_peers_file: File in which to save the addresses of discovered DHT nodes. An existing file is not
+            overwritten.
+        ports_of: A home whose most recently used ports are reused if `port` is 0.
     """
 
     limits: RateLimits = field(default_factory=lambda: RateLimits(relay=False))
@@ -351,7 +376,7 @@ async def _run(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) 
 
 @asynccontextmanager
 async def connect(options: ClientOptions) -> AsyncIterator[Network]:
-    """Open a network that publishes no record and accepts no streams."""
+    """Context manager that connects to the network as a client, without publishing a record or accepting streams."""
     identity = options.identity or Identity.generate()
     with scratch_folder() as folder:
         if options.ports_of is not None:

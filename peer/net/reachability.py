@@ -26,18 +26,18 @@ from peer.net.grpc_transport import GrpcTransport
 from peer.net.nat_traversal import NatTraversal
 
 CHECK_S, RETRY_S = 600.0, 10.0
-"""Measurement intervals with and without a known route."""
+"""Seconds between reachability checks: `CHECK_S` if a route is known, `RETRY_S` otherwise."""
 
 TICK_S = 2.0
 REGISTER_TIMEOUT_S = 10.0
 OBSERVERS = 3
-"""Maximum number of peers asked to dial back. The check stops after two successes."""
+"""Maximum number of peers that are asked to dial this peer. The check stops after two of them succeed."""
 
 RELAYS = 2
 """Number of simultaneous relay registrations per IP version."""
 
 ROUTE_PROBES = {4: "198.51.100.1", 6: "2001:db8::1"}
-"""IP version → an address that is reserved for documentation, and therefore outside every local network."""
+"""Maps each IP version to an address that is reserved for documentation, and thus outside every local network."""
 
 LEASE = timedelta(hours=1)
 GATEWAY_SEARCH_S, MAPPING_TIMEOUT_S = 3, 10.0
@@ -47,7 +47,11 @@ _ORDER = ("direct", "mapped", "relayed", "unknown", "none")
 
 
 def source_host(target: str) -> str:
-    """Return this machine's address on the route to an IP address, or "" if there is none. Nothing is sent."""
+    """Return the local address that this machine would use to reach an IP address, without sending any packets.
+
+    Returns:
+        The local address, or an empty string if there is no route to the target.
+    """
     family = socket.AF_INET6 if ":" in target else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((target, 9))
@@ -56,7 +60,7 @@ def source_host(target: str) -> str:
 
 
 def local_hosts() -> dict[int, str]:
-    """Return IP version → this machine's address on the default route."""
+    """Return a mapping from each available IP version to this machine's address on the default route."""
     return {version: host for version, target in ROUTE_PROBES.items() if (host := source_host(target))}
 
 
@@ -65,14 +69,15 @@ class ReachabilityMonitor:
 
     Args:
         transport: This peer's server.
-        traversal: Connects to relays.
-        find_relays: Returns "KEY@host:port" of peers that dial back and relay.
-        announce: Host and optional port given by the user.
+        traversal: The NAT traversal client, which is used to connect to relays.
+        find_relays: Function that returns the "KEY@host:port" addresses of peers that offer reachability checks and
+            relaying.
+        announce: Host and optional port that the user has chosen to advertise.
         port_mapping: Whether to request a port mapping from the router.
 
     Attributes:
-        reachability: The latest result.
-        addresses: Verified addresses of this peer, best first.
+        reachability: The result of the latest reachability check.
+        addresses: Verified addresses of this peer, in order of preference.
     """
 
     def __init__(
@@ -95,7 +100,7 @@ class ReachabilityMonitor:
         self.measured = asyncio.Event()
 
     async def run(self) -> None:
-        """Measure periodically until cancelled."""
+        """Measure reachability periodically until cancelled."""
         while True:
             self._relay_lost.clear()
             hosts = await asyncio.to_thread(local_hosts)
@@ -159,10 +164,10 @@ class ReachabilityMonitor:
         return Reachability("relayed", detail), addresses
 
     async def _ask(self, observers: Sequence[str], port: int) -> tuple[str, str]:
-        """Ask other peers to dial a port; return this peer's external host and any failure reason.
+        """Ask other peers to dial a port, and return this peer's external host and the failure reason, if any.
 
-        A host is accepted once two peers confirm it, or if at least half do and none reports a different host. This
-        keeps a single peer from causing a false announcement.
+        A host is accepted once two peers confirm it, or if at least half of the responding peers confirm it and none
+        reports a different host. This prevents a single peer from making this peer announce a wrong address.
         """
         refused, answers = "no peer answered", list[tuple[str, bool]]()
         for observer in observers:
@@ -185,7 +190,7 @@ class ReachabilityMonitor:
         return next((host for host, is_reachable in answers if not is_reachable), ""), refused
 
     async def _map_port(self, host: str | None) -> bool:
-        """Request or renew a port mapping; return whether it is new."""
+        """Request or renew a port mapping, and return whether a new mapping was created."""
         if not self._port_mapping or host is None or is_routable(host):
             return False
         own, port, was_mapped = IPv4Address(host), self._transport.port, self._mapped

@@ -1,4 +1,4 @@
-"""The Relay service of proto/peer.proto: introduces peers behind NAT and forwards their traffic.
+"""The Relay service of proto/peer.proto, which introduces peers behind NAT and forwards their traffic.
 
     A (invites)                     relay                        B (registered)
                                       ◄──────── Register ────────
@@ -7,8 +7,9 @@
                     ◄──── each other's external address ────►
     bytes ◄──────────────────────────────────────────────────► bytes
 
-With the external addresses, both try to open a connection without the relay (`peer.net.nat_traversal`). The relayed
-traffic is a TLS connection between A and B, so the relay can neither read nor modify it, and need not be trusted.
+Once they know each other's external addresses, both peers try to connect without the relay (`peer.net.nat_traversal`).
+The relayed traffic is a TLS connection between A and B, so the relay can neither read nor modify it, and need not be
+trusted.
 """
 
 from __future__ import annotations
@@ -35,22 +36,22 @@ PACKET_BYTES = 256 << 10
 TOKEN_BYTES = 16
 
 CONNECT_TIMEOUT_S = 10.0
-"""Timeout for the second peer to connect."""
+"""Seconds to wait for the second peer of a relayed connection to connect."""
 
 DIAL_BACK_TIMEOUT_S = 3.0
 
 IDLE_TIMEOUT_S = 120.0
-"""Idle timeout of relayed connections."""
+"""Seconds of inactivity after which a relayed connection is closed."""
 
 MAX_REGISTERED = 256
 MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER = 16, 2
-"""Maximum number of relayed connections, in total and per peer."""
+"""Maximum number of relayed connections: `MAX_CONNECTIONS` in total, and `MAX_CONNECTIONS_PER_PEER` per peer."""
 
 MAX_CALLS_PER_PEER = 16
 """Maximum number of concurrent calls per peer."""
 
 MAX_BYTES_PER_PEER, BYTES_PERIOD_S = 4 << 30, 24 * 3600.0
-"""Daily quota of relayed bytes per peer."""
+"""Each peer may transfer up to `MAX_BYTES_PER_PEER` bytes through the relay every `BYTES_PERIOD_S` seconds."""
 
 MAX_DIAL_BACKS, MAX_WAITING = 8, 64
 MAX_INVITATIONS_PER_PEER = 8
@@ -66,13 +67,13 @@ class Pipe(Protocol):
     """A bidirectional byte stream. `read` and `write` raise one of `PIPE_ERRORS` if it is broken."""
 
     async def read(self) -> bytes:
-        """Return the next bytes, or empty bytes at EOF."""
+        """Return the next chunk of data, or an empty bytes object at EOF."""
 
     async def write(self, data: bytes) -> None:
         """Send bytes, waiting while the buffer is full."""
 
     async def close(self) -> None:
-        """Close both directions; idempotent."""
+        """Close the pipe in both directions. This method is idempotent."""
 
 
 async def splice(first: Pipe, second: Pipe, throttle: Callable[[int], Awaitable[None]] | None = None) -> None:
@@ -103,8 +104,9 @@ class IncomingPipe:
     """The pipe to a peer that has called Connect.
 
     Attributes:
-        seen: The peer's observed address.
-        closed: Resolves when the call may end, with the reason if the peer was refused.
+        seen: The peer's address as observed by the relay.
+        closed: Future that is resolved when the pipe is closed. Its result is the reason for refusing the peer, or an
+            empty string.
     """
 
     def __init__(self, context: Any, peer_id: str, seen: str) -> None:
@@ -118,27 +120,27 @@ class IncomingPipe:
             await self._context.write(Packet(seen=seen))
 
     async def read(self) -> bytes:
-        """Return the next bytes; see `Pipe`."""
+        """Return the next chunk of data, as described in `Pipe.read`."""
         async with asyncio.timeout(IDLE_TIMEOUT_S):
             packet = await self._context.read()
         return b"" if packet is EOF else bytes(packet.payload)
 
     async def write(self, data: bytes) -> None:
-        """Send bytes; see `Pipe`."""
+        """Send bytes, as described in `Pipe.write`."""
         await self._context.write(Packet(payload=data))
 
     async def close(self, refused: str = "") -> None:
-        """Close both directions; idempotent."""
+        """Close the pipe in both directions. This method is idempotent."""
         if not self.closed.done():
             self.closed.set_result(refused)
 
 
 class RelayServer:
-    """Dials back, introduces and relays other peers, within limits.
+    """Server that checks the reachability of other peers, introduces them to each other, and relays their traffic.
 
     Args:
-        transport: Used to dial back.
-        bits_per_s: Total rate limit of relayed traffic; 0 disables relaying.
+        transport: The transport used to dial peers that request a reachability check.
+        bits_per_s: Maximum total rate of relayed traffic, in bit/s. If 0, relaying is disabled.
     """
 
     def __init__(self, transport: GrpcTransport, bits_per_s: float) -> None:
@@ -162,7 +164,7 @@ class RelayServer:
     # ------------------------------------------------------------------ gRPC methods
 
     async def DialBack(self, request: DialBackRequest, context: Any) -> DialBackResponse:
-        """Dial the caller, only at its observed address."""
+        """Test whether the caller accepts connections on the requested port. Only its observed host is dialled."""
         public_key, seen = await self._caller(context), seen_address(context.peer())
         if self._dialling.locked():
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many dial-backs are in progress")
@@ -176,7 +178,7 @@ class RelayServer:
         return DialBackResponse(seen=seen, reachable=True)
 
     async def Register(self, request: RegisterRequest, context: Any) -> AsyncIterator[Invitation]:
-        """Stream invitations to the caller. A new registration replaces its previous one."""
+        """Stream invitations to the caller. A new registration replaces the caller's previous registration."""
         peer_id = peer_id_of(await self._caller(context))
         if not self.is_open or len(self._registered) >= MAX_REGISTERED:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "the relay is disabled or full")
@@ -232,13 +234,16 @@ class RelayServer:
     # ------------------------------------------------------------------
 
     def expect(self, token: bytes) -> asyncio.Future[IncomingPipe]:
-        """Return the pipe of the next peer that calls Connect with this token. Await the result with a timeout."""
+        """Return a future for the pipe of the next peer that calls Connect with this token.
+
+        The future may never be resolved, so it should be awaited with a timeout.
+        """
         arriving = self._expected[token] = asyncio.get_running_loop().create_future()
         arriving.add_done_callback(lambda _: self._expected.pop(token, None))
         return arriving
 
     async def _wait_and_relay(self, own: IncomingPipe, token: bytes) -> None:
-        """Wait for the other peer, and relay until either disconnects."""
+        """Wait for the other peer, and relay traffic until either peer disconnects."""
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 other = await self.expect(token)
@@ -260,7 +265,7 @@ class RelayServer:
             await asyncio.gather(own.close(), other.close())
 
     def _refusal(self, *peers: str) -> str:
-        """Return the reason for refusing to relay between two peers, or an empty string."""
+        """Return the reason for refusing to relay between two peers, or an empty string if relaying is allowed."""
         if not self.is_open:
             return "relaying is disabled"
         if self.connections >= MAX_CONNECTIONS:
@@ -275,7 +280,11 @@ class RelayServer:
         return ""
 
     async def _throttle(self, size_bytes: int, *peers: str) -> None:
-        """Count bytes, and wait until they may be forwarded; raises ConnectionError beyond `MAX_BYTES_PER_PEER`."""
+        """Charge bytes to the peers' quotas, and wait until the rate limit allows them to be forwarded.
+
+        Raises:
+            ConnectionError: If a peer has exceeded `MAX_BYTES_PER_PEER`.
+        """
         self.relayed_bytes += size_bytes
         for peer in peers:
             self._bytes[peer] += size_bytes
@@ -290,7 +299,7 @@ class RelayServer:
         public_key = await caller_key(context)
         peer_id = peer_id_of(public_key)
         if self._calls[peer_id] >= MAX_CALLS_PER_PEER:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many open calls ({MAX_CALLS_PER_PEER})")
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"too many open calls (max {MAX_CALLS_PER_PEER})")
         self._calls[peer_id] += 1
         context.add_done_callback(lambda _: self._end_call(peer_id))
         return public_key
@@ -307,6 +316,9 @@ def _is_own(address: str, public_key: bytes, seen: str) -> bool:
 
 
 def seen_address(peer: str) -> str:
-    """Return "host:port" of a gRPC context's `peer()`, such as "ipv6:%5B::ffff:203.0.113.5%5D:5000"."""
+    """Convert the result of a gRPC context's `peer()` to "host:port".
+
+    An example of the input is "ipv6:%5B::ffff:203.0.113.5%5D:5000".
+    """
     host, _, port = unquote(peer).partition(":")[2].rpartition(":")
     return format_address(host.strip("[]").removeprefix("::ffff:"), int(port))

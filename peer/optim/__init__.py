@@ -1,11 +1,13 @@
 """The inner optimizers that a manifest can name, and the outer optimizer.
 
 To add an inner optimizer, write a module with a callable ``(weights, config, seed) -> torch.optim.Optimizer`` and
-register it below. Any optimizer, registered or not, may define two methods that `peer.replica.replica.Replica` uses:
+register it in `INNER_OPTIMIZERS`. Any optimizer, registered or not, may define two optional methods that
+`peer.replica.replica.Replica` uses:
 
-* ``end_round(local_update)`` is called before each outer step, with a function from a parameter to its local update.
-* ``check_state(state)`` returns why another peer's state (slot → name → tensor) is invalid, or None. If this method is
-  defined, joiners download the part of the optimizer's state that exists before the first step.
+* ``end_round(local_update)`` is called before each outer step. Its argument maps a parameter to its local update.
+* ``check_state(state)`` validates another peer's optimizer state, whose tensors are indexed by slot and parameter name.
+  It returns an error message, or None if the state is valid. If this method is defined, joining peers download the
+  part of the optimizer's state that exists before the first step.
 """
 
 INNER_OPTIMIZERS = {

@@ -17,13 +17,17 @@ _HIDDEN = re.compile(r"(?:.*\.)?\d+\..+\.weight")
 def is_hidden_matrix(name: str, shape: tuple[int, ...]) -> bool:
     """Return whether a parameter is a matrix of a numbered layer, such as "transformer.h.0.attn.c_attn.weight".
 
-    Embeddings and heads are outside of the layers, even if they are numbered ("lm_heads.0.weight").
+    Embeddings and output heads are not considered hidden matrices, even if they are numbered ("lm_heads.0.weight").
     """
     return len(shape) == 2 and _HIDDEN.fullmatch(name) is not None
 
 
 def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Optimizer:
-    """Return torch's AdamW with three parameter groups: matrices of layers, embeddings, and vectors without decay."""
+    """Return a `torch.optim.AdamW` optimizer with three parameter groups.
+
+    The groups contain the matrices of the layers, the embeddings and output heads, and the vectors. Weight decay is not
+    applied to the vectors.
+    """
     vectors = [weight for weight in weights.values() if weight.ndim < 2]
     embeddings = [weight for name, weight in weights.items() if weight.ndim >= 2 and not _IN_LAYER.match(name)]
     matrices = [weight for name, weight in weights.items() if weight.ndim >= 2 and _IN_LAYER.match(name)]
@@ -43,11 +47,13 @@ def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Op
 
 
 class MatrixOptimizer(torch.optim.Optimizer):
-    """Applies a subclass's rule to the hidden matrices, which form the first group, and AdamW to all other weights.
+    """Base class for optimizers that use a custom update rule for hidden matrices and AdamW for all other weights.
+
+    Subclasses implement `step_matrices`. The hidden matrices form the first parameter group.
 
     Args:
-        weights: Parameters by name.
-        inner: Hyperparameters.
+        weights: The parameters to optimize, keyed by name.
+        inner: Hyperparameters of the optimizer.
         seed: Random seed, for optimizers with a random initial state.
     """
 
@@ -61,7 +67,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
-        """Take one step on every weight that has a gradient; closures are not supported."""
+        """Perform a single optimization step on every weight that has a gradient. Closures are not supported."""
         self._adamw.state, self._adamw.param_groups = self.state, self.param_groups[1:]  # load_state_dict rebinds both
         self._adamw.step()
         self.step_matrices(

@@ -1,7 +1,7 @@
-"""Settings of the inner optimizer, and the schedule of its learning rate: warm-up, then cosine, WSD or constant.
+"""Settings of the inner optimizer, and its learning rate schedule (warm-up followed by cosine, WSD or constant).
 
-The rate depends on the fractional round, not on inner steps, so that fast and slow peers agree.
-This module does not import torch, so that manifests load quickly.
+The learning rate depends on the fractional round rather than the number of inner steps, so that fast and slow peers
+follow the same schedule. This module does not import torch, so that manifests load quickly.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ OptimizerName = Annotated[str, AfterValidator(_check_registered)]
 
 @dataclass(frozen=True, kw_only=True)
 class InnerConfig:
-    """Settings of the inner optimizer; section [inner] of a manifest.
+    """Settings of the inner optimizer, corresponding to the [inner] section of a manifest.
 
     Attributes:
-        optimizer: A key of `peer.optim.INNER_OPTIMIZERS`.
+        optimizer: Name of the optimizer, which must be a key of `peer.optim.INNER_OPTIMIZERS`.
         lr: Learning rate at the peak of the schedule.
-        embedding_lr_scale: Multiplier of `lr` for embeddings and heads; 1 if None.
-        vector_lr_scale: Multiplier of `lr` for gains and biases; 1 if None.
-        momentum: Muon's momentum; 0.95 if None.
-        clip: Maximum norm of the gradient.
-        rank: LoRDO's rank; 0 for a twelfth of each matrix's shorter side.
-        omega: LoRDO's weight of the low-rank term.
+        embedding_lr_scale: Multiplier of `lr` for embeddings and output heads. If None, 1 is used.
+        vector_lr_scale: Multiplier of `lr` for normalization gains and biases. If None, 1 is used.
+        momentum: Momentum factor of Muon. If None, 0.95 is used.
+        clip: Maximum gradient norm, above which gradients are clipped.
+        rank: Rank of LoRDO's subspace. If 0, one twelfth of each matrix's smaller dimension is used.
+        omega: Weight of the low-rank term in the LoRDO update.
     """
 
     optimizer: OptimizerName = "adamw"
@@ -61,21 +61,25 @@ class InnerConfig:
     omega: Annotated[float, Field(ge=0.01, le=1)] = 0.5
 
     def build(self, weights: dict[str, torch.Tensor], seed: int = 0) -> torch.optim.Optimizer:
-        """Return the optimizer for parameters given by name."""
+        """Create the optimizer for a dictionary of named parameters."""
         optimizer: torch.optim.Optimizer = resolve_name(INNER_OPTIMIZERS[self.optimizer])(weights, self, seed)
         return optimizer
 
 
 @dataclass(frozen=True)
 class ScheduleConfig:
-    """The learning rate relative to its peak as a function of progress; section [schedule] of a manifest.
+    """Settings of the learning rate schedule, corresponding to the [schedule] section of a manifest.
 
     Attributes:
-        kind: After the warm-up, "cosine" decays until the last round, "wsd" (warmup-stable-decay) decays linearly over
-            the last `decay_rounds`, and "constant" does not decay.
-        warmup_rounds: Length of the linear warm-up.
-        decay_rounds: Length of the decay of "wsd".
-        floor: Factor at the end of the decay.
+        kind: Shape of the schedule after the warm-up.
+
+            * "cosine": The learning rate follows a cosine decay until the last round.
+            * "wsd" (warmup-stable-decay): The learning rate decays linearly over the last `decay_rounds` rounds.
+            * "constant": The learning rate stays at its peak.
+
+        warmup_rounds: Length of the linear warm-up, in rounds.
+        decay_rounds: Length of the decay phase of the "wsd" schedule, in rounds.
+        floor: Learning rate at the end of the decay, as a fraction of the peak learning rate.
     """
 
     kind: Kind = "constant"
@@ -90,7 +94,13 @@ class ScheduleConfig:
 
 
 def lr_factor(schedule: ScheduleConfig, rounds: int, progress: float) -> float:
-    """Return the learning rate relative to its peak after `progress` (fractional) of `rounds` rounds."""
+    """Return the learning rate as a fraction of its peak value.
+
+    Args:
+        schedule: The learning rate schedule.
+        rounds: Total number of rounds in the run.
+        progress: Number of completed rounds, which may be fractional.
+    """
     if progress < schedule.warmup_rounds:
         return max(progress, 0.0) / schedule.warmup_rounds
     if schedule.kind == "constant":
@@ -120,7 +130,7 @@ def amended_lr_factor(schedule: ScheduleConfig, rounds: int, amendment: Amendmen
 
 
 def check_schedule(schedule: ScheduleConfig, rounds: int) -> Refusal | None:
-    """Return a refusal if warm-up and decay are longer than the run."""
+    """Return a refusal if the warm-up and decay do not fit into the run, or None otherwise."""
     warmup, decay = schedule.warmup_rounds, schedule.decay_rounds
     if schedule.kind == "cosine" and warmup >= rounds:
         return Refusal("warmup", f"warmup_rounds {warmup:g} must be less than {rounds} rounds; reduce it in [schedule]")

@@ -1,7 +1,7 @@
-"""LoRDO, a low-rank inner optimizer (arXiv 2602.04396): it keeps Adam's moments in a low-rank subspace.
+"""LoRDO, a low-rank inner optimizer (arXiv 2602.04396) that keeps Adam's moments in a low-rank subspace.
 
-For a weight W (p × q, p ≤ q, else transposed) of a hidden layer, its gradient G and an orthonormal basis Q (p × r), in
-step t with learning rate lr:
+Let W be a p × q weight of a hidden layer, transposed if necessary so that p ≤ q. Given its gradient G and an
+orthonormal basis Q (p × r), step t with learning rate lr computes:
 
     u ← β1 u + (1 − β1) QᵀG        v ← β2 v + (1 − β2) (QᵀG)²        r × q
     ψ = û / (√v̂ + ε)               û = u / (1 − β1ᵗ), v̂ = v / (1 − β2ᵗ), as in Adam
@@ -9,9 +9,9 @@ step t with learning rate lr:
     F = S / (rms(S) + ε)           rms over the p − r directions of each column
     W ← (1 − lr decay) W − lr (Q ψ + (1/ω − 1) F)
 
-F is the full-rank term. Without it (ω = 1) every step lies in the span of Q, and so does the local update from which
-the next basis is computed, so training never leaves the span of the first basis. F is an Adam update without momentum,
-with v̂ taken from the current step only, so that ω = ½ weights both terms equally.
+F is the full-rank term. Without it (ω = 1) every step lies in the span of Q, as does the local update from which the
+next basis is computed. Training would then never leave the span of the first basis. F is an Adam update without
+momentum, with v̂ taken from the current step only, so that ω = ½ weights both terms equally.
 
 At the end of a round, with local update Δ, one step of block power iteration gives the next basis, and the moments are
 expressed in it as in LDAdam (arXiv 2410.16103):
@@ -40,14 +40,15 @@ from peer.optim.inner import InnerConfig
 Shape = tuple[int, ...]
 
 RANK_DIVISOR = 12
-"""The default rank is the shorter side of the matrix divided by this value, e.g. 64 for a width of 768."""
+"""The default rank is the smaller dimension of the matrix divided by this value, e.g. 64 for a width of 768."""
 
 
 class Lordo(MatrixOptimizer):
-    """LoRDO for the matrices of hidden layers, AdamW for the other weights, as one optimizer.
+    """Optimizer that applies LoRDO to the matrices of hidden layers and AdamW to all other weights.
 
-    The state of the matrices exists from the start, since a joining peer may download it before the first step:
-    step (), exp_avg u and exp_avg_sq v (r × q), basis Q (p × r).
+    The state of each matrix is allocated at construction, because a joining peer may download it before the first step.
+    It consists of the scalar `step`, the moments `exp_avg` (u) and `exp_avg_sq` (v) of shape r × q, and `basis` (Q) of
+    shape p × r.
     """
 
     def __init__(self, weights: Tensors, inner: InnerConfig, seed: int = 0) -> None:
@@ -73,7 +74,11 @@ class Lordo(MatrixOptimizer):
 
     @staticmethod
     def check_state(state: Mapping[str, Tensors]) -> str | None:
-        """Validate downloaded state (slot → name → tensor), and return an error message or None."""
+        """Validate downloaded optimizer state, whose tensors are indexed by slot and parameter name.
+
+        Returns:
+            An error message, or None if the state is valid.
+        """
         for slot, tensors in state.items():
             for name, tensor in tensors.items():
                 if slot in ("step", "exp_avg_sq") and bool((tensor < 0).any()):
@@ -84,7 +89,10 @@ class Lordo(MatrixOptimizer):
 
 
 def low_rank_step(weight: Tensor, gradient: Tensor, state: Mapping[str, Tensor], inner: InnerConfig, lr: float) -> None:
-    """Take one step in place on a p × q weight with p ≤ q. ``state["step"]`` must include this step."""
+    """Apply one LoRDO step in place to a p × q weight with p ≤ q.
+
+    The caller must increment ``state["step"]`` before calling this function.
+    """
     basis, first, second, step = state["basis"], state["exp_avg"], state["exp_avg_sq"], int(state["step"])
     low = _project(basis, gradient)
     first.lerp_(low, 1 - inner.beta1)
@@ -101,7 +109,7 @@ def low_rank_step(weight: Tensor, gradient: Tensor, state: Mapping[str, Tensor],
 
 
 def _full_rank_scale(gradient: Tensor, low: Tensor, epsilon: float) -> Tensor:
-    """Return 1 / (rms(S) + ε) of each column (q), or 0 where S is only rounding error."""
+    """Return 1 / (rms(S) + ε) for each of the q columns, or 0 for columns in which S is only rounding error."""
     directions = len(gradient) - len(low)
     whole = torch.linalg.vector_norm(gradient, dim=0) ** 2
     left = whole - torch.linalg.vector_norm(low, dim=0) ** 2  # ‖S‖², as Q is orthonormal
@@ -112,7 +120,7 @@ def _full_rank_scale(gradient: Tensor, low: Tensor, epsilon: float) -> Tensor:
 
 
 def initial_basis(shape: Shape, seed: int, name: str) -> Tensor:
-    """Return a random orthonormal basis (p × r), the same for all peers of a run."""
+    """Return a random orthonormal basis (p × r), which is identical on all peers of a run."""
     digest = int.from_bytes(hashlib.sha256(name.encode()).digest()[:16], "little")
     normal = np.random.Generator(np.random.PCG64([seed, digest])).standard_normal(shape)
     return _orthonormal(torch.from_numpy(normal))
@@ -122,7 +130,7 @@ def next_basis(update: Tensor, old: Tensor) -> Tensor:
     """Return Q' = qr(Δ Δᵀ Q) for a local update Δ (p × q) and the old basis Q (p × r).
 
     The old basis is added with a weight of √eps, so that it fills the remaining directions if Δ is rank-deficient. If
-    Δ is zero or not finite, the old basis remains.
+    Δ is zero or not finite, a copy of the old basis is returned.
     """
     low = _project(old, update)
     size = float(low.norm())
@@ -133,7 +141,7 @@ def next_basis(update: Tensor, old: Tensor) -> Tensor:
 
 
 def rotate(state: Mapping[str, Tensor], basis: Tensor, inner: InnerConfig) -> None:
-    """Replace the basis and express the moments in the new one, in place.
+    """Replace the basis and express the moments in the new basis, modifying `state` in place.
 
     The transformation is always exact for u. It is exact for v if the rows of QᵀG are uncorrelated.
     """
@@ -170,7 +178,10 @@ def _orthonormal(thin: Tensor) -> Tensor:
 
 
 def low_rank_state(shape: Shape, rank: int) -> dict[str, Shape]:
-    """Return the shape of each state slot. `rank` is capped at the shorter side; 0 selects the default."""
+    """Return the shape of each state slot for a matrix of the given shape.
+
+    `rank` is capped at the smaller dimension of the matrix. If it is 0, the default rank is used.
+    """
     short, long = sorted(shape)
     rank = max(1, min(rank or short // RANK_DIVISOR, short))
     return {"step": (), "exp_avg": (rank, long), "exp_avg_sq": (rank, long), "basis": (short, rank)}

@@ -1,4 +1,4 @@
-"""Muon for the matrices of hidden layers, AdamW for the other weights, as one optimizer."""
+"""An optimizer that applies Muon to the matrices of hidden layers and AdamW to all other weights."""
 
 from __future__ import annotations
 
@@ -15,19 +15,20 @@ MOMENTUM = 0.95
 COEFFICIENTS = (3.4445, -4.775, 2.0315)
 STEPS = 5
 EPSILON = 1e-7
-"""The defaults of `torch.optim.Muon`."""
+"""`MOMENTUM`, `COEFFICIENTS`, `STEPS` and `EPSILON` match the defaults of `torch.optim.Muon`."""
 
 MAX_BATCH_ELEMENTS = 1 << 23
-"""Matrices of one shape are orthogonalized together up to this size, which bounds the temporary memory."""
+"""Maximum number of elements in a batch of matrices that are orthogonalized together, which bounds memory usage."""
 
 
 class Muon(MatrixOptimizer):
-    """The algorithm of `torch.optim.Muon`, combined with AdamW for all weights but the hidden matrices.
+    """The algorithm of `torch.optim.Muon`, combined with AdamW for all weights except the hidden matrices.
 
-    torch's implementation processes one matrix at a time and always in bfloat16, which most CPUs and older GPUs emulate
-    slowly. Updates are scaled to the typical size of AdamW's ("match_rms_adamw"), so the same learning rate and weight
-    decay suit both. The state of each matrix also includes exp_avg_sq (1,), the mean of AdamW's second moment, which
-    the codec uses.
+    This class does not use PyTorch's implementation, which processes one matrix at a time and always computes in
+    bfloat16, a type that most CPUs and older GPUs emulate slowly. Updates are scaled to the typical magnitude of AdamW
+    updates ("match_rms_adamw"), so both optimizers can use the same learning rate and weight decay. For use by the
+    codec, the state of each matrix also includes `exp_avg_sq`, a one-element tensor that holds the mean of AdamW's
+    second moment.
     """
 
     def step_matrices(self, matrices: list[Any], lr: float) -> None:
@@ -41,7 +42,7 @@ class Muon(MatrixOptimizer):
                 self._step_batch(weights[start : start + count], lr)
 
     def _step_batch(self, weights: list[Any], lr: float) -> None:
-        """Update matrices of one shape."""
+        """Update a batch of matrices that have the same shape."""
         momentum = self._inner.momentum or MOMENTUM
         updates = torch.stack([weight.grad for weight in weights])
         squares = torch.linalg.vector_norm(updates.flatten(1), dim=1, keepdim=True) ** 2 / weights[0].numel()
@@ -61,8 +62,9 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
     """Move the singular values of matrices close to 1 by Newton-Schulz iteration.
 
     Args:
-        matrices: (batch, rows, columns), float32.
-        dtype: Compute and result type. The matrices are normalized first, so float16 has enough range.
+        matrices: A float32 tensor of shape (batch, rows, columns).
+        dtype: Data type of the computation and the result. The matrices are normalized first, so float16 has enough
+            range.
     """
     is_tall = matrices.shape[1] > matrices.shape[2]
     norms = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True).clamp(min=EPSILON)
@@ -75,7 +77,7 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def _matmul_dtype(device: torch.device) -> torch.dtype:
-    """Return a type that the device's tensor cores support, or float32 if it has none."""
+    """Return a dtype that the device's tensor cores support, or float32 if it has none."""
     major = torch.cuda.get_device_capability(device)[0] if device.type == "cuda" else 0
     if major >= 8:
         return torch.bfloat16

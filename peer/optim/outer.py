@@ -1,17 +1,18 @@
 """Outer optimizer: Nesterov momentum on local updates, as in DiLoCo, with pairwise averaging in place of an all-reduce.
 
-One round of a peer, with outer learning rate η (lr) and outer momentum γ (momentum):
+With outer learning rate η (`lr`) and outer momentum γ (`momentum`), a peer computes the following in each round:
 
     θ_end = H inner steps from the anchor θ
     g     = θ_end − θ            local update
     m     ← γ m + g              momentum
     θ     ← θ + η (g + γ m)      the next anchor
 
-Exchanges run independently of this step. Each adds a multiple of a delta to weights and anchor alike,
-so a delta is never part of g and never enters the momentum.
+Exchanges run independently of this step. Each exchange adds the same multiple of a delta to both the weights and the
+anchor, so a delta is never part of g and never enters the momentum.
 
-With constant work weights and the same γ on all peers, their weighted mean follows DiLoCo (arXiv:2311.08105) exactly:
-torch's SGD(lr=η, momentum=γ, nesterov=True) on the weighted mean of g. This also holds for late and lossy deltas.
+With constant work weights and the same γ on all peers, the weighted mean of the peers' anchors follows DiLoCo
+(arXiv:2311.08105) exactly. That is, it matches PyTorch's SGD(lr=η, momentum=γ, nesterov=True) applied to the weighted
+mean of g. This holds even if deltas are delayed or lossily compressed.
 """
 
 from __future__ import annotations
@@ -28,19 +29,20 @@ from peer.core.state import State, Tensors, is_statistic, l2_norm, on_device
 
 MAX_AUTO_MOMENTUM = 0.7
 HALF_MOMENTUM_STEPS = 8.0
-"""Inner steps per uploaded model at which the automatic momentum is half of its maximum."""
+"""Number of inner steps per upload of the full model at which the automatic momentum is half of its maximum."""
 
 
 @dataclass(frozen=True)
 class OuterConfig:
-    """Settings of the outer optimizer; section [outer] of a manifest.
+    """Settings of the outer optimizer, corresponding to the [outer] section of a manifest.
 
     Attributes:
         lr: Outer learning rate η.
-        momentum: Outer Nesterov momentum γ. "auto" adapts it to the swarm's size and bandwidth.
-        alpha: Gossip step size. With 1, an exchange moves two peers all the way to their mean.
-        max_lr_scale: Largest factor by which the inner learning rate grows with the swarm. About 4 suits AdamW and Muon
-            with a rate tuned for one peer. Keep 1 for SGD, which diverges above a fixed rate.
+        momentum: Outer Nesterov momentum γ. If "auto", the momentum is adapted to the swarm's size and bandwidth.
+        alpha: Gossip step size. If 1, an exchange moves the weights of both peers to their mean.
+        max_lr_scale: Largest factor by which the inner learning rate is scaled up as the swarm grows. A value of about
+            4 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use 1 for SGD, which
+            diverges above a fixed learning rate.
     """
 
     lr: Annotated[float, Field(ge=1e-6, le=100)] = 1.0
@@ -50,14 +52,15 @@ class OuterConfig:
 
     @property
     def gamma(self) -> float:
-        """The momentum as a number; for "auto", its upper bound."""
+        """The numeric value of the momentum, or its upper bound if `momentum` is "auto"."""
         return MAX_AUTO_MOMENTUM if self.momentum == "auto" else self.momentum
 
     def adapt(self, share: float, steps_per_model: float) -> tuple[OuterConfig, float]:
         """Return the outer settings and the inner learning rate multiplier, adapted to the swarm.
 
-        The swarm's batch is 1 / share times this peer's, which allows steps that are 1 / √share times as large. The
-        less often peers average, the more of that gain comes from outer momentum. A single peer is unaffected.
+        The swarm's total batch size is 1 / share times this peer's batch size, which allows steps that are 1 / √share
+        times as large. The less often peers average their weights, the more of this increase is provided by outer
+        momentum rather than by the inner learning rate. A peer that trains alone is unaffected.
 
         Args:
             share: This peer's share of the swarm's work, above 0 and at most 1.
@@ -69,16 +72,19 @@ class OuterConfig:
 
 
 def initial_momentum(weights: Tensors) -> dict[str, Tensors]:
-    """Return `State.outer` before the first round: a momentum of zero."""
+    """Return the initial value of `State.outer`, in which the momentum is zero."""
     return {"momentum": {name: torch.zeros_like(weight, requires_grad=False) for name, weight in weights.items()}}
 
 
 @torch.no_grad()
 def outer_step(outer: OuterConfig, state: State) -> float:
-    """End a round: update weights, anchor and momentum in place; return the L2 norm of the local update.
+    """End a round by updating the weights, anchor and momentum in place.
 
-    Allocates a temporary tensor for only one parameter at a time. With η = 1 and γ = 0 the weights are unchanged, so a
-    run with a single peer is equivalent to ordinary training.
+    A temporary tensor is allocated for only one parameter at a time. With η = 1 and γ = 0 the weights are unchanged, so
+    a run with a single peer is equivalent to ordinary training.
+
+    Returns:
+        The L2 norm of the local update.
     """
     squares = 0.0
     for name, weight in state.weights.items():
@@ -113,16 +119,27 @@ def _add(target: Tensor, term: Tensor, factor: float) -> None:
 
 
 def reset_to_anchor(state: State) -> State:
-    """Return the state at the start of its round, with both optimizers reset; the anchor is not copied."""
+    """Return the state at the start of its round, with both optimizers reset.
+
+    The returned weights share their tensors with the anchor.
+    """
     return replace(state, weights=state.anchor, outer=initial_momentum(state.anchor), inner={})
 
 
 def extrapolate_anchor(outer: OuterConfig, state: State) -> Tensors:
-    """Return the limit of the anchor under outer steps with momentum only: θ + η γ² / (1 − γ) m."""
+    """Return the point to which the anchor would converge if all further local updates were zero.
+
+    This limit is θ + η γ² / (1 − γ) m.
+    """
     factor = outer.lr * outer.gamma**2 / (1 - outer.gamma)
     return {name: anchor.add(state.outer["momentum"][name], alpha=factor) for name, anchor in state.anchor.items()}
 
 
 def pair_weight(alpha: float, at_once: float = 1) -> float:
-    """Return the factor w on the delta of equal partners, for a peer with `at_once` open exchanges."""
+    """Return the factor w by which a delta is multiplied when both partners have equal work weights.
+
+    Args:
+        alpha: Gossip step size.
+        at_once: Number of exchanges that this peer has open concurrently.
+    """
     return alpha / (at_once + 1)

@@ -1,4 +1,7 @@
-"""Schedules checkpoints within time and write budgets, preserving the best and any replaced weights."""
+"""Schedules checkpoints within budgets for time and disk writes.
+
+The weights with the lowest validation loss and any weights that are about to be replaced are also saved.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +28,16 @@ from peer.system.progress import activity
 from peer.units import duration
 
 SAVING_SHARE = 0.05
-"""Maximum fraction of the time that periodic saving takes."""
+"""Maximum fraction of wall-clock time spent saving periodic checkpoints."""
 
 WRITE_BYTES_PER_S = 140e9 / 86_400
-"""Average write rate, 140 GB per day, which limits the wear of an SSD."""
+"""Maximum average write rate (140 GB per day), chosen to limit SSD wear."""
 
 BURST_S = 1200.0
 """Burst allowance of the write budget, in seconds. It lets short runs of small models save every round."""
 
 MAX_WAIT_S = 3600.0
-"""Maximum delay of a checkpoint due to the write budget."""
+"""Maximum time by which the write budget can delay a checkpoint, in seconds."""
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +46,7 @@ class SaveSchedule:
     """Limits the rate of checkpoints based on their duration and size.
 
     Attributes:
-        took_s: Duration of the last attempt; 0 before the first.
+        took_s: Duration of the last save attempt in seconds, or 0 if there has been none.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic, bytes_per_s: float = WRITE_BYTES_PER_S) -> None:
@@ -53,7 +56,7 @@ class SaveSchedule:
 
     @property
     def due(self) -> bool:
-        """Whether both budgets allow another checkpoint."""
+        """Whether the time budget and the write budget both allow another checkpoint."""
         return self._clock() >= max(self._time_due_s, self._bytes_due_s)
 
     def charge_bytes(self, size_bytes: int) -> None:
@@ -72,17 +75,20 @@ class SaveSchedule:
 
 
 class Checkpointer:
-    """Writes a peer's checkpoints. Thread-safe, but a state must not change during a call.
+    """Writes a peer's checkpoints.
+
+    The methods are thread-safe, but the state passed to a method must not be modified during the call.
 
     The best weights are held as a CPU copy and written with the next checkpoint. Disk errors do not stop training: an
-    alarm is raised when saving first fails, and cleared when it works again.
+    alarm is raised when saving first fails, and cleared when saving succeeds again.
 
     Args:
-        home: The peer's home.
+        home: The peer's home directory.
         run_id: The id of the run.
-        events: Receives `Checkpoint` and `Alarm` events.
-        max_bytes: Disk budget; by default relative to the model's size.
-        lost: Returns whether the home has been removed or locked by another process, in which case saving is skipped.
+        events: Event log that receives `Checkpoint` and `Alarm` events.
+        max_bytes: Disk budget for checkpoints, in bytes. The default depends on the model size.
+        lost: Function that returns whether the home directory has been removed or locked by another process. Saving is
+            skipped if it returns True.
         schedule: Decides when a checkpoint is due.
 
     Attributes:
@@ -127,7 +133,12 @@ class Checkpointer:
         return self._schedule.due
 
     def save(self, state: State) -> bool:
-        """Save the state to resume from; return False if it is not finite, the write failed, or the home is lost."""
+        """Save a checkpoint from which training can resume.
+
+        Returns:
+            True on success, or False if the state is not finite, the write failed, or the home directory is no longer
+            available.
+        """
         with self._lock, self._schedule.charge_time():
             if (saved := self._write_with_best(state, "regular")) is None:
                 return False
@@ -144,7 +155,7 @@ class Checkpointer:
         return saved.path if saved else None
 
     def _write_with_best(self, state: State, kind: retention.Kind) -> SavedCheckpoint | None:
-        """Write a state and the unsaved best weights, as a single checkpoint if they are the same."""
+        """Write a state and the unsaved best weights, using a single checkpoint if the weights are identical."""
         same = next((key for key, (best, _) in self._unsaved_best.items() if _is_same_model(best, state)), None)
         for series in [key for key in self._unsaved_best if key != same]:
             self._write_best(series)
@@ -185,7 +196,7 @@ class Checkpointer:
         else:
             stands = f"the checkpoint of round {last.round}, {duration(max(0.0, time.time() - last.time))} old, is kept"
         why = files.disk_error_advice(error, self._home, checkpoint.size_of(state))
-        detail = f"nothing can be saved: {why}; retrying every round; {stands}"
+        detail = f"cannot save a checkpoint: {why}. Saving is retried every round, and {stands}"
         self._events.write(Alarm("saving", True, detail))
 
 

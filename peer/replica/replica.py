@@ -1,4 +1,7 @@
-"""One copy of the model with its inner and outer optimizers. It does not load data, compute losses or perform I/O."""
+"""A model replica with its inner and outer optimizers.
+
+The replica does not load data, compute losses or perform I/O.
+"""
 
 from __future__ import annotations
 
@@ -33,12 +36,12 @@ MIN_MEAN_SQUARE = 1e-30
 """Lower bound of Adam's mean second moment, so that a parameter without gradients has a positive sensitivity."""
 
 Offload = Mapping[str, Collection[str]]
-"""Part of the state ("momentum", "anchor" or "inner") → names of the parameters for which it is kept on the CPU."""
+"""Maps a part of the state ("momentum", "anchor" or "inner") to the names of the parameters to offload to CPU."""
 
 
 @dataclass(frozen=True)
 class RoundStats:
-    """Statistics of a round; the fields are those of `peer.monitoring.events.Round`."""
+    """Statistics of a round. See `peer.monitoring.events.Round` for a description of the fields."""
 
     steps: int
     loss: float
@@ -50,23 +53,25 @@ class RoundStats:
 
 
 class Replica:
-    """Takes inner and outer steps on a model's live tensors. Every real or simulated peer has one.
+    """Takes inner and outer steps on a model's tensors in place. Every real or simulated peer has one replica.
 
     Only the training thread changes the state. Other threads read it under `lock`, and post changes to `queue`.
 
     Args:
-        run: The run.
-        state: Refers to the model's tensors; anchor and outer momentum are allocated here.
-        optimizer: The inner optimizer; see `peer.optim` for its optional methods.
+        run: The definition of the run.
+        state: Training state that references the model's tensors. The constructor allocates its anchor and outer
+            momentum.
+        optimizer: The inner optimizer. See `peer.optim` for the optional methods that it can implement.
         offload: The state to offload to the CPU.
-        now: See `RoundClock`.
+        now: Function that returns virtual time in seconds (see `RoundClock`).
 
     Attributes:
         guard: Checks deltas by their effect on the loss.
-        weights_status: See `StateSummary.weights`.
+        weights_status: Whether the weights are initial, trained or missing (see `StateSummary.weights`).
         revision: Number of times that the state was replaced.
-        sensitivity: Parameter name → estimated curvature of the loss; updated at each outer step.
-        shared_slots: The inner optimizer's tensors that joiners download, as (slot, parameter name) → shape.
+        sensitivity: Estimated curvature of the loss, keyed by parameter name. Updated at each outer step.
+        shared_slots: Shapes of the inner optimizer's tensors that joining peers download, keyed by (slot, parameter
+            name).
         is_active: Whether the peer takes part in the swarm.
         is_final: Whether the run is over and the weights must no longer change.
     """
@@ -110,7 +115,7 @@ class Replica:
     # ------------------------------------------------------------------ training
 
     def step(self, closure: Callable[[], Any] | None = None, loss: Tensor | float | None = None, work: int = 1) -> Any:
-        """Take an inner step with the current gradients; the arguments are those of `peer.Optimizer.step`."""
+        """Take an inner step with the current gradients. See `peer.Optimizer.step` for the arguments."""
         factors = {"lr": self.lr_factor, "weight_decay": 1 / self._lr_scale}  # the decay per step ignores the swarm
         groups = self.optimizer.param_groups
         scaled = [
@@ -142,19 +147,25 @@ class Replica:
 
     @property
     def lr_factor(self) -> float:
-        """The learning rate multiplier, determined by the run's schedule, its amendment and the swarm."""
+        """The learning rate multiplier, determined by the run's schedule, any amendment, and the swarm's state."""
         amended, peak = self.clock.amendment.lr, self.optimizer.defaults.get("lr")
         return self._lr_scale * self.clock.lr_factor * (amended / float(peak) if amended and peak else 1.0)
 
     def check_finite(self) -> bool:
-        """Return whether the weights and at least one loss of this round are finite. If not, mark them as missing."""
+        """Return whether the weights and at least one loss of this round are finite.
+
+        If the check fails, the weights are marked as missing.
+        """
         losses = self._round_losses()
         if (len(losses) and not losses.isfinite().any()) or not self.state.is_finite:
             self.weights_status = "missing"
         return self.weights_status != "missing"
 
     def end_round(self) -> RoundStats:
-        """Take the outer step and begin the next round. It overwrites the anchor, so call `check_finite` first."""
+        """Take the outer step and begin the next round.
+
+        The outer step overwrites the anchor, so call `check_finite` first.
+        """
         state, clock, losses = self.state, self.clock, self._round_losses()
         lr, seconds = float(self.optimizer.param_groups[0].get("lr") or 0.0) * self.lr_factor, clock.elapsed_s
         with self.lock.for_update():
@@ -210,12 +221,15 @@ class Replica:
 
     @property
     def work_weight(self) -> float:
-        """The weight of this peer in averages: its recent speed, reduced if its bandwidth limits exchanges."""
+        """The weight of this peer when models are averaged.
+
+        The weight is based on the peer's recent training speed, and is reduced if low bandwidth limits its exchanges.
+        """
         return self.run.exchange.work_weight(self._mixing * self.clock.recent_work_per_s)
 
     @property
     def work_share(self) -> float:
-        """The local fraction of the swarm's total work weight, estimated from the claims of a sample."""
+        """The fraction of the swarm's total work weight held by this peer, estimated from a sample of peers."""
         return self.work_weight / (self.work_weight + self._other_peers * fmean(self._other_weights or [0.0]))
 
     @property
@@ -232,11 +246,12 @@ class Replica:
         return Claims(loss, 0.0 if self.clock.is_stalled or self.clock.run_is_over else speed, state=self.summary)
 
     def adapt_settings(self, sent_models: float, mixing: float) -> None:
-        """Set the next round's outer momentum and inner learning rate by `OuterConfig.adapt`.
+        """Set the next round's outer momentum and inner learning rate using `OuterConfig.adapt`.
 
         Args:
-            sent_models: Upload of the last round's exchanges, relative to the size of the model.
-            mixing: Multiplier of the work weight. It is below 1 if the peer exchanges too little to track the swarm.
+            sent_models: Amount of data uploaded in the last round's exchanges, relative to the size of the model.
+            mixing: Multiplier of the work weight. It is below 1 if the peer exchanges too little data to stay close to
+                the other peers.
         """
         self._sent_models, self._mixing = (sent_models + (self._sent_models or sent_models)) / 2, mixing
         clock, limit = self.clock, self.max_plausible_weight
@@ -267,7 +282,7 @@ class Replica:
 
     @property
     def inner_state(self) -> dict[str, dict[str, Any]]:
-        """The inner optimizer's live state, as slot → parameter name → value."""
+        """The inner optimizer's current state, keyed first by slot and then by parameter name."""
         found: dict[str, dict[str, Any]] = {}
         for weight, name in self._names.items():
             for slot, value in self.optimizer.state.get(weight, {}).items():
@@ -276,7 +291,7 @@ class Replica:
 
     @property
     def optimizer_bytes(self) -> int:
-        """Size of the inner optimizer's state."""
+        """Size of the inner optimizer's state, in bytes."""
         return sum(
             each.numel() * each.element_size()
             for slot in self.inner_state.values()
@@ -307,7 +322,8 @@ class Replica:
 
         Args:
             state: The state to continue from. Its tensors are copied.
-            missed_rounds: Rounds by which its tensors lag behind ``state.round``; replayed with momentum only.
+            missed_rounds: Number of rounds by which the tensors lag behind ``state.round``. These rounds are replayed
+                using only the outer momentum.
         """
         own = self.state
         self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=own.extra))

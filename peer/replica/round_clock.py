@@ -13,30 +13,35 @@ from peer.core.state import State
 from peer.run import MIN_ROUNDS, Run
 
 MIN_STEP_S = 0.001
-"""Assumed minimum duration of an inner step. It bounds the round of a run whose rounds are counted in steps."""
+"""Assumed minimum duration of an inner step, in seconds.
+
+If rounds are measured in steps, this value limits how many rounds a peer can plausibly complete in a given time.
+"""
 
 MAX_LATE_ROUNDS = 4
 """Maximum delay to compensate for, in rounds. After a longer delay, the peer catches up from a donor instead."""
 
 RECENT_STEPS = 16
 STALL_S = 10.0
-"""A replica is stalled once its next step is overdue by this much."""
+"""A replica is stalled once its next step is overdue by this many seconds."""
 
 
 class RoundClock:
-    """Decides when a round and the run end. Only the training thread advances it; any thread may read it.
+    """Decides when a round and the run end.
+
+    Only the training thread advances the clock, but any thread may read it.
 
     Args:
-        run: The run.
-        state: Holds the round and the token count.
-        now: Returns virtual time in seconds. By default, the system's clocks are used.
+        run: The definition of the run.
+        state: Training state that holds the round number and the token count.
+        now: Function that returns virtual time in seconds. By default, the system's clocks are used.
 
     Attributes:
         amendment: The organizer's changes to the run.
-        steps: Inner steps of this round.
-        work: This peer's work in this round, in `Run.unit`.
-        step_s: Median duration of the recent steps; 0 before the first.
-        others_per_s: Combined work per second of the other peers.
+        steps: Number of inner steps taken in the current round.
+        work: Amount of data that this peer has processed in the current round, measured in `Run.unit`.
+        step_s: Median duration of the recent steps in seconds, or 0 before the first step.
+        others_per_s: Combined throughput of the other peers, in `Run.unit` per second.
     """
 
     def __init__(self, run: Run, state: State, now: Callable[[], float] | None = None) -> None:
@@ -84,7 +89,10 @@ class RoundClock:
             self._due_s += math.ceil((self.now() - self._due_s) / round_s) * round_s
 
     def count_step(self, work: int, min_tokens: int = 0) -> None:
-        """Count an inner step and the other peers' concurrent work. `min_tokens` is a lower bound of the total."""
+        """Count an inner step and the other peers' concurrent work.
+
+        The swarm's total token count is raised to at least `min_tokens`.
+        """
         state, now_s = self._state, self.now()
         if self.is_stalled:
             self._resumed_s = now_s
@@ -111,27 +119,30 @@ class RoundClock:
 
     @property
     def expected_rounds(self) -> int:
-        """The round at which the run ends at its average pace so far; 0 if unknown."""
+        """The expected final round, extrapolated from the progress so far, or 0 if unknown."""
         return self._run.expected_rounds(self.amendment, self.round, self._began_tokens)
 
     @property
     def budget(self) -> int | None:
-        """The token budget as amended, if any."""
+        """The token budget after amendments, or None if the run has no token budget."""
         return self.amendment.budget(self._run.tokens)
 
     @property
     def age_s(self) -> float:
-        """Time since the training of this model began."""
+        """Time since the training of this model began, in seconds."""
         return max(self.unix_time() - self._state.started_s, self.limits.min_age_s(self.round))  # clocks can jump back
 
     @property
     def work_per_s(self) -> float:
-        """Speed of the recent steps; 0 before the first."""
+        """Throughput of the recent steps in `Run.unit` per second, or 0 before the first step."""
         return fmean(self._recent_work) / self.step_s if self._recent_s else 0.0
 
     @property
     def recent_work_per_s(self) -> float:
-        """Throughput including idle time. It ramps up from 0 over one round after a start, download, pause or stall."""
+        """Recent throughput including idle time, in `Run.unit` per second.
+
+        The value ramps up from 0 over one round after a start, download, pause or stall.
+        """
         if not self._recent_s or self.is_stalled:
             return 0.0
         speed = (self._last_round_work + self.work) / max(self._last_round_s + self._stepped_s - self._began_s, 1e-6)
@@ -139,23 +150,23 @@ class RoundClock:
 
     @property
     def speed_share(self) -> float:
-        """The fraction of the swarm's throughput that this peer provides; 1 before its first step."""
+        """The fraction of the swarm's throughput that this peer provides, or 1 before its first step."""
         own = self.work_per_s
         return own / (own + self.others_per_s) if own else 1.0
 
     @property
     def round_s(self) -> float:
-        """Expected duration of a round, or 0 if unknown. Temporary delays of timed rounds are ignored."""
+        """Expected duration of a round in seconds, or 0 if unknown. Temporary delays of timed rounds are ignored."""
         return self._round_s or self._run.round_seconds or self.step_s * (self._run.inner_steps or 0)
 
     @property
     def elapsed_s(self) -> float:
-        """Time since the round began."""
+        """Time since the current round began, in seconds."""
         return self.now() - self._began_s
 
     @property
     def fraction(self) -> float:
-        """Completed fraction of the round or, after the last round, of the final averaging."""
+        """Completed fraction of the current round, or of the final averaging if the run is over."""
         run, spent = self._run, 0.0
         if self.run_is_over:
             return min(1.0, self.elapsed_s / min(self.round_s, run.round_seconds or math.inf)) if self.round_s else 1.0
@@ -168,7 +179,7 @@ class RoundClock:
 
     @property
     def round_is_over(self) -> bool:
-        """Whether the outer step is due; a round has at least one inner step."""
+        """Whether the outer step is due. Every round has at least one inner step."""
         return self.steps > 0 and self.fraction >= 1.0 - 1e-9 and not self.run_is_over
 
     @property

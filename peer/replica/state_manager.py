@@ -18,7 +18,7 @@ from peer.replica.checkpointer import Checkpointer
 from peer.replica.validator import Validator
 
 MIN_PATIENCE_S = 20.0
-"""Lower bound of `ReplacementPolicy.patience_s`: time for the other peers to read a record and to act on it."""
+"""Lower bound on `ReplacementPolicy.patience_s`, which gives other peers time to read and act on a new record."""
 
 logger = logging.getLogger(__name__)
 
@@ -28,8 +28,8 @@ class StateManager:
 
     Args:
         validator: Measures the replica's loss.
-        checkpoints: None for a simulated peer, which saves nothing.
-        capture: Returns the complete state for a checkpoint.
+        checkpoints: The checkpoint writer, or None to disable saving (used by simulated peers).
+        capture: Function that returns the complete state for a checkpoint.
     """
 
     def __init__(
@@ -49,7 +49,11 @@ class StateManager:
                     self.replica.weights_status = "missing"
 
     def save(self) -> bool:
-        """Save the state, falling back to the anchor if the weights are not finite; return whether it succeeded."""
+        """Save the state, falling back to the anchor if the weights are not finite.
+
+        Returns:
+            False if saving was attempted and failed, otherwise True.
+        """
         if self.checkpoints is None or self.replica.weights_status != "trained":
             return True
         state = self._capture()
@@ -83,13 +87,20 @@ class StateManager:
         )
 
     def find_donors(self, members: Sequence[Member], min_patience_s: float = 0.0) -> dict[str, int]:
-        """Return the peers whose state is worth downloading now, as peer id → consecutive rejections."""
+        """Find the peers whose state should be downloaded now.
+
+        Returns:
+            A mapping from each donor's peer id to the number of consecutive times that its state was rejected.
+        """
         clock = self.replica.clock
         self.policy.patience_s = max(MIN_PATIENCE_S, 2 * clock.limits.max_lag * clock.round_s, min_patience_s)
         return self.policy.find_donors(self.view(members), clock.now())
 
     def consider(self, state: State, donor: str, view: SwarmView, cancelled: Callable[[], bool] = bool) -> Decision:
-        """Measure a donor's state and this peer's on the same data, apply the rule, and carry out its decision.
+        """Decide whether to adopt a donor's state, and apply the decision.
+
+        The donor's model and the local model are evaluated on the same data, and the replacement rule compares the
+        results.
 
         Raises:
             Cancelled: If `cancelled` returns True during a measurement.
@@ -123,7 +134,7 @@ class StateManager:
             self.checkpoints.record_validation(replace(self.replica.state))
 
     def _measure_own_weights(self, dataset: str, cancelled: Callable[[], bool]) -> StateSummary:
-        """Return this peer's summary with a fresh measurement on the given data."""
+        """Return this peer's summary with a new validation loss measured on the given dataset."""
         validation = self.validator.measure({}, cancelled)
         if validation is None or validation.dataset != dataset:  # the validation set has just become available
             return replace(self.replica.summary, validation=None)
@@ -134,7 +145,7 @@ class StateManager:
         return replace(self.replica.summary, validation=validation)
 
     def _check_momentum(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
-        """Discard a donor's momentum if applying it would raise the loss above the limit."""
+        """Discard a donor's momentum if applying it would raise the loss above `max_loss`."""
         ahead = self.validator.measure(
             state.model_tensors | extrapolate_anchor(self.replica.run.outer, state), cancelled
         )

@@ -1,8 +1,8 @@
 """Synchronization of the training thread with all other access to the weights.
 
 `WeightsLock` is held by training while it changes the weights (an update, a delta, the outer step) and by exchanges
-while they read them. Forward and backward passes do not hold it, so readers rarely wait, and training waits for some
-milliseconds at most. On a GPU, where both only queue their work, `SideStream` orders that work in the same way.
+while they read them. Forward and backward passes do not hold it, so readers rarely wait, and training waits for at most
+a few milliseconds. On a GPU, where operations run asynchronously, `SideStream` enforces the same ordering.
 
 `StepQueue` holds the jobs that have to change the state from outside the training thread. Training runs them between
 two inner steps, so no copy of the model is needed.
@@ -38,7 +38,7 @@ class StepQueue:
     """Jobs that the training thread runs between two inner steps, with the weights lock held.
 
     Attributes:
-        owner: Held by the thread that acts as the training thread. Other threads take it only at shutdown.
+        owner: Lock held by the training thread. Other threads acquire it only at shutdown.
     """
 
     def __init__(self, lock: WeightsLock) -> None:
@@ -63,7 +63,9 @@ class StepQueue:
         return future
 
     async def run(self, job: Callable[[Callable[[], bool]], T]) -> T:
-        """Queue a job and await its result. The job receives a function that is true once the caller is cancelled.
+        """Queue a job and await its result.
+
+        The job is passed a function that returns True once the caller has been cancelled.
 
         There is no timeout, since a training loop may pause for any length of time.
         """
@@ -82,14 +84,17 @@ class StepQueue:
 
 
 class SideStream:
-    """The CUDA stream on which exchanges read the weights concurrently with training; a no-op on other devices.
+    """The CUDA stream on which exchanges read the weights concurrently with training.
+
+    This class is a no-op on devices other than CUDA.
 
         training      ─ forward, backward ─┬─ update ─┬─ forward, backward ─┬─ update ─
                                      read ─┘          └─ read ──────────────┘
 
-    A read waits for the last update that is queued, and an update for the last read: both through events, so no thread
-    waits for the GPU here. The weights outlive every read, and what a read allocates is used and freed on this stream
-    alone, so no tensor needs `record_stream`. Both methods are called with `WeightsLock` held.
+    Each read waits for the last queued update, and each update waits for the last queued read. The synchronization uses
+    CUDA events, so it does not block the host. No tensor needs `record_stream`, because the weights outlive every read,
+    and temporary tensors are used and freed only on the side stream. Both methods must be called with `WeightsLock`
+    held.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -131,7 +136,7 @@ READER_BACKOFF_S = 0.0005
 
 
 class WeightsLock:
-    """Reentrant lock on the weights; training has priority over readers."""
+    """Reentrant lock on the weights that gives training priority over readers."""
 
     def __init__(self, device: torch.device = CPU) -> None:
         self.side = SideStream(device)
@@ -189,11 +194,11 @@ def _busy_if_out_of_memory() -> Iterator[None]:
     except (RuntimeError, MemoryError) as error:
         if not is_out_of_memory(error):
             raise
-        raise ProtocolError("busy", "this peer's device is out of memory; the exchange is tried again later") from None
+        raise ProtocolError("busy", "this peer's device is out of memory; the exchange will be retried later") from None
 
 
 class WeightsView:
-    """Read access to a state for exchanges."""
+    """Gives exchanges read access to the weights and the outer momentum."""
 
     def __init__(self, state: State, lock: WeightsLock) -> None:
         self._state, self._lock = state, lock
@@ -201,12 +206,12 @@ class WeightsView:
 
     @property
     def sizes(self) -> dict[str, int]:
-        """Parameter name → number of elements."""
+        """Number of elements in each parameter, keyed by parameter name."""
         return {name: weight.numel() for name, weight in self._state.weights.items()}
 
     @_busy_if_out_of_memory()
     def read(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:
-        """Return function(weight) in float32 on the CPU.
+        """Apply `function` to the named weight, and return the result as a float32 CPU tensor.
 
         `function` runs under the weights lock and should take at most a few milliseconds. It must neither synchronize
         with the GPU nor return a view of the weight, which may change before it is copied.
@@ -218,9 +223,9 @@ class WeightsView:
 
     @_busy_if_out_of_memory()
     def read_momentum(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:
-        """Return function(outer momentum) in float32 on the CPU.
+        """Apply `function` to the named weight's outer momentum, and return the result as a float32 CPU tensor.
 
-        No lock is taken. A concurrent outer step can only degrade the exchange's initial basis.
+        No lock is taken. At worst, a concurrent outer step reduces the quality of the exchange's initial basis.
         """
         momentum, device = self._state.outer["momentum"][name], self._state.weights[name].device
         with torch.cuda.stream(self._lock.side.stream):
@@ -231,7 +236,10 @@ class WeightsView:
         return WeightSample({name: weight.shape for name, weight in self._state.weights.items()}, seed)
 
     def norm(self, recompute: bool = False) -> float:
-        """Return the L2 norm of the weights; a finite one is cached for the round unless `recompute` is set."""
+        """Return the L2 norm of the weights.
+
+        A finite norm is cached until the end of the round. Set `recompute` to bypass the cache.
+        """
         if recompute or self._norm_round != self._state.round or not math.isfinite(self._norm):
             norms = [float(self.read(name, torch.linalg.vector_norm)) for name in self._state.weights]
             self._norm, self._norm_round = math.hypot(*norms), self._state.round

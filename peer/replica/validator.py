@@ -25,17 +25,20 @@ if TYPE_CHECKING:
     from peer.replica.replica import Replica
 
 VALIDATION_SHARE = 0.02
-"""Maximum fraction of the training time that periodic validation takes."""
+"""Maximum fraction of training time spent on periodic validation."""
 
 EvalFn = Callable[[], float | Tensor | Iterable[float | Tensor]]
-"""Returns the model's loss, or yields one loss per batch. It yields nothing while the data is unavailable.
+"""A function that returns the model's loss or yields one loss per batch.
 
-An optional attribute ``dataset`` identifies the data, since only losses on the same data are compared between peers. It
-is empty while the function falls back to training data, which is only used to compare two models locally.
+The function yields nothing while the data is unavailable.
+
+An optional attribute ``dataset`` identifies the data, since only losses on the same data are compared between peers.
+The attribute is empty while the function falls back to training data. Such losses are only used to compare two models
+locally.
 """
 
 _ADVICE = {
-    "overfitting": "the model is overfitting its training data; check that data, add more, or end the run",
+    "overfitting": "the model is overfitting its training data; check the dataset, add more data, or end the run",
     "loss-spike": "check the data and the learning rate",
 }
 
@@ -45,12 +48,12 @@ class Validator:
 
     Args:
         replica: The replica whose model `eval_fn` evaluates.
-        eval_fn: None if the loss cannot be measured.
-        log: Receives `Evaluation` and `Alarm` events.
-        eval_mode: Entered for each call of `eval_fn`.
+        eval_fn: Function that computes the validation loss, or None if the loss cannot be measured.
+        log: Callback that receives `Evaluation` and `Alarm` events.
+        eval_mode: Function that returns the context manager in which `eval_fn` is called.
 
     Attributes:
-        epoch: Returns the number of passes over the data, for the log.
+        epoch: Function that returns the number of completed passes over the data, used for logging.
         default_dataset: Dataset identifier used if `eval_fn` has no ``dataset`` attribute.
     """
 
@@ -70,16 +73,20 @@ class Validator:
 
     @property
     def dataset(self) -> str:
-        """Identifies the validation set; empty while there is none."""
+        """Identifier of the validation set, or an empty string if no validation set is available."""
         return "" if self.eval_fn is None else getattr(self.eval_fn, "dataset", self.default_dataset)
 
     @property
     def is_due(self) -> bool:
-        """Whether another measurement fits into `VALIDATION_SHARE` of the time."""
+        """Whether another measurement can run without exceeding the time budget `VALIDATION_SHARE`."""
         return (self._now() - self._ended_s) * VALIDATION_SHARE >= self._took_s
 
     def batch_losses(self, max_batches: int | None = None, cancelled: Callable[[], bool] = bool) -> list[float]:
-        """Return the model's losses on the first batches; raises `Cancelled` if `cancelled` returns True."""
+        """Return the model's losses on the first `max_batches` validation batches.
+
+        Raises:
+            Cancelled: If `cancelled` returns True.
+        """
         losses = []
         torch.clear_autocast_cache()  # it would hide a change of the weights
         with self._eval_mode(), torch.no_grad():
@@ -97,9 +104,9 @@ class Validator:
         """Return the validation loss, which may be non-finite, or None if no data is available.
 
         Args:
-            tensors: Temporarily replace the model's parameters and buffers of the same names. If any are given,
-                the caller holds the weights lock.
-            cancelled: Checked after each batch.
+            tensors: Tensors that temporarily replace the model's parameters and buffers of the same names. If any are
+                given, the caller must hold the weights lock.
+            cancelled: Function that is called after each batch, and returns True to cancel the measurement.
 
         Raises:
             Cancelled: If `cancelled` returns True.
@@ -159,7 +166,7 @@ def _swap_tensors(own: Mapping[str, Tensor], other: Mapping[str, Tensor]) -> Ite
 # ---------------------------------------------------------------- checking deltas
 
 GUARD_BATCHES = 8
-"""Batches of the validation set on which deltas are checked."""
+"""Number of validation batches on which deltas are checked."""
 
 DELTA_TOLERANCE = 0.05
 """Tolerated loss increase per delta. Honest partners that lag by a few rounds can also raise the loss."""
@@ -168,17 +175,20 @@ LOSS_JUMP = 0.2
 """All deltas are checked once a round's training loss is 20 % above the lowest of the recent rounds."""
 
 ROUNDS = 16
-"""Window of rounds for detecting a loss spike. All deltas are checked for as many rounds after one."""
+"""Number of recent rounds used to detect a loss spike. After a spike, all deltas are checked for this many rounds."""
 
 logger = logging.getLogger(__name__)
 
 
 class LossGuard:
-    """Reverts deltas that raise the loss. It checks outliers, and all deltas for several rounds after a loss spike.
+    """Reverts deltas that raise the loss.
+
+    Outlier deltas are always checked. After a loss spike, all deltas are checked for several rounds.
 
     Args:
-        measure: Returns the model's losses on a few validation batches. Checks are skipped if the list is empty.
-        always: Check every delta.
+        measure: Function that returns the model's losses on a few validation batches. Checks are skipped if the list is
+            empty.
+        always: If True, check every delta.
     """
 
     def __init__(self, measure: Callable[[], list[float]] = list, always: bool = False) -> None:
@@ -187,7 +197,7 @@ class LossGuard:
         self._rounds_left = 0
 
     def forget_losses(self) -> None:
-        """Begin a new series of training losses, after the state was replaced."""
+        """Clear the history of training losses. Call this method after the state has been replaced."""
         self._losses.clear()
 
     def record_loss(self, loss: float) -> None:
@@ -205,18 +215,18 @@ class LossGuard:
         elif self._rounds_left:
             self._rounds_left -= 1
             if not self._rounds_left:
-                logger.info("the loss has recovered; only outliers among the deltas are checked again")
+                logger.info("the loss has recovered; from now on, only outlier deltas are checked")
 
     def apply(self, add: Callable[[float], None], is_outlier: bool, must_improve: bool = False) -> Refusal | None:
         """Add a delta, and revert it if the loss rises by more than `DELTA_TOLERANCE` and three standard errors.
 
         Args:
-            add: Adds a multiple of the delta to the weights.
+            add: Function that adds a multiple of the delta to the weights.
             is_outlier: Whether the delta is an outlier, which is always checked.
-            must_improve: Revert the delta if the loss rises at all.
+            must_improve: If True, revert the delta on any increase in the loss.
 
         Returns:
-            Why the delta was reverted, or None.
+            The reason for reverting the delta, or None if it was kept.
         """
         before = np.array(self._measure() if is_outlier or must_improve or self._always or self._rounds_left else [])
         add(1.0)

@@ -36,21 +36,23 @@ from peer.replica.validator import VALIDATION_SHARE, LossGuard, Validator, in_ev
 from peer.simulation.virtual_peers import World
 
 TURNS = 5
-"""Changes of direction in an exchange: the offer, its answer, and three messages with tensors."""
+"""Number of one-way trips in an exchange: the offer, the answer, and three tensor messages."""
 
 UNLIMITED_BITS_PER_S = 1e12
 VALIDATION_TOKENS = 1024
-"""Size of the validation set on which a peer checks deltas and donors."""
+"""Number of validation tokens that a peer uses to evaluate deltas and downloaded states."""
 
 POLLS = 4
-"""Number of record refreshes per round, and of schedule checks per planned exchange."""
+"""Polling frequency. Records are refreshed `POLLS` times per round, and each peer checks `POLLS` times per planned
+exchange whether an offer is due.
+"""
 
 
 class AsyncGossip:
     """The event loop of a simulated swarm.
 
     Attributes:
-        nodes: All peers by their ids, in the order of `World.peers`.
+        nodes: All peers, keyed by peer id, in the order of `World.peers`.
         records: The records of the active peers.
     """
 
@@ -71,7 +73,11 @@ class AsyncGossip:
         heapq.heappush(self._events, (self.world.now_s + delay_s, next(self._order), callback))
 
     def simulate_round(self, number: int) -> float | None:
-        """Simulate until the first peer has finished round `number` (from 0); return the mean training loss."""
+        """Simulate until the first peer has finished round `number` (zero-based).
+
+        Returns:
+            The mean training loss, or None if no inner step was taken.
+        """
         losses = []
         while all(peer.state.round <= number for peer in self.world.peers):
             losses += self._advance()
@@ -122,7 +128,7 @@ class AsyncGossip:
 
 
 class VirtualNode(BaseAverager):
-    """Connects a virtual peer to its swarm, as `peer.swarm.node.Node` does for a real one.
+    """Connects a virtual peer to its swarm, as `peer.swarm.node.Node` does for a real peer.
 
     Attributes:
         step_end_s: Virtual time at which the current inner step ends, or infinity if no step is in progress.
@@ -172,13 +178,13 @@ class VirtualNode(BaseAverager):
         return self._world.now_s
 
     def join(self) -> None:
-        """Come online, and start training once any download has finished."""
+        """Bring the peer online. If the peer needs to download state, training starts after the download."""
         self.follow_swarm()
         if self._download is None:
             self._activate()
 
     def leave(self) -> None:
-        """Go offline, which abandons the step, the download and the exchanges in progress."""
+        """Take the peer offline, aborting any step, download or exchange in progress."""
         self._swarm.records.pop(self.peer_id, None)
         self._replica.is_active, self.step_end_s, self.peer.loss, self._download = False, math.inf, None, None
         self._abandon_exchanges()
@@ -199,7 +205,7 @@ class VirtualNode(BaseAverager):
         return loss
 
     def run_jobs(self) -> None:
-        """Apply the deltas and the download that have arrived. Must be called between steps."""
+        """Apply any received deltas and downloaded state. Must be called between steps."""
         self._replica.queue.serve()
         while self._jobs:
             self._jobs.pop().result()  # raises the job's error
@@ -216,7 +222,7 @@ class VirtualNode(BaseAverager):
     # ------------------------------------------------------------------ catching up
 
     def follow_swarm(self) -> None:
-        """Read the other peers' records, and start a download if they suggest a donor."""
+        """Read the other peers' records, and start a state download if this peer needs to catch up."""
         live = self.live
         self._replica.observe_swarm(live, len(live))
         if self._download is None and (donors := self._manager.find_donors(live)):
@@ -240,7 +246,11 @@ class VirtualNode(BaseAverager):
     # ------------------------------------------------------------------ exchanges
 
     def offer_if_due(self) -> bool:
-        """Offer an exchange if one is due and there is a partner; return whether it was offered."""
+        """Offer an exchange if one is due and a partner is available.
+
+        Returns:
+            True if an offer was made.
+        """
         if not isinstance(member := self._next_partner(), Member):
             return False
         partner, links = self._swarm.nodes[member.peer_id], self._world.links
@@ -268,7 +278,7 @@ class VirtualNode(BaseAverager):
             self._end_exchange(exchange, is_abandoned=True)
 
     def _end_exchange(self, exchange: Exchange, is_abandoned: bool = False) -> None:
-        """Conclude both sides of an exchange, unless it was already abandoned."""
+        """Finish an exchange on both peers, unless the exchange was already aborted."""
         for node in (self, self._swarm.nodes[exchange.partner]):
             for side in [each for each in node._open if each.exchange_id == exchange.exchange_id]:
                 if is_abandoned:

@@ -1,4 +1,6 @@
-"""Simulation settings. A TOML file describes a grid of simulations.
+"""Simulation settings and grid files.
+
+A grid file is a TOML file that describes a set of simulations:
 
     seeds = [0, 1, 2]                              # default: [0]
     reference = "DiLoCo"                           # label that others are compared with; default: the first. A run may
@@ -11,8 +13,8 @@
     seeds = [0]                                    # for this run only
     vary = { "outer.momentum" = [0.5, 0.7] }          # one run for each combination, named after the values
 
-The other keys of a run are those of `Settings`. Paths are relative to the grid file. `Settings` are resolved into a
-fully specified `Experiment`: a manifest, an algorithm, and the network and churn to simulate.
+See `Settings` for the other keys of a run. Paths are relative to the grid file. The settings are resolved into an
+`Experiment`, which specifies the manifest, the algorithm, and the network and churn to simulate.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ MAX_PEERS = 1024
 EVALUATIONS = 10
 
 Graph = Literal["one-peer", "two-peer", "ring", "complete"]
-"""Topology of GASLoC and DAdam; see `peer.simulation.synchronous.neighbourhoods`."""
+"""Communication topology for GASLoC and DAdam. See `peer.simulation.synchronous.neighbourhoods`."""
 
 ALGORITHMS = {
     "peerloom": OuterConfig(),
@@ -47,7 +49,7 @@ ALGORITHMS = {
     "noloco": OuterConfig(lr=0.7, momentum=0.5),
     "ddp": OuterConfig(lr=1.0, momentum=0.0),
 }
-"""Published hyperparameters of each outer step. For data-parallel training, the outer step is the identity."""
+"""Published outer hyperparameters of each algorithm. For data-parallel training, the outer step is the identity."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,9 +59,9 @@ class Experiment:
     Attributes:
         links: File or table of bandwidths and speeds (`Links.load`). If None, each inner step takes 1 s and
             transfers are instantaneous.
-        churn: Probability of leaving per round, or the path of a trace.
+        churn: Probability that a peer leaves in each round, or the path of a churn trace file.
         non_iid: Whether each peer trains on its own contiguous part of the corpus.
-        evaluations: Number of measurements.
+        evaluations: Number of times that the validation loss is measured during training.
     """
 
     label: str
@@ -74,20 +76,20 @@ class Experiment:
 
     def __post_init__(self) -> None:
         if not 1 <= self.peers <= MAX_PEERS:
-            raise ConfigError(f"peers is {self.peers}; expected a number from 1 to {MAX_PEERS}")
+            raise ConfigError(f"the number of peers must be between 1 and {MAX_PEERS}, but got {self.peers}")
         if self.graph != "one-peer" and self.algorithm not in ("gasloc", "dadam"):
-            raise ConfigError(f"graph only applies to gasloc and dadam; remove it for {self.algorithm}")
+            raise ConfigError(f"graph only applies to gasloc and dadam; remove this setting for {self.algorithm}")
         if not 1 <= self.evaluations <= self.run.rounds:
-            raise ConfigError(f"evaluations is {self.evaluations}; expected a number from 1 to {self.run.rounds}")
+            raise ConfigError(f"evaluations must be between 1 and {self.run.rounds}, but got {self.evaluations}")
 
     def round_s(self, links: Links) -> float:
-        """Return the duration of a round. If rounds are counted in steps, the peer of median speed determines it."""
+        """Return the duration of a round in seconds, using the median peer speed if rounds are counted in steps."""
         return self.run.round_seconds or links.round_s(self.run.inner_steps or 1)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Keys of [common] and [[run]] in a grid file. None keeps the value from the manifest or preset.
+    """Keys of [common] and [[run]] in a grid file. If a value is None, the manifest or preset provides it.
 
     `run` is a manifest file to use instead of `model`, and `config` overrides the model's configuration. The other
     tables override the manifest's sections of the same name. See `Experiment` for the remaining keys.
@@ -117,13 +119,16 @@ class Settings:
 
 
 def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Path = Path()) -> Experiment:
-    """Create an experiment from a table with the keys of `Settings`; raises `ConfigError` if it is invalid.
+    """Create an experiment from a table with the keys of `Settings`.
 
-    `seed` defaults to that of the manifest. Relative paths are resolved from `base`.
+    If `seed` is None, the manifest's seed is used. Relative paths are resolved against `base`.
+
+    Raises:
+        ConfigError: If the settings are invalid.
     """
     settings = toml.validate(Settings, dict(table))
     if settings.algorithm not in ALGORITHMS:
-        raise ConfigError(f"algorithm is '{settings.algorithm}'; choose from {', '.join(ALGORITHMS)}")
+        raise ConfigError(f"unknown algorithm '{settings.algorithm}'; choose from {', '.join(ALGORITHMS)}")
     run = _manifest(settings, base, seed)
     return Experiment(
         label=label,
@@ -158,7 +163,7 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
         )
     if unknown := settings.config.keys() - original.config.keys():
         near = toml.nearest(min(unknown), original.config)
-        raise ConfigError(f"the model's configuration has no '{min(unknown)}'; did you mean '{near}'?")
+        raise ConfigError(f"the model's configuration has no key '{min(unknown)}'; did you mean '{near}'?")
     schedule = original.schedule.stretched((settings.rounds or original.rounds) / original.rounds)
     outer = asdict(original.outer if settings.algorithm == "peerloom" else ALGORITHMS[settings.algorithm])
     table = toml.merge(table, {"schedule": asdict(schedule), "outer": outer})
@@ -222,7 +227,7 @@ class Grid:
 
     Attributes:
         reference: Label of the default reference run.
-        references: Label of a run → label of the run that it is compared with.
+        references: Maps the label of each run to the label of its reference run.
     """
 
     reference: str
@@ -231,7 +236,11 @@ class Grid:
 
     @classmethod
     def load(cls, path: Path, corpus: str | None = None) -> Grid:
-        """Read a grid file, optionally with another common corpus; raises `ConfigError`."""
+        """Read a grid file. If `corpus` is given, it replaces the corpus in the [common] section.
+
+        Raises:
+            ConfigError: If the file cannot be read or its contents are invalid.
+        """
         text = toml.read(path)
         try:
             table = toml.parse(text)
@@ -243,7 +252,7 @@ class Grid:
 
     @classmethod
     def of(cls, table: Mapping[str, Any], base: Path) -> Grid:
-        """Create a grid from a parsed file. Relative paths are resolved from `base`."""
+        """Create a grid from a parsed file. Relative paths are resolved against `base`."""
         file = toml.validate(_File, dict(table))
         runs = [each for run in file.run for each in _combinations(toml.merge(file.common, run))]
         labels = [run.label for run, _ in runs]
@@ -270,10 +279,14 @@ class Grid:
         return tuple(sorted({each.run.seed for each in self.experiments}))
 
     def chosen(self, only: Collection[str] = (), seeds: Collection[int] = ()) -> tuple[Experiment, ...]:
-        """Filter the experiments by label and seed; raises `ConfigError` for unknown values."""
+        """Filter the experiments by label and seed.
+
+        Raises:
+            ConfigError: If a label or seed does not occur in the grid.
+        """
         for given, known in ((only, self.labels), (seeds, self.seeds)):
             if unknown := {*map(str, given)} - {*map(str, known)}:
-                raise ConfigError(f"the grid has no '{min(unknown)}'; choose from {', '.join(map(repr, known))}")
+                raise ConfigError(f"unknown label or seed '{min(unknown)}'; choose from {', '.join(map(repr, known))}")
         return tuple(
             each
             for each in self.experiments

@@ -28,7 +28,7 @@ from peer.system import toml
 
 @dataclass(frozen=True)
 class _Group:
-    """A section [[peers]] of a links file."""
+    """A [[peers]] section of a links file."""
 
     count: Annotated[int, Field(ge=1, le=10**6)] = 1
     up_mbit: Annotated[float, Field(ge=1e-3)] = math.inf
@@ -59,7 +59,7 @@ class Link:
 
 @dataclass(frozen=True)
 class Links:
-    """Links of all virtual peers."""
+    """The network links of all virtual peers."""
 
     peers: tuple[Link, ...]
 
@@ -102,15 +102,15 @@ class Links:
         return 1e6 * min(self.peers[source].up_mbit, self.peers[target].down_mbit)
 
     def exchange_s(self, a: int, b: int, a_to_b_bytes: float, b_to_a_bytes: float, turns: int) -> float:
-        """Return the duration of an exchange whose direction changes `turns` times.
+        """Return the duration of an exchange that consists of `turns` one-way trips.
 
-        Both directions are assumed to overlap, so the slower one determines the duration.
+        Both directions are assumed to overlap, so the slower direction determines the duration.
         """
         sending_s = max(self._sending_s(a, b, a_to_b_bytes), self._sending_s(b, a, b_to_a_bytes))
         return turns * self._latency_s(a, b) + sending_s
 
     def allreduce_s(self, members: Sequence[int], size_bytes: float) -> float:
-        """Return the duration of a ring all-reduce among these peers, in this order.
+        """Return the duration of a ring all-reduce among `members`, which are given in ring order.
 
         In each of the 2 (n − 1) steps, every peer sends `size_bytes` / n bytes to the next peer in the ring. The
         slowest transfer determines the duration of a step.
@@ -160,13 +160,13 @@ def churn(spec: str, peers: int, round_s: float, rounds: int, seed: int) -> tupl
 
 
 def churn_by_rate(rate: float, peers: int, round_s: float, rounds: int, seed: int) -> tuple[Change, ...]:
-    """Return random join and leave events up to round_s × rounds, sorted by time.
+    """Return random join and leave events for the first `round_s * rounds` seconds, sorted by time.
 
     `rate` is the probability that an online peer leaves within one round. Online and offline periods
-    are exponentially distributed. The last peer never leaves.
+    are exponentially distributed. The last remaining peer never leaves.
     """
     if not 0 <= rate < 1:
-        raise ConfigError(f"churn is {rate:g} per round; expected a number in [0, 1) or the path of a trace")
+        raise ConfigError(f"churn must be a probability in [0, 1) or the path of a trace, but got {rate:g}")
     if rate == 0:
         return ()
     random = np.random.Generator(np.random.PCG64(seed))
@@ -186,9 +186,13 @@ def churn_by_rate(rate: float, peers: int, round_s: float, rounds: int, seed: in
 
 
 def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
-    """Read events from a text file with lines such as "60 2 leave" (seconds, peer, leave or join); # begins a comment.
+    """Read join and leave events from a trace file.
 
-    A peer whose first change is a join is absent at the start. Raises `ConfigError` with the line number.
+    Each line contains a time in seconds, a peer number, and "leave" or "join", for example "60 2 leave". Comments
+    start with #. A peer whose first event is a join is offline at the start.
+
+    Raises:
+        ConfigError: If the file cannot be read or the trace is invalid.
     """
     lines = list(_lines(path, peers))
     first = {change.peer: change for _, change in reversed(lines)}
@@ -199,10 +203,10 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
     for number, change in lines:
         place = f"churn trace '{path}', line {number}"
         if change.at_s < now_s:
-            raise ConfigError(f"{place}: {change.at_s:g} s comes after {now_s:g} s; sort the lines by time")
+            raise ConfigError(f"{place}: {change.at_s:g} s is listed after {now_s:g} s; sort the lines by time")
         # Changes at the same time count as one, so one peer may replace another.
         if change.at_s > now_s and not present:
-            raise ConfigError(f"{place}: no peer is present before {change.at_s:g} s; keep at least one online")
+            raise ConfigError(f"{place}: no peer is present before {change.at_s:g} s; keep at least one peer online")
         if change.present == (change.peer in present):
             state = "already online" if change.present else "already offline"
             raise ConfigError(f"{place}: peer {change.peer + 1} is {state}; remove the line")
@@ -229,7 +233,7 @@ class Presence:
         return frozenset(peer for peer, changes in enumerate(self._of) if _present(changes, time_s))
 
     def between(self, start_s: float, end_s: float) -> tuple[Change, ...]:
-        """Return the changes after start_s up to and including end_s."""
+        """Return the changes after `start_s`, up to and including `end_s`."""
         return tuple(self._changes[bisect_right(self._times, start_s) : bisect_right(self._times, end_s)])
 
 
@@ -263,7 +267,7 @@ def _change(words: list[str], peers: int) -> Change:
     except (ValueError, KeyError):
         raise ConfigError(f"'{' '.join(words)[:60]}' is invalid; expected a line such as '60 2 leave'") from None
     if not 0 <= change.at_s < math.inf:
-        raise ConfigError(f"{seconds} is not a valid time; expected non-negative seconds")
+        raise ConfigError(f"{seconds} is not a valid time; expected a non-negative number of seconds")
     if not 0 <= change.peer < peers:
         raise ConfigError(f"there is no peer {peer}; expected a number from 1 to {peers}")
     return change

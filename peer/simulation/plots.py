@@ -32,14 +32,14 @@ _LOSS = "validation loss of the averaged weights (nats/token)"
 
 CHARTS = (
     Chart("loss-rounds.png", "round", "rounds", "heldout_average", _LOSS),
-    Chart("loss-bytes.png", "bytes", "bytes sent by a peer (mean)", "heldout_average", _LOSS, log="x"),
+    Chart("loss-bytes.png", "bytes", "mean bytes sent per peer", "heldout_average", _LOSS, log="x"),
     Chart("loss-seconds.png", "seconds", "simulated seconds", "heldout_average", _LOSS),
     Chart("divergence-rounds.png", "round", "rounds", "divergence", "divergence of the peers", log="y"),
 )
 
 
 def mean_over_seeds(runs: Sequence[Sequence[Point]]) -> list[Point]:
-    """Average runs with different seeds, over the rounds that all of them have measured."""
+    """Average the measurements of several seeds. Only rounds that were measured for every seed are included."""
     by_round = [{point.round: point for point in run} for run in runs]
     common = sorted(set[int].intersection(*map(set, by_round)))
     return [_mean([points[number] for points in by_round]) for number in common]
@@ -59,7 +59,11 @@ def _mean(points: Sequence[Point]) -> Point:
 
 
 def draw(series: Mapping[str, Sequence[Point]], folder: Path, rows: Sequence[Row] = ()) -> None:
-    """Write all plots to a folder as PNG files; raises `ConfigError` if that fails."""
+    """Write all plots to a folder as PNG files.
+
+    Raises:
+        ConfigError: If a file cannot be written.
+    """
     figures = {chart.file: figure(chart, series) for chart in CHARTS}
     if speedups := {row.label: row.speedup for row in rows if row.speedup is not None}:
         figures["speedup.png"] = _speedup_figure(speedups)
@@ -67,14 +71,14 @@ def draw(series: Mapping[str, Sequence[Point]], folder: Path, rows: Sequence[Row
         try:
             picture.savefig(folder / name, dpi=150)
         except OSError as error:
-            raise ConfigError(f"cannot write '{folder / name}': {error.strerror}; choose another --out") from error
+            raise ConfigError(f"cannot write '{folder / name}': {error.strerror}; change the --out folder") from error
 
 
 def _speedup_figure(speedups: Mapping[str, float]) -> Figure:
     from matplotlib.figure import Figure
 
     picture = Figure(figsize=(8, 1.2 + 0.27 * len(speedups)), layout="constrained")
-    axes = picture.add_subplot(xlabel="simulated speed-up over one peer, to the same validation loss", xmargin=0.1)
+    axes = picture.add_subplot(xlabel="simulated speed-up over one peer at equal validation loss", xmargin=0.1)
     bars = axes.barh([label.replace("$", r"\$") for label in speedups], list(speedups.values()))
     axes.bar_label(bars, fmt="%.1f ×", padding=3)
     axes.axvline(1.0, color="gray", linewidth=0.8, zorder=0)

@@ -1,4 +1,4 @@
-"""Simulation results: their JSON format, and tables that compare them."""
+"""Serialization and comparison of simulation results."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from peer.system import files
 FILE = "results.json"
 
 Number = Annotated[float, BeforeValidator(lambda value: math.nan if value is None else value)]
-"""A float that is null in JSON if it is not finite, such as the loss of a model that diverged."""
+"""A float whose non-finite values, such as the loss of a diverged model, are serialized as null in JSON."""
 
 
 @dataclass(frozen=True)
@@ -27,9 +27,9 @@ class Point:
     """A measurement at the end of a round. Losses are in nats per token.
 
     Attributes:
-        seconds: Simulated time so far.
-        bytes: Mean upload per peer so far.
-        train_loss: Mean training loss of the round; None before the first round.
+        seconds: Elapsed simulated time in seconds.
+        bytes: Mean number of bytes sent per peer since the start.
+        train_loss: Mean training loss of the round, or None before the first round.
         heldout_average: Validation loss of the peers' averaged weights.
         heldout_peers: Validation loss of each peer.
         divergence: RMS distance of the peers' weights from their mean, relative to the norm of the mean.
@@ -46,7 +46,10 @@ class Point:
 
 @dataclass(frozen=True)
 class Outcome:
-    """Summary of a simulation; see `Point`. `optimizer_bytes` is the size of one peer's inner optimizer state."""
+    """Summary of a simulation.
+
+    `optimizer_bytes` is the size of one peer's inner optimizer state. See `Point` for the losses and the divergence.
+    """
 
     algorithm: str
     peers: int
@@ -70,7 +73,11 @@ class Result:
 
 
 def write(path: Path, result: Result) -> None:
-    """Write a results file, replacing an older one; raises `ConfigError`."""
+    """Write a results file, overwriting any existing file.
+
+    Raises:
+        ConfigError: If the file cannot be written.
+    """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         files.write_atomically(path, to_json(result).encode(), lasting=False)
@@ -79,7 +86,7 @@ def write(path: Path, result: Result) -> None:
 
 
 def to_json(value: Any) -> str:
-    """Return dataclasses and plain values as JSON, with null for numbers that are not finite."""
+    """Serialize a dataclass or a plain value to JSON. Non-finite numbers are written as null."""
     return to_json_bytes(value, indent=2, inf_nan_mode="null").decode() + "\n"
 
 
@@ -96,12 +103,13 @@ class Row:
     """One run of a grid, averaged over seeds. See `Outcome` for the other fields.
 
     Attributes:
-        deviation: Standard deviation of the loss; None for a single seed.
-        difference_percent: Loss relative to the reference run, over the seeds that both have.
+        deviation: Standard deviation of the loss, or None for a single seed.
+        difference_percent: Percentage difference in loss from the reference run, computed over their common seeds.
         worst_peer: Highest loss of any peer and seed.
-        model_share: Upload per round, relative to the size of the model.
-        seconds_to_reference: Time to reach the reference's final loss; None unless every seed reached it.
-        speedup: See `speedup`.
+        model_share: Bytes sent per peer and round, as a fraction of the model size.
+        seconds_to_reference: Simulated seconds to reach the reference run's final loss, or None if any seed did not
+            reach that loss.
+        speedup: Speed-up over a single peer, as computed by `speedup`.
     """
 
     label: str
@@ -147,14 +155,16 @@ def row(label: str, results: Mapping[int, Result], reference: str, references: M
 
 
 def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]]) -> float | None:
-    """Return the time that a single peer needs to reach a run's final loss, divided by the run's time.
+    """Compute the speed-up of a run over a single peer.
+
+    The speed-up is the time that a single peer needs to reach the run's final loss, divided by the run's duration.
 
     The baselines are the grid's complete runs of plain training ("ddp" on one peer) with the same model and seeds. Only
     the best baseline of each duration is used, and log time is interpolated linearly between baselines.
 
     Args:
-        results: The run's results by seed.
-        grid: The results of every run in the grid, each by seed.
+        results: The run's results, keyed by seed.
+        grid: The results of every run in the grid, each keyed by seed.
 
     Returns:
         The speed-up, or None if the run is itself a baseline or its loss is outside the range of the baselines.
@@ -193,8 +203,8 @@ def seconds_until(points: Sequence[Point], loss: float) -> float | None:
 LEGEND = (
     "The validation loss is that of the averaged weights, ± its standard deviation over seeds. The reference is "
     "'{reference}' unless another one is given in brackets. 'sent' is a peer's upload per round, relative to the "
-    "float32 model. The speed-up is the time that a single peer needs to reach the same loss, divided by this run's. "
-    "It is omitted for baselines ('ddp' on one peer), and for losses outside of their range."
+    "float32 model. The speed-up is the time that a single peer needs to reach the same loss, divided by the run time. "
+    "No speed-up is shown for baselines ('ddp' on one peer) or for losses outside the range of the baselines."
 )
 
 
@@ -207,7 +217,7 @@ def table(rows: Sequence[Row], reference: str) -> str:
 
 
 def measurements(result: Result) -> str:
-    """Return a Markdown table of one simulation."""
+    """Return a Markdown table of the measurements of one simulation."""
     headings = ("round", "simulated", "sent", "training loss", "validation loss", "single peers", "divergence")
     cells = [
         (

@@ -32,7 +32,7 @@ from peer.simulation.synchronous import Synchronous
 from peer.simulation.virtual_peers import CHUNK_TOKENS, World
 
 HELDOUT_TOKENS = 32768
-"""Size of the validation set for reported losses."""
+"""Number of validation tokens used to compute the reported losses."""
 
 
 def load_corpus(experiment: Experiment, cache: Path | None = None) -> Corpus:
@@ -95,7 +95,7 @@ class Simulation:
         return self._train_loss
 
     def measure(self) -> Point:
-        """Compute the validation loss of each online peer and of their average, and their divergence."""
+        """Measure the divergence and the validation losses of the online peers and of their averaged model."""
         world, model = self.world, self.world.model
         survey = HeldOutComparison(model, self._heldout, world.device)
         replicas = [world.peers[peer].replica for peer in world.present]
@@ -154,7 +154,7 @@ def check_grid(grid: Grid) -> None:
 
 @dataclass(frozen=True)
 class Job:
-    """An experiment of a grid, and the file of its results."""
+    """A single experiment of a grid and the path of its results file."""
 
     experiment: Experiment
     file: Path
@@ -169,7 +169,7 @@ def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) 
     """Return one job per experiment.
 
     The name of a results file contains a hash of the settings, the input files and the device, so an experiment is
-    repeated if any of them changes.
+    repeated if any of these inputs changes.
     """
     corpora = {token_files.BUILT_IN: token_files.BUILT_IN}
     jobs = []
@@ -189,7 +189,7 @@ def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) 
 
 
 def _content(source: object) -> str:
-    """Return the contents of a file, or any other setting as a string."""
+    """Return the file's contents if `source` is the path of a file, or `str(source)` otherwise."""
     return Path(str(source)).read_text() if os.path.isfile(str(source)) else str(source)
 
 
@@ -247,7 +247,11 @@ def _exit_with_parent() -> None:
 
 
 def summarize(grid: Grid, jobs: Iterable[Job]) -> tuple[list[Row], dict[str, list[Point]]]:
-    """Return the table of all finished jobs and, by label, the mean of their measurements over seeds."""
+    """Summarize the finished jobs of a grid.
+
+    Returns:
+        The rows of the comparison table, and a mapping from each label to its measurements averaged over seeds.
+    """
     found: dict[str, dict[int, Result]] = {}
     for job in jobs:
         if (result := job.result()) is not None:

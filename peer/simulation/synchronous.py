@@ -8,7 +8,8 @@ start of the round, and y those after its inner steps:
     DAdam    x_i ← mean(x_j) + (y_i − x_i)                       decentralized Adam; no momentum between rounds
     NoLoCo   m_i ← μ m_i + η mean(y_j − x_j) + η (mean(x_j) − x_i) ;   x_i ← x_i + m_i       Kolehmainen et al. 2025
 
-`peer.optim.outer` is Out, with g = −G_i. NoLoCo is implemented from a description of the method.
+Out is the outer step implemented in `peer.optim.outer`, called with g = −G_i. The NoLoCo implementation is based on a
+description of the method.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Synchronous:
         self._joined = set(world.present)
 
     def simulate_round(self, number: int) -> float | None:
-        """Simulate round `number` (from 0); return the mean training loss, or None if no peer is online."""
+        """Simulate round `number` (zero-based) and return the mean training loss, or None if no peer is online."""
         world, present = self._world, self._world.present
         for peer in set(present) - self._joined:
             world.peers[peer].replica.catch_up(world.peers[min(self._joined)].serve_state()[0])
@@ -72,10 +73,10 @@ class Synchronous:
         return sum(losses) / len(losses) if losses else None
 
     def finish(self) -> None:
-        """Do nothing: there are no exchanges left to finish."""
+        """Do nothing, since synchronous methods have no pending exchanges after the last round."""
 
     def _train(self, steps: Mapping[int, int]) -> list[float]:
-        """Take each peer's inner steps of a round; return the losses."""
+        """Run one round of inner steps on each peer and return the losses."""
         world, losses = self._world, list[float]()
         data_parallel = self._algorithm == "ddp"
         for step in range(max(steps.values(), default=0)):
@@ -106,7 +107,7 @@ class Synchronous:
     # ---------------------------------------------------------------- the network
 
     def _send(self, near: Mapping[int, Neighbourhood], steps: Mapping[int, int]) -> None:
-        """Account for the time of the inner steps, and for the exchange after them."""
+        """Advance the clock and the traffic counters for a round's inner steps and the subsequent exchange."""
         world = self._world
         training_s = {peer: count * world.links.peers[peer].step_s for peer, count in steps.items()}
         if self._graph == "complete":
@@ -123,7 +124,7 @@ class Synchronous:
         return sum(self._world.links.transfer_s(peer, other, size) for other in group if other != peer)
 
     def _all_reduce(self, peers: Sequence[int]) -> None:
-        """Account for one ring all-reduce of a model."""
+        """Advance the clock and the traffic counters for one ring all-reduce of the model."""
         world = self._world
         world.now_s += world.links.allreduce_s(peers, world.model_bytes)
         for peer in peers:
@@ -133,8 +134,15 @@ class Synchronous:
 def neighbourhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> dict[int, Neighbourhood]:
     """Return each peer's neighbourhood in a round.
 
-    "one-peer": random pairs; with an odd number, one peer is alone. "two-peer": both neighbours on a random ring.
-    "ring": both neighbours on a ring that stays the same. "complete": all peers.
+    Args:
+        graph: The communication topology, which is one of the following:
+
+            - "one-peer": Peers are paired at random. If the number of peers is odd, one peer remains unpaired.
+            - "two-peer": Each peer averages with its two neighbours on a random ring.
+            - "ring": Each peer averages with its two neighbours on a fixed ring.
+            - "complete": Each peer averages with all other peers.
+        peers: Indices of the online peers.
+        draw: Random number generator for the random topologies.
     """
     if graph == "complete":
         return dict.fromkeys(peers, tuple(sorted(peers)))
@@ -150,7 +158,8 @@ def neighbourhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> d
 def average_results(states: Sequence[State], near: Mapping[int, Neighbourhood], of_anchors: bool = False) -> None:
     """Replace each peer's weights with the mean over its neighbourhood, in place.
 
-    With `of_anchors`, average the weights at the beginning of the round instead, and add the peer's own local update.
+    If `of_anchors` is True, the weights from the start of the round are averaged instead, and each peer's own local
+    update is added to the result.
     """
     for name in states[0].weights:
         shared = {peer: (states[peer].anchor if of_anchors else states[peer].weights)[name] for peer in near}

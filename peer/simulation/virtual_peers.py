@@ -1,4 +1,4 @@
-"""The peers of a simulation: each is a real `Replica` with its own model and data, on a shared virtual clock."""
+"""Simulated peers. Each peer is a real `Replica` with its own model and data, and all peers share a virtual clock."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ MIN_SHARDS = 16
 """In swarms up to this size, a peer reads the same batches regardless of the number of peers."""
 
 CHUNK_TOKENS = 4096
-"""Tokens of all peers in one batched forward pass. Larger batches do not fit into the CPU's cache."""
+"""Target number of tokens per batched forward pass, summed over peers. Larger batches exceed the CPU cache."""
 
 
 class VirtualPeer:
     """A replica with its model and data.
 
     Attributes:
-        loss: Loss of the step in progress; None until its gradients are computed.
-        sent_bytes: Total upload so far.
+        loss: Loss of the current step, or None if the gradients have not been computed yet.
+        sent_bytes: Total number of bytes sent.
     """
 
     def __init__(self, run: Manifest, model: nn.Module, data: Sequences, shard: int, now: Callable[[], float]) -> None:
@@ -50,7 +50,7 @@ class VirtualPeer:
         self._run, self._reader, self._cursor = run, single_source(data), Cursor(shard)
 
     def read_batch(self) -> Tensor:
-        """Return the next (batch, sequence_length + 1) token ids."""
+        """Return the next batch of token ids, with shape (batch, sequence_length + 1)."""
         windows, self._cursor = self._reader.read(self._cursor, self._run.data.batch)
         return torch.from_numpy(windows).to(self.replica.device)
 
@@ -74,9 +74,9 @@ class World:
     """The state of a simulation.
 
     Attributes:
-        now_s: Virtual time since the start.
-        round_s: Duration of a round. If rounds are counted in steps, the peer of median speed determines it.
-        run: The experiment's run. Synchronous algorithms always count its rounds in steps.
+        now_s: Virtual time since the start, in seconds.
+        round_s: Duration of a round in seconds, based on the median peer speed if rounds are counted in steps.
+        run: The experiment's manifest. For synchronous algorithms, the round length is always converted to steps.
         model: A spare model for batched forward passes and for measurements.
         random: The source of all randomness except for data order and initial weights.
     """
@@ -107,7 +107,7 @@ class World:
         return sorted(self.presence.at(self.now_s))
 
     def compute_gradients(self, peers: Sequence[VirtualPeer]) -> None:
-        """Compute each peer's loss and gradients on its next batch. Small batches share one pass through `vmap`."""
+        """Compute each peer's loss and gradients on its next batch. Small batches are combined using `vmap`."""
         size = math.ceil(CHUNK_TOKENS / self.run.tokens_per_step) if len(peers) > 2 else 1
         for chunk in (peers[at : at + size] for at in range(0, len(peers), size)):
             windows = torch.stack([peer.read_batch() for peer in chunk])

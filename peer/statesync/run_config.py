@@ -1,8 +1,8 @@
 """Serves and fetches a run's definition, so that a join link only needs the run id.
 
 The definition consists of the manifest's canonical text (whose hash is the run id), the organizer's signature if there
-is one, and attachments such as a tokenizer. Any peer of the run serves them to any caller,
-except for `peer.run.RESTRICTED` ones. The joiner verifies all of them before use.
+is one, and attachments such as a tokenizer. Every peer of the run serves these files to any caller, except for files
+marked as `peer.run.RESTRICTED`. The joining peer verifies each file before using it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ PIECE_BYTES = 1 << 20
 MAX_READERS = 8
 
 SEARCH_S, POLL_S = 60.0, 1.0
-"""Timeout for finding a peer that serves the definition, and the DHT polling interval."""
+"""`SEARCH_S` is the timeout for finding a peer that serves the definition. `POLL_S` is the DHT polling interval."""
 
 _BUSY = Refusal("busy", "this peer is busy serving the run's definition; retry later")
 
@@ -55,7 +55,11 @@ class RunConfigServer:
         self._readers = list[str]()  # peer ids, one for each open stream
 
     async def serve(self, stream: IncomingStream, request: RunRequest) -> None:
-        """Stream the requested file, or nothing if it is missing; raises `Unreachable` if the caller disconnects."""
+        """Stream the requested file to the caller. Nothing is sent if the file does not exist.
+
+        Raises:
+            Unreachable: If the caller disconnects.
+        """
         busy = _BUSY if len({*self._readers} - {stream.peer_id}) >= MAX_READERS else None
         if refusal := check_request(request, self._run_id) or busy:
             await refuse(stream, refusal)
@@ -78,14 +82,14 @@ class RunConfigServer:
 async def fetch_run_config(
     network: Network, run_id: str, kind: type[RunT], folder: Path, search_s: float = SEARCH_S
 ) -> RunT:
-    """Ask the run's peers in sequence for its definition.
+    """Download the definition of a run, trying its peers one at a time.
 
     Args:
-        network: A started network.
+        network: The network to use, which must already be started.
         run_id: The run's id.
-        kind: `Run`, or the subclass that interprets its task.
-        folder: Receives any attachments, in a subfolder per peer.
-        search_s: Timeout for finding a peer that serves the definition.
+        kind: The class to instantiate, either `Run` or a subclass that interprets the run's task.
+        folder: Directory in which attachments are saved, with one subdirectory per peer.
+        search_s: Timeout for finding a peer that serves the definition, in seconds.
 
     Raises:
         Unreachable: If no peer sends the definition before the timeout.
@@ -110,7 +114,11 @@ async def fetch_run_config(
 async def _ask_peers(
     network: Network, run_id: str, what: str, ask: Callable[[Member], Awaitable[T]], search_s: float
 ) -> T:
-    """Call `ask` with random peers until it succeeds; raises `Unreachable` after `search_s`."""
+    """Call `ask` with random peers until it succeeds.
+
+    Raises:
+        Unreachable: If no call succeeds within `search_s` seconds.
+    """
     end_s, why = time.monotonic() + search_s, "none was found"
     while time.monotonic() < end_s:
         members, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
@@ -137,7 +145,11 @@ async def _ask_peers(
 
 
 async def _fetch_from(fetch: FetchFile, run_id: str, kind: type[RunT], folder: Path) -> RunT:
-    """Return the definition that a peer serves; raises `ProtocolError` if it does not match the run."""
+    """Return the definition that a peer serves.
+
+    Raises:
+        ProtocolError: If the definition does not match the run id or is not signed by its organizer.
+    """
     text = await fetch(RUN, toml.LIMIT_BYTES)
     if hashlib.sha256(text).hexdigest()[: len(run_id)] != run_id:
         raise ProtocolError("checksum", "the run's definition does not match the run id")
@@ -149,12 +161,17 @@ async def _fetch_from(fetch: FetchFile, run_id: str, kind: type[RunT], folder: P
     if run.organizer:
         run = replace(run, signature=(await fetch(SIGNATURE, SIGNATURE_BYTES)).hex())
     if not run.signature_valid:
-        raise ProtocolError("identity", "the run is not signed by the organizer that it names")
+        raise ProtocolError("identity", "the run is not signed by the organizer named in its definition")
     return run
 
 
 async def _fetch_file(network: Network, member: Member, name: str, max_bytes: int) -> bytes:
-    """Return a file of a run, empty if the run does not have it; raises `Unreachable` or `ProtocolError`."""
+    """Download a file of the run and return its contents, which are empty if the file does not exist.
+
+    Raises:
+        Unreachable: If the connection fails.
+        ProtocolError: If the peer refuses the request or sends invalid data.
+    """
     data = io.BytesIO()
     await _append(network, member, name, data, max_bytes)
     return data.getvalue()
@@ -164,7 +181,7 @@ async def download_attachment(network: Network, run: Run, name: str, size_bytes:
     """Download a large attachment unless it already exists. An interrupted download resumes from any peer.
 
     Raises:
-        Unreachable: If there is no progress for `SEARCH_S`.
+        Unreachable: If there is no progress for `SEARCH_S` seconds.
         OSError: If the file cannot be written, or another process is downloading it.
     """
     path = run.attachments()[name]
@@ -175,7 +192,7 @@ async def download_attachment(network: Network, run: Run, name: str, size_bytes:
     async def ask(member: Member) -> None:
         await _append(network, member, name, file, size_bytes)
         if file.tell() < size_bytes:
-            raise Unreachable("the file is not served")
+            raise Unreachable("the peer did not send the complete file")
         if not await asyncio.to_thread(_has_checksum, part, sha256):
             file.truncate(file.seek(0))
             raise ProtocolError("checksum", "checksum mismatch")
@@ -206,7 +223,11 @@ async def _append(network: Network, member: Member, name: str, file: BinaryIO, m
 
 
 def parse_run_config(text: bytes) -> dict[str, Any]:
-    """Return the values of a run's canonical text; raises `ConfigError` for an unknown format."""
+    """Parse the canonical text of a run into a dictionary.
+
+    Raises:
+        ConfigError: If the format is not recognized.
+    """
     try:
         values = json.loads(text)
         check_bounds(values)

@@ -4,8 +4,8 @@ This module executes the decisions of `peer.core.replacement`:
 
     records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
 
-A download contains the donor's weights, outer momentum and low-rank inner optimizer state. AdamW's moments, twice
-the size of the model, restart at zero.
+A download contains the donor's weights, outer momentum and low-rank inner optimizer state. AdamW's moments are twice
+the size of the model, so they are reset to zero instead of being downloaded.
 """
 
 from __future__ import annotations
@@ -40,23 +40,25 @@ MAX_DONORS = 8
 """Maximum number of peers queried per search."""
 
 SUMMARY_TIMEOUT_S = 15.0
-"""Timeout for peers to send their current summaries."""
+"""Timeout for peers to send their current state summaries, in seconds."""
 
 FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 60.0
-"""Delay between searches, which doubles while a donor is still needed."""
+"""Initial and maximum delay between donor searches, in seconds. The delay doubles after each search."""
 
 DOWNLOAD_SHARE = 0.2
-"""Maximum fraction of the time that repeated downloads take during training."""
+"""Maximum fraction of training time spent on repeated state downloads."""
 
 SEARCHES, SEARCH_PAUSE_S = 10, 3.0
-"""Number of searches by a peer that has no initial weights."""
+"""A peer without initial weights searches for a donor up to `SEARCHES` times, `SEARCH_PAUSE_S` seconds apart."""
 
 MAX_BUSY_S = 3600.0
 """Maximum time that an untrained peer waits for busy donors. Trained peers retry in the background instead."""
 
 DOWNLOAD_TIMEOUT_S, MIN_BITS_PER_S = 300.0, 1e6
-"""Download timeout: this duration plus the transfer time at this rate. It doubles whenever it expires,
-since this peer's own connection may be the slow one."""
+"""A download times out after `DOWNLOAD_TIMEOUT_S` plus its transfer time at `MIN_BITS_PER_S`.
+
+The timeout doubles each time it expires, because this peer's own connection may be the bottleneck.
+"""
 
 PROGRESS_S = 2.0
 
@@ -76,7 +78,8 @@ class StateSync:
     """Finds the initial state, and replaces it according to `peer.core.replacement`.
 
     Args:
-        suspend_exchanges: Entered while the state is replaced, since open exchanges refer to the old weights.
+        suspend_exchanges: Function that returns a context manager that suspends exchanges. It is used while the state
+            is replaced, because open exchanges refer to the old weights.
     """
 
     def __init__(
@@ -95,7 +98,7 @@ class StateSync:
         self._random = random.Random()  # the global generator belongs to the training script
         self._mismatches: dict[str, str] = {}  # peer id → how its model differs
         self.busy_donors = 0
-        """Donors that declined the last search because they serve other peers."""
+        """Number of donors in the last search that declined because they were busy serving other peers."""
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -143,7 +146,7 @@ class StateSync:
                 return
         advice = f"; list the intact checkpoints with: peer checkpoints{self._home.option}"
         raise ConfigError(
-            f"training keeps diverging: {why}, and no earlier state has helped. Check the data and the hardware, try "
+            f"training keeps diverging: {why}, even from an earlier state. Check the data and the hardware, try "
             f"float32, or lower the learning rate{advice if checkpoint.newest(self._home.path) else ''}"
         )
 
@@ -157,10 +160,13 @@ class StateSync:
         return self._checked_state(checkpoint.read(entry.path, self._run.run_id))
 
     def _checked_state(self, loaded: checkpoint.LoadedCheckpoint) -> State:
-        """Return a checkpoint's state with a round that is plausible for its age, even after a clock change.
+        """Check that a checkpoint matches the model, and return its state.
+
+        The round number is capped at a value that is plausible for the training time, even if the system clock has
+        changed.
 
         Raises:
-            ConfigError: If it belongs to a different model.
+            ConfigError: If the checkpoint belongs to a different model.
         """
         # The shapes of buffers may change during training.
         layouts = (
@@ -168,7 +174,7 @@ class StateSync:
             for each in (self._replica.state, loaded.state)
         )
         if mismatch := describe_mismatch(*layouts):
-            raise ConfigError(f"checkpoint '{loaded.path}' is from another model: {mismatch}; use another home")
+            raise ConfigError(f"checkpoint '{loaded.path}' is from another model: {mismatch}; use another home folder")
         state, age_s = loaded.state, max(0.0, loaded.time - loaded.state.started_s)
         round = min(state.round, self._replica.clock.limits.max_round(age_s))
         if round < state.round:
@@ -204,7 +210,7 @@ class StateSync:
 
     @property
     def has_finished(self) -> bool:
-        """Whether this peer has done all rounds, and no rollback is pending."""
+        """Whether this peer has completed all rounds and no rollback is pending."""
         return self._replica.clock.run_is_over and not self._manager.view().needs_state
 
     async def is_run_over(self) -> bool:
@@ -217,7 +223,11 @@ class StateSync:
         return 2 * finished > len(view.candidates)
 
     async def download_initial_weights(self) -> None:
-        """Download a state in place of the missing initial weights; raises `ConfigError` if there is no donor."""
+        """Download a state in place of the missing initial weights.
+
+        Raises:
+            ConfigError: If no peer provides a state.
+        """
         for _ in range(SEARCHES):
             if await self.catch_up():
                 return
@@ -232,22 +242,29 @@ class StateSync:
         )
 
     async def catch_up(self) -> bool:
-        """Look for a better state before training; return whether a donor's state was adopted."""
+        """Look for a better state before training, and return whether a donor's state was adopted."""
         await self._follow_rollback()
         pause_s, end_s = FIRST_PAUSE_S, time.monotonic() + (MAX_BUSY_S if self._manager.view().needs_state else 0.0)
         while (candidate := await self.fetch()) is None and self.busy_donors and time.monotonic() < end_s:
-            logger.info("all %d donors are serving other peers; asking again soon", self.busy_donors)
+            logger.info("all %d donors are serving other peers; retrying shortly", self.busy_donors)
             await asyncio.sleep(pause_s * self._random.uniform(0.5, 1.5))  # waiting joiners do not return all at once
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
         return candidate is not None and await self._consider(candidate)
 
     def check_same_model(self) -> None:
-        """Raise `ConfigError` if the models of all live peers have turned out to differ from this peer's."""
+        """Check that this peer's model is compatible with the swarm.
+
+        Raises:
+            ConfigError: If every live peer is known to have a model with different shapes.
+        """
         if (live := self._members.live) and all(each.peer_id in self._mismatches for each in live):
             raise ConfigError(f"{self._mismatches[live[0].peer_id]}; build the same model as the other peers")
 
     async def poll(self) -> None:
-        """Look for a better state during training. Sends nothing unless the other peers' records suggest a donor."""
+        """Look for a better state during training.
+
+        No state or summary is requested unless the records of the other peers indicate a possible donor.
+        """
         await self._follow_rollback()
         own, live = self._replica.summary, self._extrapolate_members()
         # Between models with different initial weights, only current summaries show which one is ahead.
@@ -262,7 +279,11 @@ class StateSync:
             self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
 
     async def fetch(self) -> Candidate | None:
-        """Download the most promising state that a donor serves, resuming a partial download; None if there is none."""
+        """Download the state of the best available donor, resuming a partial download if possible.
+
+        Returns:
+            The state and its donor, or None if no donor provided a state.
+        """
         self.busy_donors = 0
         await self._members.refresh()
         members = await self._update_summaries(self._choose_donors(self._extrapolate_members()))
@@ -272,9 +293,10 @@ class StateSync:
         return None
 
     def _extrapolate_members(self) -> list[Member]:
-        """Return the live members, advanced by the timed rounds since they published their records.
+        """Return the live members, with their round numbers extrapolated to the current time.
 
-        Partners reject offers based on current rounds, so stale records could hide that this peer has to catch up.
+        Partners reject offers based on current rounds, so with stale records this peer might not notice that it has
+        fallen behind.
         """
 
         def advance(member: Member) -> Member:
@@ -285,12 +307,15 @@ class StateSync:
         return list(map(advance, self._members.live))
 
     def _round_after(self, start: int, seconds: float, member: Member) -> int:
-        """Return the round that a member reaches in the given time; `start` unless it trains in timed rounds."""
+        """Estimate the round that a member reaches after `seconds`, or return `start` if its rounds are not timed."""
         round_s = member.claims.tokens_per_s and self._run.round_seconds
         return max(start, min(start + round(seconds / round_s), self._replica.clock.rounds)) if round_s else start
 
     def _choose_donors(self, members: list[Member]) -> list[Member]:
-        """Order the donors: the partial download's donor first, and stale or rejected ones last."""
+        """Return the donors in order of preference.
+
+        The donor of a partial download comes first. Donors with stale records or rejected states come last.
+        """
         rejections = self._manager.find_donors(members, self._download_s / DOWNLOAD_SHARE)
         begun, now_s = self._download.donor, self._members.now()
 
@@ -303,7 +328,8 @@ class StateSync:
     async def _update_summaries(self, first: list[Member]) -> list[Member]:
         """Refresh the summaries of several members, starting with the given ones, and return the live members.
 
-        Records are several seconds old and outlive their peers. Members that cannot be reached are omitted.
+        DHT records can be several seconds old, and remain after their peers have left. Members that cannot be reached
+        are omitted.
         """
         live, now_s = self._extrapolate_members(), self._members.now()
         members = list({member.peer_id: member for member in (*first, *self._random.sample(live, len(live)))}.values())

@@ -1,9 +1,11 @@
 """State transfer: a donor serves a snapshot of its state while it trains, and a joiner downloads it.
 
-A snapshot is one float32 buffer, copied under the weights lock: the weights, the outer momentum, and the small part of
-the inner optimizer's state. The model comes first, so a client that only needs weights reads a prefix of the snapshot.
-The anchor is not sent: in the middle of a round, it is the swarm's model minus a noisy local update, and has a much
-higher loss.
+A snapshot is a single float32 buffer that is copied under the weights lock. It contains the weights, the outer
+momentum, and the low-rank part of the inner optimizer's state. The model comes first, so a client that only needs
+weights reads a prefix of the snapshot.
+
+The anchor is not sent. In the middle of a round, the anchor equals the swarm's model minus a noisy local update, so its
+loss is much higher.
 
 TLS protects the bytes in transit. The joiner uses a state only after all of it has arrived and passed its checks.
 """
@@ -34,27 +36,27 @@ PIECE_BYTES = 16 * 1024
 """Chunk size of a state transfer. Each chunk counts as progress, so slow connections do not time out."""
 
 IDLE_TIMEOUT_S = 20.0
-"""Send and receive timeout of one message."""
+"""Timeout for sending or receiving a single message, in seconds."""
 
 SNAPSHOT_S = 120.0
-"""Maximum wait for a snapshot, and the time that an unused one is kept."""
+"""Seconds that a joining peer waits for a snapshot. A donor keeps an unused snapshot for the same duration."""
 
 RECONNECT_S = 300.0
-"""Time that a snapshot is kept for a reader that lost its connection."""
+"""Seconds that a snapshot is kept for a reader that lost its connection."""
 
 MAX_READERS, MAX_SNAPSHOTS = 8, 2
-"""Maximum number of concurrent downloads; further joiners are declined as busy."""
+"""Maximum number of concurrent readers and of stored snapshots. Requests beyond these limits are refused as busy."""
 
 CLEANUP_INTERVAL_S = 1.0
 
 MAX_TRIES, PAUSE_S = 3, 1.0
-"""Maximum number of attempts without progress per donor, and the delay between attempts."""
+"""A download gives up on a donor after `MAX_TRIES` attempts without progress, made `PAUSE_S` seconds apart."""
 
 RETRY_SHARE = 0.1
-"""A download also keeps retrying for this fraction of the time that it has taken, up to `IDLE_TIMEOUT_S`."""
+"""Fraction of its elapsed time for which a download keeps retrying beyond `MAX_TRIES`, up to `IDLE_TIMEOUT_S`."""
 
 Progress = Callable[[Member, int, int], None]
-"""(donor, downloaded bytes, total bytes)"""
+"""Progress callback that receives the donor, the number of bytes downloaded, and the total number of bytes."""
 
 FIRST_ROUND = 0.25
 """Fraction of the first round during which the weights are still considered initial."""
@@ -66,20 +68,26 @@ _WEIGHTS = ("weights/", "fixed/", "buffers/")
 
 
 def weights_layout(state: State) -> dict[str, tuple[int, ...]]:
-    """Return the first tensors of a snapshot, which make up the model, as name → shape; all are sent as float32."""
+    """Return the shapes of the model's tensors, keyed by name.
+
+    These tensors come first in a snapshot, and all of them are sent as float32.
+    """
     parts = {"weights": state.weights, "fixed": state.fixed, "buffers": state.buffers}
     return {f"{part}/{name}": shape for part in parts for name, shape in shapes_of(parts[part]).items()}
 
 
 def state_layout(replica: Replica) -> dict[str, tuple[int, ...]]:
-    """Return all tensors of a snapshot in order. AdamW's moments are omitted: they are twice the model's size."""
+    """Return the shapes of all tensors in a snapshot, keyed by name and in transfer order.
+
+    AdamW's moments are omitted because they are twice the size of the model.
+    """
     momentum = {f"outer/momentum/{name}": shape for name, shape in shapes_of(replica.state.weights).items()}
     inner = {f"inner/{slot}/{name}": shape for (slot, name), shape in replica.shared_slots.items()}
     return weights_layout(replica.state) | momentum | inner
 
 
 def pack_state(replica: Replica) -> Tensor:
-    """Return the tensors of `state_layout` as one flat CPU tensor. The caller holds the weights lock."""
+    """Return the tensors of `state_layout` as one flat CPU tensor. The caller must hold the weights lock."""
     shared = replace(replica.state, inner=replica.inner_state)
     layout = state_layout(replica)
     values = torch.empty(sum(map(prod, layout.values())), dtype=torch.float32, device="cpu")
@@ -90,7 +98,10 @@ def pack_state(replica: Replica) -> Tensor:
 
 
 def unpack_state(values: Tensor, layout: dict[str, tuple[int, ...]]) -> State:
-    """Return a state whose tensors are views of the result of `pack_state`, and whose anchor is its weights."""
+    """Reconstruct a state from the flat tensor returned by `pack_state`.
+
+    The tensors of the state are views of `values`, and its anchor is set to its weights.
+    """
     state = State({})
     for name, view in _split(values, layout).items():
         tensors, key = _locate_tensor(state, name)
@@ -104,7 +115,7 @@ def _split(values: Tensor, layout: dict[str, tuple[int, ...]]) -> dict[str, Tens
 
 
 def _locate_tensor(state: State, name: str) -> tuple[dict[str, Tensor], str]:
-    """Return the dictionary in a state to which a tensor of `state_layout` belongs, and its key there."""
+    """Return the dictionary and the key under which `state` stores the named tensor of `state_layout`."""
     part, _, rest = name.partition("/")
     if name.startswith(_WEIGHTS):
         return getattr(state, part), rest
@@ -123,12 +134,12 @@ def check_request(request: StateRequest | RunRequest, run_id: str) -> Refusal | 
 
 @dataclass(eq=False)
 class Snapshot:
-    """A copy of the state for downloads. Times are monotonic.
+    """A copy of the state for downloads. Timestamps are from `time.monotonic`.
 
     Attributes:
         revision: `Replica.revision` at the time of the copy.
         readers: One peer id per open stream.
-        disconnected_s: Peer id → time at which that reader was lost.
+        disconnected_s: Time at which each disconnected reader lost its connection, keyed by peer id.
     """
 
     header: StateHeader
@@ -159,7 +170,11 @@ class StateServer:
         self._closed = False
 
     async def serve(self, stream: IncomingStream, request: StateRequest) -> None:
-        """Send the header and the requested bytes; raises `Unreachable` if the joiner is lost."""
+        """Send the header and the requested bytes of a snapshot.
+
+        Raises:
+            Unreachable: If the connection to the joining peer is lost.
+        """
         if refusal := check_request(request, self._run.run_id):
             await refuse(stream, refusal)
             return
@@ -180,14 +195,18 @@ class StateServer:
             snapshot.last_read_s = time.monotonic()
 
     async def serve_summary(self, stream: Stream) -> None:
-        """Send the current summary of the state; raises `Unreachable` if the caller is lost."""
+        """Send the current summary of the state.
+
+        Raises:
+            Unreachable: If the connection to the caller is lost.
+        """
         summary = self._replica.summary
         if summary.round == 0 and self._replica.clock.fraction < FIRST_ROUND:
             summary = replace(summary, weights="initial")
         await stream.send(Message(summary=summary.to_wire()), IDLE_TIMEOUT_S)
 
     async def run(self) -> None:
-        """Serve until cancelled, which ends the current downloads."""
+        """Free idle snapshots periodically until cancelled. Cancellation ends all downloads in progress."""
         self._closed = False
         try:
             while True:
@@ -205,7 +224,7 @@ class StateServer:
         self.snapshots = [each for each in self.snapshots if each.in_use or now_s - each.last_read_s < SNAPSHOT_S]
 
     async def _send(self, stream: IncomingStream, snapshot: Snapshot, request: StateRequest) -> None:
-        """Send the requested part of a snapshot; ends early if this peer leaves, or the joiner loses its access."""
+        """Send the requested part of a snapshot, stopping early if this peer leaves or the reader loses access."""
         entries = [
             each for each in snapshot.header.tensors if each.name.startswith(_WEIGHTS) or not request.weights_only
         ]
@@ -221,7 +240,7 @@ class StateServer:
             await stream.send(Message(piece=Piece(payload=bytes(content[at : at + PIECE_BYTES]))), IDLE_TIMEOUT_S)
 
     async def _choose(self, wanted: str, reader: str) -> Snapshot | None:
-        """Return the snapshot for a reader; None if there are too many readers or snapshots.
+        """Return the snapshot for a reader, or None if there are too many readers or snapshots.
 
         A download that resumes the snapshot with the id `wanted` is always accepted. A new download releases the
         reader's previous snapshot, so each peer holds at most one.
@@ -244,12 +263,15 @@ class StateServer:
         return newest
 
     def _is_outdated(self, snapshot: Snapshot) -> bool:
-        """Return whether a snapshot is too old for a new download. To save memory, one that is in use may be older."""
+        """Return whether a snapshot is too old for a new download.
+
+        To save memory, a snapshot that is already in use is allowed to be older.
+        """
         lag = self._run.exchange.max_lag // 2 if snapshot.in_use else 0
         return snapshot.revision != self._replica.revision or self._replica.clock.round - snapshot.header.round > lag
 
     def _take_snapshot(self) -> Snapshot:
-        """Copy the state without the training thread, which may be busy with a long evaluation."""
+        """Copy the state without waiting for the training thread, which may be busy with a long evaluation."""
         with self._replica.lock.for_read():
             values, layout = pack_state(self._replica), state_layout(self._replica)
             state, revision = replace(self._replica.state), self._replica.revision
@@ -271,8 +293,8 @@ async def receive_pieces(stream: Stream, write: Callable[[bytes], object], max_b
     """Pass pieces to `write` until the stream ends or `max_bytes` have arrived.
 
     Raises:
-        ProtocolError: If the sender refuses or sends too much, or a piece other than the last is short. The latter
-            keeps it from trickling bytes forever.
+        ProtocolError: If the sender refuses the request, exceeds `max_bytes`, or sends a short piece before the last
+            piece. Rejecting short pieces prevents a sender from prolonging the transfer indefinitely.
         Unreachable: If the connection is lost.
     """
     done_bytes = 0
@@ -297,13 +319,13 @@ class Download:
     """Downloads a state into memory. An interrupted download resumes while its donor keeps the snapshot.
 
     Args:
-        run: The run.
+        run: The definition of the run.
         expected: Names and shapes of the tensors, from `state_layout` or `weights_layout`.
 
     Attributes:
-        size_bytes: Size of the whole state.
-        donor: Peer id of the donor of an incomplete download; otherwise empty.
-        tokens: The donor's own work, as reported by the donor.
+        size_bytes: Size of the whole state, in bytes.
+        donor: Peer id of the donor of an incomplete download, or an empty string if there is none.
+        tokens: Number of tokens that the donor reports having trained on itself.
     """
 
     def __init__(self, run: Run, expected: dict[str, tuple[int, ...]]) -> None:
@@ -316,7 +338,12 @@ class Download:
         self.donor, self._header, self._content = "", StateHeader(), bytearray()
 
     async def run(self, members: MemberList, donor: Member, progress: Progress) -> State:
-        """Download the remaining bytes, reconnecting if necessary; raises `Unreachable` or `ProtocolError`."""
+        """Download the remaining bytes, reconnecting if necessary.
+
+        Raises:
+            Unreachable: If repeated attempts make no progress.
+            ProtocolError: If the donor refuses the request or sends an invalid state.
+        """
         tries = max_bytes = 0
         began_s = progress_s = time.monotonic()
         while True:

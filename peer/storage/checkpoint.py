@@ -1,4 +1,4 @@
-"""Checkpoints: atomic save and load of State in HOME/checkpoints/round-R-step-S-save-N/.
+"""Atomic saving and loading of checkpoints, which are stored in HOME/checkpoints/round-R-step-S-save-N/.
 
 A checkpoint is written to a temporary folder, flushed and then renamed, so it is never partially written. N is a
 save counter, which orders checkpoints even if the round decreases. A checkpoint folder contains
@@ -11,8 +11,9 @@ save counter, which orders checkpoints even if the round decreases. A checkpoint
         files                   file name → size_bytes, sha256, parts (name → `encode_tree` of that part of the state)
         check                   SHA-256 of all the other fields (as JSON with sorted keys and no spaces)
 
-`format` and `check` keep their meaning in later formats. Retention only touches readable checkpoints that have a marker
-file in checkpoints/.managed/, so it never deletes checkpoints that are damaged, copied in by the user or renamed.
+The `format` and `check` fields will keep their meaning in future format versions. The retention policy applies only to
+readable checkpoints that have a marker file in checkpoints/.managed/. Checkpoints that are damaged, or that the user
+has added or renamed, are never deleted.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ PARTS = (*MODEL_PARTS, *OPTIMIZER_PARTS)
 WEIGHTS, OPTIMIZER, ABOUT = "weights.safetensors", "optimizer.safetensors", "state.json"
 MANAGED = ".managed"
 NEW, OLD = ".new-", ".old-"
-"""Folder name prefixes of checkpoints that are being written and removed, respectively."""
+"""Folder name prefixes: `NEW` marks a checkpoint that is being written, and `OLD` one that is being deleted."""
 
 _NAME = re.compile(r"round-\d{8,}-step-\d{8,}-save-(\d{8,})")
 
@@ -60,7 +61,7 @@ class CheckpointEntry(retention.CheckpointInfo):
 
     Attributes:
         sha256: Hexadecimal digest of the weights file.
-        managed: Whether retention may delete it; false if the user has copied it in or renamed it.
+        managed: Whether the retention policy may delete the checkpoint. False if the user has added or renamed it.
     """
 
     path: Path
@@ -74,7 +75,10 @@ class CheckpointEntry(retention.CheckpointInfo):
 
 @dataclass(frozen=True)
 class Label:
-    """Metadata that `save` records; see `peer.core.retention.CheckpointInfo`. A time of None means now."""
+    """Metadata that `save` stores with a checkpoint.
+
+    See `peer.core.retention.CheckpointInfo` for the fields. If `time` is None, the current time is used.
+    """
 
     kind: retention.Kind = "regular"
     measured: bool = False
@@ -83,7 +87,13 @@ class Label:
 
 @dataclass(frozen=True)
 class SavedCheckpoint:
-    """Result of `save`: the folder, the size of its tensors, and the wall time that saving took."""
+    """Result of `save`.
+
+    Attributes:
+        path: Folder of the new checkpoint.
+        size_bytes: Total size of the tensor files in bytes.
+        seconds: Wall-clock time taken to save the checkpoint, in seconds.
+    """
 
     path: Path
     size_bytes: int
@@ -106,12 +116,16 @@ class LoadedCheckpoint:
 
     @property
     def age_s(self) -> float:
-        """Time since the state was captured."""
+        """Seconds elapsed since the state was captured."""
         return max(0.0, time.time() - self.time)
 
 
 class DamagedCheckpoint(ConfigError):
-    """A checkpoint cannot be read. `problem` is the message without advice."""
+    """Raised when a checkpoint cannot be read.
+
+    Attributes:
+        problem: The error message without the suggested remedy.
+    """
 
     def __init__(self, path: Path, reason: str) -> None:
         self.problem = f"checkpoint '{path}' cannot be read ({reason})"
@@ -119,14 +133,14 @@ class DamagedCheckpoint(ConfigError):
 
 
 class NonFiniteState(ValueError):
-    """A state was not saved because it contains NaN or infinity."""
+    """Raised when a state cannot be saved because it contains NaN or infinity."""
 
 
 # ---------------------------------------------------------------- listing
 
 
 def checkpoint_paths(folder: Path) -> list[Path]:
-    """Return the paths of all checkpoints, most recently written first; renamed ones come last."""
+    """Return the paths of all checkpoints, most recently written first. Renamed checkpoints are listed last."""
     found = [path for path in folder.glob("[!.]*") if _NAME.fullmatch(path.name) or os.path.exists(path / ABOUT)]
     return sorted(found, key=lambda path: (_save_number(path), path), reverse=True)
 
@@ -137,17 +151,17 @@ def entries(home: Path) -> list[CheckpointEntry]:
 
 
 def unreadable_paths(home: Path) -> list[Path]:
-    """Return the checkpoints that `entries` omits because they are damaged or have another format."""
+    """Return the checkpoints that `entries` omits because they are damaged or use an unsupported format."""
     return [path for path in checkpoint_paths(home / "checkpoints") if not _entry(path) and path.exists()]
 
 
 def managed_entries(home: Path, run_id: str) -> list[CheckpointEntry]:
-    """Return the `entries` that are subject to retention."""
+    """Return the checkpoints of a run that are subject to the retention policy."""
     return [entry for entry in entries(home) if entry.managed and entry.run_id == run_id]
 
 
 def newest(home: Path) -> CheckpointEntry | None:
-    """Return the checkpoint to resume from, without reading its tensors; None if there is none."""
+    """Return the checkpoint to resume from, or None if there are no checkpoints. No tensors are read."""
     return min(entries(home), key=_is_copy, default=None)
 
 
@@ -156,8 +170,8 @@ def select(home: Path, name: str) -> CheckpointEntry:
 
     Args:
         home: The peer's home.
-        name: "latest", "best", "replaced", a round, a folder in HOME/checkpoints, or the path of a checkpoint folder.
-            If several match, the most recently written one is returned.
+        name: "latest", "best", "replaced", a round number, a folder in HOME/checkpoints, or the path of a checkpoint
+            folder. If several checkpoints match, the most recently written one is returned.
 
     Raises:
         ConfigError: If no checkpoint matches. The message lists the available checkpoints.
@@ -175,7 +189,7 @@ def select(home: Path, name: str) -> CheckpointEntry:
         if os.path.exists(path / ABOUT):
             return _describe_entry(path)
     choices = ", ".join(key for key, entry in named.items() if entry)
-    advice = f"choose one of: {choices}" if choices else "none has been saved there yet"
+    advice = f"choose one of: {choices}" if choices else "no checkpoints have been saved yet"
     raise ConfigError(f"there is no checkpoint '{name}' in home '{home}'; {advice}")
 
 
@@ -205,7 +219,7 @@ def describe(path: Path) -> dict[str, Any]:
 
 
 def check(metadata: dict[str, Any]) -> str:
-    """Return the field `check` of a state.json: the SHA-256 of all other fields."""
+    """Compute the `check` field of state.json, which is the SHA-256 digest of all other fields."""
     return hashlib.sha256(json.dumps(metadata, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
@@ -243,7 +257,11 @@ def _describe_entry(path: Path) -> CheckpointEntry:
 
 
 def _verify(file: Path, metadata: dict[str, Any], checksum: bool = True) -> int:
-    """Check a tensor file against its state.json and return its size; raises `DamagedCheckpoint`."""
+    """Verify a tensor file against the checkpoint's metadata and return the file size in bytes.
+
+    Raises:
+        DamagedCheckpoint: If the file cannot be read, or its size or checksum does not match.
+    """
     expected = metadata["files"][file.name]
     try:
         size_bytes = file.stat().st_size
@@ -265,9 +283,12 @@ def _file_digest(path: Path) -> str:
 
 
 def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheckpoint | None:
-    """Load the latest readable checkpoint to resume from; return None if there are no checkpoints.
+    """Load the latest readable checkpoint in order to resume training.
 
-    Copies of best and replaced weights are used only if no regular checkpoint can be read.
+    The weights-only "best" and "replaced" checkpoints are used only if no regular checkpoint can be read.
+
+    Returns:
+        The loaded checkpoint, or None if there are no checkpoints.
 
     Raises:
         ConfigError: If no checkpoint is readable, or the checkpoints belong to another run or were written by a newer
@@ -298,12 +319,13 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
 def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheckpoint:
     """Read one checkpoint onto the CPU.
 
-    A weights-only checkpoint yields an anchor equal to the weights, zero momentum and no inner optimizer state.
+    For a weights-only checkpoint, the anchor is set to the weights, the outer momentum is set to zero, and the inner
+    optimizer state is empty.
 
     Args:
         path: The checkpoint's folder.
         run_id: Id of the run that the checkpoint must belong to.
-        parts: The parts of the state to read; the others stay empty.
+        parts: The parts of the state to read. All other parts are left empty.
 
     Raises:
         DamagedCheckpoint: If the checkpoint cannot be read.
@@ -344,14 +366,16 @@ def _read_tensors(file: Path, metadata: dict[str, Any], parts: Collection[str], 
 def save(
     home: Path, state: State, run_id: str, label: Label | None = None, max_bytes: int | None = None
 ) -> SavedCheckpoint:
-    """Write a checkpoint, without copying the tensors, and apply retention. Requires the home's lock.
+    """Save a checkpoint and apply the retention policy.
+
+    The tensors are written without being copied. The caller must hold the lock on the home directory.
 
     Args:
         home: The peer's home.
         state: The state to save.
         run_id: Id of the run that the state belongs to.
         label: Checkpoint metadata. Defaults to a regular checkpoint. All other kinds are weights-only.
-        max_bytes: Disk budget of all checkpoints; by default `peer.core.retention.default_budget`.
+        max_bytes: Maximum total size of all checkpoints in bytes. Defaults to `peer.core.retention.default_budget`.
 
     Raises:
         NonFiniteState: If the weights or the optimizer state to be written contain NaN or infinity.
@@ -361,7 +385,7 @@ def save(
     if label.kind != "regular":
         state = replace(state, anchor={}, outer={}, inner={}, extra={})
     if not (state.is_finite and all_finite(_encode(state, ("anchor", "outer", "inner"))[1])):
-        raise NonFiniteState(f"the state of round {state.round} is not finite")
+        raise NonFiniteState(f"the state of round {state.round} contains NaN or infinity")
     number = 1 + max(map(_save_number, checkpoint_paths(folder)), default=0)
     name = f"round-{state.round:08d}-step-{state.step:08d}-save-{number:08d}"
     unfinished = folder / f"{NEW}{name}"
@@ -391,7 +415,9 @@ def size_of(state: State) -> int:
 
 
 def ensure_free_space(home: Path, size_bytes: int, run_id: str) -> None:
-    """Prune checkpoints, except the latest, the best and the last replaced one, until `size_bytes` can be written.
+    """Prune old checkpoints until at least `size_bytes` of disk space is free.
+
+    The latest checkpoint, the best checkpoint and the most recent "replaced" checkpoint are always kept.
 
     Raises:
         OSError: If pruning cannot free enough space, or the latest checkpoint is damaged. In either case, nothing
@@ -474,7 +500,9 @@ def _encode(state: State, parts: Sequence[str]) -> tuple[dict[str, Any], Tensors
 
 
 def encode_tree(value: object, path: str, tensors: Tensors) -> Any:
-    """Return a nested state as JSON values. Its tensors are added to `tensors` under names that begin with `path`.
+    """Convert a nested state to JSON-serializable values.
+
+    Each tensor in the state is added to `tensors` under a name that begins with `path`.
 
     Raises:
         ConfigError: If `value` contains an object that can only be saved with pickle.
@@ -492,7 +520,7 @@ def encode_tree(value: object, path: str, tensors: Tensors) -> Any:
         return {"list" if isinstance(value, list) else "tuple": items}
     if value is None or isinstance(value, int | float | str | np.number):
         return value.item() if isinstance(value, np.number) else value
-    raise ConfigError(f"'{path}' is a {type(value).__name__}; a checkpoint can hold tensors, numbers and strings only")
+    raise ConfigError(f"'{path}' has unsupported type {type(value).__name__}; expected a tensor, number or string")
 
 
 def _decode_tree(tree: Any, read_tensor: Callable[[str], Tensor]) -> Any:

@@ -1,6 +1,8 @@
-"""Data directory of one peer: its paths, the lock against a second daemon, the pause flag and the traffic counter.
+"""The data directory (home) of a peer.
 
-HOME/traffic.json counts the traffic of the current month in local time: {"month": "2026-11", "bytes": 1234}.
+This module manages the paths in the home, the pause flag, the traffic counter, and the lock that prevents two daemons
+from using the same home. HOME/traffic.json stores the number of bytes transferred in the current month (in local time),
+for example {"month": "2026-11", "bytes": 1234}.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ HOME = Path("~/.peerloom")
 RUN_FILE = "run.toml"
 
 LOCK_RETRY_S = 1.0
-"""Timeout for acquiring the lock, which `Home.holder` also holds briefly."""
+"""Seconds to wait for the lock on a home. Waiting is necessary because `Home.holder` also acquires the lock briefly."""
 
 
 _held_locks: set[int] = set()
@@ -44,11 +46,11 @@ os.register_at_fork(after_in_child=_close_inherited_locks)
 
 @dataclass(frozen=True)
 class Holder:
-    """The process that holds the lock of a home, or held it last.
+    """The process that currently holds, or most recently held, the lock on a home.
 
     Attributes:
-        started: Unix time at which it took the lock.
-        live: Whether it still holds the lock.
+        started: Unix time at which the process acquired the lock.
+        live: Whether the process still holds the lock.
     """
 
     pid: int
@@ -59,7 +61,10 @@ class Holder:
 
 
 class Home:
-    """Data directory. The constructor does not touch the disk; `create` and `lock` do."""
+    """The data directory of a peer.
+
+    The constructor does not access the disk. The directory is created by `create` or `lock`.
+    """
 
     def __init__(self, path: str | Path) -> None:
         self.path = files.expand_user(path)
@@ -82,18 +87,21 @@ class Home:
 
     @property
     def option(self) -> str:
-        """The option that selects this home: " --home FOLDER", or an empty string for the default home."""
+        """The CLI option that selects this home (" --home FOLDER"), or an empty string for the default home."""
         return "" if self.path == HOME.expanduser() else f" --home {shlex.quote(str(self.path))}"
 
     @property
     def is_running(self) -> bool:
-        """Whether a process holds the lock of this home."""
+        """Whether a process holds the lock on this home."""
         holder = self.holder()
         return holder is not None and holder.live
 
     @property
     def is_library(self) -> bool:
-        """Whether the run is trained by a user's script instead of `peer join`, i.e. its manifest has no model."""
+        """Whether the run is trained by a user script rather than by `peer join`.
+
+        This is the case if the manifest does not specify a model.
+        """
         try:
             return "model" not in toml.parse(toml.read(self.manifest))
         except ConfigError:
@@ -105,11 +113,15 @@ class Home:
         return "start your training script" if self.is_library else f"start it with: peer join{self.option}"
 
     def demo(self, run_id: str) -> Home:
-        """Return the home for the demo run that serves as a fallback when a new run's dataset is unreachable."""
+        """Return the home of a demo run, which is used as a fallback if a new run's dataset is unreachable."""
         return Home(self.path / f"demo-{run_id[:8]}")
 
     def or_demo(self) -> Home:
-        """Return the most recently started demo home if this home has no run yet, otherwise this home."""
+        """Fall back to a demo home if this home does not contain a run yet.
+
+        Returns:
+            The home of the most recently started demo, or this home if it contains a run or has no demo.
+        """
         with suppress(OSError):
             if not self.manifest.exists() and (locks := list(self.path.glob("demo-????????/lock"))):
                 return Home(max(locks, key=os.path.getmtime).parent)
@@ -120,13 +132,24 @@ class Home:
         return self.path / f"amendment-{run_id}"
 
     def create(self) -> None:
-        """Create the folder, accessible only to its owner; raises `ConfigError` if it cannot be written."""
+        """Create the directory with permissions that restrict access to its owner.
+
+        Raises:
+            ConfigError: If the directory cannot be created or is not writable.
+        """
         with self.checked_access():
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             tempfile.TemporaryFile(dir=self.path).close()
 
     def check_trained(self, advice: str = "") -> None:
-        """Raise `ConfigError`, with `advice` appended, unless a peer has trained in this home."""
+        """Check that a peer has trained in this home.
+
+        Args:
+            advice: Text to append to the error message.
+
+        Raises:
+            ConfigError: If no peer has trained in this home.
+        """
         if not os.path.exists(self.manifest):  # Path.exists raises if the folder is inaccessible
             raise ConfigError(
                 f"no peer has trained in home '{self.path}' yet; start one with: peer join, or select a home with "
@@ -135,9 +158,13 @@ class Home:
 
     @contextmanager
     def lock(self, run_id: str, peer_id: str) -> Iterator[None]:
-        """Lock the home for this process; raises `ConfigError` while another daemon has the lock.
+        """Acquire an exclusive lock on the home.
 
-        The kernel releases the lock when the process ends, even if it is killed. The lock is reentrant per instance.
+        The kernel releases the lock when the process exits, even if the process is killed. The lock is reentrant for
+        the same `Home` instance.
+
+        Raises:
+            ConfigError: If another daemon holds the lock.
         """
         if self._lock is not None:
             yield
@@ -167,7 +194,7 @@ class Home:
 
     @property
     def lost(self) -> bool:
-        """Whether the folder was removed or moved while this process had its lock."""
+        """Whether the folder was removed or moved while this process was holding the lock."""
         if self._lock is None:
             return False
         try:
@@ -178,7 +205,7 @@ class Home:
             return False
 
     def holder(self) -> Holder | None:
-        """Return the current or most recent holder of the lock, or None."""
+        """Return the current or most recent holder of the lock, or None if the home has never been locked."""
         missing_or_empty = suppress(FileNotFoundError, NotADirectoryError, ValueError, TypeError)
         with self.checked_access(), missing_or_empty, self.lock_file.open("rb") as file:
             try:
@@ -189,7 +216,11 @@ class Home:
         return None
 
     def write_address(self, address: str) -> None:
-        """Write the address of a bootstrap node to a file, for scripts; raises `ConfigError`."""
+        """Write the address of a bootstrap node to a file so that scripts can read it.
+
+        Raises:
+            ConfigError: If the file cannot be written.
+        """
         with self.checked_access():
             files.write_atomically(self.address, f"{address}\n".encode())
 
@@ -217,18 +248,18 @@ class Home:
 
     @contextmanager
     def checked_access(self) -> Iterator[None]:
-        """Convert an OSError in the block to a `ConfigError` that says how to make this home usable."""
+        """Context manager that converts an `OSError` to a `ConfigError` with a suggested remedy."""
         try:
             yield
         except (FileExistsError, NotADirectoryError) as error:
-            raise ConfigError(f"home '{self.path}' is not a folder. Use --home to select another one.") from error
+            raise ConfigError(f"home '{self.path}' is not a folder. Use --home to select a folder.") from error
         except OSError as error:
             why = files.disk_error_advice(error, self.path)
             raise ConfigError(f"cannot use home '{self.path}': {why}. Use --home to select another folder.") from error
 
     @property
     def paused_s(self) -> float | None:
-        """Unix time at which the peer was paused; None if it is not paused."""
+        """Unix time at which the peer was paused, or None if it is not paused."""
         try:
             return os.stat(self.pause_file).st_mtime
         except OSError:
@@ -240,7 +271,7 @@ class Home:
             self.pause_file.touch(0o600)
 
     def resume(self) -> bool:
-        """Clear the pause flag; return whether it was set."""
+        """Clear the pause flag and return whether it was previously set."""
         with self.checked_access(), suppress(FileNotFoundError, NotADirectoryError):
             self.pause_file.unlink()
             return True
@@ -251,7 +282,10 @@ class Home:
 
 
 class MonthlyTraffic:
-    """Byte counter of one home. It starts at 0 if its file is missing or damaged."""
+    """Persistent counter of the bytes that a peer has transferred in the current month.
+
+    The counter starts at 0 if its file is missing or corrupted.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path, self._flushing = path, Lock()
@@ -261,7 +295,7 @@ class MonthlyTraffic:
             self._counted = self._saved = str(content["month"]), int(content["bytes"])
 
     def add(self, size_bytes: int, today: date) -> None:
-        """Count bytes that were sent or received."""
+        """Add sent or received bytes to the total for the current month."""
         self._counted = f"{today:%Y-%m}", self.used_bytes(today) + size_bytes
 
     def used_bytes(self, today: date) -> int:
@@ -270,7 +304,10 @@ class MonthlyTraffic:
         return used_bytes if month == f"{today:%Y-%m}" else 0
 
     def flush(self) -> None:
-        """Write the file if the count has changed. Requires the home's lock; disk errors are ignored."""
+        """Save the counter to disk if it has changed.
+
+        The caller must hold the lock on the home directory. Disk errors are ignored.
+        """
         with self._flushing, suppress(OSError):
             if (counted := self._counted) != self._saved:
                 files.write_atomically(self._path, json.dumps({"month": counted[0], "bytes": counted[1]}).encode())

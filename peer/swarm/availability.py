@@ -2,9 +2,9 @@
 
 reason   the peer waits                                        until
 paused   after `peer pause`                                    `peer resume`
-hours    outside the hours given with --hours                  they begin
+hours    outside the hours given with --hours                  the next time window begins
 quota    when the month's --quota is used up                   the next month
-gpu      while another program computes on its GPU             that has been idle for a while
+gpu      while another program computes on its GPU             the GPU has been idle for a while
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from peer.system.progress import activity
 from peer.units import exact_size
 
 BUSY_CHECKS = 3
-"""Consecutive checks that must find the GPU busy, so that a short computation does not pause training."""
+"""Number of consecutive checks that must find the GPU busy before training pauses. Brief GPU use is ignored."""
 
 IDLE_S = 30.0
 CHECK_S = 1.0
@@ -34,7 +34,10 @@ logger = logging.getLogger(__name__)
 
 
 class Availability:
-    """The user's availability rules for one peer, checked about once per second. Set `gpu` to yield the GPU."""
+    """The user's availability rules for one peer, checked about once per second.
+
+    Assign a `GpuYieldPolicy` to `gpu` to pause training while another program uses the GPU.
+    """
 
     def __init__(self, config: SwarmConfig, home: Home, traffic: MonthlyTraffic) -> None:
         self._config, self._home, self._traffic = config, home, traffic
@@ -72,7 +75,7 @@ class Availability:
 
 
 class GpuYieldPolicy:
-    """Pauses training while another program keeps using the GPU, until it has been idle for `IDLE_S`."""
+    """Pauses training while another program uses the GPU, and resumes after the GPU is idle for `IDLE_S` seconds."""
 
     def __init__(self, watch: gpu_usage.GpuUsage) -> None:
         self._watch = watch
@@ -93,20 +96,20 @@ class GpuYieldPolicy:
                 self._program = None
         if self._program is None:
             return None
-        return Refusal("gpu", f"{self._program} uses the GPU; resuming once it has been idle for {IDLE_S:.0f} s")
+        return Refusal("gpu", f"{self._program} uses the GPU; resuming once the GPU is idle for {IDLE_S:.0f} s")
 
 
 class Gate:
     """Blocks a peer while it is unavailable.
 
     Args:
-        check: Returns why the peer is unavailable, or None.
-        on_wait: Called with each new reason for which it waits.
+        check: Function that returns the reason why the peer is unavailable, or None if it is available.
+        on_wait: Callback that is called whenever the reason for waiting changes.
 
     Attributes:
         refusal: The result of the last check.
-        stopping: Set once the peer is shutting down.
-        closed: Set while it is stopping, or there is a refusal.
+        stopping: Event that is set once the peer is shutting down.
+        closed: Event that is set while the peer is shutting down or unavailable.
     """
 
     def __init__(self, check: Callable[[], Refusal | None], on_wait: Callable[[Refusal], None]) -> None:
@@ -139,13 +142,17 @@ class Gate:
             if refusal != reported:
                 reported = refusal
                 self._on_wait(refusal)
-                logger.info("waiting, without training: %s", refusal.detail)
+                logger.info("training is suspended: %s", refusal.detail)
             with activity(""):
                 await asyncio.sleep(CHECK_S)
         return False
 
     async def run(self, work: Callable[[], Awaitable[T]]) -> T | None:
-        """Run `work`, restarting it after each pause; return None if the peer is stopped first."""
+        """Run `work`, restarting it after each pause.
+
+        Returns:
+            The result of `work`, or None if the peer is stopped first.
+        """
         while await self.wait():
             if (result := await run_until(self.closed, work())) is not None:
                 return result
@@ -153,7 +160,11 @@ class Gate:
 
 
 async def run_until(event: asyncio.Event, work: Awaitable[T]) -> T | None:
-    """Run `work` and return its result; cancel it and return None if the event is set first."""
+    """Run `work` until it completes or `event` is set.
+
+    Returns:
+        The result of `work`, or None if it was cancelled because the event was set first.
+    """
     task, interrupted = asyncio.ensure_future(work), asyncio.create_task(event.wait())
     try:
         await asyncio.wait({task, interrupted}, return_when=asyncio.FIRST_COMPLETED)

@@ -1,4 +1,4 @@
-"""The settings of one peer. Unlike those of a `Run`, they may differ between the peers of a swarm."""
+"""The settings of one peer. Unlike the settings of a `Run`, these may differ between the peers of a swarm."""
 
 from __future__ import annotations
 
@@ -25,27 +25,31 @@ Rate = Annotated[float, BeforeValidator(toml.from_text(units.parse_rate))]
 
 @dataclass(frozen=True)
 class SwarmConfig:
-    """The settings of one peer. The option ``--max-upload`` of `peer join` is the setting ``max_upload``, and so on.
+    """The settings of one peer.
 
-    As arguments of `Swarm`, values are written as on the command line: "20Mbit", "50GB", "22:00-07:00".
+    Settings correspond to the options of `peer join`. For example, ``max_upload`` corresponds to ``--max-upload``.
+
+    When passed to `Swarm`, values use the command-line format, such as "20Mbit", "50GB" or "22:00-07:00".
 
     Attributes:
         link: A join link, whose addresses are added to `bootstrap`.
         bootstrap: Multiaddrs of DHT nodes through which to find the other peers.
         rounds: Leave after this many rounds, even if the run is longer.
-        peers: Overrides `Run.peers`. Once any peer starts training, the others also stop waiting.
-        port: TCP port for other peers. The DHT uses the next port. 0 selects free ports.
-        announce: HOST or HOST:PORT that other peers connect to. Detected by default.
+        peers: Number of peers to wait for before training starts, overriding `Run.peers`. Once any peer starts
+            training, the others also stop waiting.
+        port: TCP port on which to accept connections from other peers. The DHT uses the next higher port. If 0, free
+            ports are selected automatically.
+        announce: HOST or HOST:PORT that other peers connect to. By default, the address is detected automatically.
         listen: IP address of this machine to listen on. Defaults to all interfaces.
         port_mapping: Ask the router to forward a port (UPnP) if other peers cannot connect.
         lan: Find peers of the same run on the local network.
         max_upload: Upload limit in bit/s.
         max_download: Download limit in bit/s.
         quota: Traffic limit in bytes per month, in both directions together.
-        max_disk: Disk budget of the checkpoints in bytes. By default relative to the model's size.
+        max_disk: Disk budget for checkpoints in bytes. The default depends on the model size.
         hours: Hours during which to train, in local time.
-        share: Share of the measured bandwidth that exchanges may use.
-        guard: Check every delta on the validation set, not only suspicious ones.
+        share: Fraction of the measured bandwidth that exchanges may use.
+        guard: Check every delta on the validation set, instead of checking only suspicious deltas.
         relay: Relay traffic for peers behind NAT.
         serve: Keep serving the model when the run is over.
         checkpoint: Continue from this checkpoint, such as "best", instead of the latest.
@@ -79,7 +83,11 @@ class SwarmConfig:
 
     @classmethod
     def of(cls, values: Mapping[str, Any]) -> Self:
-        """Parse and check settings; raises `ConfigError`."""
+        """Parse and validate settings.
+
+        Raises:
+            ConfigError: If a setting is unknown or invalid.
+        """
         config = toml.validate(cls, dict(values))
         if config.announce is not None:
             parse_announce(config.announce)
@@ -88,7 +96,7 @@ class SwarmConfig:
 
     @property
     def bandwidth(self) -> BandwidthBudget:
-        """The limits within which exchanges are planned."""
+        """The bandwidth limits used to plan exchanges."""
         return BandwidthBudget(self.share, self.max_upload, self.max_download)
 
     @property
@@ -107,7 +115,7 @@ class SwarmConfig:
 
     @cached_property
     def rate_limits(self) -> RateLimits:
-        """The limiter of the peer's traffic. Other downloads, such as training data, can share it."""
+        """The rate limiter for the peer's traffic. Other downloads, such as training data, can share it."""
         from peer.net.limits import RateLimits  # slow to import
 
         return RateLimits(self.max_upload, self.max_download, self.relay)
@@ -122,7 +130,7 @@ _WINDOW = re.compile(r"([01]?\d|2[0-4]):([0-5]\d)\s*-\s*([01]?\d|2[0-4]):([0-5]\
 
 @dataclass(frozen=True)
 class DailyHours:
-    """Daily time windows: start (inclusive) and end (exclusive), in minutes after midnight.
+    """Daily time windows, each given by its start (inclusive) and end (exclusive) in minutes after midnight.
 
     A window whose end is before its start continues past midnight.
     """
@@ -131,7 +139,11 @@ class DailyHours:
 
     @classmethod
     def parse(cls, text: str) -> DailyHours:
-        """Parse "22:00-07:00" or "22:00-07:00,12:00-13:00"; raises `ConfigError`."""
+        """Parse comma-separated time ranges, such as "22:00-07:00" or "22:00-07:00,12:00-13:00".
+
+        Raises:
+            ConfigError: If a range is malformed or empty.
+        """
         return cls(tuple(_window(part.strip(), text) for part in text.split(",")))
 
     def __str__(self) -> str:

@@ -1,10 +1,11 @@
-"""The life cycle of one peer, on the swarm's event loop.
+"""Manages the life cycle of a peer on the swarm's event loop.
 
     wait until available ─► connect ─► find a state ─► [ train ∥ average ∥ follow the swarm ∥ publish ] ─► leave ─► …
 
 An active period, the part in brackets, ends when the run is over, when the peer is asked to stop, or when the user's
-settings or the access list exclude it. The node never changes the model itself. It posts jobs to the replica's
-queue, and the training thread runs them in `Node.wait_for_turn`, where it also blocks outside an active period.
+settings or the access list exclude the peer. The node never changes the model itself. It posts jobs to the replica's
+queue, and the training thread runs them in `Node.wait_for_turn`. That method also blocks the training thread outside of
+active periods.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ from peer.units import counted
 TICK_S, POLL_S = 1.0, 0.02
 FLUSH_S, MAX_STRAGGLER_S = 10.0, 300.0
 BOOTSTRAP_TIMEOUT_S = 30.0
-"""Timeout for reaching a bootstrap node. A new peer then trains alone, and discards that work if it finds the swarm."""
+"""Timeout for reaching a bootstrap node, in seconds.
+
+After the timeout, a new peer starts training alone. It discards that work if it finds the swarm later.
+"""
 
 EXCHANGE_GRACE_S = 1.5
 TASK_GRACE_S = 1.0
@@ -67,13 +71,14 @@ logger = logging.getLogger(__name__)
 
 
 class Node:
-    """Connects a replica to the other peers of its run. Create it on the event loop.
+    """Connects a replica to the other peers of its run. A node must be created on the swarm's event loop.
 
     Attributes:
-        stopping: Set once the peer is shutting down.
+        stopping: Event that is set once the peer is shutting down.
         is_online: Whether the network has started.
         is_run_over: Whether the peer has left, or will not join, because the run has ended.
-        end: The stop event; not set after a failure.
+        end: The `Stop` event that records why the peer left, or None if it is still running. After a failure, it is not
+            set until `close` is called.
     """
 
     replica: Replica
@@ -100,12 +105,17 @@ class Node:
     # ------------------------------------------------------------------ called by the training thread
 
     def attach(self, validator: Validator, capture: Callable[[], State]) -> None:
-        """Attach the validator's replica and block until it has a state. `capture` supplies checkpoint state."""
+        """Attach the validator's replica and block until it has a state.
+
+        Args:
+            validator: Validator of the replica to attach.
+            capture: Function that returns the complete state for a checkpoint.
+        """
         if self._has_replica:
-            raise ConfigError("this swarm has an optimizer already; open a new peer.Swarm for another one")
+            raise ConfigError("this swarm already has an optimizer; create a new peer.Swarm for each optimizer")
         config, run, home, events = self._config, self.run, self._home, self.events
         if config.guard and validator.eval_fn is None:
-            raise ConfigError("guard needs a validation loss; pass eval_fn to peer.Optimizer")
+            raise ConfigError("the guard setting needs a validation loss; pass eval_fn to peer.Optimizer")
         self.replica, self._has_replica = validator.replica, True
         if config.guard or not run.exchange.non_iid:
             self.replica.guard = LossGuard(
@@ -131,7 +141,10 @@ class Node:
             self.replica.load_state(loaded.state)  # the caller may export its model afterwards
 
     def wait_for_turn(self) -> None:
-        """Run the queued jobs, and block until this peer may train or has left. Re-raises any error of the node."""
+        """Run the queued jobs, and block until this peer may train or has left the swarm.
+
+        Any exception raised by the node is re-raised here.
+        """
         self.replica.queue.serve()
         while not (self._may_train() or self.has_left):
             self.wait_until(lambda: self._may_train() or self.has_left)
@@ -149,7 +162,7 @@ class Node:
             time.sleep(POLL_S)
 
     def end_round(self) -> None:
-        """Take and log the outer step, then validate and save if they are due."""
+        """Take and log the outer step, then run validation and save a checkpoint if either is due."""
         replica, info = self.replica, self._info
         stats = replica.end_round()
         losses = [member.claims.loss for member in self.members.live if member.claims.loss is not None]
@@ -178,11 +191,14 @@ class Node:
             self.manager.save()
 
     def stop(self) -> None:
-        """Ask the peer to leave; callable from any thread."""
+        """Ask the peer to leave the swarm. This method can be called from any thread."""
         self._call_soon(self._gate.stop)
 
     def close(self, error: BaseException | None) -> None:
-        """Leave the swarm, save, and log the stop event. If `error` is None, re-raise any error of the node."""
+        """Leave the swarm, save a checkpoint, and log the stop event.
+
+        If `error` is None, any exception raised by the node is re-raised here.
+        """
         self._is_closing = True
         self.stop()
         self.wait_until(bool)
@@ -246,7 +262,11 @@ class Node:
         self.end = end
 
     async def _join(self) -> Stop | None:
-        """Connect and find the initial state; return the reason if training does not start."""
+        """Connect and find the initial state.
+
+        Returns:
+            A `Stop` event with the reason if training does not start, otherwise None.
+        """
         too_early, config, run = Stop(0, "signal", "asked to stop before training began"), self._config, self.run
         if not await self._gate.wait():
             return too_early
@@ -270,7 +290,7 @@ class Node:
         return None
 
     async def _train(self) -> Stop:
-        """Run active periods in a loop."""
+        """Alternate between training and pausing until the run ends or the peer is stopped."""
         clock, serve = self.replica.clock, self._config.serve
         while True:
             await self._take_part()
@@ -288,7 +308,7 @@ class Node:
     # ------------------------------------------------------------------ starting
 
     async def _connect(self) -> bool:
-        """Start the network while the caller loads the model, since both take seconds."""
+        """Start the network while the caller loads the model, since each can take several seconds."""
         await self._network.start(self._serve)
         self.is_online = True
         return await self._attached.wait()
@@ -431,7 +451,10 @@ class Node:
             self.events.write(Alarm("waiting", False, "training begins"))
 
     async def _end_run(self) -> None:
-        """Average for the duration of one more round, which removes most of the divergence, and validate."""
+        """Run the final averaging, then measure the validation loss.
+
+        The final averaging lasts for one round, which removes most of the divergence between peers.
+        """
         replica, clock = self.replica, self.replica.clock
         if self.run.exchange.per_round and self.members.live:
             logger.info("all rounds are done; running the final averaging")
@@ -443,7 +466,7 @@ class Node:
             await replica.queue.run(lambda cancelled: self.manager.validate(cancelled=cancelled))
 
     async def _wait_for_stragglers(self) -> None:
-        """Wait up to `max_lag` rounds for peers that still train, which would otherwise end with a different model."""
+        """Wait up to `max_lag` rounds for peers that are still training, so that all peers end with the same model."""
         clock = self.replica.clock
         end_s = time.monotonic() + min(MAX_STRAGGLER_S, self.run.exchange.max_lag * clock.round_s)
         while clock.run_is_over and time.monotonic() < end_s:
@@ -465,13 +488,13 @@ class Node:
     def _save_and_release(self) -> None:
         self.replica.is_final = False
         if not self.manager.save():
-            logger.warning("left without saving: all training since the last checkpoint is lost when this peer ends")
+            logger.warning("left without saving: progress since the last checkpoint will be lost when this peer exits")
         if self.replica.device.type == "cuda":
             torch.cuda.empty_cache()
         release_freed_memory()
 
     async def _follow(self) -> None:
-        """Keep a unique shard, and replace the state when another peer has a better one."""
+        """Periodically resolve data shard conflicts with other peers, and check whether a peer has a better state."""
         while True:
             await asyncio.sleep(TICK_S)
             shard = self.replica.state.shard
@@ -533,7 +556,7 @@ class Node:
         return refusal or (members.check_access(members.peer_id) if members.amendments.refreshed else None)
 
     def _check_active(self) -> Refusal | None:
-        """Return the refusal to send to other peers while this one is inactive."""
+        """Return the refusal to send to other peers while this peer is inactive, or None if it is active."""
         if self.replica.is_active:
             return None
         if self._gate.refusal is not None:
@@ -573,7 +596,7 @@ class Node:
         )
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a background task; the peer leaves if it fails."""
+        """Run a background task. The peer leaves the swarm if the task fails."""
         task = asyncio.create_task(work)
         task.add_done_callback(lambda _: self.stop())
         self._tasks.append(task)

@@ -1,4 +1,4 @@
-"""The public handle of a swarm: opens the home and the network, and runs a `Node` in the background."""
+"""The public `Swarm` class, which opens the home directory and the network and runs a `Node` in the background."""
 
 from __future__ import annotations
 
@@ -36,18 +36,20 @@ logger = logging.getLogger(__name__)
 
 
 class Swarm:
-    """A process's membership in a run: discovery, NAT traversal, averaging, state downloads and checkpoints.
+    """Connects this process to the other peers of a run.
 
-    Use it as a context manager, and create one `Optimizer` inside. Exiting the block saves a checkpoint, even on an
-    exception or Ctrl-C. ``with`` runs the network in a background thread, and works in notebooks. ``async with`` runs
-    it on the current event loop; the optimizer must then be created and used in another thread.
+    The swarm handles peer discovery, NAT traversal, averaging, state downloads and checkpoints.
+
+    Use it as a context manager, and create one `Optimizer` inside the block. Exiting the block saves a checkpoint, even
+    on an exception or Ctrl-C. ``with`` runs the network in a background thread, and works in notebooks. ``async with``
+    runs the network on the current event loop, in which case the optimizer must be created and used in another thread.
 
     Args:
         run: The run, or a join link that one of its peers has printed.
-        home: Folder for this peer's key, checkpoints and event log. Each peer and each run needs its own.
+        home: Folder for this peer's key, checkpoints and event log. Use a separate folder for each peer and each run.
         config: A complete configuration, as an alternative to `settings`.
-        on_event: Called with each record of the event log, on any thread. It must neither block nor raise. By
-            default, rounds and alarms go to the logger "peer".
+        on_event: Callback that receives each record of the event log. It may be called from any thread, and must not
+            block or raise exceptions. By default, rounds and alarms are logged to the "peer" logger.
         network: A custom network implementation, for tests.
         **settings: Fields of `SwarmConfig`, such as ``max_upload="20Mbit"``.
 
@@ -55,7 +57,8 @@ class Swarm:
         info: Optional details about the task for `peer status`, which the training loop may update.
 
     Raises:
-        PeerError: If a setting is invalid, or on entering the block if the home is in use or belongs to another run.
+        PeerError: If a setting is invalid, or if the home directory is in use or belongs to another run. The directory
+            is checked when the block is entered.
 
     Example:
         ```python
@@ -77,7 +80,7 @@ class Swarm:
         **settings: Any,
     ) -> None:
         if config is not None and settings:
-            raise ConfigError("pass either config or individual settings")
+            raise ConfigError("pass either config or individual settings, but not both")
         self._config = config or SwarmConfig.of(settings)
         self._run = run.check() if isinstance(run, Run) else JoinLink.parse(str(run))
         if isinstance(link := self._run, JoinLink):
@@ -102,7 +105,7 @@ class Swarm:
 
     @property
     def peer_id(self) -> str:
-        """The peer's id, by which an organizer invites or blocks it."""
+        """The id of this peer, which an organizer uses to invite or block it."""
         return self.node.members.peer_id
 
     @property
@@ -112,29 +115,35 @@ class Swarm:
 
     @property
     def end(self) -> Stop | None:
-        """The round at which the peer left, and the reason; None if it has not left yet."""
+        """The `Stop` event with the final round and the reason for leaving, or None if the peer has not left yet."""
         return self.node.end
 
     @property
     def node(self) -> Node:
-        """The implementation. It is not part of the stable API."""
+        """The underlying `Node`, which is not part of the stable API."""
         if self._node is None:
             raise ConfigError("the swarm is not open; use it as: with peer.Swarm(...) as swarm")
         return self._node
 
     def stop(self) -> None:
-        """Ask the peer to save and leave, after which `Optimizer.finished` is true. Callable from any thread."""
+        """Ask the peer to save a checkpoint and leave the swarm.
+
+        `Optimizer.finished` is True once the peer has left. This method can be called from any thread.
+        """
         self._is_stopped = True
         if self._node is not None:
             self._node.stop()
 
     def register_pause_hook(self, hook: Callable[[], None]) -> None:
-        """Call a function whenever the peer pauses or leaves, so that a loop can abandon a long step.
+        """Register a hook that is called whenever the peer pauses or leaves the swarm.
 
-        The peer saves and releases cached memory in the next `Optimizer.step` or `Optimizer.poll`.
+        A training loop can use the hook to abort a long step.
+
+        The peer saves a checkpoint and releases cached memory in the next call to `Optimizer.step` or `Optimizer.poll`.
 
         Args:
-            hook: Called without arguments on the swarm's event loop. It must neither block nor raise.
+            hook: Function that is called without arguments on the swarm's event loop. It must not block or raise
+                exceptions.
         """
         self.node.pause_hooks.append(hook)
 
@@ -153,7 +162,7 @@ class Swarm:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         with defer_interrupt(), self._background:
             if isinstance(error, KeyboardInterrupt):
-                logger.info("saving and leaving the swarm; press Ctrl-C twice more to skip that")
+                logger.info("saving and leaving the swarm; press Ctrl-C twice more to exit immediately")
             self._close(error)
 
     async def __aenter__(self) -> Self:
@@ -207,7 +216,7 @@ class Swarm:
 
 @contextmanager
 def _background_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Run an event loop in a thread. At the end, its remaining tasks are cancelled and awaited."""
+    """Run an event loop in a thread. On exit, the loop's remaining tasks are cancelled and awaited."""
     loop, done, threads = asyncio.new_event_loop(), asyncio.Event(), torch.get_num_threads()
 
     def run() -> None:

@@ -1,11 +1,12 @@
-"""Training on a CPU: torch threads per Python thread, priorities, and the memory allocator.
+"""Thread, priority and memory allocator settings for training on the CPU.
 
-Torch keeps a thread count for each Python thread. Training uses all cores, and every other thread uses one. Otherwise
-two thread pools would compete for the same cores, which makes both many times slower.
+Torch keeps a thread count for each Python thread. Training uses all cores, and all other threads use a single core.
+Otherwise, multiple thread pools would compete for the same cores and run many times slower.
 
-A training step on a CPU allocates and frees gigabytes. By default glibc returns large tensors to the kernel, which
-clears every page again in the next step; that takes a third of the step's time. Instead, a single arena keeps freed
-memory until `release_freed_memory`. Other C libraries are not affected.
+A training step on a CPU allocates and frees gigabytes of memory. By default, glibc returns large allocations to the
+kernel, which must zero the pages again in the next step. This accounts for a third of the step time. To avoid this
+overhead, freed memory is kept in a single arena until `release_freed_memory` is called. These settings apply only
+to glibc.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ NICE_LEVEL = 10
 
 
 def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
-    """Run `work` in a new thread with the caller's torch thread count. It does not block loop shutdown."""
+    """Run `work` in a new thread that inherits the caller's torch thread count.
+
+    The thread does not block the shutdown of the event loop.
+    """
     import torch  # deferred: `use_one_arena` must run first
 
     executor = ThreadPoolExecutor(1, name, initializer=torch.set_num_threads, initargs=(torch.get_num_threads(),))
@@ -37,14 +41,17 @@ def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
 
 
 def lower_priority() -> None:
-    """Lower the CPU priority of this thread and of those that it starts. Only Linux has per-thread priorities."""
+    """Lower the CPU priority of the current thread and of any threads that it starts.
+
+    This function has an effect only on Linux, because other platforms lack per-thread nice levels.
+    """
     if sys.platform == "linux":
         thread = threading.get_native_id()
         os.setpriority(os.PRIO_PROCESS, thread, max(NICE_LEVEL, os.getpriority(os.PRIO_PROCESS, thread)))
 
 
 def use_one_executor_thread(loop: asyncio.AbstractEventLoop) -> None:
-    """Limit torch to one core in the threads of `asyncio.to_thread`."""
+    """Limit torch to one core in the worker threads used by `asyncio.to_thread`."""
     import torch
 
     pool = ThreadPoolExecutor(thread_name_prefix="background", initializer=torch.set_num_threads, initargs=(1,))
@@ -54,26 +61,29 @@ def use_one_executor_thread(loop: asyncio.AbstractEventLoop) -> None:
 # ---------------------------------------------------------------- glibc's allocator
 
 TRIM_THRESHOLD, TOP_PAD, MMAP_THRESHOLD, MMAP_MAX, ARENA_MAX = -1, -2, -3, -4, -8
-"""Options of mallopt(3)."""
+"""Parameter constants for mallopt(3)."""
 
 LARGEST = 2**31 - 1
 GROWTH_BYTES = 64 << 20
 
 
 def use_one_arena() -> None:
-    """Make all later threads allocate from one heap; call it before torch is imported."""
+    """Make all new threads allocate from a single malloc arena. This must be called before torch is imported."""
     _set_option(ARENA_MAX, 1)
 
 
 def keep_freed_memory() -> None:
-    """Keep freed memory, including large allocations, in the process for the next training step."""
+    """Retain freed memory, including large allocations, so that the next training step can reuse it."""
     _set_option(MMAP_MAX, 0)
     _set_option(TRIM_THRESHOLD, LARGEST)
     _set_option(TOP_PAD, GROWTH_BYTES)
 
 
 def avoid_fragmentation() -> None:
-    """Keep large tensors off the heap, where LoRA's many small tensors would prevent the reuse of their memory."""
+    """Allocate large tensors with mmap instead of on the heap.
+
+    LoRA creates many small tensors, which fragment the heap and prevent large blocks from being reused.
+    """
     _set_option(MMAP_THRESHOLD, 1 << 20)
 
 
@@ -90,7 +100,7 @@ def _set_option(option: int, value: int) -> None:
 
 @cache
 def _glibc() -> Any:
-    """Return the C library; None if it is not glibc."""
+    """Return a handle to the C library, or None if the library is not glibc."""
     try:
         library = ctypes.CDLL(None)
     except (OSError, TypeError):  # TypeError: Windows

@@ -1,4 +1,4 @@
-"""Atomic writes, disk errors, and bounds for values that were read from files."""
+"""Utilities for atomic writes, disk error handling, and validation of values read from files."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from peer.errors import ConfigError
 from peer.units import size
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
-"""Error numbers of a full disk."""
+"""Error codes that indicate a full disk or an exceeded quota."""
 
 MIN_FREE_BYTES = 64 << 10
-"""Minimum free space for writing a log line reliably."""
+"""Minimum free disk space, in bytes, that is required to write a log line reliably."""
 
 SCRATCH_PREFIX = "peer-scratch-"
 
@@ -33,21 +33,28 @@ MAX_BITS = 128
 
 
 def expand_user(path: str | Path) -> Path:
-    """Expand a leading ~ or ~USER; raises `ConfigError` for an unknown user."""
+    """Expand a leading ~ or ~USER in a path.
+
+    Raises:
+        ConfigError: If the user does not exist.
+    """
     try:
         return Path(path).expanduser()
     except RuntimeError as error:
-        raise ConfigError(f"'{path}' is in the home of an unknown user; check the name after ~") from error
+        raise ConfigError(f"'{path}' refers to an unknown user; check the user name after ~") from error
 
 
 def write_atomically(path: Path, data: bytes, lasting: bool = True, private: bool = False) -> None:
-    """Replace a file atomically; raises OSError.
+    """Write a file atomically, replacing any existing file.
 
     Args:
         path: The file to write.
         data: The new content.
-        lasting: Call fsync, so that the file survives a power failure.
-        private: Make the file readable only by its owner.
+        lasting: Whether to call fsync so that the file survives a power failure.
+        private: Whether to make the file readable only by its owner.
+
+    Raises:
+        OSError: If the file cannot be written.
     """
     fresh = path.with_suffix(".new")
     try:
@@ -67,7 +74,7 @@ def write_atomically(path: Path, data: bytes, lasting: bool = True, private: boo
 
 @contextmanager
 def system_errors(path: Path) -> Iterator[None]:
-    """Convert safetensors' errors while writing to OSError with the system's error number."""
+    """Context manager that converts a safetensors write error to an `OSError` with the original error code."""
     from safetensors import SafetensorError  # imports numpy, which a bootstrap node does not need
 
     try:
@@ -79,7 +86,7 @@ def system_errors(path: Path) -> Iterator[None]:
 
 
 def free_bytes(folder: Path) -> int | None:
-    """Return the free space of a folder's file system; None if unknown."""
+    """Return the number of free bytes on a folder's file system, or None if it cannot be determined."""
     try:
         found = os.statvfs(folder)
     except OSError:
@@ -88,7 +95,7 @@ def free_bytes(folder: Path) -> int | None:
 
 
 def disk_error(folder: Path) -> str:
-    """Return an error message if a folder is not writable, otherwise an empty string."""
+    """Return an error message if a folder is not writable, or an empty string otherwise."""
     if not os.access(folder, os.W_OK):
         return disk_error_advice(OSError(errno.EROFS, os.strerror(errno.EROFS)), folder)
     free = free_bytes(folder)
@@ -98,7 +105,7 @@ def disk_error(folder: Path) -> str:
 
 
 def disk_error_advice(error: OSError, folder: Path, needed_bytes: int = 0) -> str:
-    """Return the cause of a disk error and what to do about it, as a clause of a message."""
+    """Describe a disk error and its remedy, for use in an error message."""
     if error.errno not in FULL:
         return f"{error.strerror}; make '{folder}' writable"
     needed = f": {size(needed_bytes)} are needed" if needed_bytes else ""
@@ -106,20 +113,29 @@ def disk_error_advice(error: OSError, folder: Path, needed_bytes: int = 0) -> st
 
 
 def check_bounds(value: Any, levels: int = MAX_LEVELS) -> None:
-    """Raise `ConfigError` for excessive nesting, oversized integers, or NUL characters (invalid in file names)."""
+    """Check that a parsed value is within safe limits.
+
+    Raises:
+        ConfigError: If the value is nested too deeply, or contains an oversized integer or a NUL character. NUL
+            characters are rejected because they are invalid in file names.
+    """
     if isinstance(value, dict | list):
         if not levels:
-            raise ConfigError(f"values are nested more than {MAX_LEVELS} deep")
+            raise ConfigError(f"values are nested more than {MAX_LEVELS} levels deep")
         for inner in value.values() if isinstance(value, dict) else value:
             check_bounds(inner, levels - 1)
     elif isinstance(value, int) and value.bit_length() > MAX_BITS:
         raise ConfigError(f"a number has {value.bit_length()} bits; the maximum is {MAX_BITS}")
     elif isinstance(value, str) and "\0" in value:
-        raise ConfigError("a string contains the character NUL; remove it")
+        raise ConfigError("a string contains a NUL character, which is not allowed")
 
 
 def lock_file(file: IO[bytes], timeout_s: float = 300.0) -> None:
-    """Lock an open file exclusively until it is closed; raises `ConfigError` if it stays locked for `timeout_s`."""
+    """Acquire an exclusive lock on an open file. The lock is released when the file is closed.
+
+    Raises:
+        ConfigError: If the lock cannot be acquired within `timeout_s` seconds.
+    """
     deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s:
         with suppress(BlockingIOError):
@@ -131,7 +147,11 @@ def lock_file(file: IO[bytes], timeout_s: float = 300.0) -> None:
 
 @contextmanager
 def scratch_folder(parent: str | None = None) -> Iterator[Path]:
-    """Yield a private temporary folder, and remove those left by killed processes. A folder in use is locked."""
+    """Context manager that creates a private temporary folder.
+
+    Temporary folders left behind by killed processes are also removed. Each folder is locked while in use so that other
+    processes do not remove it.
+    """
     new = Path(tempfile.mkdtemp(dir=parent))
     folder = new.with_name(SCRATCH_PREFIX + new.name[-8:])
     with _open_folder(new) as lock:

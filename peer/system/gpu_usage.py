@@ -1,4 +1,4 @@
-"""Detection of other programs that compute on the peer's GPU, with NVIDIA's NVML.
+"""Detection of other programs that are using the peer's GPU, based on NVIDIA's NVML library.
 
 A program is considered active if it uses the streaming multiprocessors, which excludes an idle desktop and programs
 that only hold memory. If NVML does not report per-process utilization, any program with a compute context is considered
@@ -20,7 +20,11 @@ WINDOW_S = 3.0
 
 
 def is_foreign(pid: int) -> bool:
-    """Return whether a process is neither in this process's tree nor a peer. Peers must not yield to each other."""
+    """Return whether a process belongs to an unrelated program.
+
+    The current process and its descendants are excluded. Other peers are also excluded, so that peers that share a GPU
+    do not pause for each other.
+    """
     try:
         process = psutil.Process(pid)
         is_peer = any(os.path.basename(word) in ("peer", "peer.cli") for word in process.cmdline()[:4])
@@ -30,11 +34,11 @@ def is_foreign(pid: int) -> bool:
 
 
 class GpuUsage:
-    """Usage of one GPU.
+    """Monitors the utilization of a single GPU.
 
     Args:
-        nvml: The module pynvml.
-        uuid: The GPU's UUID, with or without "GPU-".
+        nvml: The pynvml module.
+        uuid: The GPU's UUID, with or without the "GPU-" prefix.
 
     Raises:
         NVMLError: If there is no such GPU.
@@ -45,7 +49,7 @@ class GpuUsage:
         self._nvml, self._handle = nvml, nvml.nvmlDeviceGetHandleByUUID(f"GPU-{uuid.removeprefix('GPU-')}")
 
     def other_process(self, now_s: float) -> int | None:
-        """Return the id of another process that computes on the GPU at `now_s` (Unix time), or None."""
+        """Return the PID of another program that is using the GPU at Unix time `now_s`, or None if there is none."""
         try:
             return next(filter(is_foreign, self._busy(since_us=int((now_s - WINDOW_S) * 1e6))), None)
         except self._nvml.NVMLError:  # no samples: the GPU is idle
@@ -64,7 +68,11 @@ class GpuUsage:
 
 
 def open_gpu(device: str) -> GpuUsage | None:
-    """Return the usage of a torch device such as "cuda:1"; None if it is not a GPU, or if NVML is not available."""
+    """Create a `GpuUsage` monitor for a torch device such as "cuda:1".
+
+    Returns:
+        The monitor, or None if the device is not an NVIDIA GPU or NVML is not available.
+    """
     if not device.startswith("cuda"):
         return None
     import pynvml
@@ -78,7 +86,10 @@ def open_gpu(device: str) -> GpuUsage | None:
 
 
 def installed_gpus() -> list[str]:
-    """Return the names of this machine's NVIDIA GPUs, including those that torch cannot use. Empty without a driver."""
+    """Return the names of this machine's NVIDIA GPUs, including GPUs that torch cannot use.
+
+    The list is empty if no NVIDIA driver is installed.
+    """
     import pynvml
 
     try:

@@ -1,4 +1,7 @@
-"""Progress messages for long operations: `Heartbeat` logs the current `activity` when there is no other output."""
+"""Progress messages for long-running operations.
+
+`Heartbeat` logs the current `activity` when there is no other output.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 
 class Heartbeat:
-    """Logs the most recently started activity whenever nothing has been printed for `MAX_SILENCE_S`."""
+    """Logs the most recently started activity whenever nothing has been printed for `MAX_SILENCE_S` seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock, self._output_s = clock, clock()
@@ -24,11 +27,11 @@ class Heartbeat:
 
     @contextmanager
     def activity(self, what: str | Callable[[], str]) -> Iterator[None]:
-        """Set the progress message for a block or a decorated function. Thread-safe.
+        """Set the progress message for a block or a decorated function. This method is thread-safe.
 
         Args:
-            what: A phrase such as "loading the model", or a function that returns the whole line. An empty line marks
-                a deliberate wait, which is not reported.
+            what: A phrase such as "loading the model", or a function that returns the complete message. An empty
+                string suppresses the message, which is useful for intentional waits.
         """
         key, began_s = object(), self._clock()
         self._activities[key] = (
@@ -44,7 +47,7 @@ class Heartbeat:
         self._output_s = self._clock()
 
     def poll(self) -> None:
-        """Log the current activity if nothing has been printed for `MAX_SILENCE_S`."""
+        """Log the current activity if nothing has been printed for `MAX_SILENCE_S` seconds."""
         activities = list(self._activities.values())
         if activities and self._clock() - self._output_s >= MAX_SILENCE_S and (line := activities[-1]()):
             self.record_output()
@@ -52,7 +55,7 @@ class Heartbeat:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Poll in a thread, so that neither a long step nor a blocked event loop delays the report."""
+        """Call `poll` from a background thread, so that long steps or a blocked event loop do not delay messages."""
         stopped = Event()
 
         def run() -> None:

@@ -1,4 +1,4 @@
-"""Shutdown signals, and process exit without joining threads."""
+"""Utilities for handling shutdown signals and for exiting the process without joining threads."""
 
 from __future__ import annotations
 
@@ -15,24 +15,28 @@ from typing import Any, NoReturn, TypeVar
 T = TypeVar("T")
 
 SHUTDOWN_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""Signals sent by Ctrl-C, by `kill` and service managers, and by a closing terminal."""
+"""Signals that request a shutdown: SIGINT (Ctrl-C), SIGTERM (`kill`, service managers) and SIGHUP (closed terminal)."""
 
 FORCED_STATUS = 130
 
 DEBOUNCE_S = 0.1
-"""Signals within this interval count once, since `timeout` signals both the process and its group."""
+"""Interval in seconds within which repeated signals are treated as a single signal.
+
+This is needed because the `timeout` command signals both the process and its process group.
+"""
 
 WORKER_THREADS = ("training", "loading", "logging", "data ")
-"""Name prefixes of threads that may still run at exit."""
+"""Name prefixes of threads that may still be running when the process exits."""
 
 
 class Interrupts:
-    """Context manager that counts shutdown signals instead of exiting. Main thread only.
+    """Context manager that counts shutdown signals instead of exiting.
 
-    SIGHUP is counted at most once, because both a closed terminal and its shell send it. Under nohup, it is ignored.
+    This class must be used from the main thread. SIGHUP is counted at most once, because both the terminal and the
+    shell send it when the terminal is closed. Under nohup, SIGHUP is ignored.
 
     Args:
-        on_interrupt: Called with each new count; may raise.
+        on_interrupt: Callback that receives the signal count whenever the count increases. It may raise exceptions.
         signals: The signals to handle.
     """
 
@@ -65,7 +69,7 @@ class Interrupts:
 
 
 def interrupt_main_thread(count: int) -> NoReturn:
-    """Raise KeyboardInterrupt for any signal, so that temporary files are removed. A callback for `Interrupts`.
+    """Callback for `Interrupts` that raises KeyboardInterrupt, so that temporary files are cleaned up.
 
     During an import, the process exits immediately instead, because torch and transformers would catch the exception.
     """
@@ -76,7 +80,10 @@ def interrupt_main_thread(count: int) -> NoReturn:
 
 @contextmanager
 def on_shutdown_signal(leave: Callable[[], object]) -> Iterator[None]:
-    """Call `leave` on the running event loop at the first signal. A second signal exits immediately."""
+    """Call `leave` on the running event loop when a shutdown signal arrives.
+
+    A second signal terminates the process immediately.
+    """
     import asyncio  # deferred, because every command imports this file
 
     loop, first_s = asyncio.get_running_loop(), time.monotonic()
@@ -110,7 +117,10 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
 
 @contextmanager
 def defer_interrupt() -> Iterator[None]:
-    """Postpone the KeyboardInterrupt of a first Ctrl-C to the end of the block, so that the block completes."""
+    """Context manager that defers KeyboardInterrupt until the block has completed.
+
+    A second Ctrl-C interrupts the block immediately.
+    """
     handler = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
         yield
@@ -127,7 +137,10 @@ def has_worker_threads() -> bool:
 
 
 def exit_process(status: int) -> NoReturn:
-    """Flush the output and exit immediately, skipping interpreter shutdown, which takes seconds with torch loaded."""
+    """Flush stdout and stderr, and exit the process immediately.
+
+    This skips interpreter shutdown, which takes several seconds when torch is loaded.
+    """
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError):
             stream.flush()

@@ -1,4 +1,7 @@
-"""Child processes that run `peer` commands, each with a log. They exit with their parent, even if it is killed."""
+"""Utilities for running `peer` commands in child processes.
+
+Child processes exit when their parent exits, even if the parent is killed.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 GRACE_S = 15.0
-"""Time between SIGTERM and SIGKILL. A daemon needs at most ten seconds to shut down."""
+"""Seconds to wait after SIGTERM before sending SIGKILL. A daemon needs at most ten seconds to shut down."""
 
 LOG_TAIL_LINES = 6
 LOG_TAIL_BYTES = 4096
@@ -27,23 +30,28 @@ _COMMAND = ("-P", "-c", _CODE)
 
 @dataclass(frozen=True)
 class ChildProcess:
-    """A child process; its output goes to a log file."""
+    """A child process whose output is redirected to a log file."""
 
     process: subprocess.Popen[bytes]
     log: Path
 
     def log_tail(self) -> str:
-        """Return the last lines of its log, to be appended to an error message."""
+        """Return the last lines of the log file, formatted for appending to an error message."""
         with self.log.open("rb") as file:
             file.seek(max(0, self.log.stat().st_size - LOG_TAIL_BYTES))
             lines = file.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:]
         if not lines:
-            return f"; its log '{self.log}' is empty"
-        return f"; its log '{self.log}' ends with:\n" + "\n".join(f"  {line}" for line in lines)
+            return f"; the log file '{self.log}' is empty"
+        return f"; the log file '{self.log}' ends with:\n" + "\n".join(f"  {line}" for line in lines)
 
 
 class ChildProcesses:
-    """Context manager that starts `peer` commands with `threads` torch threads each, and stops them on exit."""
+    """Context manager that starts `peer` commands as child processes and stops them on exit.
+
+    Args:
+        folder: Directory in which the homes of the child processes are created.
+        threads: Number of torch threads per child process.
+    """
 
     def __init__(self, folder: Path, threads: int) -> None:
         self._folder = folder
@@ -64,7 +72,13 @@ class ChildProcesses:
         return self.launch(home / "log.txt", *arguments, "--home", str(home))
 
     def launch(self, log: Path, *arguments: str, environment: Mapping[str, str] | None = None) -> ChildProcess:
-        """Run `peer ARGUMENTS` with a new log, and `environment` added to this process's variables."""
+        """Run `peer ARGUMENTS` in a child process.
+
+        Args:
+            log: File to which the output is written. An existing file is overwritten.
+            *arguments: Command-line arguments for `peer`.
+            environment: Additional environment variables for the child process.
+        """
         with log.open("wb") as output:
             process = start_peer(
                 *arguments,
@@ -77,7 +91,7 @@ class ChildProcesses:
         return child
 
     def stop(self, children: list[ChildProcess]) -> None:
-        """Send SIGTERM to children, and SIGKILL to those that still run after `GRACE_S`."""
+        """Terminate child processes with SIGTERM, and kill any that are still running after `GRACE_S` seconds."""
         for child in children:
             child.process.send_signal(signal.SIGTERM)
         deadline = time.monotonic() + GRACE_S
@@ -99,7 +113,10 @@ def _reap(process: subprocess.Popen[bytes], timeout_s: float) -> None:
 
 @contextmanager
 def running_peer(*arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run `peer ARGUMENTS` during a `with` block; then send SIGTERM, and SIGKILL after `GRACE_S`."""
+    """Context manager that runs `peer ARGUMENTS` in a child process.
+
+    On exit, the child receives SIGTERM, followed by SIGKILL if it is still running after `GRACE_S` seconds.
+    """
     process = start_peer(*arguments)
     try:
         yield process
@@ -109,7 +126,10 @@ def running_peer(*arguments: str) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def start_peer(*arguments: str, **options: Any) -> subprocess.Popen[bytes]:
-    """Start `peer ARGUMENTS`, which exits with this process. `options` are passed to Popen."""
+    """Start `peer ARGUMENTS` in a child process that exits when the current process exits.
+
+    Keyword arguments are passed to `subprocess.Popen`.
+    """
     return subprocess.Popen(
         [sys.executable, *_COMMAND, *arguments],
         stdin=subprocess.PIPE,  # EOF tells the child that this process has exited
@@ -124,9 +144,11 @@ def core_count() -> int:
 
 
 def exit_with_parent() -> None:
-    """Send SIGTERM to this process at EOF on standard input, which is a pipe that only its parent holds open.
+    """Terminate this process when its parent exits.
 
-    The kernel's parent-death signal exists only on Linux, and depends on the parent's thread instead of its process.
+    Standard input is a pipe that only the parent holds open, so a background thread waits for EOF and then sends
+    SIGTERM to this process. The kernel's parent-death signal is not used, because it is available only on Linux and is
+    tied to the parent thread rather than the parent process.
     """
     threading.Thread(target=_terminate_at_eof, name="exit-with-parent", daemon=True).start()
 

@@ -1,4 +1,7 @@
-"""TOML files: read, check and write. A `ConfigError` names the key, its value and what is allowed."""
+"""Utilities for reading, validating and writing TOML files.
+
+Validation errors are raised as `ConfigError` and include the key, the invalid value and the allowed values.
+"""
 
 from __future__ import annotations
 
@@ -26,15 +29,22 @@ CHECKED: ConfigDict = {"extra": "forbid", "allow_inf_nan": False, "revalidate_in
 """`__pydantic_config__` for dataclasses passed to `validate`. It also applies to nested dataclasses."""
 
 LIMIT_BYTES = 1 << 20
-"""Maximum file size."""
+"""Maximum size of a TOML file in bytes."""
 
 _PART = r"""(?:[\w-]++|"(?:[^"\\\n]|\\.){0,99}+"|'[^'\n]{0,99}+')"""
 _DEEP_KEY = re.compile(rf"(?<![\w-]){_PART}(?:[ \t]*+\.[ \t]*+{_PART}){{{MAX_LEVELS}}}")
-"""A dotted key such as a.b.c with too many parts. tomllib's parsing time is quadratic in the number of parts."""
+"""Pattern that matches a dotted key (such as a.b.c) with too many parts.
+
+Such keys are rejected because tomllib's parsing time is quadratic in the number of parts.
+"""
 
 
 def read(path: Path) -> str:
-    """Return a file's text; raises `ConfigError` when it cannot be read, is not UTF-8, or is too long."""
+    """Read a TOML file as text.
+
+    Raises:
+        ConfigError: If the file cannot be read, is not valid UTF-8, or is larger than `LIMIT_BYTES`.
+    """
     try:
         with path.open("rb") as file:
             raw = file.read(LIMIT_BYTES + 1)
@@ -49,7 +59,11 @@ def read(path: Path) -> str:
 
 
 def parse(text: str) -> dict[str, Any]:
-    """Parse TOML; raises `ConfigError` with the line number of a syntax error."""
+    """Parse a TOML document.
+
+    Raises:
+        ConfigError: If the document is invalid. For syntax errors, the message includes the line number.
+    """
     if _DEEP_KEY.search(text):
         raise ConfigError(f"a key has more than {MAX_LEVELS} parts; reduce the nesting")
     try:
@@ -71,10 +85,12 @@ def merge(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def validate(kind: type[T], values: object) -> T:
-    """Convert and validate a table, or revalidate an instance, as a dataclass of type `kind`.
+    """Validate `values` and convert them to a dataclass of type `kind`.
+
+    `values` can be a parsed table or an existing instance of `kind`.
 
     Raises:
-        ConfigError: For the first invalid value.
+        ConfigError: If a value is invalid. Only the first invalid value is reported.
     """
     from pydantic import ValidationError  # slow to import, and not every command needs it
 
@@ -86,7 +102,10 @@ def validate(kind: type[T], values: object) -> T:
 
 
 def from_text(parse: Callable[[str], T]) -> Callable[[Any], T]:
-    """Adapt a parser that raises `ConfigError` for pydantic, which adds the key to the message."""
+    """Wrap a string parser for use as a pydantic validator.
+
+    A `ConfigError` from the parser is converted to `ValueError`, so that the validation error includes the key.
+    """
 
     def convert(value: Any) -> T:
         try:
@@ -121,7 +140,7 @@ def as_tuple(value: object) -> object:
 
 
 def nearest(word: str, valid: Iterable[str]) -> str:
-    """Return the valid word that is most similar to the given one."""
+    """Return the valid word that is most similar to `word`."""
     return difflib.get_close_matches(word, list(valid), n=1, cutoff=0.0)[0]
 
 
@@ -133,7 +152,7 @@ def _adapter(kind: type) -> TypeAdapter[Any]:
 
 
 def _explain(kind: type, error: ErrorDetails) -> str:
-    """Return pydantic's error as one sentence that begins with the key."""
+    """Format a pydantic validation error as a one-line message that includes the key."""
     location = [part for part in error["loc"] if part != "constrained-float"]  # pydantic's name for a union's member
     *tables, key = location
     name = ".".join(map(str, tables if tables and isinstance(key, int) else location))
@@ -148,5 +167,6 @@ def _explain(kind: type, error: ErrorDetails) -> str:
         return f"{name} is missing"
     if error["type"] == "value_error":
         return f"{name}: {error['ctx']['error']}"
-    given = json.dumps(error["input"], ensure_ascii=False, default=str)
-    return f"{name} is {given if len(given) <= 60 else given[:57] + '...'}; {error['msg'].replace('Input', 'it', 1)}"
+    text = json.dumps(error["input"], ensure_ascii=False, default=str)
+    given = text if len(text) <= 60 else f"{text:.57}..."
+    return f"{name} is {given}; {error['msg'].replace('Input should', 'the value must', 1)}"

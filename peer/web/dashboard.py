@@ -16,7 +16,7 @@ from peer.storage.home import Home
 from peer.units import counted, describe_epoch, duration, exact_size, percent, rate, size, throughput
 
 Point = tuple[float, float, float]
-"""Unix time, round and value of a point of a curve."""
+"""A point on a curve, as (Unix time, round, value)."""
 
 MAX_POINTS = 400
 
@@ -24,16 +24,24 @@ MAX_POINTS = 400
 
 
 def headline(status: Status) -> str:
-    """Return whether the process is running, paused or stopped."""
+    """Return a line that states whether the process is running, paused or stopped."""
     who = "the bootstrap node" if status.is_bootstrap else f"peer {status.peer_id}".strip()
     if status.running:
         state = "paused" if status.paused else "running"
-        return f"{who} is {state}: process {status.pid}, for {duration(status.uptime_s or 0.0)}"
+        return f"{who} is {state} (PID {status.pid}, uptime {duration(status.uptime_s or 0.0)})"
     return f"{who} is stopped" + (f"; last event {_local_time(status.last_event)}" if status.last_event else "")
 
 
 def describe_activity(status: Status, others: int) -> tuple[str, str, str]:
-    """Return a peer's state, an explanation, and a suggested command (if any). `others` counts the other peers."""
+    """Describe the current activity of a peer.
+
+    Args:
+        status: Status of the peer.
+        others: Number of other peers.
+
+    Returns:
+        The name of the state, an explanation, and a suggested command, which may be empty.
+    """
     home = Home(status.home).option if status.home else ""
     if status.is_bootstrap:
         return "running" if status.running else "stopped", "A bootstrap node provides peer discovery.", ""
@@ -42,7 +50,7 @@ def describe_activity(status: Status, others: int) -> tuple[str, str, str]:
     if status.running and not status.started:
         return "starting", "Loading the model, and downloading the latest state from other peers.", ""
     if status.running and status.rounds and status.round >= status.rounds:
-        return "finishing", "All rounds are done; the final exchanges are in progress.", ""
+        return "finishing", "All rounds are complete, and the final exchanges are in progress.", ""
     if status.running and "waiting" in status.alarms:
         return "starting", "Waiting for more peers to join with:", status.invitation
     if status.running and not others:
@@ -55,14 +63,19 @@ def describe_activity(status: Status, others: int) -> tuple[str, str, str]:
         if status.is_library:
             return "finished", "All rounds are done. List the checkpoints with:", f"peer checkpoints{home}"
         return "finished", "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
-    why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine went down."
+    why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine was shut down."
     if status.is_library:
         return "stopped", f"{why} Start your training script again to resume from the checkpoint.", ""
     return "stopped", f"{why} Resume from the checkpoint with:", f"peer join{home}"
 
 
 def lines(status: Status, others: int | None = None) -> list[tuple[str, str]]:
-    """Return labels and texts, free of control characters. `others` is a more recent value of `status.peers`."""
+    """Format a status as (label, text) rows without control characters.
+
+    Args:
+        status: Status of the peer.
+        others: Current number of other peers. Defaults to `status.peers`.
+    """
     _, *activity = describe_activity(status, status.peers if others is None else others)
     rows = [("now", " ".join(activity)), ("run", f"{status.name} {status.run_id}")]
     if status.started:
@@ -108,7 +121,7 @@ def _loss(status: Status) -> str:
         return f"{status.loss:.4f}"
     if status.is_library and status.round_s:
         return "not reported (pass loss= to Optimizer.step)"
-    return "unknown until a round is done" if status.round_s is None else "not finite: training has diverged"
+    return "unknown until a round completes" if status.round_s is None else "not finite: training has diverged"
 
 
 def _exchanges(status: Status) -> str:
@@ -118,7 +131,7 @@ def _exchanges(status: Status) -> str:
 
 
 def traffic(status: Status) -> dict[str, str]:
-    """Return the traffic counters with their limits, by label."""
+    """Return the traffic counters with their limits, keyed by label."""
     up, down = (f" (limit {rate(limit)})" if limit else "" for limit in (status.max_upload, status.max_download))
     return {
         "sent": size(status.bytes_sent) + up,
@@ -139,13 +152,17 @@ SHORT_ID = 8
 
 
 def columns(unit: str) -> tuple[str, ...]:
-    """Return the headings of the peer table; "of total" is a peer's fraction of the total throughput."""
+    """Return the column headings of the peer table.
+
+    The "of total" column shows each peer's fraction of the total throughput.
+    """
     return "peer", "round", "loss", f"{unit}/s", "of total", "uplink", "state"
 
 
 def peer_rows(known: PeerList, own: Status | None = None) -> list[tuple[str, ...]]:
-    """Return one row per peer, matching `columns`. This peer comes first, then the others by descending round.
+    """Return one row per peer, matching `columns`.
 
+    The local peer is listed first, followed by the other peers in descending order of round.
     The values of other peers are self-reported.
     """
     me, members = "", sorted(known.peers, key=lambda member: (-member.round, member.peer_id))
@@ -191,14 +208,17 @@ def _name(peer_id: str, me: str) -> str:
 
 
 class Curve:
-    """A curve of at most `MAX_POINTS` points: the latest value in each fixed-size bucket of rounds."""
+    """A curve that is downsampled to at most `MAX_POINTS` points.
+
+    Rounds are grouped into intervals of equal size, and only the latest value in each interval is kept.
+    """
 
     def __init__(self) -> None:
         self.points: list[Point] = []
         self._interval = 1
 
     def rewind(self, round: float) -> None:
-        """Drop the points after a round, following a rollback."""
+        """Discard all points after the given round, for example after a rollback."""
         self.points = [point for point in self.points if point[1] <= round]
 
     def add(self, time_s: float, round: float, value: float) -> None:
@@ -211,12 +231,12 @@ class Curve:
 
 
 class HomeReader:
-    """Follows the event log of a home.
+    """Incrementally reads a home's event log to track the peer's status and curves.
 
     Attributes:
         loss: Training loss of this peer.
         others_loss: Median training loss of the other peers.
-        divergence: Distance to each partner's weights.
+        divergence: Distance between this peer's weights and its partner's weights at each exchange.
         validation: Validation loss.
     """
 
@@ -225,7 +245,11 @@ class HomeReader:
         self.loss, self.others_loss, self.divergence, self.validation = Curve(), Curve(), Curve(), Curve()
 
     def read(self) -> Status:
-        """Return the current status; raises `ConfigError` if no daemon has ever run in the home."""
+        """Read any new events and return the current status.
+
+        Raises:
+            ConfigError: If no daemon has ever run in the home.
+        """
         for record in self._log.new():
             self._logged = update(self._logged, record)
             self._add(record)

@@ -1,4 +1,4 @@
-"""Contents of the two dashboard pages: for a home, and for a whole run."""
+"""Contents of the dashboard pages for a single peer and for a whole run."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SHOWN_PEERS = 100
 
 
 class HomePage:
-    """The page of a running or stopped peer."""
+    """The dashboard page of a local peer, which may be running or stopped."""
 
     def __init__(self, home: Home) -> None:
         self.home = home
@@ -109,7 +109,10 @@ def _describe_sample(known: PeerList) -> str:
 
 
 class RunPage:
-    """The page of a whole run, built from the records that its peers publish. It needs no local peer."""
+    """The dashboard page of a whole run.
+
+    The page is built from the records that the run's peers publish, so it does not require a local peer.
+    """
 
     def __init__(self, network: Network, link: JoinLink) -> None:
         self._network, self._link = network, link
@@ -121,7 +124,7 @@ class RunPage:
         return self._figures
 
     async def run(self) -> None:
-        """Read the records of the run's peers until cancelled."""
+        """Periodically read the records of the run's peers until cancelled."""
         run = await self._find_run()
         members = MemberList(self._network, run)
         while True:
@@ -132,7 +135,7 @@ class RunPage:
             await asyncio.sleep(REFRESH_S)
 
     async def _find_run(self) -> Run:
-        """Wait for a peer to serve the run's definition, and return it."""
+        """Download the run's definition, retrying until a peer provides it."""
         from peer.run import Run
         from peer.statesync.run_config import fetch_run_config
 

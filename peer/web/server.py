@@ -1,4 +1,4 @@
-"""HTTP server of the dashboard, with its access control."""
+"""HTTP server and access control for the dashboard."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 def application(page: HomePage | RunPage, token: str = "") -> web.Application:
-    """Return the server's application.
+    """Create the aiohttp application that serves a dashboard page.
 
     Args:
         page: The page to serve.
@@ -118,8 +118,8 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
 
     Args:
         page: The page to serve.
-        host: Address to bind. Unless it is loopback, the URL contains a secret token.
-        port: None selects `PORT`, or a free port if that is in use.
+        host: Address to listen on. Unless it is a loopback address, a secret token is added to the URL.
+        port: Port to listen on. If None, `PORT` is tried first, followed by any free port.
 
     Raises:
         ConfigError: If the address cannot be bound.
@@ -136,7 +136,7 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
             except OSError as error:
                 if each == ports[-1]:
                     why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
-                    detail = f"cannot listen at {host}, port {each} ({why}); use another --port or --host"
+                    detail = f"cannot listen on {host}, port {each} ({why}); use another --port or --host"
                     raise ConfigError(detail) from error
         name = own_host() if host in ("0.0.0.0", "::") else host
         logger.info(f"dashboard at http://{format_address(name, runner.addresses[0][1])}/{token and token + '/'}")

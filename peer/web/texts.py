@@ -1,4 +1,4 @@
-"""Text generation for the dashboard, and the samples saved in a home.
+"""Text generation for the dashboard, including the periodic samples that are saved in the home.
 
 Each prompt runs in a separate `peer generate` process, which keeps torch and the model out of the web server.
 """
@@ -21,17 +21,23 @@ from peer.system import files
 from peer.system.subprocesses import GRACE_S, core_count
 
 IDLE_TIMEOUT_S = 600.0
-"""Maximum wait for output. Loading a large model during training takes minutes."""
+"""Maximum time to wait for output, in seconds.
+
+The timeout is long because loading a large model during training can take minutes.
+"""
 
 SAMPLE_PROMPT = "Once upon a time,"
 SAMPLE_OPTIONS = ("--tokens", "150", "--seed", "1")
 MAX_SAMPLES = 48
 
 CPU_SHARE = 0.004
-"""Maximum fraction of total CPU time spent on samples."""
+"""Maximum fraction of the machine's total CPU time that is spent on generating samples."""
 
 TEXT_NICE, SAMPLE_NICE = 10, 19
-"""Nice levels for interactive requests (the same level as training) and for background samples."""
+"""Nice levels of the generation process.
+
+Interactive requests use `TEXT_NICE`, which matches the priority of training. Background samples use `SAMPLE_NICE`.
+"""
 
 
 async def generate(home: Home, prompt: str, *options: str, nice: int = TEXT_NICE) -> AsyncGenerator[bytes, None]:
@@ -67,7 +73,7 @@ class Samples:
     """Completions of one prompt at different rounds, saved in HOME/samples.json.
 
     Attributes:
-        all: `round` and `text` of each sample, oldest first.
+        all: The samples, oldest first. Each sample is a dictionary with the keys `round` and `text`.
     """
 
     def __init__(self, home: Home) -> None:
@@ -79,7 +85,11 @@ class Samples:
             ]
 
     async def update(self, round: int | None) -> None:
-        """Generate a sample for the latest checkpoint if it has none, unless that would exceed `CPU_SHARE`."""
+        """Generate a sample from the latest checkpoint.
+
+        This method does nothing if the checkpoint already has a sample, or if generating a sample now would exceed
+        `CPU_SHARE`.
+        """
         if round is None or (self.all and self.all[-1]["round"] == round) or time.monotonic() < self._next_s:
             return
         before_s = _children_cpu_s()
@@ -94,7 +104,11 @@ class Samples:
 
 
 def most_redundant(rounds: list[int]) -> int:
-    """Return the index of the most redundant sample on a logarithmic scale, which favors keeping early rounds."""
+    """Return the index of the sample to discard.
+
+    The sample whose neighbors are closest together on a logarithmic scale is chosen, so more samples are kept from
+    early rounds.
+    """
     return min(range(1, len(rounds) - 1), key=lambda at: rounds[at + 1] / max(1, rounds[at - 1]))
 
 

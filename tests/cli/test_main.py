@@ -125,7 +125,7 @@ MISTAKES: list[tuple[Sequence[str], int, str]] = [
     (["simulate", "comprae", "g.toml"], 2, r"No such command 'comprae'"),
     (["simulate", "--peers", "4", "compare", "g.toml"], 2, "'--peers' does not apply to 'compare'; omit it"),
     (["simulate", "--links", "none.toml"], 1, "cannot read '.*none.toml'"),
-    (["simulate", "--churn", "1.5"], 1, "churn is 1.5 per round"),
+    (["simulate", "--churn", "1.5"], 1, "churn must be a probability"),
     (["simulate", "--data", "nowhere.txt"], 1, "there is no data at '.*nowhere.txt'"),
     (["simulate", "compare", "none.toml"], 1, "cannot read 'none.toml'"),
 ]

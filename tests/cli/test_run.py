@@ -75,7 +75,7 @@ def test_a_closed_run_allows_its_organizers_peer_and_invited_ones() -> None:
 
 def test_an_open_run_refuses_a_blocked_peer_until_it_is_invited() -> None:
     run("new", "a.toml", "--model", "gpt-nano")
-    assert run("block", BEN, "--run", "a.toml").endswith("connected: peer join --run a.toml --home home\n")
+    assert run("block", BEN, "--run", "a.toml").endswith("with: peer join --run a.toml --home home\n")
     assert allowed() == [True, False, True]
     run("invite", BEN, "--run", "a.toml")
     assert allowed() == [True, True, True]
@@ -196,7 +196,7 @@ def test_modified_manifest_fails_signature_verification(folder: Path) -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     signed = (folder / "a.toml").read_text()
     (folder / "a.toml").write_text(signed.replace("rounds = ", "rounds = 1"))
-    with pytest.raises(ConfigError, match=r"a.toml': the signature of its organizer is not valid, .* remove the keys"):
+    with pytest.raises(ConfigError, match=r"a.toml': the organizer's signature is invalid .* remove the keys"):
         run("show", "--run", "a.toml")
     own = "".join(line for line in signed.splitlines(True) if not line.startswith(("organizer", "signature")))
     (folder / "draft.toml").write_text(own)
@@ -259,7 +259,7 @@ def test_refused_rollback_keeps_the_previous_rollback() -> None:
     before, damaged = stored().current, save_checkpoint(3) / checkpoint.WEIGHTS
     damaged.write_bytes(damaged.read_bytes()[:-1] + b"x")
     for path in (damaged.parent, save_checkpoint(4, "other", "f" * 32), save_checkpoint(11, "late")):
-        with pytest.raises(ConfigError, match=r"checksum|belongs to run|ends at 10"):
+        with pytest.raises(ConfigError, match=r"checksum|belongs to run|ends at round 10"):
             run("rollback", str(path), "--run", "a.toml")
     assert stored().current == before and checkpoint.describe(Home("home").rollback)["round"] == 2
 

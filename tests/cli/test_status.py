@@ -184,7 +184,7 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
     exchange = replace(EXCHANGE, divergence=0.0079)
     with daemon(home, START, PLAN, exchange, ALARM, replace(ROUND, work_share=0.125), SILENT, BUSY, BUSY, SAVED):
         lines = run(home).output.splitlines()
-    assert lines[0] == f"peer 12D3 is running: process {PID}, for 0 s"
+    assert lines[0] == f"peer 12D3 is running (PID {PID}, uptime 0 s)"
     assert {line[:15].strip(): line[16:] for line in lines[1:]} == {
         "run": "nano 9f3a",
         "model": "gpt-nano, 1,100,000 parameters, float32 on cpu",
@@ -208,7 +208,7 @@ def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:
         assert "Loading the model" in run(home).output
         log.write(START)
         output = run(home).output
-    assert "  round         3 of 200, loss unknown until a round is done\n" in output
+    assert "  round         3 of 200, loss unknown until a round completes\n" in output
 
 
 def test_the_command_shows_a_home_without_training(home: Home) -> None:
@@ -222,7 +222,7 @@ def test_the_command_shows_a_home_without_training(home: Home) -> None:
 def test_the_command_shows_a_bootstrap_node(home: Home) -> None:
     with home.lock("", ""):
         home.write_address("/dns/b/tcp/7700/p2p/12D3")
-        assert run(home).output.startswith(f"the bootstrap node is running: process {PID}, for ")
+        assert run(home).output.startswith(f"the bootstrap node is running (PID {PID}, uptime ")
         assert "  bootstrap     /dns/b/tcp/7700/p2p/12D3\n" in run(home).output
         assert describe_activity(read_status(home), 0)[0] == "running"
     assert run(home).output.startswith("the bootstrap node is stopped")

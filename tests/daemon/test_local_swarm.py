@@ -128,7 +128,7 @@ def test_local_swarm_waits_for_no_more_peers_than_it_starts(tmp_path: Path) -> N
 
 
 def test_impossible_numbers_of_peers_and_rounds_are_refused() -> None:
-    with pytest.raises(ConfigError, match="peers is 0"):
+    with pytest.raises(ConfigError, match=r"number of peers .* got 0"):
         swarm_manifest("gpt-nano", 0)
     with pytest.raises(ConfigError, match="rounds is 0"):
         swarm_manifest("gpt-nano", 4, rounds=0)

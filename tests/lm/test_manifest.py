@@ -219,7 +219,7 @@ def test_a_manifest_needs_the_signature_of_its_organizer(tmp_path: Path) -> None
     signature = other.sign(SIGNED_PREFIX + forged.canonical().encode()).hex()
     for run in (forged, dataclasses.replace(forged, signature=""), dataclasses.replace(forged, signature=signature)):
         file.write_text(run.to_toml())
-        with pytest.raises(ConfigError, match=r"run.toml': the signature of its organizer is not valid"):
+        with pytest.raises(ConfigError, match=r"run.toml': the organizer's signature is invalid"):
             Manifest.load(file)
 
 
@@ -262,17 +262,17 @@ REFUSED = [
     (NANO + "version = 2", "version 2 is in a format unknown to peerloom"),
     (NANO + "sed = 2", r"unknown key 'sed'; did you mean 'seed'\?"),
     (NANO + "[data]\nbatches = 2", r"unknown key 'data.batches'; did you mean 'batch'\?"),
-    (NANO + "data = 3", "data is 3; it should be a dictionary"),
-    (NANO + 'seed = "two"', 'seed is "two"; it should be a valid integer'),
+    (NANO + "data = 3", "data is 3; the value must be a dictionary"),
+    (NANO + 'seed = "two"', 'seed is "two"; the value must be a valid integer'),
     (NANO + 'name = "a b"', "name: 'a b' is not allowed; expected 1 to 64 letters"),
-    (NANO + "rounds = 0", "rounds is 0; it should be greater than or equal to 1"),
-    (NANO + "round_seconds = 0", "round_seconds is 0; it should be greater than or equal to 0.1"),
+    (NANO + "rounds = 0", "rounds is 0; the value must be greater than or equal to 1"),
+    (NANO + "round_seconds = 0", "round_seconds is 0; the value must be greater than or equal to 0.1"),
     (NANO + "inner_steps = 1\nround_seconds = 1", "either inner_steps or round_seconds"),
-    (NANO + "shards = 0", "shards is 0; it should be greater than or equal to 1"),
+    (NANO + "shards = 0", "shards is 0; the value must be greater than or equal to 1"),
     (NANO + "[data]\nsequence_length = 257", "data.sequence_length is 257, but the model's limit is 256"),
-    (NANO + "[inner]\nlr = 0", "inner.lr is 0; it should be greater than or equal to"),
-    (NANO + "[inner]\nlr = nan", "inner.lr is NaN; it should be a finite number"),
-    (NANO + '[schedule]\nkind = "cos"', "schedule.kind is \"cos\"; it should be 'cosine', 'wsd' or 'constant'"),
+    (NANO + "[inner]\nlr = 0", "inner.lr is 0; the value must be greater than or equal to"),
+    (NANO + "[inner]\nlr = nan", "inner.lr is NaN; the value must be a finite number"),
+    (NANO + '[schedule]\nkind = "cos"', "schedule.kind is \"cos\"; the value must be 'cosine', 'wsd' or 'constant'"),
     (NANO + "[schedule]\nwarmup_rounds = 10", "must be less than 10 rounds"),
     (NANO + "[schedule]\nfloor = 2", "schedule.floor is 2; "),
     (NANO + "[outer]\nlr = 0", "outer.lr is 0; "),
@@ -307,7 +307,7 @@ def test_an_unreadable_file_is_named(content: bytes | None, sentence: str, tmp_p
 
 def test_a_config_with_nan_is_refused(tmp_path: Path) -> None:
     path = write_config(tmp_path, llama(rms_norm_eps=float("nan")))
-    with pytest.raises(ConfigError, match="value that JSON cannot"):
+    with pytest.raises(ConfigError, match="not JSON serializable"):
         Manifest.preset(str(path))
 
 
@@ -320,9 +320,9 @@ DEEP = "[" * 700 + "1" + "]" * 700
         (NANO + "name" + ".a" * 3000 + " = 1", "a key has more than 32 parts"),
         (NANO + "a" + ".a" * 500_000 + " = 1", "a key has more than 32 parts"),  # would take tomllib hours to parse
         (NANO + "seed = 0x" + "f" * 5000, "a number has 20000 bits"),
-        (NANO + 'tokenizer = "a\\u0000b"', "the character NUL"),
+        (NANO + 'tokenizer = "a\\u0000b"', "a NUL character"),
         (NANO + f'tokenizer = "{"a" * 5000}"', "unknown tokenizer"),
-        (f"model = '''{{{chr(34)}a{chr(34)}: {DEEP}}}'''", "nested more than 32 deep"),
+        (f"model = '''{{{chr(34)}a{chr(34)}: {DEEP}}}'''", "nested more than 32 levels deep"),
         (f"model = '''{{{chr(34)}a{chr(34)}: {'[' * 50_000}'''", "is not JSON"),
         (f"model = '''{{{chr(34)}n_embd{chr(34)}: {'9' * 400}}}'''", "a number has 1329 bits"),
     ],

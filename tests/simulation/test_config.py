@@ -100,12 +100,12 @@ def test_there_are_ten_measurements_but_at_most_one_per_round() -> None:
     ("table", "sentence"),
     [
         ({"pears": 8}, "unknown key 'pears'; did you mean 'peers'"),
-        ({"peers": 0}, "peers is 0; "),
-        ({"algorithm": "diloko"}, "algorithm is 'diloko'; choose from .*diloco"),
+        ({"peers": 0}, "number of peers must be between 1 and 1024, but got 0"),
+        ({"algorithm": "diloko"}, "unknown algorithm 'diloko'; choose from .*diloco"),
         ({"algorithm": "diloco", "outer": {"momentum": 1.5}}, r"outer\.momentum is 1\.5"),
         ({"exchange": {"per_rond": 4}}, "unknown key 'exchange.per_rond'; did you mean 'per_round'"),
-        ({"config": {"n_layers": 1}}, "no 'n_layers'; did you mean 'n_layer'"),
-        ({"rounds": 2, "evaluations": 3}, "evaluations is 3"),
+        ({"config": {"n_layers": 1}}, "no key 'n_layers'; did you mean 'n_layer'"),
+        ({"rounds": 2, "evaluations": 3}, "evaluations must be between 1 and 2, but got 3"),
         ({"inner_steps": 2, "round_seconds": 2}, "either inner_steps or round_seconds"),
         ({"graph": "ring"}, "gasloc"),
         ({"model": "gpt-nano", "run": "r.toml"}, "mutually exclusive"),
@@ -171,9 +171,9 @@ def test_labels_and_seeds_can_be_chosen_and_unknown_ones_are_named() -> None:
     found = grid('seeds = [0, 1]\n[[run]]\nlabel = "first"\n[[run]]\nlabel = "second"')
     assert [(each.label, each.run.seed) for each in found.chosen(["second"], [1])] == [("second", 1)]
     assert len(found.chosen()) == 4
-    with pytest.raises(ConfigError, match="the grid has no 'secnd'; choose from 'first', 'second'"):
+    with pytest.raises(ConfigError, match="unknown label or seed 'secnd'; choose from 'first', 'second'"):
         found.chosen(["secnd"])
-    with pytest.raises(ConfigError, match="the grid has no '7'; choose from 0, 1"):
+    with pytest.raises(ConfigError, match="unknown label or seed '7'; choose from 0, 1"):
         found.chosen(seeds=[7])
 
 

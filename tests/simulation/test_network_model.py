@@ -126,7 +126,7 @@ def test_groups_are_repeated_or_truncated(peers: int, found: str, tmp_path: Path
     ("text", "reason"),
     [
         ("[[peers]]\n[[peers]]\nupmbit = 1", "unknown key 'peers.1.upmbit'; did you mean 'up_mbit'?"),
-        ("[[peers]]\nup_mbit = 0", "peers.0.up_mbit is 0; it should be greater than or equal to 0.001"),
+        ("[[peers]]\nup_mbit = 0", "peers.0.up_mbit is 0; the value must be greater than or equal to 0.001"),
         ("peers = []", "peers is []; "),
         ("step_s 1", "invalid TOML"),
     ],
@@ -237,7 +237,7 @@ def test_peer_may_join_at_the_same_time_as_the_last_one_leaves(tmp_path: Path) -
         ("1 4 leave", 1, "there is no peer 4"),
         ("1 1 leave\n2 1 leave", 2, "peer 1 is already offline; remove the line"),
         ("1 1 leave\n2 1 join\n3 1 join", 3, "peer 1 is already online; remove the line"),
-        ("5 1 leave\n4 2 leave", 2, "4 s comes after 5 s; sort the lines by time"),
+        ("5 1 leave\n4 2 leave", 2, "4 s is listed after 5 s; sort the lines by time"),
         ("1 1 leave\n1 2 leave\n1 3 leave\n2 1 join", 4, "no peer is present before 2 s; keep at least one"),
         ("1 1 join\n1 2 join\n1 3 join", 1, "no peer is present before 1 s"),
     ],

@@ -112,7 +112,7 @@ async def test_a_run_without_its_organizers_signature_is_refused(tmp_path: Path)
     stolen = replace(PRESET, name="stolen", organizer=signed.organizer, signature=signed.signature)
     for name, run in (("none", replace(stolen, signature="")), ("copied", stolen), ("ann", signed)):
         await start_peer(hub, name, run.run_id, serve_with(RunConfigServer(run)))
-    with pytest.raises(Unreachable, match="the run is not signed by the organizer that it names"):
+    with pytest.raises(Unreachable, match="the run is not signed by the organizer named in its definition"):
         await fetch(hub, stolen.run_id, tmp_path, search_s=0.5)
     assert await fetch(hub, signed.run_id, tmp_path) == signed
 

@@ -112,7 +112,7 @@ def test_a_peer_waits_for_a_program_that_keeps_using_the_gpu(home: Home) -> None
     other = os.getpid()
     assert check_each_second(one, watch, [None, *[other] * BUSY_CHECKS]) == [True, True, True, False]
     name = Path("/proc/self/comm").read_text().strip()
-    detail = f"{name} (process {other}) uses the GPU; resuming once it has been idle for 30 s"
+    detail = f"{name} (process {other}) uses the GPU; resuming once the GPU is idle for 30 s"
     assert one.check(NOON) == Refusal("gpu", detail)
 
 

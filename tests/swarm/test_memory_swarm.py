@@ -293,7 +293,7 @@ async def test_a_peer_that_is_started_while_paused_waits_and_can_be_stopped(swar
     home.create()
     home.pause()
     swarm.join("ann")
-    await swarm.until(lambda: any("waiting, without training: paused since" in each for each in swarm.messages))
+    await swarm.until(lambda: any("training is suspended: paused since" in each for each in swarm.messages))
     assert [event["event"] for event in swarm.events("ann")] == ["pause"]
     (stop,) = (await swarm.stop()).values()
     assert stop.reason == "signal"

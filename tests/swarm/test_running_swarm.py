@@ -71,7 +71,7 @@ def test_status_and_top_show_the_daemon_and_its_partners(swarm: ProcessSwarm) ->
 
 
 def test_metrics_are_the_sums_of_the_event_log(swarm: ProcessSwarm) -> None:
-    (url,) = re.findall(r"metrics for Prometheus are at (\S+)", swarm.log("ann"))
+    (url,) = re.findall(r"serving Prometheus metrics at (\S+)", swarm.log("ann"))
 
     def scrape() -> dict[str, float]:
         with urllib.request.urlopen(url, timeout=DEADLINE_S) as response:

@@ -1,1 +1,1 @@
-"""Training data: a corpus as tokens, and the order in which a peer reads them."""
+"""Training data: reading, tokenizing and sampling a corpus."""

@@ -33,10 +33,10 @@ logger = logging.getLogger(__name__)
 
 
 READ_ERRORS = (OSError, EOFError, UnicodeDecodeError, pyarrow.ArrowException, ijson.JSONError, csv.Error)
-"""Raised when a file is truncated, corrupt or missing."""
+"""Exceptions that indicate a truncated, corrupt or missing file."""
 
 MAX_ROW_BYTES = 16 << 20
-"""Longer rows are skipped, which bounds memory use."""
+"""Maximum size of a row in bytes. Longer rows are skipped to limit memory use."""
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -56,7 +56,7 @@ Row = str | BadRow
 
 TOO_LONG = BadRow(f"the row is longer than {MAX_ROW_BYTES >> 20} MB")
 NOT_UTF8 = BadRow("the row is not UTF-8 text")
-NOT_TEXT = BadRow("the field is neither a string nor messages with a role and text content")
+NOT_TEXT = BadRow("the field is neither a string nor a list of messages with a role and text content")
 NOT_JSON = BadRow("invalid JSON")
 
 
@@ -65,8 +65,9 @@ class Unit:
     """A part of a source that is read sequentially, independently of the others.
 
     Attributes:
-        name: A description for messages.
-        records: Yields the raw records in a deterministic order; raises one of `READ_ERRORS`, or `SourceUnavailable`.
+        name: A description of the unit, used in log and error messages.
+        records: Function that yields the raw records in a deterministic order. It may raise `SourceUnavailable` or one
+            of `READ_ERRORS`.
         parse: Converts a record to a row. It is not called for the records of other shards.
     """
 
@@ -92,7 +93,8 @@ class RowFilter:
     """Selects the documents among the rows of a source.
 
     Attributes:
-        skipped: Number of skipped "rows" and "parts of files". The 1st, 10th, 100th, ... of each are logged.
+        skipped: Number of skipped items by category ("rows" or "parts of files"). In each category, only the 1st, 10th,
+            100th, ... item is logged.
     """
 
     def __init__(self, source: str) -> None:
@@ -101,7 +103,7 @@ class RowFilter:
         self._kinds: set[type] = set()
 
     def documents(self, unit: Unit, first: int = 0, step: int = 1) -> Iterator[tuple[int, str]]:
-        """Like `Unit.rows`, but without bad and empty rows."""
+        """Yield (index, document) pairs like `Unit.rows`, skipping invalid and empty rows."""
         for index, row in unit.rows(first, step):
             if isinstance(row, BadRow):
                 self.skip("rows", f"row {index + 1} of {unit.name}: {row.reason}")
@@ -153,14 +155,14 @@ class TextField:
         return {self.name.partition(".")[0]} if self.name else {*NAMES, *itertools.chain(*_PAIRS), "input", "tools"}
 
     def read(self, record: object) -> Row:
-        """Return a record's text, or the reason it has none."""
+        """Return the text of a record, or a `BadRow` that explains why the record is unusable."""
         value = self._find(record)
         if value is None:
             names = f", only {_join_names(record)}" if isinstance(record, dict) and record else ""
             return BadRow(f'the row has no "{self.name or NAMES[0]}"{names}')
         if isinstance(value, list) and (messages := _messages(value)):
             if any(isinstance(each, dict) and any(map(each.get, _UNSUPPORTED)) for each in (record, *value)):
-                return BadRow("tools and separate reasoning are not supported")
+                return BadRow("tool calls and separate reasoning fields are not supported")
             try:
                 value = self.chat(messages)
             except ValueError as error:
@@ -193,7 +195,11 @@ def _join_names(names: Iterable[object]) -> str:
 
 
 def _messages(values: list[object]) -> list[dict[str, str]]:
-    """Parse messages in OpenAI's or ShareGPT's layout; return an empty list if any message is not plain text."""
+    """Parse messages in the OpenAI or ShareGPT format.
+
+    Returns:
+        The messages, or an empty list if any message is not plain text.
+    """
     messages = []
     for value in values:
         match value:
@@ -210,7 +216,7 @@ TEXT_CHUNK_BYTES = 1 << 16
 """Size of the documents into which streamed plain text is split."""
 
 MAX_LEVELS = 1000
-"""Maximum nesting depth of a JSON array; ijson's memory use is quadratic in it."""
+"""Maximum nesting depth of a JSON array. The memory use of ijson grows quadratically with the depth."""
 
 _BATCH_BYTES = 4 << 20
 _BATCH_ROWS = 1024
@@ -234,7 +240,7 @@ def _skip_line(raw: IO[bytes]) -> int:
 
 
 def _lines(file: File, start: int, end: int | None) -> Iterator[bytes]:
-    """Yield the lines that start in a byte range, truncated to `MAX_ROW_BYTES` + 1."""
+    """Yield the lines that start in a byte range, each truncated to `MAX_ROW_BYTES` + 1 bytes."""
     with file.open_decompressed() as raw:
         position = _seek_line(raw, start)
         while (end is None or position < end) and (line := raw.readline(MAX_ROW_BYTES + 1)):
@@ -253,7 +259,10 @@ def _parse_line(field: TextField, line: bytes) -> Row:
 
 
 def _text_chunks(file: File, start: int, end: int | None) -> Iterator[str]:
-    """Yield the lines that start in a byte range, in chunks that end after a line or a word if possible."""
+    """Yield the text of the lines that start in a byte range, in chunks.
+
+    Chunks end at a line or word boundary if possible.
+    """
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8-sig")("replace"), translate=True)
     with file.open_decompressed() as raw:
         stop = sys.maxsize if end is None else _seek_line(raw, end)
@@ -282,7 +291,7 @@ def _csv_records(file: File) -> Iterator[object]:
 
 
 def _table_records(file: File, field: TextField, footer: Any, part: int, parts: int) -> Iterator[pyarrow.StructScalar]:
-    """Yield one of ``parts`` equal ranges of a Parquet file's row groups.
+    """Yield the records in one of ``parts`` equal ranges of a Parquet file's row groups.
 
     If ``footer`` is None, it is read from the file.
     """
@@ -300,10 +309,16 @@ def _table_records(file: File, field: TextField, footer: Any, part: int, parts: 
 MIN_RANGE_BYTES = 1 << 20
 MAX_RANGE_BYTES = 64 << 20
 RANGES = 1024
-"""Target number of byte ranges per source. It is fixed so that the shard count does not affect the validation set."""
+"""Target number of byte ranges per source.
+
+This number is fixed so that the validation set does not depend on the number of shards.
+"""
 
 TABLES_OPENED, TABLE_BYTES_OPENED = 64, 8 << 30
-"""Up to this many Parquet files and bytes, all footers are read at the start, and each row group is a unit."""
+"""Maximum file count and total size in bytes of a Parquet source whose footers are all read at startup.
+
+Within these limits, each row group becomes one unit.
+"""
 
 TABLE_UNIT_BYTES = 32 << 20
 """Unit size for larger Parquet sources, which are split by file size without reading their footers."""
@@ -365,7 +380,11 @@ _TEXT_TYPES = ("string", "large_string", "dictionary", "struct", "list", "large_
 
 
 def read_footer(file: File, field: TextField) -> parquet.FileMetaData:
-    """Return the metadata of a Parquet file; raises `ConfigError` if no column can hold the text."""
+    """Return the metadata of a Parquet file.
+
+    Raises:
+        ConfigError: If the file has no suitable text column.
+    """
     with file.open() as raw, parquet.ParquetFile(raw) as table:
         footer, schema = table.metadata, table.schema_arrow
     texts = [each.name for each in schema if str(each.type).startswith(_TEXT_TYPES)]
@@ -378,7 +397,11 @@ def read_footer(file: File, field: TextField) -> parquet.FileMetaData:
 
 
 def _has_text(unit: Unit) -> bool:
-    """Return whether a unit has text, or False if it is empty; raises `ConfigError` if its first rows are all bad."""
+    """Return True if a unit contains text, or False if the unit is empty.
+
+    Raises:
+        ConfigError: If the first rows of the unit are all invalid.
+    """
     reason = ""
     with suppress(*READ_ERRORS):  # read errors are reported when the unit is used
         for _, row in itertools.islice(unit.rows(), _ROWS_TRIED):

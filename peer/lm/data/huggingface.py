@@ -1,4 +1,4 @@
-"""Datasets on the Hugging Face Hub: the files of a subset, read with HTTP range requests.
+"""Reads datasets from the Hugging Face Hub using HTTP range requests.
 
 One API request returns a dataset's commit, card and file sizes. The `datasets` library is not used, because it lists
 folders one by one and retries internally, outside of this peer's deadlines and traffic limits.
@@ -23,7 +23,10 @@ from peer.lm.data.source import File, Format, HubDataset, content_by_name
 from peer.lm.models.hub import REQUEST_TIMEOUT_S, network_errors, reason
 
 RATE_WINDOW_S = 300
-"""Length of the Hub's rate limit window, and the pause after a 429 response that does not specify a delay."""
+"""Length of the Hub's rate limit window, in seconds.
+
+This is also the delay after an HTTP 429 response that does not specify a retry time.
+"""
 
 _MAX_PAUSE_S = 3600
 _MAX_LISTING_BYTES = 64 << 20
@@ -42,7 +45,7 @@ _METADATA = re.compile(r"(^|/)(\.|__|README\.md$|(config|dataset_infos?|dataset_
 
 
 class RateLimited(SourceUnavailable):
-    """The Hub is reachable, but has asked this machine to wait."""
+    """Raised when the Hub's rate limit has been exceeded."""
 
 
 class AccessDenied(SourceUnavailable):
@@ -79,7 +82,10 @@ class Listing(BaseModel):
 
 
 class HubClient:
-    """Sends requests to the Hub. A process has one client, because rate and traffic limits apply to all its sources."""
+    """Sends requests to the Hub.
+
+    Each process uses a single client, because rate and traffic limits apply to all data sources combined.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock, self._resume_s = clock, clock()
@@ -88,7 +94,10 @@ class HubClient:
 
     @contextmanager
     def metered(self, on_download: Callable[[int], None]) -> Iterator[None]:
-        """Report the size in bytes of every received chunk to a function, which may block to limit the rate."""
+        """Call ``on_download`` with the size in bytes of every chunk received within this context.
+
+        The callback may block to limit the download rate.
+        """
         previous, self._on_download = self._on_download, on_download
         try:
             yield
@@ -96,7 +105,12 @@ class HubClient:
             self._on_download = previous
 
     def listing(self, dataset: HubDataset) -> Listing:
-        """Return the listing of the pinned or latest commit; raises `ConfigError` or `SourceUnavailable`."""
+        """Return the listing of the dataset's pinned commit, or of its latest commit if none is pinned.
+
+        Raises:
+            ConfigError: If the dataset does not exist or requires authentication.
+            SourceUnavailable: If the Hub is unreachable or sends an invalid listing.
+        """
         name, revision = dataset.name, dataset.commit or "main"
         if (name, revision) not in self._listings:
             try:
@@ -112,7 +126,11 @@ class HubClient:
         return self._listings[name, revision]
 
     def get(self, path: str, span: range | None = None) -> bytearray:
-        """Download a resource or a range of its bytes; raises `SourceUnavailable` instead of retrying."""
+        """Download a resource, or a byte range of the resource.
+
+        Raises:
+            SourceUnavailable: If the request fails. Requests are not retried.
+        """
         from huggingface_hub import constants, get_session, get_token
 
         self._check_rate_limit()
@@ -155,7 +173,7 @@ client = HubClient()
 
 
 class _RangeReader(io.RawIOBase):
-    """Sends one range request per read."""
+    """A seekable remote file that sends one HTTP range request per read."""
 
     def __init__(self, path: str, size_bytes: int) -> None:
         self._path, self._size_bytes, self._position = path, size_bytes, 0
@@ -183,7 +201,9 @@ def _open_remote(path: str, size_bytes: int, format: Format) -> IO[bytes]:
 
 
 def hub_files(dataset: HubDataset) -> list[File]:
-    """Return the files of a dataset's training split, sorted by name, after checking that they can be downloaded.
+    """Return the files of a dataset's training split, sorted by name.
+
+    The first file is probed to verify that the dataset can be downloaded.
 
     Raises:
         ConfigError: If the dataset or subset does not exist, needs a login, or has no readable files.
@@ -222,7 +242,11 @@ def _select_subset(dataset: HubDataset, card: _Card) -> _Subset:
 
 
 def _training_split(subset: _Subset, names: Sequence[str]) -> list[str]:
-    """Select files by the globs in the dataset card or, if there are none, by the Hub's naming conventions."""
+    """Return the names of the files in the training split.
+
+    Files are selected by the glob patterns in the dataset card. If the card lists no data files, the Hub's naming
+    conventions are used.
+    """
     from fsspec.utils import glob_translate
 
     globs: list[str] = []

@@ -35,10 +35,10 @@ class Part:
     """One source of a mixture.
 
     Attributes:
-        name: The key of its position in a `Cursor`.
+        name: The key under which a `Cursor` stores the read position of this source.
         weight: Sampling weight relative to the other parts.
         stream: The training sequences.
-        heldout: Returns validation tokens, given the desired and the minimum number.
+        heldout: Function that returns validation tokens, given the desired and the minimum number of tokens.
     """
 
     name: str
@@ -65,9 +65,14 @@ class Mixture:
         return sum(part.stream.bad_rows for part in self._parts.values())
 
     def read(self, cursor: Cursor, count: int, given_up: Callable[[], bool] = never) -> tuple[Ints, Cursor]:
-        """Return the next windows, (count, sequence_length + 1) int64, and the cursor after them.
+        """Read the next ``count`` windows.
 
-        Raises `Cancelled` if ``given_up`` returns True during a wait, and `ConfigError` for unusable data.
+        Returns:
+            The windows as an int64 array of shape (count, sequence_length + 1), and the advanced cursor.
+
+        Raises:
+            Cancelled: If ``given_up`` returns True while waiting for data.
+            ConfigError: If the data is unusable.
         """
         # Sources that are no longer in the mixture keep their positions, in case they are added again.
         places = {**dict.fromkeys(self._parts, DataCursor()), **cursor.places}
@@ -103,7 +108,7 @@ class Mixture:
         return np.concatenate(rows)
 
     def close(self) -> None:
-        """Release threads and files; idempotent."""
+        """Release all threads and files. This method is idempotent."""
         for part in self._parts.values():
             part.stream.close()
 
@@ -140,23 +145,29 @@ class Mixture:
 
 
 def single_source(stream: Sequences) -> Mixture:
-    """Wrap one stream as a reader with an empty validation set."""
+    """Wrap a single stream in a `Mixture` with an empty validation set."""
     return Mixture([Part("data", 1.0, stream, lambda tokens, min_tokens: np.empty(0, np.uint16))])
 
 
 SMALL_BYTES = 256 << 20
-"""Text up to this size is tokenized once and cached, so that its windows can be shuffled. Larger text is streamed."""
+"""Maximum size in bytes of a text source that is tokenized up front and cached, which allows shuffling.
+
+Larger sources are streamed.
+"""
 
 PREVIEW_CHARACTERS = 120
 """Number of characters in the preview of a source."""
 
 _PREVIEW_TOKENS = 4096
-"""A source is refused if this many initial tokens are all whitespace."""
+"""Number of tokens decoded for the preview. A source is rejected if they are all whitespace."""
 
 
 @dataclass(frozen=True)
 class SourceLoader:
-    """Opens sources as sequences of ``length`` tokens, which are cached in the folder ``cache`` unless it is None."""
+    """Opens data sources as sequences of ``length`` tokens.
+
+    Tokenized text is cached in the folder ``cache``. If ``cache`` is None, caching is disabled.
+    """
 
     tokenizer: Tokenizer
     length: int
@@ -165,7 +176,13 @@ class SourceLoader:
     cache: Path | None
 
     def open(self, names: Sequence[str]) -> Mixture:
-        """Open sources; raises `ConfigError`. Hub datasets are opened, and may fail, on the first read."""
+        """Open the given sources as a mixture.
+
+        Hub datasets are opened lazily, so their errors are raised by the first read.
+
+        Raises:
+            ConfigError: If a source is invalid, missing or unreadable.
+        """
         return Mixture([self._part(each) for each in naming.parse(names)])
 
     def read(self, name: str, max_tokens: int) -> Tokens:
@@ -181,7 +198,7 @@ class SourceLoader:
             return self._documents(source, files).first(max_tokens)
 
     def count_tokens(self, source: Source) -> int:
-        """Return the number of training tokens in one source; see `estimate_tokens`."""
+        """Return the number of training tokens in one source, as described in `estimate_tokens`."""
         files = _local_files(source)
         if arrays := self._arrays(source, files):
             return sum(map(len, arrays[0]))
@@ -190,7 +207,10 @@ class SourceLoader:
             return round(math.fsum(map(_text_bytes, files)) / self._bytes_per_token(source, files))
 
     def _bytes_per_token(self, source: Source, files: list[File]) -> float:
-        """Return the bytes per token: a typical value for text, or measured on a padded sample for conversations."""
+        """Estimate the number of bytes per token.
+
+        Plain text uses a typical value. For conversations, the ratio is measured on a padded sample.
+        """
         texts = itertools.islice(self._documents(source, files).all_texts(), 500) if self.tokenizer.chat else ()
         if not (sample := [text for text in texts if isinstance(text, Conversation)]):
             return 1.0 if self.tokenizer.vocabulary_size < 1000 else 4.5
@@ -240,7 +260,7 @@ class SourceLoader:
         return Part(name, source.weight, Prefetcher(documents, math.inf if files else IDLE_TIMEOUT_S), heldout)
 
     def _log_preview(self, source: Source, tokens: Tokens) -> None:
-        """Log the start of a source, so that the user can check what is trained on."""
+        """Log the first characters of a source so that the user can verify the training data."""
         if source.where != token_files.BUILT_IN:
             words = " ".join(self.tokenizer.decode(token_ids(tokens[:_PREVIEW_TOKENS])).split())
             if not words:
@@ -258,7 +278,9 @@ def _unreachable_if_lost(source: Source) -> Iterator[None]:
 
 
 def pin_commit(source: Source) -> str:
-    """Return the source pinned to its latest commit, if it is a Hub dataset that does not specify a commit.
+    """Pin a Hub dataset to its latest commit.
+
+    Local sources and datasets that already specify a commit are returned unchanged.
 
     Raises:
         ConfigError: If the dataset does not exist or requires authentication.
@@ -271,12 +293,15 @@ def pin_commit(source: Source) -> str:
 
 
 def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | None, sequence_length: int) -> int:
-    """Return the number of training tokens in all sources; the same data always gives the same number.
+    """Return the total number of training tokens in all sources.
+
+    The result is deterministic for the same data.
 
     The count is exact for token files and for text up to `SMALL_BYTES`, and otherwise estimated from the file sizes.
 
     Args:
-        sources: As for `SourceLoader.open`, with paths instead of pins. Weights are ignored.
+        sources: The data sources, as for `SourceLoader.open`. Local files must be given as paths rather than pins.
+            Sampling weights are ignored.
         tokenizer: The run's tokenizer.
         cache: Folder for tokenized text.
         sequence_length: Determines the padding of packed conversations. As in training, padding tokens are counted.
@@ -299,7 +324,10 @@ def _local_files(source: Source) -> list[File]:
 
 
 def _token_paths(files: Sequence[File]) -> list[Path]:
-    """Return the paths if all files hold tokens. The text reader refuses a mixture of tokens and text."""
+    """Return the paths of the files if all of them are token files, or an empty list otherwise.
+
+    A mix of token files and text files is rejected later by the text reader.
+    """
     return [Path(file.name) for file in files] if all(file.content.format is Format.TOKENS for file in files) else []
 
 

@@ -1,4 +1,4 @@
-"""The order in which a shard reads its windows: seeded, endless, and disjoint from other shards in every epoch."""
+"""Seeded sampling of training windows. Within an epoch, different shards read disjoint windows."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ class DataCursor:
     """Position in one data source.
 
     Attributes:
-        epoch: Completed passes over the source.
-        unit: Units, or parts of units, read in this epoch. Token files have no units.
-        row: Next row of the current unit; for token files, the next sequence.
-        token: Tokens consumed from that row.
+        epoch: Number of completed passes over the source.
+        unit: Number of units, or parts of units, read in this epoch. Token files have no units.
+        row: Index of the next row in the current unit. For token files, this is the index of the next sequence.
+        token: Number of tokens already consumed from the next row.
     """
 
     epoch: int = 0
@@ -41,8 +41,8 @@ class Cursor:
     """Position of a peer in all data sources.
 
     Attributes:
-        shard: The part of every source that this peer reads.
-        places: Position by source name. Missing sources start at the beginning.
+        shard: Index of the data shard that this peer reads.
+        places: Read position of each source, by name. Sources without an entry start at the beginning.
         owed: Number of sequences by which each source is behind its share of the mixture.
     """
 
@@ -79,7 +79,11 @@ class ShardSampler:
         return int(assignment[(shard + offsets[row]) % self.groups])
 
     def order(self, shard: int, epoch: int) -> Ints:
-        """Return the indices that a shard reads in an epoch; raises `ConfigError` for an invalid shard."""
+        """Return the indices that a shard reads in an epoch.
+
+        Raises:
+            ConfigError: If the shard index is out of range.
+        """
         if not 0 <= shard < self.shards:
             raise ConfigError(f"there is no shard {shard}; this run has shards 0 to {self.shards - 1}")
         if self._cached is None or self._cached[0] != (shard, epoch):
@@ -99,7 +103,7 @@ def _permutation(size: int, *seed: int) -> Ints:
 
 
 def never() -> bool:
-    """Return False; the default cancellation check."""
+    """Always return False. This is the default cancellation callback."""
     return False
 
 
@@ -141,7 +145,10 @@ class Sequences:
     def read(
         self, shard: int, place: DataCursor, count: int, given_up: Callable[[], bool] = never
     ) -> tuple[Ints, DataCursor]:
-        """Return the next (count, sequence_length + 1) windows and the position after them. Never blocks."""
+        """Return the next ``count`` windows and the advanced read position, without blocking.
+
+        The windows have shape (count, sequence_length + 1).
+        """
         epoch, row, indices = place.epoch, place.row, list[int]()
         while len(indices) < count:
             order = self._sampler.order(shard, epoch)
@@ -160,11 +167,15 @@ class Sequences:
         return windows, DataCursor(epoch, 0, row)
 
     def close(self) -> None:
-        """Do nothing; memory maps are released with the object."""
+        """Do nothing. Memory maps are released when the object is garbage collected."""
 
 
 def check_ids(tokens: Tokens | Ints, where: str, vocabulary_size: int) -> None:
-    """Raise `ConfigError`, naming ``where``, if an id is outside the vocabulary."""
+    """Check that all token ids are within the vocabulary.
+
+    Raises:
+        ConfigError: If an id is out of range. The message refers to the data as ``where``.
+    """
     if tokens.size and tokens.max() >= vocabulary_size:
         raise ConfigError(
             f"{where} contains the token {tokens.max()}, but the run's tokenizer has ids below {vocabulary_size}; "
@@ -175,7 +186,8 @@ def check_ids(tokens: Tokens | Ints, where: str, vocabulary_size: int) -> None:
 def heldout_batches(tokens: Tokens, sequence_length: int, batch: int, limit: int) -> Iterator[Ints]:
     """Yield at most `limit` evenly spaced validation windows, in batches of shape (≤ batch, sequence_length + 1).
 
-    Raises `ConfigError` immediately if there is no complete window.
+    Raises:
+        ConfigError: If there is no complete window. The error is raised by the call itself, before iteration.
     """
     windows = (len(tokens) - 1) // sequence_length
     if windows < 1:
@@ -189,7 +201,10 @@ def heldout_batches(tokens: Tokens, sequence_length: int, batch: int, limit: int
 
 
 def batches_by_size(items: Iterable[T], size: Callable[[T], int], limit: int) -> Iterator[list[T]]:
-    """Group consecutive items up to a total size of ``limit``. A larger item forms its own batch."""
+    """Group consecutive items into batches with a total size of at most ``limit``.
+
+    An item that exceeds the limit forms its own batch.
+    """
     batch, total = list[T](), 0
     for item in items:
         if batch and total + size(item) > limit:

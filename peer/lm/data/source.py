@@ -1,4 +1,7 @@
-"""Data sources, written as SOURCE[#COLUMN][@WEIGHT] in --data and in manifests, and the files that they refer to."""
+"""Parses data source specifications and locates their files.
+
+In --data and in manifests, a source is written as SOURCE[#COLUMN][@WEIGHT].
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,10 @@ _PIN = re.compile(r"local:([\w.*-]{0,100}):([0-9]{1,18}):([0-9a-f]{32})")
 
 @dataclass(frozen=True)
 class Pin:
-    """Identifies local files in a manifest by their content. The name is only shown, never opened."""
+    """Identifies local files in a manifest by their content.
+
+    The name is for display only and is never used as a path.
+    """
 
     name: str
     size_bytes: int
@@ -64,7 +70,7 @@ class Source:
 
     Attributes:
         name: The source without its weight, used as the key of its read position.
-        where: "moby-dick", a path, a glob, a `Pin` or a `HubDataset`.
+        where: The location of the data, which is "moby-dick", a path, a glob, a `Pin` or a `HubDataset`.
         column: The field that holds the text; see `peer.lm.data.formats.TextField`.
         weight: Sampling weight relative to the other sources.
         written: The original string.
@@ -78,7 +84,11 @@ class Source:
 
     @classmethod
     def parse(cls, text: str) -> Source:
-        """Parse a source without checking that it exists; raises `ConfigError`."""
+        """Parse a source specification without checking that the data exists.
+
+        Raises:
+            ConfigError: If the specification is invalid.
+        """
         weight, name = 1.0, text
         if found := _WEIGHTED.fullmatch(text):
             name, weight = found["rest"], _weight(found["weight"], text)
@@ -106,7 +116,7 @@ class Source:
 
     @property
     def location(self) -> str:
-        """`where`, with a path made absolute."""
+        """The value of `where`, with local paths converted to absolute paths."""
         return os.path.abspath(os.path.expanduser(self.where)) if self.local else self.where
 
     @property
@@ -125,12 +135,19 @@ class Source:
         return HubDataset(found["dataset"], found["subset"] or "", found["commit"] or "") if found else None
 
     def at_commit(self, commit: str) -> str:
-        """Return a Hub source at another commit ("" for the latest). Other sources are returned unchanged."""
+        """Return this source pinned to ``commit``, or unpinned if ``commit`` is empty.
+
+        Sources that are not on the Hub are returned unchanged.
+        """
         return self.moved(str(replace(self.dataset, commit=commit))) if self.dataset else self.written
 
 
 def parse(texts: Iterable[str]) -> tuple[Source, ...]:
-    """Parse several sources; raises `ConfigError` if a source is invalid or listed twice."""
+    """Parse several source specifications.
+
+    Raises:
+        ConfigError: If a source is invalid or listed twice.
+    """
     sources = tuple(map(Source.parse, texts))
     for source in sources:
         if sum(each.name == source.name for each in sources) > 1:
@@ -158,7 +175,7 @@ def _weight(written: str, text: str) -> float:
 # ------------------------------------------------------------------ files
 
 HEAD_BYTES = 1 << 16
-"""Length of the prefix that is inspected to validate a file."""
+"""Number of bytes at the start of a file that are inspected to validate its format."""
 
 
 class Format(Enum):
@@ -182,12 +199,15 @@ _COMPRESSIONS = {".gz": "gzip", ".zst": "zstd"}
 _DOCUMENTATION = ("readme.md", "license.md", "changelog.md", "contributing.md")
 
 _UNSUPPORTED = re.compile(r"\.(pdf|rtf|ipynb|arrow|tgz|tar|(tar|parquet|bin)\.(gz|zst))$", re.IGNORECASE)
-"""Formats that the check of a file's first bytes could miss."""
+"""Extensions of unsupported formats that may not be detectable from the first bytes of a file."""
 
 
 @dataclass(frozen=True)
 class Content:
-    """A file's format, and its compression: "gzip", "zstd" or "". Compressed files are not seekable."""
+    """The format and compression of a file.
+
+    `compression` is "gzip", "zstd", or empty for an uncompressed file. Compressed files are not seekable.
+    """
 
     format: Format
     compression: str = ""
@@ -218,7 +238,13 @@ class File:
 
 
 def local_file(path: Path) -> File:
-    """Detect a file's format from its extension (default: text); raises `ConfigError` on a content mismatch."""
+    """Return a `File` for a local path, inferring the format from the extension.
+
+    Files with an unknown extension are treated as text.
+
+    Raises:
+        ConfigError: If the file is unreadable or its content does not match the format.
+    """
     content = content_by_name(path.name) or Content(Format.TEXT, _COMPRESSIONS.get(path.suffix.lower(), ""))
     try:
         file = File(str(path), path.stat().st_size, content, lambda: path.open("rb"))
@@ -238,7 +264,7 @@ def content_by_name(name: str) -> Content | None:
 
 def _check_head(name: str, format: Format, head: bytes) -> None:
     if head.startswith(b"version https://git-lfs"):
-        raise ConfigError(f"data '{name}' is a Git LFS pointer; download the file: git lfs pull")
+        raise ConfigError(f"data '{name}' is a Git LFS pointer; download the file with: git lfs pull")
     text = codecs.getincrementaldecoder("utf-8")("replace").decode(head)
     # A few corrupt bytes are tolerated. In another encoding, most non-ASCII characters fail to decode.
     is_text = head.count(0) <= len(head) / 100 and 2 * text.count("\ufffd") <= len(re.findall("[^\0-\x7f]", text))
@@ -252,14 +278,18 @@ def _check_head(name: str, format: Format, head: bytes) -> None:
 
 
 def unreadable(name: str, error: Exception) -> ConfigError:
-    """Translate a read error into a `ConfigError` with advice."""
+    """Convert a read error into a `ConfigError` that suggests a fix."""
     if isinstance(error, OSError) and error.errno is not None:
         return ConfigError(f"cannot read data '{name}': {error.strerror}; check the file and its permissions")
     return ConfigError(f"data '{name}' is damaged ({error}); check its extension, or download it again")
 
 
 def find_files(source: str) -> list[Path]:
-    """Return the sorted files of a path, folder or glob, or of "moby-dick"; raises `ConfigError` if there are none."""
+    """Return the sorted list of files for a path, a folder, a glob or "moby-dick".
+
+    Raises:
+        ConfigError: If the source does not refer to any local files.
+    """
     if source == BUILT_IN:
         return [Path(__file__).with_name("assets") / "moby-dick.txt.gz"]
     if (named := Source(source, source)).pin:
@@ -282,7 +312,11 @@ def find_files(source: str) -> list[Path]:
 
 
 def _list_folder(folder: Path) -> list[Path]:
-    """List data files recursively. Hidden files are ignored, and so are .json files and READMEs next to other data."""
+    """List the data files in a folder recursively.
+
+    Hidden files and documentation such as README.md are ignored. Files ending in .json are used only if the folder
+    contains no other data.
+    """
     visited, paths = set[str](), list[Path]()
     for parent, folders, names in os.walk(folder, followlinks=True):
         folders[:] = sorted(each for each in folders if not each.startswith("."))

@@ -20,18 +20,21 @@ from peer.lm.models.chat import has_conversations, pack, pack_array
 from peer.lm.models.tokenizer import Tokenizer
 
 HELD_OUT = 100
-"""One in this many documents belongs to the validation set."""
+"""On average, one in every `HELD_OUT` documents is assigned to the validation set."""
 
 MAX_PARTS = 256
-"""Limit on splitting a source's units into parts, because a peer must read a whole unit to use one of its parts."""
+"""Limit on the number of parts into which the units of a source are split.
+
+Splitting is limited because a peer must read a whole unit to use any of its parts.
+"""
 
 _BATCH_CHARACTERS, _MIN_CHARACTERS = 1 << 19, 1 << 13
-"""Size of a tokenizer batch, and the minimum size that each document counts toward it, in characters."""
+"""Tokenizer batch size in characters. Each document counts as at least `_MIN_CHARACTERS` characters."""
 
 
 @dataclass(frozen=True)
 class Window:
-    """sequence_length + 1 tokens, and the position at which the next window starts."""
+    """A window of sequence_length + 1 tokens, together with the position at which the next window starts."""
 
     tokens: Tokens
     place: DataCursor
@@ -55,7 +58,10 @@ class Documents:
         self._lock = threading.Lock()  # training and validation start at the same time
 
     def units(self) -> list[Unit]:
-        """Return the units. Like all other methods, this may raise `ConfigError` or `SourceUnavailable`."""
+        """Return the units of the source.
+
+        Like all other methods of this class, this method may raise `ConfigError` or `SourceUnavailable`.
+        """
         with self._lock:
             self._units = self._units or self._find_units()
         if not self._units:
@@ -99,7 +105,7 @@ class Documents:
         return (text for unit in self.units() for _, text in self._read(unit, 0, 1))
 
     def first(self, count: int, wanted: Callable[[str], bool] = bool) -> Tokens:
-        """Return the first ``count`` tokens of the wanted documents, in file order."""
+        """Return the first ``count`` tokens of the documents for which ``wanted`` returns True, in file order."""
         parts, total = [np.empty(0, self._tokenizer.dtype)], 0
         for text in filter(wanted, self.all_texts()):
             parts += self._tokenizer.encode_documents([text])
@@ -109,7 +115,11 @@ class Documents:
         return pack_array(np.concatenate(parts), self.length)[:count]
 
     def heldout(self, count: int, min_count: int) -> Tokens:
-        """Return the first ``count`` validation tokens; raises `ConfigError` if there are fewer than ``min_count``."""
+        """Return the first ``count`` validation tokens.
+
+        Raises:
+            ConfigError: If the source has fewer than ``min_count`` validation tokens.
+        """
         if len(tokens := self.first(count, held_out)) < min_count:
             raise ConfigError(f"data '{self.name}' has only {len(tokens)} of {min_count} validation tokens; add data")
         return tokens
@@ -121,7 +131,11 @@ class Documents:
             yield from zip(places, self._tokenizer.encode_documents(texts), strict=True)
 
     def _read(self, unit: Unit, first: int, step: int) -> Iterator[tuple[int, str]]:
-        """Yield a unit's documents. Corrupt content is skipped, whereas a file system error is an outage."""
+        """Yield the documents of a unit, skipping corrupt content.
+
+        Raises:
+            SourceUnavailable: If a file system error occurs.
+        """
         try:
             yield from self.filter.documents(unit, first, step)
         except READ_ERRORS as error:
@@ -145,13 +159,16 @@ FIRST_RETRY_S = 1.0
 MAX_RETRY_S = 60.0
 
 IDLE_TIMEOUT_S = 10.0
-"""A remote source that delivers nothing for this long is considered unavailable."""
+"""Seconds without data after which a remote source is considered unavailable."""
 
 _TICK_S = 0.05
 
 
 class Prefetcher:
-    """Reads windows ahead in a thread, and retries a source that is unavailable or idle for ``timeout_s``."""
+    """Prefetches windows in a background thread.
+
+    Failed reads are retried. A source that delivers no data for ``timeout_s`` seconds is reported as unavailable.
+    """
 
     def __init__(self, documents: Documents, timeout_s: float) -> None:
         self._documents, self._timeout_s = documents, timeout_s
@@ -167,15 +184,19 @@ class Prefetcher:
 
     @property
     def lost(self) -> str:
-        """Why the source is currently unavailable; empty if it is available."""
+        """The reason why the source is currently unavailable, or an empty string if it is available."""
         return self._outage if self._queue.empty() else ""
 
     def read(
         self, shard: int, place: DataCursor, count: int, given_up: Callable[[], bool] = never
     ) -> tuple[Ints, DataCursor]:
-        """Return the next ``count`` windows, or fewer if the source is unavailable, and the position after them.
+        """Return the next ``count`` windows and the advanced read position.
 
-        A non-sequential read restarts the thread. Raises `Cancelled`, or the exception that terminated the thread.
+        Fewer windows are returned if the source is unavailable. A non-sequential read restarts the background thread.
+        Any exception that terminated the thread is re-raised.
+
+        Raises:
+            Cancelled: If ``given_up`` returns True while waiting for data.
         """
         if self._next != (shard, place):
             self.close()
@@ -192,7 +213,7 @@ class Prefetcher:
         return np.array(windows, np.int64), place
 
     def close(self) -> None:
-        """Ask the thread to stop, without waiting for it; idempotent."""
+        """Signal the background thread to stop, without waiting for it. This method is idempotent."""
         self._closed.set()
         self._next, self._outage = None, ""
         with suppress(Empty):

@@ -1,4 +1,4 @@
-"""Corpora as memory-mapped token arrays: text that is tokenized once, and the .bin files of nanoGPT and llm.c."""
+"""Loads corpora as memory-mapped token arrays, from cached tokenized text or from nanoGPT and llm.c .bin files."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ _CHUNK = 1 << 22
 
 HELDOUT_SHARE = 0.05
 MIN_HELDOUT_TOKENS = 1025
-"""One sequence of GPT-2's context length, plus one token."""
+"""Minimum number of validation tokens, equal to GPT-2's context length plus one."""
 
 PART = ".part"
 """Suffix of the temporary folder in which a cache file is written."""
 
 _FORMAT = "3"
-"""Cache version; increment it when the same text yields different tokens."""
+"""Version of the cache format. Increment it whenever a change affects the tokens produced for the same text."""
 
 
 @dataclass(frozen=True)
 class Corpus:
-    """Disjoint training and validation token ids, each (n,) uint16 or uint32."""
+    """Disjoint training and validation token ids, each a one-dimensional uint16 or uint32 array."""
 
     train: Tokens
     heldout: Tokens
@@ -89,7 +89,8 @@ def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, field: Text
     Args:
         name: A file, folder or glob, or "moby-dick".
         tokenizer: The run's tokenizer.
-        cache: Folder for the result, keyed by content and tokenizer. If None or read-only, tokens stay in memory.
+        cache: Folder in which the tokens are cached, keyed by content and tokenizer. If the folder is None or
+            read-only, the tokens are kept in memory.
         field: Extracts the text from a record.
     """
     paths = find_files(name)
@@ -127,7 +128,11 @@ def _tokenize(file: File, tokenizer: Tokenizer, field: TextField, row_filter: Ro
 
 
 def fingerprint(files: list[Path]) -> str:
-    """Return the hex SHA-256 of the files' bytes and formats; raises `ConfigError` if one is unreadable."""
+    """Return the SHA-256 hex digest of the contents and formats of the files.
+
+    Raises:
+        ConfigError: If a file is unreadable.
+    """
     digest = hashlib.sha256()
     for path in files:
         try:
@@ -139,7 +144,10 @@ def fingerprint(files: list[Path]) -> str:
 
 
 def cached_tokens(key: str, read: Callable[[], Tokens], tokenizer: Tokenizer, cache: Path | None) -> Tokens:
-    """Memory-map the tokens that are cached under a key; if they are missing or corrupt, read and cache them."""
+    """Return the tokens cached under ``key`` as a memory-mapped array.
+
+    If the cache entry is missing or corrupt, ``read`` is called and its result is cached.
+    """
     if cache is None:
         return read()
     name = hashlib.sha256(f"{_FORMAT} {key} {tokenizer.fingerprint} {tokenizer.chat}".encode()).hexdigest()
@@ -178,9 +186,13 @@ _SAMPLE_TOKENS = 4096
 
 
 def load_token_file(paths: list[Path], vocabulary_size: int) -> tuple[list[Tokens], Tokens]:
-    """Return the training tokens of each .bin file, and the validation tokens; raises `ConfigError`.
+    """Return the training tokens of each .bin file, and the validation tokens.
 
-    The validation set is the files with "val" or "validation" in their names, or else the last 5% of the last file.
+    Files with "val" or "validation" in their names form the validation set. If there are no such files, the last 5% of
+    the last file is used.
+
+    Raises:
+        ConfigError: If a file is invalid, or there are no training files.
     """
     rows = {path: _map_bin(path, vocabulary_size) for path in paths}
     train = [row for path, row in rows.items() if not _VAL.search(path.name)]

@@ -38,7 +38,7 @@ _IMPORTING = threading.Lock()
 Draw = Callable[[tuple[int, ...]], NDArray[np.float64]]
 
 _BLOCK = 1 << 20
-"""Number of values sampled per chunk, which bounds the float64 temporary."""
+"""Number of values sampled per chunk, which limits the size of the temporary float64 array."""
 
 
 class PortableRandomInit(TorchDispatchMode):  # type: ignore[no-untyped-call]
@@ -85,7 +85,7 @@ CONFIG_ERRORS = (
 
 
 def build_model(config: dict[str, Any], seed: int) -> torch.nn.Module:
-    """Build a config's model on the CPU in float32, without dropout, in training mode.
+    """Build a model from a config, on the CPU in float32, in training mode and with dropout disabled.
 
     The same config and seed (≥ 0) give bitwise identical weights on every machine, provided that the architecture uses
     only normal and uniform initialization. The global random state is not modified.
@@ -103,9 +103,12 @@ def build_model(config: dict[str, Any], seed: int) -> torch.nn.Module:
 
 
 def _initialize_by_fan_in(model: Any, seed: int) -> nn.Module:
-    """Initialize matrices from N(0, 1 / (3 × columns)); scale the variance of residual outputs by 1 / (2 × layers).
+    """Initialize each weight matrix from N(0, 1 / (3 × columns)).
 
-    Each matrix has its own generator, seeded by its name, so the order of transformers' own draws does not matter.
+    The variance of residual output projections is additionally scaled by 1 / (2 × layers).
+
+    Each matrix uses its own generator, seeded by its name, so the result does not depend on the order in which
+    transformers initializes the parameters.
     """
     for name, weight in model.named_parameters():
         if weight.ndim == 2:
@@ -134,7 +137,7 @@ def loss(model: Callable[..., Any], inputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def trained_parameters(model: torch.nn.Module) -> dict[str, Tensor]:
-    """Return the trainable parameters by name, without copying; tied parameters appear once."""
+    """Return the trainable parameters by name, without copying them. Tied parameters appear only once."""
     return {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
 
 
@@ -167,7 +170,7 @@ def check_tokenizer_fits(config: dict[str, Any], vocabulary_size: int, sequence_
 
 
 def _transformers() -> Any:
-    """Import transformers lazily; the import takes seconds and is not thread-safe."""
+    """Import transformers lazily under a lock, because the import is slow and not thread-safe."""
     with _IMPORTING:
         import transformers
 
@@ -176,7 +179,11 @@ def _transformers() -> Any:
 
 
 def config_settings(config: dict[str, Any]) -> PretrainedConfig:
-    """Return the transformers config object, with dropout disabled; raises `ConfigError`."""
+    """Return the transformers config object, with dropout disabled.
+
+    Raises:
+        ConfigError: If transformers rejects the config.
+    """
     try:
         found: PretrainedConfig = _transformers().AutoConfig.for_model(**config)
         _without_dropout(found)
@@ -215,16 +222,24 @@ def _without_dropout(settings: PretrainedConfig) -> None:
 
 _PLAIN = ("model.safetensors", "model.safetensors.index.json")
 _OLD_BUFFERS = re.compile(r"\.(masked_bias|inv_freq|position_ids)$")
-"""Tensors that older versions of transformers saved, and newer ones compute."""
+"""Buffers that older versions of transformers saved in checkpoints and that newer versions recompute."""
 
 
 def initial_weights(config: dict[str, Any], seed: int, folder: Path | None = None) -> nn.Module:
-    """Return a model initialized from the seed, or loaded from `folder`; raises `ConfigError`."""
+    """Return a model that is loaded from `folder`, or initialized from the seed if `folder` is None.
+
+    Raises:
+        ConfigError: If the config or the weights are invalid.
+    """
     return build_model(config, seed) if folder is None else read_weights(folder, config)
 
 
 def weights_hash_of_folder(folder: Path, config: dict[str, Any]) -> str:
-    """Compute the `init_hash` of the weights in a folder; raises `ConfigError`."""
+    """Compute the `init_hash` of the weights in a folder.
+
+    Raises:
+        ConfigError: If the weights cannot be loaded.
+    """
     return weights_hash(read_weights(folder, config))
 
 
@@ -287,7 +302,7 @@ def check_folder(folder: Path, config: dict[str, Any]) -> None:
 
 
 def _check_index(index: Path) -> None:
-    """Refuse a shard index that refers to other file types or folders."""
+    """Reject a shard index that refers to anything other than safetensors files in the same folder."""
     try:
         named = set(json.loads(index.read_bytes())["weight_map"].values())
     except (OSError, ValueError, LookupError, AttributeError, TypeError):

@@ -1,7 +1,7 @@
 """Chat formats as plain data, and the packing of conversations into windows.
 
-A chat template is a Jinja program. A run's creator renders it once, in `extract_format`; all other peers only
-concatenate the resulting strings.
+A chat template is a Jinja program, which is executed only by the creator of a run, in `extract_format`. All other peers
+only concatenate the resulting strings.
 
 The token ids of a conversation carry two flags in their high bits, so a batch remains one integer array in which rows
 of conversations and of plain text can be mixed. `split_windows` turns it into the model's inputs.
@@ -29,7 +29,7 @@ from peer.errors import ConfigError
 logger = logging.getLogger(__name__)
 
 START, UNLABELED = 1 << 29, 1 << 30
-"""Flags of a conversation's first token, and of tokens that are excluded from the loss."""
+"""Token flags: `START` marks the first token of a conversation, and `UNLABELED` excludes a token from the loss."""
 
 IGNORE_INDEX = -100
 PADDING = np.array([UNLABELED], np.uint32)
@@ -53,22 +53,25 @@ class Conversation(str):
 
 @dataclass(frozen=True, kw_only=True)
 class ChatFormat:
-    """Section [chat] of a manifest: the text that a template puts around the messages.
+    """The [chat] section of a manifest, which holds the text that a chat template inserts around messages.
 
     Attributes:
         loss: Whether to train on the assistant's tokens (including ``end_of_turn``) or on all tokens.
-        start: Precedes the first user message if there is no system prompt.
-        system: Precedes and follows a system prompt; None if the template does not support one.
-        before_answer: Separates a user message from its answer.
+        start: Text before the first user message if there is no system prompt.
+        system: Text before and after a system prompt, or None if the template does not support system prompts.
+        before_answer: Text between a user message and its answer.
         before_last_answer: Replaces ``before_answer`` in the last turn.
-        after_answer: Separates an answer from the next user message.
-        end: Follows the last answer.
-        end_of_turn: The prefix of ``after_answer`` and ``end`` that the model generates; ends with a special token.
-        generation_prompt: Follows the user's message at inference.
+        after_answer: Text between an answer and the next user message.
+        end: Text after the last answer.
+        end_of_turn: The common prefix of ``after_answer`` and ``end`` that the model generates. It ends with a special
+            token.
+        generation_prompt: Text appended to the user's message during inference.
         strip: Roles whose messages are stripped of surrounding whitespace. "last" stands for the leading newlines
             of the last answer.
-        rewrites_reasoning: Whether the template edits <think> blocks, which therefore cannot be represented.
-        pipeline: JSON object with the entries of tokenizer.json that the model's class in transformers replaces.
+        rewrites_reasoning: Whether the template modifies <think> blocks. If True, answers that contain such blocks are
+            not supported.
+        pipeline: JSON object with the entries of tokenizer.json that are overridden by the model's tokenizer class in
+            transformers.
     """
 
     loss: Literal["assistant", "all"] = "assistant"
@@ -85,7 +88,11 @@ class ChatFormat:
     pipeline: str = "{}"
 
     def render(self, messages: Messages) -> Conversation:
-        """Render a conversation; raises `ValueError` with the reason if this format cannot represent it."""
+        """Render a conversation as text.
+
+        Raises:
+            ValueError: If this format cannot represent the conversation.
+        """
         roles = [each["role"] for each in messages]
         contents = [each["content"].strip() if each["role"] in self.strip else each["content"] for each in messages]
         contents[-1] = contents[-1].lstrip("\n") if "last" in self.strip else contents[-1]
@@ -115,14 +122,15 @@ class ChatFormat:
 
 
 def extract_format(path: Path, make_encoder: Callable[[ChatFormat], Callable[[str], Ids]]) -> ChatFormat | None:
-    """Run the chat template of a model folder, and return a format whose ids match ``apply_chat_template``.
+    """Extract a `ChatFormat` from a model's chat template, and verify it against ``apply_chat_template``.
 
     Args:
         path: The tokenizer.json of a model that the local user has chosen. It must never come from another peer.
-        make_encoder: Returns the run's tokenizer for a format.
+        make_encoder: Function that returns the run's encoding function for a given chat format.
 
     Returns:
-        None, with a warning, if the template fails or cannot be represented. Plain text can still be trained on.
+        The chat format, or None if the template fails or cannot be represented. In that case, a warning is logged and
+        the model can still be trained on plain text.
     """
     from transformers import AutoTokenizer
 
@@ -200,7 +208,10 @@ def count_labels(windows: Ids) -> int:
 
 
 def split_windows(windows: Ids) -> tuple[Ids, ...]:
-    """Split int64 windows into inputs, targets and, if there are conversations, position ids that restart with each."""
+    """Split int64 windows into inputs and targets.
+
+    If the windows contain conversations, position ids that restart at each conversation are also returned.
+    """
     inputs, targets = windows[:, :-1], windows[:, 1:]
     if windows.max() < START:
         return inputs, targets
@@ -210,7 +221,9 @@ def split_windows(windows: Ids) -> tuple[Ids, ...]:
 
 
 def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tuple[Ids, Key | None]]:
-    """Yield padded windows of ``length`` + 1 tokens, each with the key of the conversation that follows it, if any.
+    """Pack conversations into padded windows of ``length`` + 1 tokens.
+
+    Each window is yielded with the key of the next conversation, or with None if it is the last window.
 
     Conversations are never split. A conversation longer than ``length`` is truncated, or dropped if no labeled token
     would remain.
@@ -237,7 +250,10 @@ def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tupl
 
 
 def pack_array(tokens: Ids, length: int) -> Ids:
-    """Pack concatenated conversations so that a window starts at every multiple of ``length``; text is unchanged."""
+    """Pack concatenated conversations so that a window starts at every multiple of ``length``.
+
+    Plain text is returned unchanged.
+    """
     if not has_conversations(tokens):
         return tokens
     conversations = np.split(np.asarray(tokens), np.flatnonzero(tokens & START)[1:])

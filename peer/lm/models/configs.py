@@ -18,11 +18,11 @@ _BIDIRECTIONAL = ("xlm", "xlnet")
 """Model types that transformers lists as causal although their attention is bidirectional."""
 
 _NOT_ARCHITECTURE = ("_name_or_path", "dtype", "torch_dtype", "transformers_version")
-"""Provenance keys, which must not affect the run id."""
+"""Config keys that describe how a model was saved and must not affect the run id."""
 
 
 _KERNELS = ("attn_implementation", "attn_implementation_internal", "experts_implementation", "use_kernels")
-"""Suffixes of keys that select kernels, which transformers may download from the Hub."""
+"""Suffixes of config keys that select kernels, which transformers may download from the Hub."""
 
 
 GPT2_TOKENS = 50257
@@ -32,7 +32,7 @@ BASELINE = "gpt2-124m"
 """The preset that keeps the original GPT-2 recipe, for comparisons."""
 
 INIT_KEY = "peerloom_init"
-"""Key of a config that selects peerloom's initialization in place of the architecture's; transformers ignores it."""
+"""Config key that selects peerloom's weight initialization instead of the default. It is ignored by transformers."""
 
 
 def _gpt2(layers: int, width: int, heads: int, positions: int, vocabulary: int) -> dict[str, Any]:
@@ -94,7 +94,7 @@ def preset_names() -> tuple[str, ...]:
 
 
 def tokenizer_for(model: str, config: Mapping[str, Any], base: Path | None = None) -> str:
-    """Return the tokenizer.json next to a config file.
+    """Return the path of the tokenizer.json next to a config file.
 
     The fallback is "gpt2", or "bytes" if the model's vocabulary is too small for GPT-2's tokenizer.
     """
@@ -107,11 +107,14 @@ def tokenizer_for(model: str, config: Mapping[str, Any], base: Path | None = Non
 
 
 def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
-    """Return a causal language model's config as a dict; raises `ConfigError` for anything else.
+    """Return the config of a causal language model as a dict.
 
     Args:
         model: A preset's name, the path of a config.json or of its folder, or JSON text.
         base: Folder against which relative paths are resolved.
+
+    Raises:
+        ConfigError: If the config is missing, invalid or does not describe a supported causal language model.
     """
     if model in _PRESETS:
         return dict(_PRESETS[model])
@@ -138,7 +141,7 @@ def preset_text(config: Mapping[str, Any]) -> str:
 
 
 def preset_of_text(model: str) -> str | None:
-    """Return the name of the preset whose config equals this JSON text, or None."""
+    """Return the name of the preset whose config equals this JSON text, or None if there is no match."""
     config = _parsed(model, "{…}") if _is_text(model) else None
     return next((name for name, preset in _PRESETS.items() if _is_same_json(preset, config)), None)
 

@@ -15,7 +15,7 @@ from peer.lm.models.causal_lm import quiet_transformers
 from peer.lm.models.tokenizer import Tokenizer
 
 INCOMPLETE = "\N{REPLACEMENT CHARACTER}"
-"""The decoding of an incomplete UTF-8 sequence."""
+"""The character that an incomplete UTF-8 sequence decodes to."""
 
 logger = logging.getLogger(__name__)
 
@@ -30,15 +30,17 @@ def generate_text(
     top_p: float = 1.0,
     seed: int = 0,
 ) -> Generator[str, None, None]:
-    """Yield the completion of a prompt until the end-of-text token, in pieces of whole characters.
+    """Generate a completion of a prompt, yielding the text incrementally.
+
+    Each yielded piece consists of whole characters. Generation stops at the end-of-text token.
 
     Args:
         model: A causal language model.
         tokenizer: The model's tokenizer. If it has a chat format, the prompt is treated as a user's message.
-        prompt: The text to complete; empty to start a new document.
-        context: Context length, at least 2. When it is full, the older half is dropped.
+        prompt: The text to complete. If empty, a new document is generated.
+        context: Context length in tokens, at least 2. When the context is full, its older half is dropped.
         tokens: Maximum number of new tokens.
-        temperature: Sampling temperature; 0 for greedy decoding.
+        temperature: Sampling temperature. A value of 0 selects greedy decoding.
         top_p: Nucleus sampling threshold.
         seed: Sampling seed.
     """

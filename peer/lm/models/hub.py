@@ -96,6 +96,6 @@ def network_errors() -> tuple[type[BaseException], ...]:
 
 
 def reason(error: BaseException) -> str:
-    """Return an error's text in one line of bounded length."""
+    """Return an error's message as a single line, truncated if it is too long."""
     text = " ".join(str(error).split()) or type(error).__name__
     return text if len(text) <= _MAX_REASON_LENGTH else text[: _MAX_REASON_LENGTH - 3] + "..."

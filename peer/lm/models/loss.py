@@ -1,8 +1,8 @@
 """A faster and more memory-efficient version of `peer.lm.models.causal_lm.loss` for supported architectures.
 
-Causal attention: transformers checks every batch for packed sequences. In eager mode that is a host sync; under
-``torch.compile`` it results in an explicit mask, which rules out FlashAttention. Plain text has neither padding nor
-position ids, so attention is called with ``is_causal=True`` instead.
+Causal attention: transformers checks every batch for packed sequences. In eager mode, this check forces a host
+synchronization. Under ``torch.compile``, it results in an explicit mask, which prevents the use of FlashAttention.
+Plain text has neither padding nor position ids, so attention is called with ``is_causal=True`` instead.
 
 Chunked cross-entropy: the logits of a batch take more memory than all other activations of a small model. They are
 computed for a chunk of tokens at a time, together with their gradients, so they are neither stored nor recomputed.
@@ -23,12 +23,15 @@ from peer.lm.models import causal_lm
 from peer.lm.models.chat import IGNORE_INDEX
 
 PLAIN_DECODERS = ("gpt2", "gpt_neox", "llama", "mistral", "qwen2", "qwen3")
-"""Model types whose logits are the last hidden states times one matrix, without bias, scale or cap, and whose attention
-mask encodes only causality, a sliding window and the boundaries of packed sequences. All other types run their own
-forward pass unchanged."""
+"""Model types that support the optimized loss.
+
+In these models, the logits are the product of the last hidden states and one matrix, without bias, scaling or capping.
+Their attention mask encodes only causality, a sliding window and the boundaries of packed sequences. All other model
+types use their own forward pass.
+"""
 
 CHUNK_LOGITS = 2**26
-"""Maximum number of logits in a chunk; 1,024 tokens with GPT-2's vocabulary."""
+"""Maximum number of logits in a chunk. With GPT-2's vocabulary, this results in chunks of 1,024 tokens."""
 
 _UNMASKED = "unmasked_causal"
 
@@ -54,7 +57,8 @@ class NextTokenLoss:
 
         Args:
             inputs: (batch, length) token ids.
-            targets: The ids that follow them. With ``positions``, those equal to `IGNORE_INDEX` are ignored.
+            targets: The token id that follows each input. If ``positions`` is given, targets equal to `IGNORE_INDEX`
+                are ignored.
             positions: Position ids of packed sequences, each of which starts at 0 and attends only to itself.
         """
         if not _is_plain(self._model):
@@ -105,7 +109,10 @@ def _hidden_states(model: Any, inputs: Tensor, positions: Tensor | None = None) 
 
 
 def _unpacked_loss(model: Any, inputs: Tensor, targets: Tensor, positions: Tensor) -> Any:
-    """Run one forward pass per packed sequence, which isolates them in any architecture, including recurrent ones."""
+    """Compute the loss with a separate forward pass for each packed sequence.
+
+    This keeps the sequences independent in any architecture, including recurrent models.
+    """
     starts = torch.nonzero(positions.flatten() == 0).flatten().tolist()[1:]
     pairs = zip(*(each.reshape(1, -1).tensor_split(starts, dim=1) for each in (inputs, targets)), strict=True)
     total = sum(causal_lm.loss(model, x, y) * (y != IGNORE_INDEX).sum() for x, y in pairs)
@@ -113,7 +120,10 @@ def _unpacked_loss(model: Any, inputs: Tensor, targets: Tensor, positions: Tenso
 
 
 def _chunk_gradients(hidden: Tensor, head: Tensor, targets: Tensor, is_frozen: bool) -> tuple[Any, ...]:
-    """Return the summed loss of a chunk, and its gradients with respect to ``hidden`` and, unless frozen, ``head``."""
+    """Return the summed loss of a chunk and its gradients with respect to ``hidden`` and ``head``.
+
+    If ``is_frozen`` is True, the gradient of ``head`` is not computed and 0 is returned instead.
+    """
     log_probabilities = torch.log_softmax(hidden @ head.T, dim=1, dtype=torch.float32)
     loss = functional.nll_loss(log_probabilities, targets, reduction="sum")
     grad_logits = log_probabilities.exp_()
@@ -126,7 +136,10 @@ def _chunk_gradients(hidden: Tensor, head: Tensor, targets: Tensor, is_frozen: b
 
 
 class _ChunkedCrossEntropy(torch.autograd.Function):
-    """Computes the gradients of the summed loss, which do not underflow in float16, during the forward pass."""
+    """Chunked cross-entropy that computes its gradients during the forward pass.
+
+    The gradients are computed for the summed loss rather than the mean, to avoid underflow in float16.
+    """
 
     @staticmethod
     def forward(ctx: Any, hidden: Tensor, head: Tensor, targets: Tensor, rows: int, chunk_gradients: Any) -> Tensor:
@@ -153,7 +166,8 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
 def fuse_rms_norms(model: Any) -> None:
     """Make a model's RMSNorm layers store only their input for the backward pass, as ``torch.compile`` would.
 
-    In eager mode they keep float32 intermediates, and autocast copies their output for each projection that reads it.
+    In eager mode, these layers otherwise store float32 intermediates, and autocast copies their output for each
+    projection that uses it.
     """
     if _is_plain(model):
         for module in model.modules():

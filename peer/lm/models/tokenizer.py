@@ -28,10 +28,10 @@ SHIPPED = ("bytes", "gpt2")
 
 FILE = "tokenizer.json"
 SETTINGS = "tokenizer_config.json"
-"""Declares the end-of-text token."""
+"""Name of the file that declares the end-of-text token."""
 
 COMPANIONS = (SETTINGS, "special_tokens_map.json", "chat_template.jinja", "generation_config.json")
-"""Files that a run preserves unchanged along with `FILE`."""
+"""Auxiliary tokenizer files that are stored unchanged with a run, together with `FILE`."""
 
 OLD_FILES = ("tokenizer.model", "vocab.json", "vocab.txt", "spiece.model")
 """Legacy tokenizer files, which are not supported."""
@@ -48,7 +48,10 @@ _BYTE = re.compile("<0x[0-9A-F]{2}>")
 """Pattern of byte-fallback tokens."""
 
 _PIECE = 1 << 16
-"""Characters per tokenizer input; encoding takes several hundred bytes of memory per character."""
+"""Approximate number of characters per tokenizer input.
+
+Text is split into pieces because encoding needs several hundred bytes of memory per character.
+"""
 
 _PIECES = 64
 """Number of pieces that are encoded in parallel."""
@@ -85,7 +88,7 @@ class Tokenizer:
 
     @property
     def dtype(self) -> type[np.unsignedinteger[Any]]:
-        """uint16 if all ids fit and need no chat flags, otherwise uint32."""
+        """The dtype of token arrays: uint16 if all ids fit in 16 bits and there is no chat format, otherwise uint32."""
         return np.uint16 if self.vocabulary_size <= 1 << 16 and self.chat is None else np.uint32
 
     @cached_property
@@ -96,13 +99,16 @@ class Tokenizer:
         )
 
     def encode(self, text: str) -> Ids:
-        """Return a text's token ids, without adding special tokens. A `Conversation` yields ids with flags."""
+        """Return the token ids of a text, without adding special tokens.
+
+        For a `Conversation`, the ids include the `START` and `UNLABELED` flags.
+        """
         if isinstance(text, Conversation):
             return self._encode_conversation(text)
         return np.concatenate([np.empty(0, self.dtype), *self._encode_pieces(_pieces(text))])
 
     def encode_documents(self, texts: Sequence[str]) -> list[Ids]:
-        """Encode documents in parallel, appending the end-of-text token unless they are conversations."""
+        """Encode documents in parallel, appending the end-of-text token to each document that is not a conversation."""
         if isinstance(texts[0], Conversation):
             return [self.encode(text) for text in texts]
         end = np.array([self.end_of_text], self.dtype)
@@ -144,7 +150,7 @@ class Tokenizer:
 
     @cached_property
     def sizes(self) -> NDArray[np.int64]:
-        """The UTF-8 length of each token in bytes, (vocabulary_size,); 0 for special tokens."""
+        """The UTF-8 length of each token in bytes, with shape (vocabulary_size,). Special tokens have length 0."""
         byte_level = "ByteLevel" in json.dumps(json.loads(self._backend.to_str())["decoder"])
         added = self._backend.get_added_tokens_decoder()
         plain = self._backend.get_vocab(with_added_tokens=False)
@@ -166,7 +172,10 @@ class Tokenizer:
         return sizes
 
     def save(self, folder: Path) -> None:
-        """Write the files for ``AutoTokenizer.from_pretrained``; original files are copied unchanged."""
+        """Save the tokenizer in the format that ``AutoTokenizer.from_pretrained`` reads.
+
+        If the tokenizer was loaded from files, those files are copied unchanged.
+        """
         folder.mkdir(parents=True, exist_ok=True)
         if self._files:
             for name in COMPANIONS:  # saving the model may have created some of these files
@@ -179,12 +188,15 @@ class Tokenizer:
 
 
 def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | None = None) -> Tokenizer:
-    """Load a tokenizer; raises `ConfigError` if it is missing or invalid.
+    """Load a bundled tokenizer or a tokenizer.json file.
 
     Args:
         name: "bytes", "gpt2", or the path of a tokenizer.json or of its folder.
         embeddings: The model's vocabulary size. Special tokens with higher ids, such as "[PAD]", are dropped.
-        chat: The run's chat format, for a tokenizer.json.
+        chat: The run's chat format. It is ignored for bundled tokenizers.
+
+    Raises:
+        ConfigError: If the tokenizer is missing or invalid.
     """
     if name == "bytes":
         return Tokenizer(_byte_level(_bytes(), use_regex=False), END_OF_TEXT, name)
@@ -211,7 +223,11 @@ def fingerprints(folder: Path) -> set[str]:
 
 
 def read_files(path: Path) -> dict[str, bytes]:
-    """Return the contents of a tokenizer.json and its `COMPANIONS` by file name; raises `ConfigError`."""
+    """Return the contents of a tokenizer.json and its `COMPANIONS`, keyed by file name.
+
+    Raises:
+        ConfigError: If a file cannot be read.
+    """
     beside = (path.with_name(name) for name in COMPANIONS)
     return {FILE: _read(path)} | {each.name: _read(each) for each in beside if each.is_file()}
 
