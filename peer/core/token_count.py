@@ -24,8 +24,8 @@ MIN_WORK_WEIGHT, MAX_WORK_WEIGHT = 1e-12, 1e15
 MAX_SPEED_RATIO = 10.0
 """Cap on another peer's self-reported speed, as a multiple of the median speed.
 
-The cap is never lower than this peer's own speed. Real GPUs differ in speed by up to this factor, and peers agree on
-the learning rate only if no speed is capped.
+The cap is never lower than this peer's own speed. The value covers typical speed differences between GPUs, because
+capping an honest speed would cause peers to compute different learning rates.
 """
 
 

@@ -203,7 +203,7 @@ class StateSync:
                     state.generation = order.generation
                     await self._restore(state, "checkpoint", "rollback", "the organizer has rolled the run back")
             except ConfigError as error:
-                logger.warning("the rollback must be repeated: %s", error)
+                logger.warning("cannot load the rollback checkpoint: %s. Repeat `peer run rollback`.", error)
         self._generation = order.generation
 
     # ------------------------------------------------------------------ other peers

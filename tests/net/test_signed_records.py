@@ -103,7 +103,10 @@ def test_modified_byte_is_detected(position: int, change: int) -> None:
         (signed_record(partners=[OTHER.peer_id] * 4), "partners"),
         (signed_record(partners=["x\n" * 16]), "partners"),
         (signed_record(addresses=["x" * 250 + ":1"] * 6 + ["y" * 900]), "exceeds 2048"),
-        (SignedRecord(record=b"\xff", public_key=bytes(32), signature=bytes(64)).SerializeToString(), "decoding"),
+        (
+            SignedRecord(record=b"\xff", public_key=bytes(32), signature=bytes(64)).SerializeToString(),
+            "cannot be decoded",
+        ),
         (SignedRecord(record=b"", public_key=bytes(31), signature=bytes(64)).SerializeToString(), "key"),
         (SignedRecord(record=b"", public_key=bytes(32), signature=b"").SerializeToString(), "key"),
     ],
