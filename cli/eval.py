@@ -30,7 +30,7 @@ from .help import Command, checkpoint_option, examples, option
 @click.argument("model", type=click.Path(path_type=Path), required=False)
 @option("--home", type=click.Path(path_type=Path), metavar="FOLDER", help=f"The peer's home folder.  [default: {HOME}]")
 @checkpoint_option
-@option("--data", metavar="SOURCE", help="Data to use instead of the validation set, as for `peer join --data`.")
+@option("--data", metavar="SOURCE", help="Data to evaluate on, in any format that `peer join --data` accepts.")
 @option(
     "--tokens",
     type=click.IntRange(1),

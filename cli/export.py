@@ -90,7 +90,7 @@ def _settings(flags: dict[str, Any]) -> tuple[Config, Home | None]:
     """Load the settings and the home for an export.
 
     Returns:
-        The settings and the home. The home is None if a join link is given without --home.
+        A tuple of the export settings and the peer's home folder. The home is None if a join link is given without --home.
 
     Raises:
         ConfigError: If an option is invalid, or if no link is given and no peer has trained in the home.

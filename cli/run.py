@@ -285,7 +285,7 @@ def _publish(
             click.echo(f"The early finish at round {old.decay.end} is cancelled.")
         if not confirmed:
             click.echo(
-                "No other peer was reached, so this change is based on the local amendment. If the run was amended "
+                "Could not reach other peers, so this change is based on the last saved amendment. If the run was amended "
                 "from another home in the meantime, only one change will apply. Check again when peers are online."
             )
 

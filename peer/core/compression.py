@@ -83,7 +83,7 @@ class Codec:
     z_rounding: Rounding | None
 
 
-SPECS = "none, int8, int4, rank-int8, rank-int4, or rank<R>[-int8|-int4] for a fixed rank R (e.g. rank4-int4)"
+SPECS = "none, int8, int4, rank-int8, rank-int4, or rankR[-int8|-int4] for a fixed rank R (e.g. rank4-int4)"
 
 _SPEC = re.compile(r"(?:(?P<low>rank)(?P<rank>[1-9][0-9]{0,3})?(?:-int(?P<thin>[48]))?|none|int(?P<whole>[48]))")
 

@@ -69,7 +69,7 @@ TINY = 1e-12
 """Absolute term added to the `FLOOR` weight, which preserves the known directions while M is zero."""
 
 GROWTH = 1.15
-"""Factor by which an expected energy grows with every exchange that did not measure it."""
+"""Growth factor applied to an energy estimate after each exchange in which it is not measured."""
 
 
 @dataclass(frozen=True)
