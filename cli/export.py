@@ -87,10 +87,10 @@ def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, *
 
 
 def _settings(flags: dict[str, Any]) -> tuple[Config, Home | None]:
-    """Load the settings and the home for an export.
+    """Load the export settings and locate the peer's home folder.
 
     Returns:
-        A tuple of the export settings and the peer's home folder. The home is None if a join link is given without --home.
+        A tuple of the export settings and the home folder. The folder is None if a join link is given without --home.
 
     Raises:
         ConfigError: If an option is invalid, or if no link is given and no peer has trained in the home.

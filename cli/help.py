@@ -116,7 +116,9 @@ SETTINGS = {
         "--json": "Print events as JSON Lines.",
     },
 }
-"""Options that set a field of `Config`, as {heading: {usage: help text}}.
+"""Command line options that set a field of `Config`, grouped by their heading in --help.
+
+Each group maps the usage string of an option to its help text.
 
 The values are converted and validated by `Config`.
 """
@@ -144,7 +146,7 @@ def settings(*names: str) -> Callable[[F], F]:
 
 
 def model_option(default: str, group: str | None = None) -> Callable[[F], F]:
-    """Declare --model, which names the model of a new run."""
+    """Declare the --model option, which selects the model for a new run."""
     text = f"A preset ({', '.join(preset_names())}), or the transformers config.json of a causal language model."
     return option("--model", group=group, metavar="NAME|FILE", help=f"{text}  [default: {default}]")
 

@@ -1,4 +1,4 @@
-"""Commands that inspect or control the peer of a home: status, pause, resume, id, checkpoints and web."""
+"""Commands that inspect or control a local peer: status, pause, resume, id, checkpoints and web."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ def _format_loss(entry: CheckpointEntry, best: CheckpointEntry | None) -> str:
 
 
 def _used_home(path: str | None) -> Home:
-    """Open the home of an existing peer.
+    """Open the home directory of an existing peer.
 
     Raises:
         ConfigError: If no peer has ever been started in the home.

@@ -125,8 +125,7 @@ class Printer:
     def event(self, record: Record) -> None:
         """Print an event in human-readable form.
 
-        After an exchange with a partner fails, further failures with that partner are not printed until an exchange
-        succeeds.
+        Repeated exchange failures with the same partner are suppressed until an exchange succeeds.
         """
         partner = record.get("partner")
         if record["event"] == "exchange":

@@ -140,7 +140,7 @@ class MessageHandler(logging.Handler):
 
 
 def print_messages(write: Callable[[str], None]) -> None:
-    """Route the messages of the logger "peer" to `write`, replacing any previous function."""
+    """Route messages from the "peer" logger to `write`, replacing any previously registered callback."""
     logger = logging.getLogger("peer")
     logger.handlers, logger.propagate = [MessageHandler(write)], False
     logger.setLevel(logging.INFO)

@@ -265,7 +265,7 @@ def _publish(
 ) -> None:
     """Revise the latest amendment, then sign and publish the result.
 
-    A message tells the user when the change takes effect.
+    The function also reports when the change will take effect.
     """
     run, home, bootstraps = _resolve_run(flags)
     from peer.membership import organizer
@@ -285,7 +285,7 @@ def _publish(
             click.echo(f"The early finish at round {old.decay.end} is cancelled.")
         if not confirmed:
             click.echo(
-                "Could not reach other peers, so this change is based on the last saved amendment. If the run was amended "
+                "No peer responded, so this change is based on the last saved amendment. If the run was amended "
                 "from another home in the meantime, only one change will apply. Check again when peers are online."
             )
 
@@ -311,7 +311,7 @@ def _publish(
 
 
 def _resolve_run(flags: dict[str, Any]) -> tuple[Run, Home, list[str]]:
-    """Return the run, the home, and known bootstrap nodes."""
+    """Return the selected run, the peer's home folder and the addresses of the known bootstrap nodes."""
     config = Config.load(flags)
     if config.run is None:
         raise ConfigError(

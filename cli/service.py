@@ -68,5 +68,8 @@ def command(home: str | None) -> None:
 
 
 def _quote(argument: str) -> str:
-    """Quote an argument for systemd, which accepts JSON's escapes and expands % and $."""
+    """Quote a command line argument for a systemd unit file.
+
+    JSON string escapes are used. The characters % and $ are also escaped, because systemd would expand them.
+    """
     return json.dumps(argument, ensure_ascii=False).replace("%", "%%").replace("$", "$$")

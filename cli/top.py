@@ -64,7 +64,7 @@ def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequenc
 
     Args:
         status: Status of the local peer.
-        known: The other peers, or None if no member list is available.
+        known: The other peers in the swarm, or None if the peer list is unavailable.
         now_s: Current Unix time, in seconds.
         losses: Points of the training loss curve.
     """

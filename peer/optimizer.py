@@ -30,10 +30,10 @@ class Stateful(Protocol):
     """
 
     def state_dict(self) -> Any:
-        """Return the state."""
+        """Return the state of the object."""
 
     def load_state_dict(self, state: Any, /) -> Any:
-        """Restore the state."""
+        """Restore the object from a state returned by `state_dict`."""
 
 
 @dataclass(frozen=True)
@@ -222,7 +222,10 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def shard(self) -> int:
-        """The data shard to read, in ``range(Run.shards)``. The value changes if another peer uses that shard."""
+        """Index of the data shard that this peer should read, in ``range(Run.shards)``.
+
+        The index can change during training if another peer is reading the same shard.
+        """
         return self._replica.state.shard
 
     @property

@@ -31,7 +31,10 @@ from peer.system import files, toml
 from peer.units import parse_count
 
 MIN_ROUNDS = 20
-"""Approximate minimum number of rounds in a run with a token budget or a duration. Rounds are shortened to reach it."""
+"""Approximate minimum number of rounds in a run with a token budget or a duration.
+
+If a run would have fewer rounds, its rounds are shortened.
+"""
 
 SIGNED_PREFIX = b"peerloom run v1\0"
 """Domain separation prefix, which ensures that a signature over any other message is never valid for a run."""
@@ -297,7 +300,7 @@ class Run:
         return {}
 
     def check_home(self, home: Home) -> None:
-        """Raise `ConfigError` if a home belongs to another run."""
+        """Raise `ConfigError` if the home directory belongs to another run."""
         try:
             owner = self.load(home.manifest) if home.manifest.exists() else self
         except ConfigError as error:
@@ -309,10 +312,10 @@ class Run:
             )
 
     def store(self, home: Home) -> None:
-        """Save the run in a new home, so that it can be resumed without the original files.
+        """Save the run in a new home directory, so that the run can be resumed without the original files.
 
         Raises:
-            ConfigError: If the home belongs to another run or is not writable.
+            ConfigError: If the home directory belongs to another run or is not writable.
         """
         self.check_home(home)
         with home.checked_access():
@@ -324,7 +327,7 @@ class Run:
 
 
 def _missing(values: Mapping[str, Any], table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return the values that are missing from `table`, keyed by their dotted names."""
+    """Return the entries of `values` that are missing from `table`, keyed by their dotted names."""
     found = {prefix + key: value for key, value in values.items() if key not in table}
     for key in values.keys() & table.keys():
         if isinstance(table[key], dict):

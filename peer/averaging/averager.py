@@ -28,7 +28,7 @@ from peer.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 
 IDLE_TIMEOUT_S = 5.0
 ROUND_TRIPS = 8
-"""Number of round trips allowed for in the receive timeout.
+"""Number of round-trip times (RTT) added to the receive timeout.
 
 The timeout is `IDLE_TIMEOUT_S` + `ROUND_TRIPS` × RTT + 2 × the compute time announced by the slower peer.
 """
@@ -38,7 +38,7 @@ IDLE_S = 0.25
 
 
 class Averager(BaseAverager):
-    """Adds streams, timeouts and worker threads to `BaseAverager`.
+    """Network implementation of `BaseAverager` that manages streams, timeouts and worker threads.
 
     The node calls `run` each time the peer starts or resumes participating in the swarm.
     """
@@ -85,7 +85,11 @@ class Averager(BaseAverager):
             self.abandon()
 
     def end_round(self, waited_s: float) -> float:
-        """Return the round's total stall time in seconds, given the time that training waited for reads."""
+        """Finish a round, and return the total time in seconds for which exchanges stalled training.
+
+        The total is the sum of `waited_s`, the time spent waiting for the weights lock, and the time spent applying
+        deltas.
+        """
         self._adapt()
         stall_s = waited_s + self._deltas.take_stall_s()
         self._planner.note_stall(stall_s, self._stats.take_done())
@@ -214,7 +218,7 @@ class Averager(BaseAverager):
         self._spawn(self._update_warm_starts(exchange.protocol.delta, codec, exchange.cpu_s, size_bytes))
 
     async def _update_warm_starts(self, delta: ModelDelta, codec: str, cpu_s: float, size_bytes: int) -> None:
-        """Update the warm starts from a delta, and record the codec's CPU cost per byte."""
+        """Update the warm-start bases of the low-rank codec from a delta, and record the CPU cost per byte."""
 
         def update() -> float:
             began_s = time.thread_time()

@@ -150,7 +150,10 @@ class BaseAverager(ABC):
 
     @property
     def _load(self) -> float:
-        """The number of pending exchanges, discounted for partners with a lower work weight."""
+        """The weighted number of pending exchanges.
+
+        An exchange counts as less than one if the partner has a lower work weight than this peer.
+        """
         return sum(min(1.0, each.pull) for each in self._pending)
 
     @property
@@ -171,7 +174,11 @@ class BaseAverager(ABC):
     # ------------------------------------------------------------------ as initiator
 
     def _next_partner(self) -> Member | Refusal | None:
-        """Return the next partner, a refusal if none is available, or None if no exchange is due."""
+        """Choose the partner for the next exchange.
+
+        Returns:
+            The partner, a refusal if no partner is available, or None if no exchange is due.
+        """
         plan = self._planner.plan
         self._stats.planned(plan, self.link, self._replica.clock.round)
         if self._leaving or self._suspended or self._replica.is_final or self._replica.clock.is_stalled:
@@ -294,7 +301,10 @@ class BaseAverager(ABC):
         return self._negotiator.decide(offer, busy, offering, self._load + 1)
 
     def _is_crowding(self, offer: Offer) -> bool:
-        """Return whether low-weight peers have used up their share of exchanges (at least one per round)."""
+        """Return whether an offer exceeds the rate limit for partners with a low work weight.
+
+        The limit is shared by all such partners and allows at least one exchange per round.
+        """
         own, claimed = self._replica.work_weight, offer.summary.work_weight
         if (pull := self._pull(own, claimed)) >= LIGHT_PULL:
             return False
@@ -331,4 +341,7 @@ class BaseAverager(ABC):
 
     @abstractmethod
     def _on_queued(self, exchange: Exchange, adding: Future[Refusal | None]) -> None:
-        """Update the planner from a completed exchange, and pass `adding` to `DeltaQueue.record_result` when done."""
+        """Handle a completed exchange whose delta has been queued.
+
+        Implementations must update the planner, and call `DeltaQueue.record_result` once the future `adding` completes.
+        """

@@ -80,7 +80,7 @@ class DeltaQueue:
         return replica.queue.post(add_delta)
 
     def take_stall_s(self) -> float:
-        """Return the seconds that training spent on adding deltas since the last call."""
+        """Return the time that the training thread spent applying deltas since the last call, in seconds."""
         stall_s, self._stall_s = self._stall_s, 0.0
         return stall_s
 

@@ -68,7 +68,7 @@ class Exchange:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether the outcome on the partner's side is unknown."""
+        """Whether the exchange ended without this peer knowing if the partner applied the delta."""
         return self.protocol is not None and self.protocol.phase is Phase.IN_DOUBT
 
     @property

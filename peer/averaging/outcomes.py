@@ -95,7 +95,7 @@ class ExchangeStats:
         self._fail(exchange, refusal, *exchange.bytes)
 
     def no_partner(self, refusal: Refusal) -> None:
-        """Log that no partner is available, once per reason."""
+        """Log that no partner is available. The same reason is not logged repeatedly."""
         if refusal.reason not in (self._no_partner, "backoff"):
             self._log(Skip(None, "declined", refusal.reason, refusal.detail))
             self._no_partner = refusal.reason
@@ -158,7 +158,7 @@ class OutcomeCache(OrderedDict[bytes, bool]):
 
 
 def outcome_message(applied: bool | None) -> Message:
-    """Return the answer to an inquiry."""
+    """Return the message that tells a partner whether the delta of an exchange was applied."""
     ending = Outcome.UNKNOWN if applied is None else Outcome.APPLIED if applied else Outcome.NOT_APPLIED
     return Message(outcome=Outcome(result=ending))
 

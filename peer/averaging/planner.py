@@ -62,7 +62,12 @@ class ExchangeSchedule:
         self._is_early = False
 
     def due(self, per_round: float, active: int) -> bool:
-        """Return whether to offer an exchange now, given the planned and the active number of exchanges."""
+        """Return whether the next exchange should be offered now.
+
+        Args:
+            per_round: Planned number of exchanges per round.
+            active: Number of exchanges in progress.
+        """
         if per_round <= 0:
             return False
         self._begin_round(active if per_round >= 1 else 0)
@@ -76,16 +81,16 @@ class ExchangeSchedule:
         )
 
     def begin(self, terms: Terms) -> None:
-        """Charge the budget of an exchange to the round in which it begins."""
+        """Record the start of an exchange, and deduct its byte budget from the current round's budget."""
         self.codecs.append(terms.codec)
         self.spend(terms.budget_bytes)
 
     def spend(self, size_bytes: int) -> None:
-        """Charge bytes to the round's budget. A negative value refunds unused bytes."""
+        """Deduct `size_bytes` from the round's byte budget. A negative value refunds unused bytes."""
         self._bytes += size_bytes
 
     def done(self, sent_bytes: int = 0, received_bytes: int = 0) -> None:
-        """Record a completed exchange in either role."""
+        """Record a completed exchange, regardless of which peer initiated it."""
         self._begin_round()
         self._done += 1
         self._last = self._clock.round + self._clock.fraction
@@ -236,7 +241,7 @@ class Planner:
         return self._clock.round_s or ROUND_S
 
     def _fixed_budget(self) -> int | None:
-        """Return the size of an exchange if the run's codec determines it."""
+        """Return the size of an exchange in bytes if the run's codec has a fixed size, or None otherwise."""
         if len(self.allocations) > 1:
             return None
         (allocation,) = self.allocations.values()
@@ -278,7 +283,7 @@ class Negotiator:
         )
 
     def accepted_terms(self, preferred: Terms, answer: Answer) -> Terms | Refusal:
-        """Return the terms that result from the partner's answer, or a refusal if the offer was declined."""
+        """Return the agreed terms based on the partner's answer, or a refusal if the offer was declined."""
         refusal = check_answer(answer, self._ladder)
         if refusal is not None:
             return refusal

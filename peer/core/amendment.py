@@ -73,7 +73,7 @@ class Rollback:
 
 @dataclass(frozen=True)
 class Decay:
-    """A linear decay of the learning rate to the schedule's floor, which finishes a run early.
+    """A linear learning rate decay that ends a run early, at the schedule's minimum learning rate.
 
     Attributes:
         start: Round at which the decay begins.
@@ -134,7 +134,7 @@ class Amendment:
         return replace(_JSON.validate_json(update.terms), version=update.version, access=AccessRules(peers))
 
     def describe_end(self, manifest_rounds: int, manifest_tokens: int | None) -> str:
-        """Describe the end of the run, for use in a message."""
+        """Return a human-readable description of when the run ends."""
         last, budget = self.last_round(manifest_rounds), self.budget(manifest_tokens)
         if not budget:
             return f"ends at round {last}"

@@ -1,11 +1,11 @@
 """Estimates upload bandwidth from the send and acknowledgement times of exchanges.
 
-No probe traffic is sent. While the network path is saturated, the rate of acknowledged bytes equals its bandwidth, and
-counts as a measurement. The rate is only a lower bound if the period is short, or if the path may have been idle while
-this peer was computing. The path is saturated while more bytes are in flight than it carries in a few round trips,
-which indicates a queue. A period begins when its first byte is sent. Acknowledgements can be delayed because they are
-queued behind the partner's frames, but they never arrive early. A period can therefore appear up to one round trip too
-long, so rates may be underestimated but are never overestimated.
+No probe traffic is sent. While the network path is saturated, the rate at which bytes are acknowledged equals the
+path's bandwidth. This rate is only a lower bound on the bandwidth if the measurement period is short, or if the path
+may have been idle while this peer was computing. The path is considered saturated while the data in flight exceeds a
+small multiple of the bandwidth-delay product. A measurement period begins when its first byte is sent. Acknowledgements
+can be delayed because they are queued behind the partner's frames, but they never arrive early. A period can therefore
+appear up to one round trip too long, so rates may be underestimated but are never overestimated.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ For smaller transfers, a late acknowledgement indicates a slow partner rather th
 """
 
 QUEUED_ROUND_TRIPS = 2.0
-"""A path is saturated while more bytes are in flight than it carries in this many round trips."""
+"""Multiple of the bandwidth-delay product that must be in flight for a path to count as saturated."""
 
 OPTIMISM = 2.0
 """Assumed ratio of bandwidth to the highest observed rate, for a path that was never saturated."""
@@ -92,7 +92,10 @@ class ThroughputEstimator:
 
 
 def _higher_rate(known: float | None, since: tuple[float, int], now_s: float, acked_bytes: int) -> float | None:
-    """Return the maximum of the known rate and a period's rate. A period is (start time, acknowledged bytes)."""
+    """Return the larger of `known` and the rate measured over the current period.
+
+    `since` is a tuple of the time and the byte count at the start of the period.
+    """
     rate = 8 * (acked_bytes - since[1]) / (now_s - since[0])
     return known if rate <= 0 else max(known or 0.0, rate)
 

@@ -1,9 +1,10 @@
-"""Clips deltas relative to the recent deltas of other partners.
+"""Norm clipping of deltas, with a limit derived from the deltas of recent exchanges.
 
 Honest partners have similar delta norms. In short runs, delta norms stayed below 3.2 times the running median (9.1
 times for single tensors) and rarely exceeded twice the median. Deltas above the limit are scaled down, and deltas far
 above the limit are refused. A peer that was offline for a long time, or on the smaller side of a network partition,
-observes a large median norm. It therefore moves toward the majority, while the majority is barely affected.
+observes a large median norm. Such a peer therefore moves toward the majority's weights, while clipping limits its
+effect on the majority.
 
 A larger byte budget captures more of the difference: the squared norm grows at most linearly with the budget, since the
 largest directions come first. Reference norms from smaller budgets are therefore scaled up by √(budget ratio). They are
@@ -37,8 +38,8 @@ NEAR_SHARE = 1 / 64
 MAX_RATIO = 2.0
 """Maximum ratio of a delta's norm to the typical norm. Larger deltas are scaled down to this limit.
 
-With a value of 4, a quarter of the swarm could drive the other peers apart faster than they converge, which would
-inflate the typical norm.
+The limit is kept low because, at a ratio of 4, malicious peers that make up a quarter of the swarm could make the
+honest peers diverge and thereby inflate the typical norm.
 """
 
 MAX_TENSOR_RATIO = 16.0
@@ -70,7 +71,10 @@ class DeltaNorms:
 
 
 class DeltaClipper:
-    """Compares deltas with those of other partners. `sizes` maps parameter names to element counts."""
+    """Clips each delta based on the norms of recent deltas from other partners.
+
+    `sizes` maps parameter names to element counts.
+    """
 
     def __init__(self, sizes: Mapping[str, int]) -> None:
         self._even = {name: math.sqrt(size / sum(sizes.values())) for name, size in sizes.items()}
@@ -87,10 +91,10 @@ class DeltaClipper:
         return not self._last or delta.norm > MAX_RATIO * self._smallest(delta, model_norm)
 
     def clip(self, partner: str, delta: DeltaNorms, model_norm: float, may_refuse: bool = True) -> float | Refusal:
-        """Record a delta's norms, and return its scale factor in (0, 1] or a refusal.
+        """Record a delta's norms, and return its scale factor in (0, 1], or a refusal if the delta is too large.
 
-        For an averaging weight w ≤ 1, the peer moves by at most w × `MAX_RATIO` × max(median norm, `NEAR_SHARE` ×
-        `model_norm`), regardless of `may_refuse`.
+        For an averaging weight w ≤ 1, the L2 norm of the resulting weight change is at most w × `MAX_RATIO` ×
+        max(median norm, `NEAR_SHARE` × `model_norm`), regardless of `may_refuse`.
         """
         enough = len(self._last) >= MIN_PARTNERS
         excess = self._excess(delta, model_norm) if enough else self._first_excess(delta, model_norm)

@@ -17,8 +17,9 @@ weights, while D is at most about 1% of that magnitude, so blockwise rounding er
 are instead sent as remainders on a grid whose range matches the magnitude of D, and the receiver decodes them using its
 own values (modulo quantization). Both kinds are implemented in `peer.core.quantization`.
 
-Both sides compute C from the rounded values that were sent, so their results are bitwise identical. Only b computes a
-QR decomposition, and only a solves a linear system, because these results are machine-dependent.
+Both sides compute C from the rounded values that were sent, so their results are bitwise identical. Machine-dependent
+operations run on one side only: the responder computes the QR decomposition, and the initiator solves the linear
+system.
 """
 
 from __future__ import annotations
@@ -68,8 +69,8 @@ class Codec:
     """A compression scheme for the difference of two models.
 
     Attributes:
-        rank: If set, the byte budget corresponds to this rank for every matrix. If None, the peers negotiate the
-            budget.
+        rank: If set, the byte budget is the size of an exchange in which every matrix has this rank. If None, the peers
+            negotiate the budget.
         format: Format of Q, P̂, W and C.
         p_rounding: Quantization of P_a, or None to send it in float32.
         z_rounding: Quantization of Z_b and X_a, or None to send them in float32.
@@ -225,7 +226,7 @@ def _whole_leg_bytes(codec: Codec, rows: int, columns: int) -> tuple[int, int, i
 # ------------------------------------------------------------------ the three legs
 
 INITIAL_RANGE = 8.0
-"""Largest difference that a first exchange can measure, relative to the weights."""
+"""Largest weight difference that the first exchange can represent, as a multiple of the weights' magnitude."""
 
 ReadTensor = Callable[[Callable[[Tensor], Tensor]], Tensor]
 """Apply a function to a parameter's live tensor while updates are blocked, and return the result."""
@@ -415,7 +416,11 @@ class TensorDelta:
 
 @dataclass(frozen=True)
 class ModelDelta:
-    """The delta C of a whole model. The initiator adds −w C and the responder +w C, which preserves the mean."""
+    """The delta C of a whole model.
+
+    With averaging weight w, the initiator subtracts w C from its weights and the responder adds w C, which preserves
+    the mean of the two models.
+    """
 
     tensors: tuple[TensorDelta, ...]
 
@@ -450,7 +455,10 @@ of random remainders.
 """
 
 MIN_STEP = 2.0**-21
-"""Minimum grid step relative to the largest value, two bits above the resolution of float32."""
+"""Minimum quantization step as a fraction of the largest absolute value.
+
+This step is four times the machine epsilon of float32.
+"""
 
 MIN_STD = 0.25
 """Lower bound on a column's expected standard deviation, as a fraction of the maximum over all columns."""
@@ -496,9 +504,10 @@ def measured_std(difference: Tensor, reference: memoryview, rounding: Rounding |
 
 
 def row_std(rows: Tensor, size: int) -> Tensor:
-    """Convert each row's sum of squares to the standard deviation of `size` values. The result has shape (rows,).
+    """Return the L2 norm of each row divided by √`size`, as a tensor of shape (rows,).
 
-    With D Q = P̂ R, row j of R is at most as long as column j of Dᵀ P̂.
+    When applied to the factor R of the QR decomposition D Q = P̂ R, this function gives a lower bound on the standard
+    deviation of each column of Dᵀ P̂.
     """
     norms: Tensor = torch.linalg.vector_norm(rows, dim=1) / math.sqrt(max(1, size))
     return norms

@@ -6,12 +6,12 @@ positions. The sample contains n_t of the N_t weights of tensor t:
     ‖w_a − w_b‖²  ≈  Σ_t (N_t / n_t) Σ_i (a_i − b_i)²            i: positions in tensor t
     divergence    =  √½ ‖w_a − w_b‖ / (½ ‖w_a‖ + ½ ‖w_b‖)
 
-½ ‖w_a − w_b‖² is the sample variance of two models around their mean. In a swarm of n peers the root mean square of
-the divergence over all pairs is √(n / (n − 1)) times the peers' distance from their mean, relative to its norm.
+½ ‖w_a − w_b‖² is the sample variance of two models around their mean. In a swarm of n peers, the root mean square
+divergence over all pairs is √(n / (n − 1)) times the peers' relative distance from the mean model.
 
-The estimate of the squared distance is unbiased. The divergence has a standard error of ½ √((κ − 1) / n) if the
-differences have kurtosis κ. This error is 2 % for normally distributed differences, and 3 to 10 % for real models
-(docs/algorithms.md).
+The estimate of the squared distance is unbiased. The divergence has a relative standard error of ½ √((κ − 1) / n),
+where n is the sample size and κ is the kurtosis of the weight differences. This error is 2 % for normally distributed
+differences, and 3 to 10 % for real models (docs/algorithms.md).
 
 `DivergenceMonitor` raises an alarm when the models are too far apart for their average to be useful.
 """
@@ -32,10 +32,10 @@ from peer.core.state import Read, upload
 from peer.errors import ProtocolError
 
 MIN_SAMPLES, MAX_SAMPLES = 128, 1024
-"""Bounds on the number of sampled weights, which correspond to between 0.5 and 4 kB in each direction."""
+"""Bounds on the number of sampled weights, corresponding to a payload of 0.5 to 4 kB in each direction."""
 
 SPARSITY = 1000
-"""Subsampling factor for small models, which keeps the sample cheap relative to the exchange."""
+"""Number of model weights per sampled weight, which keeps the sample small relative to the exchange."""
 
 Floats = NDArray[np.float32]
 
@@ -92,7 +92,7 @@ class WeightSample:
 
 
 def _positions(seed: bytes, name: str, count: int, size: int) -> torch.Tensor:
-    """Return `count` independent uniform positions below `size`, the same on every machine."""
+    """Return `count` indices drawn uniformly from [0, `size`). The result is identical on every machine."""
     draws = np.frombuffer(hashlib.shake_256(seed + b"\0" + name.encode()).digest(8 * count), "<u8")
     return torch.from_numpy((draws % size).astype(np.int64))
 
@@ -114,7 +114,9 @@ ALARM_OFF = 0.8 * ALARM_ON
 
 
 class DivergenceMonitor:
-    """Raises an alarm from the median divergence of recent exchanges, which is robust to a single outlier.
+    """Raises an alarm if the median divergence of recent exchanges is too high.
+
+    The median is used so that a single outlier cannot trigger the alarm.
 
     Attributes:
         warning: Advice for the user while the alarm is active, or None otherwise.

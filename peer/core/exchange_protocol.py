@@ -1,8 +1,8 @@
 """The protocol of one exchange, as a state machine without I/O.
 
 Two peers compute the difference between their models (`peer.core.compression`). Either both peers apply the resulting
-delta, with opposite signs, or neither peer applies it. The initiator has offered the exchange, and the responder has
-accepted it:
+delta, with opposite signs, or neither peer applies it. After the responder has accepted the initiator's offer, the
+following messages are sent:
 
     initiator                           responder
     Layout, Frame legs 1 and 3  ──────►
@@ -10,7 +10,8 @@ accepted it:
     Commit                      ──────►                 the initiator has all it needs to apply the delta
                                 ◄────── Done            the responder applies the delta; the initiator does so on Done
 
-`TABLE` lists the events that are allowed in each phase. Any other event is a `ProtocolError`, and nothing is applied.
+`TABLE` lists the events that are allowed in each phase. Any other event raises `ProtocolError`, in which case the delta
+is not applied.
 
 The caller performs all I/O: it passes each received message to `receive`, sends what `next_message` and `next_ack`
 return, and calls `compute` in a worker thread while `has_work` is true. Tensors pass through the three legs
@@ -98,14 +99,14 @@ not yet decoded.
 """
 
 MAX_OVERSTATEMENT = 10.0
-"""Limit on the difference that a responder reports, relative to the largest delta that may be applied.
+"""Maximum ratio of the difference norm reported by a responder to the largest acceptable delta norm.
 
 An honest report can exceed the true difference if the quantization grid was too narrow. A grossly inflated report would
 corrupt the warm start of later exchanges.
 """
 
 CheckNorm = Callable[[float], Refusal | None]
-"""Maps the L2 norm of a delta to a refusal, or to None if it is acceptable."""
+"""Callable that takes the L2 norm of a delta and returns a refusal, or None if the norm is acceptable."""
 
 
 class ExchangeProtocol:
@@ -113,7 +114,8 @@ class ExchangeProtocol:
 
     Attributes:
         reason, detail: Why the exchange was aborted or lost.
-        size_bytes: Total size of all three legs in bytes. On the responder, it is 0 until Layout has arrived.
+        size_bytes: Total size of all three legs in bytes. On the responder, the size is 0 until the Layout message has
+            arrived.
         sent_bytes, received_bytes, acked_bytes: Number of payload bytes sent, received and acknowledged so far.
     """
 
@@ -358,7 +360,9 @@ class ExchangeProtocol:
 
 
 class Initiator(ExchangeProtocol):
-    """The side that offered the exchange. It sends legs 1 and 3, and applies −w C when Done arrives.
+    """The side that offered the exchange.
+
+    The initiator sends legs 1 and 3, and subtracts the scaled delta from its weights when it receives the Done message.
 
     Args:
         ranks: Rank of each tensor, which is sent in the Layout message.
@@ -428,7 +432,9 @@ class Initiator(ExchangeProtocol):
 
 
 class Responder(ExchangeProtocol):
-    """The side that accepted the exchange. It sends leg 2, and applies +w C once it has sent Done.
+    """The side that accepted the exchange.
+
+    The responder sends leg 2, and adds the scaled delta to its weights after it has sent the Done message.
 
     Args:
         parts_of: Function that maps the ranks in the Layout message to tensor slices. It must raise `ProtocolError` if

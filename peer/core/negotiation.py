@@ -3,13 +3,13 @@
 **Plan.** Each peer aims for the run's target number of exchanges per round, and chooses an exact, quantized or low-rank
 codec according to its bandwidth. At equal traffic, many small exchanges converge better than a few large ones
 (docs/algorithms.md). The number of exchanges is reduced only if the budget is too small for a single tensor, or to
-limit latency, CPU time and training stalls. If the budget lies between two codecs, some exchanges of each round are
-*upgraded* to the more accurate one.
+limit latency, CPU time and training stalls. If the byte budget falls between the sizes that two codecs require, some
+exchanges of each round are *upgraded* to the more accurate codec.
 
 **Terms.** The offer and the answer each state the codec, byte budget and averaging weight that the sender proposes.
 Both sides use the lossier codec, the smaller budget and the smaller weight.
 
-**Checks** return None, or a `Refusal` with its reason.
+**Checks.** The validation functions return None on success, or a `Refusal` that states the reason for failure.
 """
 
 from __future__ import annotations
@@ -58,13 +58,13 @@ The limit is low because exchanges compete with training for the CPU on a machin
 """
 
 CPU_SHARE_WITH_GPU = 0.5
-"""Replaces `CPU_SHARE` on a peer that trains on a GPU. The rest of the round is left for data transfer."""
+"""Value used instead of `CPU_SHARE` when training on a GPU. The rest of the round is left for data transfer."""
 
 LOW_RANK_SHARE = 1 / 3
-"""Fraction of the maximum low-rank exchange size above which a more accurate codec is preferred to higher ranks.
+"""Threshold for switching to a more accurate codec, as a fraction of the maximum low-rank exchange size.
 
-CPU time grows with the
-square of the rank, while each additional direction captures less of the difference.
+Above this size, raising the rank is inefficient because CPU time grows with the square of the rank, while each
+additional direction captures less of the difference.
 """
 
 MIN_EXCHANGES = 2
@@ -397,7 +397,9 @@ def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, Cod
 def codec_within_budget(
     plan: ExchangePlan, costs: Mapping[str, CodecCost], bits_per_s: float, round_s: float, used: Sequence[str] = ()
 ) -> tuple[str, int]:
-    """Return the next exchange's codec and byte budget, so that it takes at most `EXCHANGE_SHARE` of a round.
+    """Return the codec and byte budget for the next exchange.
+
+    Both are chosen so that the exchange takes at most `EXCHANGE_SHARE` of a round.
 
     Args:
         costs: Costs of the allowed codecs, most accurate first.

@@ -1,6 +1,6 @@
 """Peer sampling, which maintains a partial view of the swarm at a cost independent of the swarm's size.
 
-A peer knows a random sample of the live peers. Their signed records reach it in two ways:
+Each peer maintains a random sample of the live peers. It obtains their signed records in two ways:
 
     DHT        A peer's record is stored under key h mod K of its run, where h is a hash of its peer id. K grows with
                the swarm, so that every key holds about `RECORDS_PER_KEY` records. A peer reads a few random keys at
@@ -33,7 +33,8 @@ LIFE_S = 60.0
 CLOCK_SLACK_S = 15.0
 """Tolerance for clock skew in seconds, added to `LIFE_S`.
 
-Records that expire even later are ignored, because they would displace the records of honest peers.
+Records with a remaining lifetime above `LIFE_S` + `CLOCK_SLACK_S` are ignored, because they would displace the records
+of honest peers.
 """
 
 SHORTEST_INTERVAL_S, LONGEST_INTERVAL_S, SMALL_SWARM = 5.0, 25.0, 25
@@ -73,12 +74,12 @@ class Random(Protocol):
 
 
 def number_of_keys(swarm_size: float) -> int:
-    """Return K, the power of two for which each key holds about `RECORDS_PER_KEY` records."""
+    """Return the number of DHT keys K, a power of two such that each key holds about `RECORDS_PER_KEY` records."""
     return min(MAX_KEYS, 1 << max(0, round(math.log2(swarm_size / RECORDS_PER_KEY))))
 
 
 def key_of(peer_id: str, swarm_size: float) -> int:
-    """Return the key of a peer's record, from 0 to K - 1."""
+    """Return the index of the DHT key under which a peer's record is stored."""
     return int.from_bytes(hashlib.sha256(peer_id.encode()).digest()[:4], "little") % number_of_keys(swarm_size)
 
 
@@ -109,11 +110,11 @@ class SwarmSize:
         return random.sample(range(keys), min(KEYS_PER_READ, keys))
 
     def record_read(self, records: Iterable[Member], keys_read: int, now_s: float) -> None:
-        """Update the estimate from the records at the keys that were read, including this peer's.
+        """Update the size estimate from the records read from the DHT, including this peer's own record.
 
-        If m of K keys were read, each record represents K / m peers. The K of the record's author is used instead if it
-        is larger. If all keys are empty, K is too large, and the caller should read again immediately unless the
-        estimate has reached 1.
+        If m of K keys were read, each record represents K / m peers. If the peer that published a record assumes a
+        larger number of keys, that number is used in place of K. If all keys are empty, K is too large, and the caller
+        should read again immediately unless the estimate has reached 1.
         """
         estimates = [record.swarm_size for record in records if record.addresses and is_fresh(record, now_s)]
         if not estimates:

@@ -76,10 +76,10 @@ class Member:
     Attributes:
         addresses: The peer's addresses in order of preference, or an empty tuple if the peer has left. A direct address
             has the form "KEY@host:port", and a relayed address has the form "KEY@host:port/RELAY KEY".
-        expires_s: Expiry of the record in Unix time.
+        expires_s: Unix time at which the record expires.
         node: Multiaddr of the peer's DHT node, or an empty string if it is unknown.
         swarm_size: The peer's estimate of the number of live peers.
-        signed: The serialized record, for forwarding.
+        signed: The serialized record, which is kept so that it can be forwarded to other peers.
         version: The peer's version. If it is incompatible, only the record's envelope was parsed.
     """
 
@@ -120,7 +120,9 @@ def median_round(members: Sequence[Member], round: int) -> int:
 
 
 def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> list[tuple[Member, Refusal | None]]:
-    """Return the reachable peers, most advanced first, each paired with a reason for exclusion or None.
+    """Return the reachable peers in descending order of round.
+
+    Each peer is paired with the reason for its exclusion, or with None if it is included.
 
     The reference is the most advanced peer that is at most max_lag rounds ahead of the median, so that a dishonest
     minority cannot choose the reference. Peers that are ahead of the reference, or more than max_lag rounds behind it,
@@ -141,11 +143,11 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
 
 
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
-    """Return the reachable donors, most advanced first. Donors far ahead of the median come last.
+    """Return the reachable donors in descending order of round. Donors far ahead of the median come last.
 
-    Ties are ordered by a hash of both peer ids, so that joining peers are distributed evenly among the donors. A donor
-    with less than half of the median upload rate is ranked as if it were max_lag rounds behind, as is a donor that
-    cannot be dialled.
+    Ties are ordered by a hash of both peer ids, so that joining peers are distributed evenly among the donors. A
+    donor's round is reduced by `max_lag` for the ranking if its upload rate is less than half of the median, and again
+    if it has no direct address.
     """
     donors = [member for member in members if member.addresses]
     rates = [member.claims.up_bits_per_s for member in donors if member.claims.up_bits_per_s is not None]
@@ -230,7 +232,10 @@ class PeerScores:
         return self._last_exchanges.get(peer_id, 0)
 
     def exchanges_since(self, peer_id: str) -> int:
-        """Return the number of exchanges since the last one with a peer, or since the start."""
+        """Return the number of exchanges completed since the last exchange with the given peer.
+
+        If there has been no exchange with this peer, the total number of exchanges is returned.
+        """
         return self._exchanges - self.last_exchange(peer_id)
 
     def reset_failures(self, peer_id: str) -> None:

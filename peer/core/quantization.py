@@ -1,12 +1,12 @@
 """Blockwise and modulo quantization of floating-point tensors.
 
-**Blockwise quantization** (`encode`, `decode`) is used for values without a reference. Each block of 64 values shares a
-bfloat16 scale s, chosen so that nothing is clipped:
+**Blockwise quantization** (`encode`, `decode`) is used when the receiver has no approximation of the values. Each block
+of 64 values shares a bfloat16 scale s, chosen so that nothing is clipped:
 
     sent: s and k = round(x / s)          decoded: s k
 
-For normally distributed numbers the error is 0.6 % (int8) or 11 % (int4) of a block's root mean square. Decoding is one
-multiplication, exact in IEEE arithmetic, so the result is identical on every machine.
+For normally distributed numbers the error is 0.6 % (int8) or 11 % (int4) of a block's root mean square. Decoding is a
+single multiplication that is exact in IEEE arithmetic, so the result is identical on every machine.
 
 **Modulo quantization** (`encode_remainders`, `decode_difference`) follows Moniqua (Lu, De Sa, ICML 2020). It is used
 when the receiver holds values x' that are close to x. Values are rounded to a grid with step size s, and only the
@@ -16,13 +16,15 @@ remainder modulo L = 2^bits is sent:
     c = (k − k') mod L, from −L/2 to L/2 − 1
     d = β s c                             estimate of x − x'
 
-For a difference below s (L/2 − 1), the error is below s, and is zero on average over the position of x on the grid. A
-larger difference wraps around, in which case d is unrelated to the true difference but is at most s L/2.
+If the difference is smaller than L/2 − 1 grid steps, the error is less than one step and averages to zero over the
+position of x on the grid. A larger difference wraps around, in which case d is unrelated to the true difference but is
+at most s L/2.
 
 On a grid that is far wider than the difference, c is mostly rounding noise. The shrinkage factor β of the optimal
 linear (Wiener) estimate removes this noise. Let q be the mean of c². Normally distributed differences with standard
 deviation τ s have q ≈ τ² + 1/6 for large τ, and q ≈ √(2/π) τ for small τ. The variance is therefore estimated as τ² = π
-q² / 2 for q < 1/π and its tangent τ² = q − 1/2π otherwise, with β = τ² / q. Each group of values has its own step size.
+q² / 2 if q < 1/π, and as τ² = q − 1/(2π) otherwise. The shrinkage factor is then β = τ² / q. Each group of values has
+its own step size.
 """
 
 from __future__ import annotations
@@ -176,7 +178,10 @@ _REMAINDER_DTYPE = {4: torch.int8, 8: torch.int8, 16: torch.int16}
 """Integer type for each remainder width. Overflow in these types wraps around, which implements the modulo."""
 
 _MAX_STEPS = 2.0**22
-"""Largest |k| for which float32 still resolves half steps. Valid step sizes never exceed this range."""
+"""Largest absolute grid index at which float32 can still represent half steps.
+
+With a valid step size, grid indices never exceed this limit.
+"""
 
 
 def packed_bytes(bits: int, count: int) -> int:

@@ -1,14 +1,14 @@
 """The rule by which a peer replaces its training state with that of another peer.
 
-Weights and round are decided separately, because only the weights can be verified:
+The weights and the round number are chosen separately, because only the weights can be verified:
 
 * **Weights are decided by measurement.** Trained weights are replaced only by weights whose loss on this peer's
-  validation set is no higher, or on the organizer's signed order to roll back.
-* **The round is decided by majority.** It is the median over the peers whose models are about as good as the one that
-  is kept, ignoring rounds that are implausibly high for the elapsed time.
+  validation set is no higher, unless the organizer has signed a rollback.
+* **The round is decided by majority.** The new round is the median round of the peers whose loss is similar to that of
+  the retained model. Rounds that are implausibly high for the elapsed time are ignored.
 
-In two cases the model that claims more progress wins instead (`_goes_by_claims`): if the peer has no way to measure a
-loss, and if two models with different initial weights have only just begun to train.
+The model with more self-reported progress is chosen instead if the peer cannot measure a loss, or if both models are
+new and have different initial weights (see `_goes_by_claims`).
 
 A published `StateSummary` is unverified. It is used to select the states that are worth downloading
 (`find_donors`) and to prevent models of very different quality from being averaged (`check_partner`).
@@ -136,8 +136,9 @@ class SwarmView:
         others: State summaries of the other live peers, keyed by peer id.
         generation: Generation of the organizer's latest rollback, or 0 if there is none.
         limits: Bounds on the rounds of the run.
-        best: This peer's lowest validation loss so far. A slightly better model from an earlier round must also beat
-            this loss, since the loss rises temporarily whenever the learning rate increases.
+        best: This peer's lowest validation loss so far. A donor at an earlier round with only a slightly lower loss is
+            compared against this value, because the current loss rises temporarily whenever the learning rate
+            increases.
         is_returning: Whether this peer has yet to start or resume training. If True, a tied vote is decided in favor of
             the peers that are already training.
         is_overdue: Whether this peer has been out of sync with the swarm's round for too long. A peer with better
@@ -157,7 +158,7 @@ class SwarmView:
 
     @property
     def candidates(self) -> dict[str, StateSummary]:
-        """The other peers of the current generation whose round is plausible for their model's age."""
+        """Other peers that have applied the latest rollback and whose round is plausible for their model's age."""
         return {
             peer_id: other
             for peer_id, other in self.others.items()
@@ -373,7 +374,7 @@ def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bo
 
 
 def _is_behind(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
-    """Return whether one model has had less training.
+    """Return whether the first model has been trained less than the second.
 
     A model with less training must be clearly better to replace another model. A peer that is disconnected from its
     swarm reduces its learning rate, which immediately lowers its loss by a few percent, even though the swarm will
@@ -463,7 +464,10 @@ class RecoveryPolicy:
         self._failures = self._failed_round = 0
 
     def record_failure(self, round: int) -> tuple[str, ...]:
-        """Record a failure at this round, and return the sources to try in order (empty if all are exhausted)."""
+        """Record a failure at the given round, and return the recovery sources to try, in order.
+
+        The result is empty if all sources have been tried.
+        """
         if round >= self._failed_round + self.HEALTHY_ROUNDS:
             self._failures = 0
         self._failures, self._failed_round = self._failures + 1, max(round, self._failed_round)

@@ -74,8 +74,8 @@ def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> l
     """Decide which checkpoints to keep. Round numbers are ignored, because they can decrease over time.
 
     The latest checkpoint, the best checkpoint of each series and the most recent replaced checkpoint are kept even if
-    they exceed the budget. The remaining budget goes to the predecessor of the latest checkpoint, then to older
-    replaced checkpoints, and then to the history.
+    they exceed the budget. The remaining budget is allocated first to the second most recent checkpoint, then to older
+    "replaced" checkpoints, and finally to historical checkpoints.
 
     Args:
         checkpoints: Existing checkpoints, most recently written first.
@@ -138,8 +138,8 @@ def current_best(checkpoints: Sequence[Info]) -> Info | None:
 def _select_history(checkpoints: Sequence[CheckpointInfo], plan: list[list[Reason]], max_bytes: float) -> list[int]:
     """Return the indices of further checkpoints to keep, evenly spaced in the logarithm of their age.
 
-    Repeatedly drops the checkpoint that leaves the smallest gap, measured as the ratio of its neighbours' ages. This
-    ratio only shrinks as time passes, so a later call never needs a checkpoint that an earlier call has dropped.
+    Repeatedly drops the checkpoint that leaves the smallest gap, measured as the ratio of its neighbours' ages. Because
+    this ratio decreases over time, a dropped checkpoint is never needed by a later call.
     """
     now = max((each.time for each, reasons in zip(checkpoints, plan, strict=True) if reasons), default=0.0)
     age_s = [1.0 + abs(now - each.time) for each in checkpoints]  # the clock may have been set back

@@ -44,13 +44,14 @@ class State:
         step: Number of inner steps that this peer has taken.
         work: Amount of work done in these inner steps, measured in `Run.unit`.
         shard: Index of the data shard that this peer reads.
-        init_hash: `hash_model` of the initial model. Only peers with the same hash average their weights.
+        init_hash: Hash of the initial model, as computed by `hash_model`. Only peers with the same hash average their
+            weights.
         fixed: The model's frozen parameters.
         buffers: The model's other persistent buffers. They are saved and downloaded, but not averaged.
         extra: State of the objects that the training loop has registered. It is saved, but never sent.
         validation: The latest validation result, which may predate the current weights.
         generation: Identifier of the latest rollback that was applied to this state, or 0 if there was none.
-        started_s: Unix time, by this machine's clock, at which the training of this model began.
+        started_s: Unix time at which the training of this model began, according to the local clock.
         tokens: Estimated total work that all peers have contributed to this model.
     """
 
@@ -73,12 +74,15 @@ class State:
 
     @property
     def model_tensors(self) -> Tensors:
-        """All parameters and buffers, by their names in the model's state_dict."""
+        """All parameters and buffers, keyed by their names in the model's state_dict."""
         return {**self.weights, **self.fixed, **self.buffers}
 
     @property
     def is_finite(self) -> bool:
-        """Whether the weights are finite, and no buffer holds NaN. Buffers may contain infinities, as masks do."""
+        """Whether all weights are finite and no buffer contains NaN.
+
+        Infinite values are allowed in buffers because masks commonly contain them.
+        """
         return all_finite(self.weights) and not any(each.isnan().any() for each in self.buffers.values())
 
 
@@ -162,7 +166,10 @@ def describe_mismatch(own: Mapping[str, tuple[int, ...]], other: Mapping[str, tu
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether an error is a failed allocation. PyTorch has a dedicated exception class only for GPUs."""
+    """Return whether an exception is an out-of-memory error.
+
+    The error message is also checked, because PyTorch has a dedicated exception class only for GPUs.
+    """
     return isinstance(error, (torch.OutOfMemoryError, MemoryError)) or any(
         words in str(error) for words in ("out of memory", "not enough memory", "can't allocate memory", "ALLOC_FAILED")
     )

@@ -24,8 +24,8 @@ MIN_WORK_WEIGHT, MAX_WORK_WEIGHT = 1e-12, 1e15
 MAX_SPEED_RATIO = 10.0
 """Cap on another peer's self-reported speed, as a multiple of the median speed.
 
-The cap is never lower than this peer's own speed. The value covers typical speed differences between GPUs, because
-capping an honest speed would cause peers to compute different learning rates.
+The cap is never lower than this peer's own speed. The ratio is large enough to cover typical speed differences between
+GPUs, because peers would compute different learning rates if a correctly reported speed were capped.
 """
 
 

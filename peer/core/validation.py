@@ -31,7 +31,8 @@ class Validation:
     Attributes:
         loss: Mean loss. For language models, this is the cross-entropy in nats per token.
         round: Round in which the loss was measured.
-        dataset: Hash of the validation set. Losses are comparable only if their datasets are equal.
+        dataset: Hash of the validation set. Losses are comparable only if they were measured on the same validation
+            set.
     """
 
     loss: float

@@ -1,17 +1,17 @@
 """Warm starts for the power iteration of an exchange, and allocation of ranks to tensors.
 
 A tensor's **warm start** holds the directions and magnitudes of the differences that recent exchanges found. The
-next exchange, with any partner, starts its power iteration from these directions (`peer.core.compression`). A peer
-differs from others mostly along its own recent updates, so the initiator first rotates the known directions Q₀ by a
-step of power iteration on its own outer momentum M (m × n), to Q = orth(Mᵀ M Q₀ + ε ‖M‖² / n Q₀). The second term
-preserves directions in which M is zero.
+next exchange, with any partner, starts its power iteration from these directions (`peer.core.compression`). A peer's
+weights differ from those of other peers mostly in the directions of its own recent updates. The initiator therefore
+first applies one step of power iteration with its outer momentum M (m × n) to the known directions Q₀, which gives Q =
+orth(Mᵀ M Q₀ + ε ‖M‖² / n Q₀). The second term preserves directions in which M is zero.
 
-**Choice of ranks.** An exchange with a low-rank codec has a budget in bytes. The initiator spends it greedily, one
-direction after another, by expected gain per byte. Averaging a direction in which two peers differ by an energy of σ²
-(a squared singular value of the difference) lowers the loss by about h σ², where h is how sensitive the loss is to the
-tensor (`Replica.sensitivity`). The estimate of σ² is taken from the warm start. A new direction receives the same score
-as the weakest known direction, so a tensor's rank grows gradually while the gain justifies the cost. A tensor's energy
-estimates grow with each exchange that does not measure them.
+**Choice of ranks.** An exchange with a low-rank codec has a budget in bytes. The initiator allocates this budget
+greedily, adding directions in order of expected loss reduction per byte. The *energy* σ² of a direction is the
+corresponding squared singular value of the difference. Averaging along a direction lowers the loss by about h σ², where
+h is the sensitivity of the loss to the tensor (`Replica.sensitivity`). The estimate of σ² is taken from the warm start.
+A new direction receives the same score as the weakest known direction, so a tensor's rank grows gradually while the
+gain justifies the cost. A tensor's energy estimates are increased after each exchange in which they are not measured.
 """
 
 from __future__ import annotations
@@ -45,13 +45,16 @@ from peer.errors import ProtocolError
 # ------------------------------------------------------------------ warm starts
 
 NARROWING = 4.0
-"""Factor by which the grid's range shrinks after each exchange that measures no difference."""
+"""Factor by which the quantization range is reduced after each exchange.
+
+It has no effect once a difference has been measured.
+"""
 
 MIN_RANGE = 1e-3
-"""Grid range below which an unresolved difference is assumed to be zero."""
+"""Quantization range below which a difference that is still undetected is assumed to be zero."""
 
 FADING = 0.5
-"""Factor by which an expected difference decays after a smaller difference is measured.
+"""Decay factor applied to the estimated difference when a smaller difference is measured.
 
 The estimate decays gradually because the next partner's model may differ more.
 """
@@ -66,7 +69,7 @@ FLOOR = 0.1
 """Weight ε of the known directions, relative to the mean eigenvalue of Mᵀ M."""
 
 TINY = 1e-12
-"""Absolute term added to the `FLOOR` weight, which preserves the known directions while M is zero."""
+"""Small constant added to the `FLOOR` term so that the known directions are preserved if the momentum is zero."""
 
 GROWTH = 1.15
 """Growth factor applied to an energy estimate after each exchange in which it is not measured."""
@@ -141,7 +144,11 @@ class WarmStart:
         return found if self.basis is None or self.energy is None or self.std is None else self._merged(found)
 
     def _unmeasured_energy(self) -> Tensor | None:
-        """Return the energy after a zero delta, or None while the grid is too coarse to resolve a difference."""
+        """Return the energy estimate after an exchange that produced a zero delta.
+
+        The result is None if there is no earlier estimate and the quantization grid is too coarse to detect a
+        difference.
+        """
         if self.energy is not None:
             return FADING**2 * self.energy
         return None if self.max_ratio > MIN_RANGE else torch.zeros(1)
@@ -234,7 +241,7 @@ The bound is needed because no data is sent while a slice is being computed.
 """
 
 MAX_IDLE = 16
-"""Number of consecutive omissions after which a tensor is assigned rank 1 or more, regardless of its energy."""
+"""Number of consecutive exchanges that may omit a tensor before it is given the highest priority."""
 
 
 @dataclass(frozen=True, order=True)
@@ -260,7 +267,7 @@ class Allocation:
         self.min_bytes = rank_one_bytes if codec.low_rank else self.whole_bytes
 
     def bytes_for_rank(self, rank: int) -> int:
-        """Return the byte budget equivalent to a fixed rank for all matrices."""
+        """Return the byte budget needed to send every matrix at the given rank."""
         total = sum(_bytes(self._slice(name, rank)) * _share(shape) for name, shape in self._shapes.items())
         return max(int(total), self.min_bytes)
 
@@ -324,7 +331,7 @@ class Allocation:
         warm_starts: Mapping[str, WarmStart],
         sensitivity: Mapping[str, float],
     ) -> Iterator[_Candidate]:
-        """Yield the candidate that raises a tensor to `rank`, unless this would exceed the tensor's maximum rank."""
+        """Yield a candidate for increasing a tensor's rank to `rank`, unless `rank` exceeds the tensor's limit."""
         start, before = warm_starts[name], self._slice(name, rank - 1) if rank > 1 else None
         if before is not None and not before.rank:
             return  # the whole tensor is sent already

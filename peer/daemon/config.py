@@ -103,7 +103,7 @@ class Config(SwarmConfig):
     def load(cls, flags: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> Config:
         """Combine command line options, HOME/config.toml, remembered options and defaults.
 
-        If neither a run nor a model is specified, the home's existing run is resumed.
+        If neither a run nor a model is specified, the run stored in the home directory is resumed.
 
         Args:
             flags: Command line options. A value of None or an empty tuple means that the option is unset.
@@ -139,7 +139,7 @@ class SavedSettings:
     Attributes:
         options: Command line options, with absolute paths.
         fingerprints: Last known fingerprint of each local source that the user has specified, keyed by absolute path.
-        request: Hash of the options that defined the home's run.
+        request: Hash of the options that were used to create the stored run.
     """
 
     options: dict[str, Any] = field(default_factory=dict)
@@ -148,7 +148,7 @@ class SavedSettings:
 
     @classmethod
     def load(cls, home: Home) -> SavedSettings:
-        """Return a home's saved settings, or empty settings if none have been saved.
+        """Load the settings saved in a home directory, or return empty settings if there are none.
 
         Raises:
             ConfigError: If the settings file is corrupt.
@@ -189,7 +189,8 @@ def options_to_remember(config: Config, flags: Mapping[str, Any]) -> dict[str, A
 def forget_options(home: Home, names: Collection[str], data: Collection[str]) -> None:
     """Remove remembered options.
 
-    If `names` includes "data", the fingerprints of `data` are also removed, so that changed content is accepted.
+    If `names` includes "data", the saved fingerprints of the data sources are also removed, so that modified files are
+    accepted.
     """
     saved = SavedSettings.load(home)
     paths = {each.location for each in source.parse(data) if "data" in names}
@@ -203,7 +204,7 @@ def _given(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """Return the values of a config.toml, if it exists. Relative paths are resolved against its folder."""
+    """Read a config.toml file if it exists. Relative paths are resolved against the file's folder."""
     if not os.path.exists(path):  # unlike Path.exists, it does not raise for a folder without permission
         return {}
     try:

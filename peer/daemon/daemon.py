@@ -58,7 +58,7 @@ class Daemon:
         self._is_stopping = self._is_interrupted = False
 
     def stop(self) -> None:
-        """Abandon the current step, and ask the peer to leave the swarm."""
+        """Abort the current step and request that the peer leave the swarm."""
         self._is_stopping = True
         self.swarm.stop()
         self._abandon_step()

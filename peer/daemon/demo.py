@@ -1,7 +1,7 @@
 """Fallback for a new peer whose dataset on the Hugging Face Hub is unreachable.
 
-The peer either waits for the Hub or trains a demo. The demo is a separate run in a subfolder of the requested home, so
-the home itself remains available for the real run.
+The peer either waits until the Hub is reachable or starts a short demo run. The demo is stored in a subfolder of the
+home directory, so the requested run can still be started in that directory later.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
     """Fall back to the demo configuration if a new run's dataset is unreachable.
 
     If a manifest file or a bootstrap address is given, the run is shared with others, so this function waits for the
-    Hub instead. It also waits in a systemd service, which would not be restarted after a demo.
+    Hub instead. The function also waits when running as a systemd service, because the service would not be restarted
+    after the demo ends.
 
     Args:
         config: Settings of the daemon.

@@ -1,4 +1,4 @@
-"""Checks that `peer doctor` runs on this machine, its network and the swarm.
+"""Diagnostic checks of this machine, its network and the swarm, used by `peer doctor`.
 
 The checks are read-only. They do not write to the home, publish DHT records or download the training state.
 """
@@ -37,10 +37,10 @@ from peer.system.gpu_usage import installed_gpus
 from peer.units import counted, size
 
 WEIGHTS_BYTES, OPTIMIZER_BYTES = 4, 16
-"""Checkpoint size in bytes per parameter, for the weights and for the optimizer state with AdamW."""
+"""Bytes per parameter in a checkpoint: `WEIGHTS_BYTES` for weights and `OPTIMIZER_BYTES` for AdamW optimizer state."""
 
 DEFAULT_PARAMETERS = 124_000_000
-"""Parameter count of gpt-125m, which is assumed if the home has no model yet."""
+"""Parameter count to assume if the home directory has no model yet. The value corresponds to gpt-125m."""
 
 SWARM_TIMEOUT_S = 40.0
 BOOTSTRAP_TIMEOUT_S, RUN_TIMEOUT_S, CALL_TIMEOUT_S, REACHABILITY_TIMEOUT_S = 5.0, 8.0, 8.0, 10.0

@@ -1,7 +1,7 @@
 """Runs and evaluates a local swarm, in which a bootstrap node and several daemons run as separate processes.
 
-The processes run the same commands as volunteers do. They are monitored only through their event logs and
-checkpoints.
+The processes are started with the same commands as in a real deployment. They are monitored only through their event
+logs and checkpoints.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ def run_swarm(
     init: Path | None = None,
     device: str = "auto",
 ) -> Report:
-    """Train a run with several daemons on this machine and evaluate the result. Ctrl-C ends the training early.
+    """Train a model with several local daemons and evaluate the result. Ctrl-C ends the training early.
 
     No child process outlives this call, even if this process is killed.
 
@@ -161,7 +161,7 @@ def run_swarm(
         run: The run's manifest.
         peers: Number of daemons.
         folder: Folder for the manifest and the peers' homes. It must be empty or not exist yet.
-        on_poll: Called with the started peers several times per second.
+        on_poll: Callback that is invoked several times per second with the peers that have been started.
         init: Folder of the run's initial weights, if any.
         device: Device shared by all daemons and the evaluation.
 

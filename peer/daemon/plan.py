@@ -16,10 +16,13 @@ from peer.storage.home import Home
 from peer.units import counted, duration, quantity, rate, size
 
 SETTLED_STEPS, SLOW_STEP_S = 10, 3.0
-"""The speed is reported after `SETTLED_STEPS` steps, or once a CPU step takes more than `SLOW_STEP_S` seconds."""
+"""Thresholds that determine when the training speed is reported.
+
+The speed is reported after `SETTLED_STEPS` steps, or earlier if a CPU step takes more than `SLOW_STEP_S` seconds.
+"""
 
 MIN_ROUND_STEPS = 8
-"""A machine that takes fewer inner steps per round than this is reported as too slow."""
+"""Minimum number of inner steps per round. A machine that completes fewer steps is reported as too slow."""
 
 SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
 """The preset to suggest on a slow machine, and its cost per step (parameter count × tokens per step)."""

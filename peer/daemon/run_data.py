@@ -91,7 +91,9 @@ def pin_paths(sources: Sequence[str]) -> dict[str, Pin]:
 
 
 def pin_corpus(run: Manifest) -> Manifest:
-    """Return the run with its local files pinned by content and its Hub datasets pinned to commits.
+    """Return a copy of the manifest with its data sources pinned.
+
+    Local files are pinned to their content fingerprints, and Hub datasets are pinned to specific commits.
 
     Raises:
         ConfigError: If a source is missing or unreadable.
@@ -193,10 +195,10 @@ def _supplies(given: Sequence[Source], corpus: Sequence[Source]) -> bool:
 
 
 def with_validation_data(run: Manifest, home: Path) -> Manifest:
-    """Return a copy of the run whose corpus is replaced by the home's validation sources.
+    """Return a copy of the manifest that uses the local peer's validation sources as its corpus.
 
-    The result is intended for evaluation only. If the home belongs to another run, it can provide a copy of the corpus,
-    but its other data is not used.
+    The result is intended for evaluation only. If the home directory belongs to a different run, it is used only to
+    locate a copy of this run's corpus.
 
     Raises:
         ConfigError: If the home's settings are invalid, or the data is not available.

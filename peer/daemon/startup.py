@@ -1,4 +1,4 @@
-"""Decides which run `peer join` starts, joins or resumes, and stores the run and the settings in the home."""
+"""Startup logic of `peer join`, which selects the run and saves it in the home directory along with the settings."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 def open_run(
     config: Config, home: Home, options: Mapping[str, Any], has_started: Callable[[], bool]
 ) -> Iterator[Manifest]:
-    """Lock the home, store the run and the settings in it, and yield the run.
+    """Lock the home directory, save the manifest and the settings, and yield the manifest.
 
     Args:
         config: Settings of the daemon.
@@ -74,7 +74,7 @@ def open_run(
 def requested_run(config: Config) -> Manifest:
     """Return the run that --run, --model, --init and --inner specify.
 
-    If the options match those that created the home's run, that run is returned even if its preset has since changed.
+    If the stored run was created with the same options, it is returned even if its preset has since changed.
 
     Raises:
         ConfigError: If the options are invalid or conflict with the run that is stored in the home.
@@ -104,7 +104,7 @@ def _hash_request(config: Config) -> str:
 
 
 def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tuple[str, ...]]:
-    """Return the run and its user-specified sources. A downloaded tokenizer is written to `folder`."""
+    """Return the run's manifest and the data sources to use. A downloaded tokenizer is written to `folder`."""
     if config.link is not None and config.run is None and not config.model:
         run = download_run(config.link, config, folder, home)
     else:

@@ -117,7 +117,7 @@ def scalars(record: Record) -> dict[str, float]:
 
 
 def _log_to_tensorboard(home: Path, run: Manifest, start: Record, records: Iterator[Record]) -> None:
-    """Write TensorBoard event files. A restarted daemon continues the same curves from the round of its checkpoint."""
+    """Write TensorBoard event files. After a restart, logging resumes at the round of the restored checkpoint."""
     from torch.utils.tensorboard import SummaryWriter
 
     writer: Any = SummaryWriter(home / "tensorboard", purge_step=start["round"] + 1, flush_secs=TENSORBOARD_FLUSH_S)

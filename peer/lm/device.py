@@ -67,7 +67,7 @@ def choose_device(name: str) -> torch.device:
 
 
 def unused_gpu_warning(name: str, device: torch.device, gpus: Sequence[str]) -> str | None:
-    """Return a warning if the name "auto" resolved to the CPU although the NVIDIA driver lists ``gpus``."""
+    """Return a warning if the device "auto" resolved to the CPU even though the NVIDIA driver reports a GPU."""
     if name != "auto" or device.type != "cpu" or not gpus or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return None
     return f"PyTorch cannot use the {gpus[0]} and will run on the CPU; {_installation_advice(torch.device('cuda'))}"
@@ -98,7 +98,7 @@ def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None)
 
     Args:
         name: Device name.
-        dtype: A key of `DTYPES`, or "auto" for `default_dtype`.
+        dtype: A key of `DTYPES`, or "auto" to select the dtype with `default_dtype`.
         compiled: Whether to use torch.compile. If None, compilation is enabled on GPUs with tensor cores, provided that
             a C compiler is available for Triton.
 

@@ -39,7 +39,7 @@ class Evaluation:
         loss: Mean loss over the predicted tokens, in nats.
         tokens: Number of predicted tokens.
         of: Total number of labeled tokens in the data.
-        bytes: UTF-8 size of the predicted tokens, excluding special tokens.
+        bytes: Size of the predicted tokens in UTF-8 bytes, excluding special tokens.
     """
 
     loss: float
@@ -115,7 +115,7 @@ class PeerLoss:
 
     Attributes:
         start: Loss of the initial weights.
-        peers: Loss of each peer.
+        peers: Loss of each peer's weights.
         average: Loss of the averaged weights.
         divergence: See `WeightSpread`.
     """
@@ -127,7 +127,7 @@ class PeerLoss:
 
 
 class WeightSpread:
-    """Mean of several models and their distance from it, updated one model at a time (Welford's method).
+    """Tracks the mean of several models and their spread around the mean, using Welford's online algorithm.
 
     Attributes:
         mean: Mean of the models added so far. It is empty until the first model is added.
@@ -177,7 +177,7 @@ class HeldOutComparison:
 
     Args:
         model: The model used for evaluation. Its parameters are overwritten.
-        windows: Batches of (sequences, length + 1) token ids.
+        windows: Batches of token ids, each of shape (sequences, length + 1).
     """
 
     def __init__(self, model: nn.Module, windows: Sequence[Ints], device: torch.device) -> None:
@@ -216,11 +216,11 @@ def measure_losses(
 
     Args:
         run: The run's manifest.
-        heldout: (n,) token ids.
+        heldout: One-dimensional array of validation token ids.
         peers: The weights of each peer on the CPU, or None for a peer whose weights are missing. Only one model and the
             mean are kept in memory at a time.
         device: Device to evaluate on.
-        init: Folder with the initial weights, unless they are derived from the seed.
+        init: Folder that contains the initial weights. Not needed if the weights are derived from the seed.
 
     Raises:
         ConfigError: If the text is too short.

@@ -68,7 +68,7 @@ SLOWEST_BITS_PER_S = 1e6
 """Minimum download rate in bit/s. The timeout is `DOWNLOAD_S` plus the transfer time at this rate."""
 
 MIN_RELATIVE_WEIGHT = 0.01
-"""A peer is skipped if its work weight is below this fraction of the weight of the first peer in the average."""
+"""Minimum work weight that a peer needs to be included in the average, relative to the first peer added."""
 
 MAX_DISTANCE = 0.5
 """Maximum relative distance of a model from the mean.
@@ -103,7 +103,7 @@ class ModelSource:
 
     @property
     def round(self) -> int:
-        """The highest round of the peers."""
+        """The highest round number among the contributing peers."""
         return max(peer.round for peer in self.peers)
 
     def __str__(self) -> str:
@@ -255,9 +255,10 @@ class WeightsAverager:
 
 
 def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home | None = None) -> Manifest:
-    """Download the manifest of the run in a join link, and store the run's tokenizer in `folder`.
+    """Download the manifest of the run that a join link refers to, and store the run's tokenizer in `folder`.
 
-    If `home` is given, discovered peers are saved in it, in case the bootstrap node is offline when the daemon starts.
+    If `home` is given, the discovered peers are saved in that folder, so that the daemon can start even if the
+    bootstrap node is offline.
 
     Raises:
         PeerError: If the manifest cannot be downloaded or is invalid.
@@ -357,10 +358,11 @@ def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = Fals
 
 @dataclass(frozen=True)
 class LoadedModel:
-    """A model with its run and tokenizer.
+    """A loaded model, together with its run manifest and tokenizer.
 
     Attributes:
-        run: The model's run. If peerloom did not train the model, this is a default run and `run_id` is None.
+        run: Manifest of the run that trained the model. If the model was not trained with peerloom, a default manifest
+            is used and `run_id` is None.
         round: Round of the checkpoint, or None if the model was loaded from a model folder.
         cache: Folder for tokenized text.
     """

@@ -35,9 +35,9 @@ class GradientAccumulator:
     The model is moved to the backend's device.
 
     Attributes:
-        micro_batch: Number of sequences per forward pass. It is halved after an out-of-memory error. If it is already
-            1, gradient checkpointing is enabled instead. Both changes are reverted periodically, since other programs
-            may have released memory.
+        micro_batch: Number of sequences per forward pass. This number is halved after an out-of-memory error. If the
+            micro-batch size is already 1, gradient checkpointing is enabled instead. Both changes are reverted
+            periodically, since other programs may have released memory.
     """
 
     def __init__(self, model: nn.Module, backend: Backend, batch: int, length: int) -> None:
@@ -56,7 +56,10 @@ class GradientAccumulator:
         self._forward_done: torch.cuda.Event | None = None
 
     def begin(self) -> None:
-        """Start or restart training with the largest micro-batch size, since memory may have been freed."""
+        """Start or restart training.
+
+        The micro-batch size is reset to its maximum, because memory may have been freed in the meantime.
+        """
         self._abandoned = False
         self.micro_batch = self._max_micro_batch
 
@@ -68,7 +71,8 @@ class GradientAccumulator:
         """Accumulate the gradients of a batch's mean loss, multiplied by ``scale`` and ``share``.
 
         Args:
-            windows: (sequences, length + 1) token ids, which may carry the flags of `peer.lm.models.chat`.
+            windows: Token ids of shape (sequences, length + 1). The ids may include the flags defined in
+                `peer.lm.models.chat`.
             share: This process's fraction of a data-parallel batch.
             scale: Loss scale for float16.
 
@@ -98,14 +102,14 @@ class GradientAccumulator:
     def wait_for_forward(self) -> None:
         """On a GPU, block until the batch's last forward pass has finished.
 
-        The backward pass is already queued, so the GPU stays busy. Exchanges can read the weights only after the last
-        queued update, so the host must not run a whole step ahead of the GPU.
+        The backward pass is already queued, so the GPU stays busy. The host must not run a whole step ahead of the GPU,
+        because an exchange with another peer cannot read the weights until all queued updates have finished.
         """
         if self._forward_done is not None:
             self._forward_done.synchronize()
 
     def loss(self, windows: NDArray[np.int64]) -> float:
-        """Return the mean loss of (sequences, length + 1) token ids, without gradients."""
+        """Return the mean loss over token ids of shape (sequences, length + 1), without computing gradients."""
         return batch_loss(self.model, windows, self.backend, self.micro_batch)
 
     def zero_grad(self) -> None:
@@ -176,8 +180,8 @@ def batch_loss(model: nn.Module, windows: NDArray[np.int64], backend: Backend, m
     """Return the mean loss in nats per labeled token, without gradients.
 
     Args:
-        windows: (sequences, length + 1) token ids.
-        micro_batch: Number of sequences per forward pass. It is halved after each out-of-memory error.
+        windows: Token ids of shape (sequences, length + 1).
+        micro_batch: Number of sequences per forward pass. This number is halved after each out-of-memory error.
 
     Raises:
         ConfigError: If a single sequence does not fit into memory.
@@ -197,7 +201,7 @@ def batch_loss(model: nn.Module, windows: NDArray[np.int64], backend: Backend, m
 
 
 def _loss_inputs(windows: NDArray[np.int64], device: torch.device) -> Tensor:
-    """Upload the arguments of `NextTokenLoss`, stacked so that they need only one host-to-device copy."""
+    """Stack the arguments of `NextTokenLoss` and move them to the device in a single host-to-device copy."""
     return upload(torch.from_numpy(np.stack(split_windows(windows))), device)
 
 

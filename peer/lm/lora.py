@@ -1,7 +1,7 @@
 """Low-rank adaptation (LoRA, arXiv:2106.09685) using peft, and management of the frozen base model's files.
 
-The adapters are injected in place, so the result is still a transformers model. Its only trainable parameters are the
-adapters, in float32, and the swarm averages them like any other weights.
+The adapters are injected in place, so the result is still a transformers model. The float32 adapters are the only
+trainable parameters. The swarm averages them like any other weights.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class LoraConfig:
 
     @classmethod
     def for_base(cls, init: Path, rank: int) -> LoraConfig:
-        """Return the settings for the base model in a folder or on the Hub."""
+        """Create the LoRA configuration for a base model that is stored in a local folder or on the Hub."""
         folder = hub.local_folder(init)
         base = f"{str(init).partition('@')[0]}@{folder.name}" if hub.is_on_hub(init) else ""
         return cls(rank=rank, base=base, files=_hash_files(folder))
@@ -69,8 +69,8 @@ class LoraConfig:
 
         If `cache` already holds the model, `cache` is returned. If `init` is given, its files are symlinked into
         `cache`, and `cache` is returned. Otherwise, the model is downloaded from the Hub and the download folder is
-        returned. Peers serve only `cache`, so a manifest cannot make them redistribute a private model that their Hub
-        account can access.
+        returned. Only the files in `cache` are served to other peers. This prevents a manifest from making a peer
+        redistribute a private model that the peer's Hub account can access.
 
         Raises:
             PeerError: If the model is not available, or its checksums do not match.

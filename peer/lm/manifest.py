@@ -1,4 +1,6 @@
-"""The manifest of a language model's run: a `Run` whose task is a model, a tokenizer, data and an inner optimizer.
+"""Run manifests for language models.
+
+`Manifest` extends `Run` with a model, a tokenizer, training data and an inner optimizer.
 
 A manifest is a TOML file, such as the one passed to `peer join --run FILE`. Only the `model` key is required. All other
 values default to the model's preset (see peer/lm/presets/). A model defined by a config.json uses the preset that is
@@ -49,7 +51,7 @@ The warm-up lasts at least `MIN_WARMUP_STEPS` steps or `MAX_WARMUP_SHARE` of the
 NOT_A_LANGUAGE_MODEL = "this run belongs to a program that uses peer.Swarm; train or load its model with that program"
 
 FINE_TUNING_LR = 0.1
-"""Multiplier of the preset's learning rate for fine-tuning. The full rate would degrade pretrained weights."""
+"""Factor applied to the preset's learning rate when fine-tuning. The full rate would degrade pretrained weights."""
 
 LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3.0, 4, 1024, 60.0
 """Default number of epochs, batch size, sequence length and round duration in seconds for a LoRA run."""
@@ -87,7 +89,7 @@ class DataConfig:
 
     @property
     def text(self) -> str:
-        """The single source of the corpus, used by the simulator.
+        """The corpus's only data source. The simulator uses this property.
 
         Raises:
             ConfigError: If the corpus has several sources.
@@ -102,7 +104,7 @@ class Manifest(Run):
     """A run that trains a language model. The fields below are sent to other peers as the run's task.
 
     Attributes:
-        model: Name of a preset, or the type of another model, such as "llama". It does not affect the run id.
+        model: Name of a preset, or the type of another model, such as "llama". This field does not affect the run id.
         config: The model's configuration, as returned by `peer.lm.models.configs`.
         tokenizer: "bytes", "gpt2", or the absolute path of a tokenizer.json, which is hashed by its content.
         seed: Random seed for the data order. It also determines the initial weights unless `init_hash` is set.
@@ -134,7 +136,7 @@ class Manifest(Run):
         """Build a manifest from parsed TOML.
 
         Args:
-            table: The parsed values.
+            table: The contents of the parsed TOML file.
             base: Folder against which relative paths are resolved.
             config: Overrides of the model's configuration, used by the simulator.
 
@@ -240,7 +242,7 @@ class Manifest(Run):
     def choose(
         cls, run: Path | None, model: str, inner: str | None = None, init: Path | None = None, rank: int | None = None
     ) -> Manifest:
-        """Return the run that --run, --model, --inner, --init and --lora specify.
+        """Build a manifest from the command-line options --run, --model, --inner, --init and --lora.
 
         Raises:
             ConfigError: If the manifest file contradicts another option.
@@ -296,7 +298,8 @@ class Manifest(Run):
     def _with_chat_format(self) -> Manifest:
         """Return a copy with the chat format extracted from the tokenizer's template, if there is a template.
 
-        This executes the template, so it must only be called for a new run from user-specified files.
+        Because this method executes the template, it must only be called when creating a new run from files that the
+        user specified.
         """
         if self.tokenizer in tokenizer.SHIPPED or not self.load_tokenizer().has_chat_template:
             return self.check()
@@ -432,7 +435,7 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
     """Fill in a manifest's missing values from its model's preset, scaling the schedule to its `rounds`.
 
     Args:
-        table: The parsed values.
+        table: The contents of the parsed TOML file.
         base: Folder against which relative paths are resolved.
         changes: Overrides of the model's configuration.
     """

@@ -1,9 +1,9 @@
 """Data parallelism within one peer: one process per GPU. Rank 0 is the daemon (the leader), and the others are workers.
 
-Only the leader holds state and does I/O. For each batch it broadcasts the weights and the batch, every process
-computes the gradients of its share, and their sum is reduced to the leader. This transfers as many bytes as an
-all-reduce, but stores the optimizer state only once, and needs no extra messages for deltas or outer steps. Frozen
-parameters and buffers are sent again only when training restarts.
+Only the leader holds state and does I/O. At each step, the leader broadcasts the weights and the batch. Every process
+then computes the gradients for its share of the batch, and the gradients are summed on the leader. This scheme
+transfers as many bytes as an all-reduce, but stores the optimizer state only once, and needs no extra messages for
+deltas or outer steps. Frozen parameters and buffers are sent again only when training restarts.
 
 The processes are started by torchrun, or by the leader. Workers always exit when the leader does. This module has been
 tested with Gloo on CPUs, but not yet with NCCL.
@@ -48,7 +48,7 @@ START_TIMEOUT = timedelta(minutes=30)
 """Timeout of the initial rendezvous."""
 
 WORKER_TIMEOUT = timedelta(minutes=30)
-"""Timeout for the leader to wait for a worker, which may be loading or compiling the model."""
+"""Maximum time that the leader waits for a worker, which may be loading or compiling the model."""
 
 IDLE_TIMEOUT = timedelta(days=365)
 """Timeout for idle workers, which is long because the leader may pause for weeks.
@@ -268,7 +268,7 @@ def launch_workers(device: str, home: Path) -> Iterator[WorkerGroup | None]:
         The process group, or None if there is only one process.
 
     Raises:
-        Unreachable: When the context exits, if a worker terminated prematurely.
+        Unreachable: If a worker terminated prematurely. The error is raised when the context exits.
     """
     count = len(device.split(","))
     if count == 1 and not has_several_processes(os.environ):

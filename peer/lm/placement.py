@@ -43,7 +43,8 @@ HOST_SHARE = 0.5
 LAYER_ACTIVATIONS = 24
 """Number of activations that a layer saves per token and hidden unit.
 
-GPT-2 saves 17 (arXiv:2205.05198). Models with SwiGLU and QK normalization save more.
+A GPT-2 layer saves 17 activations per token and hidden unit (arXiv:2205.05198). Models with SwiGLU and QK normalization
+save more.
 """
 
 Shapes = Mapping[str, tuple[int, ...]]
@@ -58,7 +59,7 @@ class Placement:
     Attributes:
         moved: Names of the offloaded parameters for each part of the state (see `Sizes`).
         missing_bytes: Additional GPU memory that is still needed after offloading.
-        reason: An explanation for the log.
+        reason: Human-readable explanation of the placement, used in log messages.
     """
 
     moved: Mapping[str, Collection[str]] = field(default_factory=dict)
@@ -146,9 +147,9 @@ def state_sizes(inner: InnerConfig, shapes: Shapes) -> Sizes:
 class PartwiseOptimizer(torch.optim.Optimizer):
     """Wraps an optimizer to update a few parameters at a time, so that only their state has to be on the GPU.
 
-    The result equals that of a single step, since each weight has its own state. The state of `offloaded` weights is
-    kept on the CPU. `step` frees the gradients. If `step` raises an exception, some weights may not have been updated,
-    but the optimizer state remains valid.
+    The result is the same as updating all parameters at once, because each parameter has its own optimizer state. The
+    state of `offloaded` weights is kept on the CPU. `step` frees the gradients. If `step` raises an exception, some
+    weights may not have been updated, but the optimizer state remains valid.
     """
 
     def __init__(

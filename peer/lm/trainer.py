@@ -53,8 +53,8 @@ class Trainer:
         info: Object in which statistics for the event log are recorded.
 
     Attributes:
-        inner: The run's inner optimizer, to be wrapped in a `peer.Optimizer` together with `model` and `offload`.
-        cursor: Position in the data.
+        inner: The run's inner optimizer. Pass it to `peer.Optimizer` together with `model` and `offload`.
+        cursor: Current read position in the training data.
     """
 
     def __init__(
@@ -107,11 +107,11 @@ class Trainer:
         self.gradients.zero_grad()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position in the data."""
+        """Return the current read position in the training data."""
         return asdict(self.cursor)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the position in the data."""
+        """Restore the read position in the training data."""
         self.cursor = Cursor(**state | {"places": {name: DataCursor(**each) for name, each in state["places"].items()}})
 
     def close(self) -> None:

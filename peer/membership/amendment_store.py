@@ -45,7 +45,7 @@ _MAX_FILE_BYTES = 2 * MAX_LISTED_PEERS * PEER_ID_BYTES
 
 
 class AmendmentStore:
-    """Holds the newest known amendment as `current`.
+    """Stores the newest known amendment of a run in the `current` attribute.
 
     Args:
         run: The run to track. A run without an organizer is never amended.
@@ -59,7 +59,10 @@ class AmendmentStore:
         self._changed = asyncio.Event()
         self.current = Amendment()
         self.refreshed = False
-        """Whether other peers have been asked for the amendment. While False, it may be outdated or missing."""
+        """Whether other peers have been asked for the amendment.
+
+        Until then, `current` may be outdated or missing.
+        """
 
         self._read_file()
 
@@ -94,7 +97,7 @@ class AmendmentStore:
                 await wait_for_event(self._changed, min(FILE_POLL_S, due_s - time.monotonic()))
 
     async def refresh(self, network: Network) -> bool:
-        """Compare the amendment with several peers, and return whether a peer or the file had a newer version."""
+        """Synchronize the amendment with several peers and the saved file, and return whether it changed."""
         before = self.current
         await self.synchronize(network)
         self.refreshed = True

@@ -40,7 +40,7 @@ class PeerList:
     """Snapshot of the other peers.
 
     Attributes:
-        time_s: Unix time of the snapshot. This time and the expiry times of the records refer to the local clock.
+        time_s: Unix time of the snapshot. The snapshot time and the records' expiry times use the local clock.
         count: Number of other peers.
         peers: Records of all other peers, or a sample of them in a large swarm.
     """
@@ -71,7 +71,9 @@ def read(path: Path) -> PeerList | None:
 
 
 def require_compatible(members: Sequence[Member]) -> None:
-    """Check that the live members, if there are any, include one with a compatible protocol version.
+    """Check that at least one live member uses a compatible protocol version.
+
+    The check passes if there are no live members.
 
     Raises:
         ConfigError: If all live members use another protocol version. The message names both versions.
@@ -101,7 +103,8 @@ class MemberList:
         run: The run whose members are tracked.
         amendments: The store that provides the access list. Members that are denied access are omitted.
         file: Path to which the member list is written for other processes on this machine.
-        is_client: If True, list the peer that shares this network's key like any other member.
+        is_client: If True, include the member whose peer id equals `network.peer_id`. This is needed because a client
+            can share the identity of a running peer.
     """
 
     def __init__(
@@ -157,7 +160,7 @@ class MemberList:
         return median_low(self._run.expected_rounds(self.amendment, each.round, each.tokens) for each in states)
 
     def now(self) -> float:
-        """Return the DHT's time (Unix time), which determines when records expire."""
+        """Return the DHT's current time as a Unix timestamp. This time determines when records expire."""
         return self.network.now()
 
     async def dial(self, member: Member) -> Stream:
@@ -186,8 +189,8 @@ class MemberList:
         """Check that this peer's protocol version is compatible with the swarm before joining it.
 
         Args:
-            has_checkpoint: Whether this peer can resume from a local checkpoint. If so, it may be the first peer to
-                upgrade.
+            has_checkpoint: Whether this peer can resume from a local checkpoint. A peer with a checkpoint is allowed to
+                upgrade before the rest of the swarm.
 
         Raises:
             ConfigError: If only incompatible members are found. No error is raised if they use an older version and

@@ -45,9 +45,10 @@ _PEER_ID = re.compile("[a-z2-7]{32}")
 
 
 def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) -> RunT:
-    """Make a home the organizer of a run, which enables `peer run invite`, `block`, `amend` and `rollback`.
+    """Sign a run with the organizer key that is stored in `home`.
 
-    Repeated calls with the same arguments return the same run. Other peers join the run using its join link.
+    The organizer can then manage the run with `peer run invite`, `block`, `amend` and `rollback`. Repeated calls with
+    the same arguments return the same run. Other peers join the run using its join link.
 
     Args:
         run: The run to sign.
@@ -80,14 +81,14 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
 def first_amendment(home: Home, run: Run) -> Amendment:
     """Return the initial amendment of a run.
 
-    For a closed run, the amendment invites this home's peer. It makes no other changes.
+    For a closed run, the amendment invites the peer that runs in `home`. All other settings are left unchanged.
     """
     return Amendment(1, AccessRules(frozenset([Identity.load(home.path).peer_id] if run.closed else [])))
 
 
 @contextmanager
 def amendment_lock(home: Home) -> Iterator[None]:
-    """Serialize the commands that amend a run from this home, so that each builds on the previous one."""
+    """Context manager that prevents several commands from amending a run from the same home concurrently."""
     with home.organizer_key.open("rb") as key:
         files.lock_file(key)
         yield
@@ -230,9 +231,10 @@ def with_rollback(draft: Amendment, run: Run, round: int, sha256: str) -> Amendm
 def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
     """Return the swarm's current round.
 
-    If this home's peer is training, its round is returned. Otherwise, the rounds of other peers are used, but only if a
-    majority of them agree to within `max_lag` rounds, because they are self-reported. The home's latest checkpoint
-    counts as one vote, and its round is used if there is no majority.
+    If the peer in `home` is training, its current round is returned. Otherwise, the round is determined by a vote,
+    because the rounds of other peers are self-reported. Each connected peer and the latest local checkpoint count as
+    one vote. The median is returned if a majority of the votes are within `max_lag` rounds of it. If there is no
+    majority, the round of the latest local checkpoint is returned.
 
     Raises:
         ConfigError: If there is no majority and `strict` is set.
@@ -258,8 +260,8 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
 def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
     """Return the number of tokens that the swarm has trained on at a given round.
 
-    The count of this home's peer is used if it is available. Otherwise, the count is the median of the estimates from
-    the latest checkpoint and the connected members.
+    The token count reported by the peer in `home` is used if it is available. Otherwise, the count is the median of the
+    estimates from the latest checkpoint and the connected members.
     """
     with suppress(ConfigError):  # no peer has run in this home
         if (status := read_status(home)).round == round and status.swarm_tokens:

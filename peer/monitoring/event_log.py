@@ -22,7 +22,8 @@ KEPT_FILES = 3
 class EventLog:
     """Thread-safe writer that appends events to a log file.
 
-    Write errors are suppressed. The latest unwritten alarm of each kind is retried with the next write.
+    Write errors are suppressed. If an alarm event cannot be written, it is retried with the next write. Only the latest
+    alarm of each kind is retried.
 
     Args:
         path: The log file.

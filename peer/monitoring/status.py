@@ -24,7 +24,7 @@ RECENT_EXCHANGES = 8
 
 @dataclass(frozen=True)
 class Incident:
-    """The reason and ISO 8601 time of a pause, a stop or a failed exchange."""
+    """A pause, shutdown or failed exchange, with its reason and ISO 8601 timestamp."""
 
     reason: str
     detail: str
@@ -52,7 +52,7 @@ class Status:
         plan: Explanation of the current exchange plan.
         up_bits_per_s: Most recently measured upload rate in bit/s.
         rtt_s: Most recently measured round-trip time in seconds.
-        divergence: Median of `divergences`, the values measured in the last `RECENT_EXCHANGES` exchanges.
+        divergence: Median divergence over the last `RECENT_EXCHANGES` exchanges.
         alarms: Maps the kind of each active alarm to its description.
         skipped: Number of declined or failed exchanges and downloads, keyed by reason.
         reachability: Human-readable description of how other peers connect to this peer.
@@ -133,12 +133,15 @@ class Status:
 
     @property
     def invitation(self) -> str:
-        """The command that other users run to join, or only the join link if the peer is a training script."""
+        """The command that other users can run to join the swarm.
+
+        If the peer is a custom training script, only the join link is returned.
+        """
         return self.link if self.is_library else f"peer join {self.link}"
 
 
 _COPIED_EVENTS = ("start", "round", "state-decision", "resume")
-"""Events whose fields are copied to the `Status` fields of the same name, except for `_COUNTS`."""
+"""Events whose fields are copied to the `Status` fields of the same name. Fields in `_COUNTS` are not copied."""
 
 _COUNTS = ("exchanges", "declined", "failed", "bytes_sent", "bytes_received")
 
@@ -283,7 +286,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
 
 
 def _is_before(time: str, holder: Holder) -> bool:
-    """Return whether an event is older than the daemon that holds the lock, allowing 1 ms for rounding."""
+    """Return whether an event was logged before the running daemon started, with a tolerance of 1 ms."""
     return datetime.fromisoformat(time).timestamp() + 0.001 < holder.started
 
 

@@ -47,7 +47,7 @@ _KEY = re.compile(rf"12D3KooW{_BASE58}{{44}}|Qm{_BASE58}{{44}}")
 
 
 class InvalidAddress(Unreachable, ValueError):
-    """A peer's address is malformed, so the peer cannot be dialled."""
+    """Raised when a peer cannot be dialled because its address is malformed."""
 
 
 @dataclass(frozen=True)
@@ -176,7 +176,7 @@ def format_address(host: str, port: int) -> str:
 
 
 def format_transport(host: str, port: int) -> str:
-    """Return the host and TCP port as the first part of a multiaddr."""
+    """Format a host and a TCP port as a multiaddr prefix, such as /ip4/203.0.113.5/tcp/7700."""
     version = ip_version(host)
     kind = "dns" if version is None else f"ip{version}"
     return f"/{kind}/{host}/tcp/{port}"
@@ -197,7 +197,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_own_machine(host: str) -> bool:
-    """Return whether a host always refers to the local machine."""
+    """Return whether a host is a loopback address or an unspecified address such as 0.0.0.0."""
     return is_loopback(host) or (ip_version(host) is not None and ip_address(host).is_unspecified)
 
 

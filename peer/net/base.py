@@ -203,7 +203,9 @@ class Network(Protocol):
         """Replace this peer's record with a tombstone, if the DHT is reachable. This method never raises."""
 
     async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
-        """Return a random sample of a run's valid records, including this peer's and those of departed peers.
+        """Return a random sample of a run's valid records.
+
+        The sample may include this peer's own record and the tombstones of peers that have left.
 
         Args:
             run_id: Id of the run.

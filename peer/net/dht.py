@@ -45,7 +45,8 @@ _ENVELOPE_FIELDS = frozenset(
 )
 """Record fields that every protocol version can read.
 
-These fields, their validation, and the three constants below must be the same in all versions.
+These fields, their validation, `RECORD_DOMAIN`, `MAX_RECORD_BYTES` and `MAX_ADDRESSES` must be the same in all
+versions.
 """
 
 RECORD_DOMAIN = b"peerloom record v1\0"
@@ -66,7 +67,7 @@ def sign_record(member: Member, identity: Identity) -> bytes:
     """Serialize and sign a member's record.
 
     Raises:
-        ProtocolError: If the record is invalid, so that `open_record` would reject it.
+        ProtocolError: If the record would fail validation by `open_record`.
     """
     claims = member.claims
     record = Record(
@@ -170,7 +171,7 @@ KEYS_AT_ONCE = 64
 
 MAX_KNOWN = 32
 MERGE_PEERS = 2
-"""Number of known nodes outside the routing table to try per interval, so that network partitions heal."""
+"""Number of known nodes outside the routing table to contact periodically, to recover from network partitions."""
 
 JOIN_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 15.0
@@ -185,9 +186,9 @@ _open_record = functools.lru_cache(maxsize=4096)(open_record)  # several nodes r
 def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | None:
     """Return the DHT key and sub-key of a signed record, or None if the record is invalid.
 
-    Expired values count as valid, because nodes may still return them and hivemind rejects a whole response if it
-    contains one invalid value. For the same reason, only the envelope is required to be valid, since nodes with other
-    protocol versions cannot check the remaining fields.
+    Validation is lenient because hivemind rejects an entire response if it contains one invalid value. Expired records
+    are accepted, since nodes may still return them. Only the version-independent fields (the envelope) are validated,
+    since nodes with other protocol versions cannot check the remaining fields.
 
     Args:
         signed: The serialized record.
@@ -392,7 +393,7 @@ class Dht:
             pause_s = MAX_RETRY_S if settled else min(2**tries * self._retry_s, MAX_RETRY_S)
 
     async def _sync_clock_forever(self) -> None:
-        """Promptly query the time of new neighbours and save their addresses, until cancelled.
+        """Synchronize the clock with neighbouring nodes and save the addresses of new neighbours, until cancelled.
 
         Nodes can find each other's records only after they agree on the time.
         """

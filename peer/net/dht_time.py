@@ -2,8 +2,8 @@
 
 Records expire at a Unix time, so every node that stores or reads records has to agree on the time. A node reads its
 machine's clock once, at startup. It then adopts the time of the first node that it connects to. Afterwards it follows
-the median of its neighbours' times, which is robust to a minority of incorrect clocks. A tie between two nodes is
-broken at random.
+the median of its neighbours' times, which is robust to a minority of incorrect clocks. If a node has only one
+neighbour, it chooses at random between its own time and the neighbour's time.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class DhtClock:
 
     @contextmanager
     def use(self) -> Iterator[None]:
-        """Make `dht_time` return this clock's time, in this context and in tasks that are created in it."""
+        """Context manager that makes `dht_time` use this clock, including in tasks created within the context."""
         token = _CLOCK.set(self)
         try:
             yield

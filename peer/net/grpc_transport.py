@@ -179,7 +179,7 @@ class _GrpcStream:
             raise Unreachable("the other side has ended the stream") from error
 
     def fail(self, reason: str) -> None:
-        """Make all pending and later calls raise `Unreachable` with this reason."""
+        """Mark the stream as failed, so that all pending and future calls raise `Unreachable` with the given reason."""
         if not self._lost.done():
             self._lost.set_result(reason)
 
@@ -268,7 +268,10 @@ class InboundStream(_GrpcStream):
 
 
 def _max_connections() -> int:
-    """Return half of the open file limit, leaving the rest for files and outbound connections."""
+    """Return the maximum number of inbound connections.
+
+    At most half of the open file limit is used, which leaves the rest for files and outbound connections.
+    """
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return 2**15 if files == resource.RLIM_INFINITY else min(2**15, files // 2)
 
@@ -423,7 +426,10 @@ async def _connect(channel: Any, place: str) -> None:
 
 
 async def _connection_error(channel: Any, place: str) -> str:
-    """Return the reason for a connection failure, which gRPC reports only to calls on that connection."""
+    """Return the reason for a connection failure.
+
+    A call is made on the failed channel, because gRPC reports the reason only in the status of a call.
+    """
     details = await channel.stream_stream(f"/{SERVICE}/{METHOD}")().details() or ""
     if "CERTIFICATE_VERIFY_FAILED" in details:
         return f"a different host answers at {place}, or the connection is intercepted: key verification failed"

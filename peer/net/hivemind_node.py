@@ -1,7 +1,8 @@
 """A node of hivemind's DHT, with its own p2pd (go-libp2p) process.
 
-This module uses hivemind's DHTNode class instead of its DHT class. The latter runs the node in a child process, which
-outlives a killed parent and blocks callers if it dies. p2pd itself exits within a second of its parent.
+This module uses hivemind's DHTNode class instead of its DHT class. The DHT class runs the node in a child process,
+which keeps running if its parent is killed. Callers also hang if that child process crashes. In contrast, p2pd exits
+within a second after its parent exits.
 
 Only this module uses hivemind.
 """
@@ -52,15 +53,18 @@ RPC_TIMEOUT_S = 2.0
 STORE_TIMEOUT_S = 20.0
 
 SEARCH_WORKERS = 64
-"""Number of concurrent requests in a thorough lookup, so that dead nodes do not delay live ones."""
+"""Number of concurrent requests in a lookup that merges the values of all replicas.
+
+Sending requests concurrently prevents unresponsive nodes from delaying the lookup.
+"""
 
 BEAM = 8
 """Number of nodes closest to the key that are queried in a lookup. hivemind stores each value on 5 of these nodes."""
 
 CONNECTION_S = 20
-"""Seconds for which p2pd keeps a new connection before it may close it.
+"""Minimum time for which p2pd keeps a new connection open, in seconds.
 
-The default of p2pd is two minutes, regardless of load.
+By default, p2pd keeps new connections open for two minutes, regardless of load.
 """
 
 MAX_NEIGHBOURS = 16
@@ -69,7 +73,7 @@ MAX_STORED_VALUES = 16_384
 MAX_VALUES_PER_KEY = 480
 """Maximum number of stored values: `MAX_STORED_VALUES` in total, and `MAX_VALUES_PER_KEY` per key.
 
-A value has up to 2 kB, so the values of four keys fit in a 4 MiB response.
+Each value is at most 2 kB in size, so the values of four keys fit in a 4 MiB response.
 """
 
 MAX_REQUESTED_KEYS = 64
@@ -88,7 +92,10 @@ A node whose storage is full has to recount its values, because some of them may
 """
 
 ValueKey = Callable[[bytes, float], tuple[str, str] | None]
-"""Function that maps a value and its expiry (Unix time) to its DHT key and sub-key, or to None if it is invalid."""
+"""Function that returns the DHT key and sub-key for a value and its expiry time (a Unix timestamp).
+
+The function returns None if the value is invalid.
+"""
 
 _LOADING = threading.Lock()
 
@@ -114,10 +121,10 @@ def _patch_hivemind() -> tuple[Any, Any]:
 
 
 def load_ports(home: Path) -> tuple[int, int]:
-    """Return the gRPC and DHT ports that a home used last.
+    """Return the gRPC and DHT ports that were saved when the peer in `home` was last started.
 
     These ports are reused because other peers already know them. If a port is in use, this function waits up to
-    `PORT_TIMEOUT_S` seconds, and returns 0 in its place if the port remains unavailable.
+    `PORT_TIMEOUT_S` seconds for it to become free. Any port that remains unavailable is returned as 0.
     """
     try:
         port, dht_port = map(int, (home / PORTS_FILE).read_text("ascii").split())
@@ -328,7 +335,10 @@ class HivemindNode:
         return True
 
     async def sync_clock(self) -> None:
-        """Query the neighbours whose time is due for a refresh, and adopt the median time. This method never raises."""
+        """Refresh outdated clock readings from neighbouring nodes, and adopt the median time.
+
+        This method never raises.
+        """
         with self._clock.use():
             async with asyncio.TaskGroup() as group:
                 for key in self._clock.due_neighbours(self.neighbours):
@@ -454,9 +464,9 @@ def _limited_protocol(base: Any) -> Any:
 
 
 def _checked_expiry(entry: Any) -> Any:
-    """Replace the expiry that a node claims with the latest expiry of its signed values.
+    """Replace the expiry time reported by a node with the latest expiry time of the signed values it returned.
 
-    A false expiry would end the lookup early, letting one node hide the values of all others.
+    Otherwise, a node could report a false expiry time to end the lookup early and hide the values on other nodes.
     """
     if entry is None or not (values := list(getattr(entry.value, "items", list)())):
         return None

@@ -31,7 +31,10 @@ from peer.net.reachability import local_hosts
 
 SERVICE = "_peerloom._tcp.local."
 MAX_LAN_PEERS = 64
-"""Maximum number of discovered peers, and of pending updates. Additional peers and updates are ignored."""
+"""Maximum number of discovered peers.
+
+The same limit applies to pending mDNS updates. Additional peers and updates are ignored.
+"""
 
 RESOLVE_TIMEOUT_MS = 3000
 TICK_S = 5.0

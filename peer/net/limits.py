@@ -25,7 +25,10 @@ The limit allows for an exchange, a download, and stale streams from broken conn
 """
 
 MAX_STREAMS_PER_MINUTE = 600
-"""Maximum number of new streams per peer per minute, given that an exchange takes at least 0.1 s."""
+"""Maximum number of new streams per peer per minute.
+
+The limit is sufficient for training because an exchange takes at least 0.1 s.
+"""
 
 FIRST_MESSAGE_TIMEOUT_S, MIN_FIRST_MESSAGE_TIMEOUT_S = 15.0, 2.0
 """Seconds to wait for the first message of a stream.
@@ -78,12 +81,15 @@ class ConnectionLimiter:
         return None
 
     def leave(self, peer_id: str) -> None:
-        """Count an admitted stream as closed."""
+        """Record that a previously admitted stream has been closed."""
         self._open -= Counter([peer_id])
 
     @property
     def first_message_timeout_s(self) -> float:
-        """Seconds to wait for the first message of a new stream, which decreases as more streams are opened."""
+        """Timeout for the first message of a new stream, in seconds.
+
+        The timeout decreases as more streams are opened.
+        """
         return max(
             MIN_FIRST_MESSAGE_TIMEOUT_S, FIRST_MESSAGE_TIMEOUT_S * (1 - self._open.total() / MAX_INCOMING_STREAMS)
         )
@@ -101,8 +107,8 @@ class ConnectionLimiter:
 class TokenBucket:
     """Token bucket whose balance may become negative, so that frames larger than the burst size can also pass.
 
-    At most rate × T + burst bytes pass in the first T seconds. Any later interval of T seconds may exceed this bound by
-    at most one frame.
+    For any duration T in seconds, at most `bits_per_s / 8 * T + burst_bytes` bytes pass in the first T seconds. In any
+    later interval of the same length, the traffic may exceed this bound by at most one frame.
     """
 
     def __init__(self, bits_per_s: float, burst_bytes: float) -> None:

@@ -1,12 +1,11 @@
 """NAT traversal: streams to peers whose router or firewall blocks inbound connections.
 
-Such a peer registers with a few relays (`peer.net.relay`) and lists them in its addresses. To connect, another peer
-sends an invitation through one of these relays. The following routes are then tried in order:
+A peer that cannot accept connections registers with a few relays (`peer.net.relay`) and lists them in its addresses. To
+connect, another peer sends an invitation through one of these relays. The following routes are then tried in order:
 
     reversed   if the inviting peer can be dialled, the invited peer connects to it
     punched    both peers open a TCP connection to each other simultaneously, from ports whose external addresses the
-    relay
-               has observed, so that each router treats the other side's packets as replies
+               relay has observed, so that each router treats the other side's packets as replies
     relayed    the relay forwards the traffic
 
 In all three cases gRPC connects to a port on loopback, which forwards the traffic to the other peer's server. TLS
@@ -55,7 +54,10 @@ PUNCH_TIMEOUT_S = 2.5
 LINGER_S = 2.0
 CHOSEN = b"+"
 MAX_ATTEMPTS = 32
-"""Maximum number of connections accepted per hole punch, since the port is open to any host."""
+"""Maximum number of connections accepted per hole punching attempt.
+
+A limit is needed because any host can connect to the port.
+"""
 
 
 RELAY_ONLY_S = 600.0
@@ -134,8 +136,8 @@ class RelayConnection:
         """Validate an address that the relay has supplied.
 
         Raises:
-            Unreachable: If the address is malformed, or if a remote relay points to this peer's machine or a public
-                relay points to a local network.
+            Unreachable: If the address is malformed, if a remote relay supplied a loopback or unspecified address, or
+                if a public relay supplied an address on a local network.
         """
         host, _ = parse_address(location_of(address))
         is_in_lan = is_routable(self._host) and not is_routable(host)
@@ -195,7 +197,10 @@ async def connect(own: socket.socket, host: str, port: int, timeout_s: float) ->
 
 
 async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Return the reader and writer of a connected socket, which is closed if this task is cancelled."""
+    """Return the reader and writer of a connected socket.
+
+    The socket is closed if the calling task is cancelled.
+    """
     opening = asyncio.ensure_future(asyncio.open_connection(sock=connected))  # immediate; cancellation would leak it
     try:
         return await asyncio.shield(opening)
@@ -458,7 +463,8 @@ class NatTraversal:
 async def _punched_or_relayed(connection: RelayConnection, seen: str, token: bytes) -> Pipe:
     """Return the pipe that the inviter has selected, either hole-punched or relayed.
 
-    The inviter closes the relayed pipe once hole punching succeeds, possibly before this side notices.
+    The inviter closes the relayed pipe once hole punching succeeds, which may happen before the invited peer has
+    detected the new connection.
     """
     connection.check(seen)
     punching = asyncio.create_task(HolePunch(seen, connection.port, token, False).run())

@@ -51,7 +51,7 @@ MEASURE_TIMEOUT_S = 10.0
 WITHDRAW_TIMEOUT_S = 3.0
 LOOK_UP_TIMEOUT_S = 2.0
 LAN_SEARCH_S = 5.0
-"""Seconds to search the local network before a peer starts alone.
+"""Seconds to search the local network for other peers before starting without them.
 
 The timeout allows for three queries, because packets are often lost on Wi-Fi.
 """
@@ -65,7 +65,7 @@ class Endpoint:
 
     Attributes:
         bootstraps: Multiaddrs of DHT nodes.
-        port: Port of the gRPC server. The DHT uses `port + 1`. If 0, the ports that the home used last are reused if
+        port: Port of the gRPC server. The DHT uses `port + 1`. If 0, the ports from the previous start are reused if
             possible, and free ports are selected otherwise.
         announce: HOST or HOST:PORT to advertise, if a router forwards both ports to this machine.
         dht_first: If True, the DHT uses `port` and the gRPC server uses `port + 1`.
@@ -316,10 +316,10 @@ def _two_ports(port: int, dht_first: bool) -> tuple[int, int]:
 
 
 async def _own_host(bootstraps: Sequence[Multiaddr]) -> str:
-    """Return this machine's address on the route to the first bootstrap node whose name can be resolved.
+    """Return the local IP address that this machine uses to reach the bootstrap nodes.
 
-    If there is no such node, the address on the default route is used, or the loopback address as a last resort. No
-    packets are sent to the bootstrap nodes.
+    The first bootstrap node whose name can be resolved is used. If no name can be resolved, this function falls back to
+    the address on the default route, and then to the loopback address. No packets are sent to the bootstrap nodes.
     """
     for bootstrap in bootstraps:
         with suppress(OSError):
@@ -345,7 +345,7 @@ class ClientOptions(Endpoint):
         identity: The client's identity. If None, a temporary identity is used, which closed runs do not admit.
         known_peers_file: File in which to save the addresses of discovered DHT nodes. An existing file is not
             overwritten.
-        ports_of: A home whose most recently used ports are reused if `port` is 0.
+        ports_of: Home folder from which to load previously used ports if `port` is 0.
     """
 
     limits: RateLimits = field(default_factory=lambda: RateLimits(relay=False))

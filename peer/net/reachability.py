@@ -37,7 +37,10 @@ RELAYS = 2
 """Number of simultaneous relay registrations per IP version."""
 
 ROUTE_PROBES = {4: "198.51.100.1", 6: "2001:db8::1"}
-"""Maps each IP version to an address that is reserved for documentation, and thus outside every local network."""
+"""Target address for each IP version, used to find the default route.
+
+These addresses are reserved for documentation, so they do not belong to any local network.
+"""
 
 LEASE = timedelta(hours=1)
 GATEWAY_SEARCH_S, MAPPING_TIMEOUT_S = 3, 10.0
@@ -138,7 +141,11 @@ class ReachabilityMonitor:
         self._traversal.own_addresses = tuple(address for address in self.addresses if "/" not in address)
 
     async def _measure_with(self, relays: Sequence[str]) -> tuple[Reachability, list[str]]:
-        """Find a route for the IP version of these relays, and return it with the resulting addresses."""
+        """Determine how this peer can be reached over the IP version of the given relays.
+
+        Returns:
+            A tuple of the reachability result and this peer's verified addresses.
+        """
         announced = (self._announce[1] if self._announce else None) or self._transport.port
         observers = self._random.sample(relays, min(OBSERVERS, len(relays)))
         refused = ""
@@ -204,7 +211,7 @@ class ReachabilityMonitor:
         return self._mapped and not was_mapped
 
     async def _register(self, relays: Sequence[str]) -> list[str]:
-        """Register at up to `RELAYS` of these relays, and return those that accepted."""
+        """Register with up to `RELAYS` of the given relays, and return the relays that accepted the registration."""
         for relay in self._random.sample(relays, len(relays)):
             registered = [each for each in relays if each in self._registered]
             if len(registered) >= RELAYS:

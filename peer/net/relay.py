@@ -105,8 +105,8 @@ class IncomingPipe:
 
     Attributes:
         seen: The peer's address as observed by the relay.
-        closed: Future that is resolved when the pipe is closed. Its result is the reason for refusing the peer, or an
-            empty string.
+        closed: Future that is resolved when the pipe is closed. The result is the reason for the refusal if the peer
+            was refused, and an empty string otherwise.
     """
 
     def __init__(self, context: Any, peer_id: str, seen: str) -> None:
@@ -164,7 +164,10 @@ class RelayServer:
     # ------------------------------------------------------------------ gRPC methods
 
     async def DialBack(self, request: DialBackRequest, context: Any) -> DialBackResponse:
-        """Test whether the caller accepts connections on the requested port. Only its observed host is dialled."""
+        """Test whether the caller accepts connections on the requested port.
+
+        The relay dials only the IP address from which the request was received.
+        """
         public_key, seen = await self._caller(context), seen_address(context.peer())
         if self._dialling.locked():
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many dial-backs are in progress")

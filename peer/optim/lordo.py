@@ -9,9 +9,9 @@ orthonormal basis Q (p × r), step t with learning rate lr computes:
     F = S / (rms(S) + ε)           rms over the p − r directions of each column
     W ← (1 − lr decay) W − lr (Q ψ + (1/ω − 1) F)
 
-F is the full-rank term. Without it (ω = 1) every step lies in the span of Q, as does the local update from which the
-next basis is computed. Training would then never leave the span of the first basis. F is an Adam update without
-momentum, with v̂ taken from the current step only, so that ω = ½ weights both terms equally.
+F is the full-rank term. Without this term (ω = 1), every step would lie in the span of Q, and so would the local update
+from which the next basis is computed. Training would then never leave the span of the first basis. F is an Adam update
+without momentum, with v̂ taken from the current step only, so that ω = ½ weights both terms equally.
 
 At the end of a round, with local update Δ, one step of block power iteration gives the next basis, and the moments are
 expressed in it as in LDAdam (arXiv 2410.16103):
@@ -162,7 +162,7 @@ def as_wide(matrix: Tensor) -> Tensor:
 
 
 def _project(basis: Tensor, matrix: Tensor) -> Tensor:
-    """Return QᵀM (r × q)."""
+    """Return the projection QᵀM (r × q) of a matrix M onto the basis Q."""
     # A product with a transposed view of the large matrix can take twice as long.
     return basis.mT @ matrix if matrix.is_contiguous() else (matrix.mT @ basis).mT
 

@@ -25,10 +25,10 @@ class Muon(MatrixOptimizer):
     """The algorithm of `torch.optim.Muon`, combined with AdamW for all weights except the hidden matrices.
 
     This class does not use PyTorch's implementation, which processes one matrix at a time and always computes in
-    bfloat16, a type that most CPUs and older GPUs emulate slowly. Updates are scaled to the typical magnitude of AdamW
-    updates ("match_rms_adamw"), so both optimizers can use the same learning rate and weight decay. For use by the
-    codec, the state of each matrix also includes `exp_avg_sq`, a one-element tensor that holds the mean of AdamW's
-    second moment.
+    bfloat16. Most CPUs and older GPUs support bfloat16 only through slow emulation. Updates are scaled to the typical
+    magnitude of AdamW updates ("match_rms_adamw"), so both optimizers can use the same learning rate and weight decay.
+    For use by the codec, the state of each matrix also includes `exp_avg_sq`, a one-element tensor that holds the mean
+    of AdamW's second moment.
     """
 
     def step_matrices(self, matrices: list[Any], lr: float) -> None:
@@ -59,7 +59,7 @@ class Muon(MatrixOptimizer):
 
 
 def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
-    """Move the singular values of matrices close to 1 by Newton-Schulz iteration.
+    """Approximately orthogonalize a batch of matrices using Newton-Schulz iteration.
 
     Args:
         matrices: A float32 tensor of shape (batch, rows, columns).

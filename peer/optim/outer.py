@@ -29,7 +29,7 @@ from peer.core.state import State, Tensors, is_statistic, l2_norm, on_device
 
 MAX_AUTO_MOMENTUM = 0.7
 HALF_MOMENTUM_STEPS = 8.0
-"""Number of inner steps per upload of the full model at which the automatic momentum is half of its maximum."""
+"""Model upload time, measured in inner steps, at which the automatic momentum reaches half of its maximum."""
 
 
 @dataclass(frozen=True)
@@ -41,8 +41,8 @@ class OuterConfig:
         momentum: Outer Nesterov momentum γ. If "auto", the momentum is adapted to the swarm's size and bandwidth.
         alpha: Gossip step size. If 1, an exchange moves the weights of both peers to their mean.
         max_lr_scale: Largest factor by which the inner learning rate is scaled up as the swarm grows. A value of about
-            4 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use 1 for SGD, which
-            diverges above a fixed learning rate.
+            4 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use 1 for SGD, whose
+            maximum stable learning rate does not grow with the batch size.
     """
 
     lr: Annotated[float, Field(ge=1e-6, le=100)] = 1.0
@@ -59,8 +59,8 @@ class OuterConfig:
         """Return the outer settings and the inner learning rate multiplier, adapted to the swarm.
 
         The swarm's total batch size is 1 / share times this peer's batch size, which allows steps that are 1 / √share
-        times as large. The less often peers average their weights, the more of this increase is provided by outer
-        momentum rather than by the inner learning rate. A peer that trains alone is unaffected.
+        times as large. When peers average their weights less often, a larger part of this increase comes from outer
+        momentum and a smaller part from the inner learning rate. A peer that trains alone is unaffected.
 
         Args:
             share: This peer's share of the swarm's work, above 0 and at most 1.

@@ -34,7 +34,10 @@ WRITE_BYTES_PER_S = 140e9 / 86_400
 """Maximum average write rate (140 GB per day), chosen to limit SSD wear."""
 
 BURST_S = 1200.0
-"""Burst allowance of the write budget, in seconds. It lets short runs of small models save every round."""
+"""Burst allowance of the write budget, in seconds.
+
+The allowance makes it possible to save a checkpoint after every round in short runs with small models.
+"""
 
 MAX_WAIT_S = 3600.0
 """Maximum time by which the write budget can delay a checkpoint, in seconds."""
@@ -60,14 +63,14 @@ class SaveSchedule:
         return self._clock() >= max(self._time_due_s, self._bytes_due_s)
 
     def charge_bytes(self, size_bytes: int) -> None:
-        """Charge a write to the write budget."""
+        """Count the size of a write against the write budget."""
         now_s = self._clock()
         due_s = max(self._bytes_due_s, now_s - BURST_S) + size_bytes / self._bytes_per_s
         self._bytes_due_s = min(due_s, now_s + MAX_WAIT_S)
 
     @contextmanager
     def charge_time(self) -> Iterator[None]:
-        """Charge the duration of the block to the time budget."""
+        """Context manager that counts the time spent inside it against the time budget."""
         began_s = self._clock()
         yield
         self.took_s = self._clock() - began_s
@@ -113,7 +116,7 @@ class Checkpointer:
         self.best: Validation | None = entry.validation if (entry := retention.current_best(saved)) else None
 
     def record_validation(self, state: State) -> None:
-        """Record that `state.validation` was measured on these weights, and copy them if they are the best."""
+        """Record the validation loss of `state`, and copy its weights if the loss is the lowest so far."""
         if (validation := state.validation) is None:
             return
         series = validation.dataset, state.generation
@@ -149,13 +152,20 @@ class Checkpointer:
             return True
 
     def keep_replaced(self, state: State) -> Path | None:
-        """Save weights that are about to be replaced. Return the checkpoint's path, or None if saving failed."""
+        """Save weights that are about to be replaced.
+
+        Returns:
+            The path of the checkpoint, or None if saving failed.
+        """
         with self._lock:
             saved = self._write_with_best(state, "replaced")
         return saved.path if saved else None
 
     def _write_with_best(self, state: State, kind: retention.Kind) -> SavedCheckpoint | None:
-        """Write a state and the unsaved best weights, using a single checkpoint if the weights are identical."""
+        """Write `state` to disk, along with any best weights that have not been saved yet.
+
+        If the best weights are identical to the weights of `state`, they share a single checkpoint.
+        """
         same = next((key for key, (best, _) in self._unsaved_best.items() if _is_same_model(best, state)), None)
         for series in [key for key in self._unsaved_best if key != same]:
             self._write_best(series)

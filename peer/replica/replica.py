@@ -33,7 +33,10 @@ MIN_SENT_MODELS = 1e-3
 """A peer that uploads less than this fraction of the model per round uses single-peer hyperparameters."""
 
 MIN_MEAN_SQUARE = 1e-30
-"""Lower bound of Adam's mean second moment, so that a parameter without gradients has a positive sensitivity."""
+"""Lower bound on the mean of Adam's second moment estimate.
+
+The bound keeps the sensitivity positive for parameters that receive no gradients.
+"""
 
 Offload = Mapping[str, Collection[str]]
 """Maps a part of the state ("momentum", "anchor" or "inner") to the names of the parameters to offload to CPU."""
@@ -66,7 +69,7 @@ class Replica:
         now: Function that returns virtual time in seconds (see `RoundClock`).
 
     Attributes:
-        guard: Checks deltas by their effect on the loss.
+        guard: The loss guard, which reverts deltas that increase the validation loss.
         weights_status: Whether the weights are initial, trained or missing (see `StateSummary.weights`).
         revision: Number of times that the state was replaced.
         sensitivity: Estimated curvature of the loss, keyed by parameter name. Updated at each outer step.
@@ -182,7 +185,7 @@ class Replica:
 
     @torch.no_grad()
     def add_delta(self, delta: ModelDelta, factor: float) -> None:
-        """Add a multiple of an exchange's delta to the weights and the anchor."""
+        """Add `delta`, scaled by `factor`, to the weights and the anchor."""
         parts = (self.state.weights, self.state.anchor)
         floors = [(each, each / 4) for part in parts for name, each in part.items() if name.endswith("running_var")]
         delta.add_(factor, *parts)
@@ -196,7 +199,7 @@ class Replica:
         return torch.tensor([float(each.mean()) if isinstance(each, Tensor) else each for each in losses])
 
     def _update_sensitivity(self) -> None:
-        """Estimate the curvature as √(mean v), where v is the running mean of squared gradients, as Adam does."""
+        """Estimate the curvature for each parameter as the square root of the mean of Adam's second moment."""
         moments = self.inner_state.get("exp_avg_sq", {})
         means = [each.to(self.device).float().mean() for each in moments.values()]
         roots = torch.stack(means).clamp(min=MIN_MEAN_SQUARE).sqrt().tolist() if means else []
@@ -318,7 +321,7 @@ class Replica:
         self.clock.begin_round(keep_deadline=True)
 
     def catch_up(self, state: State, missed_rounds: int = 0) -> None:
-        """Continue from another state, but keep this peer's own counters and position in the data.
+        """Load another training state, preserving this peer's own counters and its position in the dataset.
 
         Args:
             state: The state to continue from. Its tensors are copied.
@@ -337,7 +340,7 @@ class Replica:
         self.revision += 1
 
     def finalize(self) -> None:
-        """Refuse further deltas, and invalidate snapshots from before the final averaging."""
+        """Mark the weights as final, so that further deltas are refused and existing snapshots become stale."""
         self.is_final, self.revision = True, self.revision + 1
 
     def offload(self) -> None:

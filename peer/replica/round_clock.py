@@ -19,15 +19,18 @@ If rounds are measured in steps, this value limits how many rounds a peer can pl
 """
 
 MAX_LATE_ROUNDS = 4
-"""Maximum delay to compensate for, in rounds. After a longer delay, the peer catches up from a donor instead."""
+"""Maximum delay that the clock compensates for, in rounds.
+
+After a longer delay, the peer downloads the state of another peer instead.
+"""
 
 RECENT_STEPS = 16
 STALL_S = 10.0
-"""A replica is stalled once its next step is overdue by this many seconds."""
+"""Number of seconds by which the next step must be overdue for a replica to be considered stalled."""
 
 
 class RoundClock:
-    """Decides when a round and the run end.
+    """Determines when each round ends and when the run is complete.
 
     Only the training thread advances the clock, but any thread may read it.
 
@@ -65,8 +68,9 @@ class RoundClock:
     def next_round(self) -> None:
         """Begin the round after an outer step.
 
-        A timed round is shortened by as much as the previous one ended late, so all peers complete the same number of
-        rounds regardless of their step times. If a step spans several rounds, a peer in a swarm skips them.
+        If a timed round ends late, the next round is shortened by the same amount. As a result, all peers complete the
+        same number of rounds regardless of their step times. If a single step lasts for several rounds and the peer is
+        not training alone, the missed rounds are skipped.
         """
         state, due_s, resumed_s = self._state, self._due_s, self._resumed_s
         self._last_round_s, self._last_round_work = self.elapsed_s, self.work
@@ -89,7 +93,7 @@ class RoundClock:
             self._due_s += math.ceil((self.now() - self._due_s) / round_s) * round_s
 
     def count_step(self, work: int, min_tokens: int = 0) -> None:
-        """Count an inner step and the other peers' concurrent work.
+        """Record an inner step, and add an estimate of the work that the other peers did during the step.
 
         The swarm's total token count is raised to at least `min_tokens`.
         """
@@ -113,7 +117,10 @@ class RoundClock:
 
     @property
     def rounds(self) -> int:
-        """The final round after amendments, or the current round once the token budget is exhausted."""
+        """The number of the run's final round, taking amendments into account.
+
+        Once the token budget is exhausted, the current round is considered the final round.
+        """
         last = self.amendment.last_round(self._run.rounds)
         return min(last, self.round) if self._began_tokens >= (self.budget or math.inf) else last
 
@@ -184,12 +191,12 @@ class RoundClock:
 
     @property
     def run_is_over(self) -> bool:
-        """Whether all rounds are done."""
+        """Whether all rounds have been completed."""
         return self.round >= self.rounds
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the training loop is busy with something else, such as evaluation or waiting for data."""
+        """Whether the next step is overdue, for example because the training loop is evaluating or waiting for data."""
         return 0 < 2 * self.step_s < self.now() - self._stepped_s - STALL_S and not self.run_is_over
 
     @property

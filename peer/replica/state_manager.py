@@ -73,7 +73,7 @@ class StateManager:
         self.save()
 
     def view(self, members: Sequence[Member] = ()) -> SwarmView:
-        """Return the inputs of the replacement rule, given the other live peers."""
+        """Build the input of the replacement rule from the state summaries of this peer and of `members`."""
         own, clock = self.replica.summary, self.replica.clock
         order = clock.amendment.rollback
         return SwarmView(

@@ -1,14 +1,15 @@
 """Synchronization of the training thread with all other access to the weights.
 
-`WeightsLock` is held by training while it changes the weights (an update, a delta, the outer step) and by exchanges
-while they read them. Forward and backward passes do not hold it, so readers rarely wait, and training waits for at most
-a few milliseconds. On a GPU, where operations run asynchronously, `SideStream` enforces the same ordering.
+The training thread holds `WeightsLock` while it applies an inner step, a delta or an outer step. Exchanges hold the
+lock while they read the weights. Forward and backward passes do not hold the lock, so readers rarely wait, and training
+waits for at most a few milliseconds. On a GPU, where operations run asynchronously, `SideStream` enforces the same
+ordering.
 
-`StepQueue` holds the jobs that have to change the state from outside the training thread. Training runs them between
-two inner steps, so no copy of the model is needed.
+`StepQueue` holds the jobs that have to change the state from outside the training thread. The training thread runs
+these jobs between two inner steps, so no copy of the model is needed.
 
-`WeightsView` gives exchanges read access to the live weights. Training may change them between two reads, which is
-harmless because both sides apply the same resulting delta.
+`WeightsView` gives exchanges read access to the live weights. The weights may change between two reads, which is
+harmless because both peers apply the same resulting delta.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class StepQueue:
         self._jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
 
     def post(self, job: Callable[[], T]) -> Future[T]:
-        """Queue a job. It runs even if its future is no longer awaited."""
+        """Queue a job. The job runs even if the returned future is no longer awaited."""
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
 
@@ -170,7 +171,7 @@ class WeightsLock:
             yield
 
     def take_waited_s(self) -> float:
-        """Return the seconds that training waited for readers since the last call."""
+        """Return the time that the training thread spent waiting for the lock since the last call, in seconds."""
         waited_s, self._waited_s = self._waited_s, 0.0
         return waited_s
 

@@ -169,7 +169,10 @@ GUARD_BATCHES = 8
 """Number of validation batches on which deltas are checked."""
 
 DELTA_TOLERANCE = 0.05
-"""Tolerated loss increase per delta. Honest partners that lag by a few rounds can also raise the loss."""
+"""Maximum tolerated increase in the loss per delta.
+
+A tolerance is needed because a delta from an honest partner that is a few rounds behind can also increase the loss.
+"""
 
 LOSS_JUMP = 0.2
 """All deltas are checked once a round's training loss is 20 % above the lowest of the recent rounds."""
@@ -218,7 +221,9 @@ class LossGuard:
                 logger.info("the loss has recovered; from now on, only outlier deltas are checked")
 
     def apply(self, add: Callable[[float], None], is_outlier: bool, must_improve: bool = False) -> Refusal | None:
-        """Add a delta, and revert it if the loss rises by more than `DELTA_TOLERANCE` and three standard errors.
+        """Apply a delta, and revert it if the loss increases significantly.
+
+        An increase is significant if it exceeds both `DELTA_TOLERANCE` and three standard errors.
 
         Args:
             add: Function that adds a multiple of the delta to the weights.

@@ -1,7 +1,10 @@
 """Runs the daemon's averaging and catch-up rules on a virtual clock.
 
-This module delivers messages and advances time. It assumes that an exchange reads both peers' weights at its
-start, exchanges and validation take no compute time, and every peer knows all other peers and its upload bandwidth.
+This module delivers messages and advances time. It makes the following simplifying assumptions:
+
+- The weights of both peers are read at the start of an exchange.
+- Exchanges and validation take no compute time.
+- Every peer knows all other peers and its own upload bandwidth.
 """
 
 from __future__ import annotations
@@ -43,8 +46,9 @@ VALIDATION_TOKENS = 1024
 """Number of validation tokens that a peer uses to evaluate deltas and downloaded states."""
 
 POLLS = 4
-"""Polling frequency. Records are refreshed `POLLS` times per round, and each peer checks `POLLS` times per planned
-exchange whether an offer is due.
+"""Number of times per round that the peer records are refreshed.
+
+Each peer also checks whether an offer is due `POLLS` times in the interval between two planned exchanges.
 """
 
 
@@ -246,7 +250,7 @@ class VirtualNode(BaseAverager):
     # ------------------------------------------------------------------ exchanges
 
     def offer_if_due(self) -> bool:
-        """Offer an exchange if one is due and a partner is available.
+        """Send an exchange offer if the next exchange is due and a partner is available.
 
         Returns:
             True if an offer was made.
@@ -298,7 +302,7 @@ class VirtualNode(BaseAverager):
 
 
 def _take_turn(sender: Initiator | Responder, receiver: Initiator | Responder, weights: Tensors) -> int:
-    """Deliver all messages that one side can send now, and return their size in bytes."""
+    """Deliver all pending messages from `sender` to `receiver`, and return their total size in bytes."""
     sent_bytes = 0
     try:
         while (message := sender.next_message(FRAME_BYTES)) is not None or sender.has_work:

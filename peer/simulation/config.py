@@ -83,13 +83,18 @@ class Experiment:
             raise ConfigError(f"evaluations must be between 1 and {self.run.rounds}, but got {self.evaluations}")
 
     def round_s(self, links: Links) -> float:
-        """Return the duration of a round in seconds, using the median peer speed if rounds are counted in steps."""
+        """Return the duration of a round in seconds.
+
+        If the round length is specified in steps, it is converted to seconds using the median peer speed.
+        """
         return self.run.round_seconds or links.round_s(self.run.inner_steps or 1)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Keys of [common] and [[run]] in a grid file. If a value is None, the manifest or preset provides it.
+    """Settings in the [common] and [[run]] sections of a grid file.
+
+    Settings that are None default to the values in the manifest or preset.
 
     `run` is a manifest file to use instead of `model`, and `config` overrides the model's configuration. The other
     tables override the manifest's sections of the same name. See `Experiment` for the remaining keys.
@@ -147,7 +152,7 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
     """Return the manifest that the settings describe.
 
     Warm-up and decay scale with `rounds`. The outer optimizer's hyperparameters default to the algorithm's published
-    values, or to the manifest's for "peerloom". "ddp" has no outer step.
+    values. The "peerloom" algorithm uses the values in the manifest instead, and "ddp" has no outer step.
     """
     if settings.run is not None and settings.model is not None:
         raise ConfigError("model and run are mutually exclusive; remove one of them")
@@ -186,7 +191,7 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
 
 
 def _churn(value: str, base: Path) -> str:
-    """Return a churn rate unchanged, or make the path of a trace absolute."""
+    """Resolve a churn trace file to an absolute path. A numeric churn rate is returned unchanged."""
     try:
         float(value)
     except ValueError:
@@ -211,7 +216,7 @@ class _File:
 
 @dataclass(frozen=True)
 class _Run:
-    """Keys of [[run]] that are not settings of the experiment."""
+    """Keys of a [[run]] section that are not part of `Settings`."""
 
     __pydantic_config__ = toml.CHECKED
 

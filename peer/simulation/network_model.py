@@ -1,7 +1,7 @@
-"""Models transfer times between virtual peers, and churn.
+"""Models of peer churn and of transfer times between virtual peers.
 
-Only the two peers' access links limit a transfer, and links are full duplex. Packet loss, TCP slow start, headers,
-jitter, shared bottlenecks and concurrent transfers are not modeled, so real transfers take longer.
+The transfer rate is limited only by the access links of the two peers. All links are full duplex. Packet loss, TCP slow
+start, headers, jitter, shared bottlenecks and concurrent transfers are not modeled, so real transfers take longer.
 
 Peers are numbered from 0 in the code, and from 1 in files and messages.
 """
@@ -39,7 +39,7 @@ class _Group:
 
 @dataclass(frozen=True)
 class _File:
-    """A links file. `step_s` is the duration of an inner step at speed 1."""
+    """Contents of a links file. `step_s` is the duration of an inner step on a peer with a relative speed of 1."""
 
     __pydantic_config__ = toml.CHECKED
 
@@ -112,8 +112,8 @@ class Links:
     def allreduce_s(self, members: Sequence[int], size_bytes: float) -> float:
         """Return the duration of a ring all-reduce among `members`, which are given in ring order.
 
-        In each of the 2 (n − 1) steps, every peer sends `size_bytes` / n bytes to the next peer in the ring. The
-        slowest transfer determines the duration of a step.
+        With n members, the all-reduce takes 2 (n − 1) steps. In each step, every peer sends `size_bytes` / n bytes to
+        the next peer in the ring. The slowest transfer determines the duration of a step.
         """
         n = len(members)
         if n < 2:
@@ -129,7 +129,7 @@ class Links:
 
 
 def allreduce_bytes(n: int, size_bytes: float) -> float:
-    """Return the number of bytes that each of n peers sends in a ring all-reduce."""
+    """Return the number of bytes that each peer sends in a ring all-reduce."""
     return 2 * (n - 1) / n * size_bytes
 
 

@@ -105,7 +105,7 @@ class Row:
     Attributes:
         deviation: Standard deviation of the loss, or None for a single seed.
         difference_percent: Percentage difference in loss from the reference run, computed over their common seeds.
-        worst_peer: Highest loss of any peer and seed.
+        worst_peer: Highest validation loss across all peers and seeds.
         model_share: Bytes sent per peer and round, as a fraction of the model size.
         seconds_to_reference: Simulated seconds to reach the reference run's final loss, or None if any seed did not
             reach that loss.
@@ -159,8 +159,9 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
 
     The speed-up is the time that a single peer needs to reach the run's final loss, divided by the run's duration.
 
-    The baselines are the grid's complete runs of plain training ("ddp" on one peer) with the same model and seeds. Only
-    the best baseline of each duration is used, and log time is interpolated linearly between baselines.
+    The baselines are the grid's complete runs of plain training ("ddp" on one peer) with the same model and seeds. If
+    several baselines have the same duration, only the one with the lowest loss is used. Between baselines, the
+    logarithm of the training time is interpolated linearly as a function of the loss.
 
     Args:
         results: The run's results, keyed by seed.
@@ -209,7 +210,10 @@ LEGEND = (
 
 
 def table(rows: Sequence[Row], reference: str) -> str:
-    """Return a Markdown table with a legend. Rows show their reference only if it differs from `reference`."""
+    """Format the rows as a Markdown table with a legend.
+
+    The reference run of a row is shown only if it differs from `reference`.
+    """
     headings = ["run", "seeds", "validation loss", "difference", "worst peer", "divergence", "sent", "simulated"]
     headings += ["to reference", "optimizer", "speed-up"]
     cells = [_cells(row, reference) for row in rows]

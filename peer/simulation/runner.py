@@ -144,7 +144,7 @@ def check(experiment: Experiment) -> None:
 
 
 def check_grid(grid: Grid) -> None:
-    """Call `check` on one experiment per run, and add the run's label to any error."""
+    """Validate one experiment from each run of a grid. Error messages include the label of the run."""
     for label, experiment in {each.label: each for each in grid.experiments}.items():
         try:
             check(experiment)

@@ -1,7 +1,7 @@
 """Synchronous methods: GASLoC as published, DiLoCo, local DAdam, NoLoCo, and data-parallel training.
 
-At the end of a round a peer i averages over a neighbourhood N that includes i. x denotes the weights at the
-start of the round, and y those after its inner steps:
+At the end of a round, each peer i averages over a neighbourhood N of peers j that includes i itself. In the following
+update rules, x denotes the weights at the start of the round, and y denotes the weights after the inner steps:
 
     GASLoC   G_i = mean(x_i − y_j) ;   x_i ← Out(x_i, G_i)       Nesterov momentum; arXiv 2606.11081, algorithm 1
     DiLoCo   the same, where N is all peers
@@ -36,8 +36,8 @@ class Synchronous:
     With GASLoC and DAdam, a slow peer takes as many inner steps as fit into the round after sending its weights. With
     the other methods, all peers take the same number of steps and wait for the slowest.
 
-    The only modeled cost of churn is the traffic of a joiner's download. In practice, an all-reduce also fails when a
-    peer leaves and must be repeated.
+    The only cost of churn that is modeled is the traffic caused when a joining peer downloads the state. In practice,
+    an all-reduce must also be repeated if a peer leaves while it is in progress.
     """
 
     def __init__(self, world: World) -> None:
@@ -107,7 +107,7 @@ class Synchronous:
     # ---------------------------------------------------------------- the network
 
     def _send(self, near: Mapping[int, Neighbourhood], steps: Mapping[int, int]) -> None:
-        """Advance the clock and the traffic counters for a round's inner steps and the subsequent exchange."""
+        """Update the clock and the traffic counters to account for the inner steps and the exchange of one round."""
         world = self._world
         training_s = {peer: count * world.links.peers[peer].step_s for peer, count in steps.items()}
         if self._graph == "complete":
@@ -173,7 +173,10 @@ def average_results(states: Sequence[State], near: Mapping[int, Neighbourhood], 
 
 @torch.no_grad()
 def noloco_step(states: Sequence[State], outer: OuterConfig) -> None:
-    """Apply NoLoCo's outer step in place to a pair of peers or to one unpaired peer. `outer.momentum` is μ."""
+    """Apply NoLoCo's outer step in place to a pair of peers or to one unpaired peer.
+
+    `outer.momentum` is the momentum coefficient μ in the update rule given in the module docstring.
+    """
     for name in states[0].weights:
         anchors = torch.stack([state.anchor[name] for state in states])
         update = torch.stack([state.weights[name] for state in states]).sub_(anchors).mean(0)

@@ -27,7 +27,10 @@ from peer.simulation.network_model import Change, Links, Presence
 from peer.statesync.transfer import pack_state, state_layout, unpack_state
 
 MIN_SHARDS = 16
-"""In swarms up to this size, a peer reads the same batches regardless of the number of peers."""
+"""Minimum number of data shards.
+
+With up to this many peers, the batches that each peer reads do not depend on the size of the swarm.
+"""
 
 CHUNK_TOKENS = 4096
 """Target number of tokens per batched forward pass, summed over peers. Larger batches exceed the CPU cache."""
@@ -63,7 +66,7 @@ class VirtualPeer:
         return loss
 
     def serve_state(self) -> tuple[State, int]:
-        """Return the state that a joiner downloads from this peer, and its size in bytes."""
+        """Return the training state that this peer serves to joining peers, and its size in bytes."""
         values = pack_state(self.replica)
         self.sent_bytes += values.nbytes
         state = unpack_state(values, state_layout(self.replica))
@@ -75,7 +78,7 @@ class World:
 
     Attributes:
         now_s: Virtual time since the start, in seconds.
-        round_s: Duration of a round in seconds, based on the median peer speed if rounds are counted in steps.
+        round_s: Duration of a round in seconds. A length in steps is converted using the median peer speed.
         run: The experiment's manifest. For synchronous algorithms, the round length is always converted to steps.
         model: A spare model for batched forward passes and for measurements.
         random: The source of all randomness except for data order and initial weights.

@@ -114,7 +114,7 @@ async def fetch_run_config(
 async def _ask_peers(
     network: Network, run_id: str, what: str, ask: Callable[[Member], Awaitable[T]], search_s: float
 ) -> T:
-    """Call `ask` with random peers until it succeeds.
+    """Call `ask` on randomly chosen peers until a call succeeds.
 
     Raises:
         Unreachable: If no call succeeds within `search_s` seconds.

@@ -103,7 +103,10 @@ class StateSync:
     # ------------------------------------------------------------------ checkpoints
 
     async def load_checkpoint(self, name: str | None = None) -> bool:
-        """Load the named checkpoint, or the latest one by default. Return False if there is no checkpoint.
+        """Load the named checkpoint, or the latest checkpoint by default.
+
+        Returns:
+            True if a checkpoint was loaded, or False if no checkpoint exists.
 
         Raises:
             ConfigError: If the checkpoint cannot be read.
@@ -183,14 +186,17 @@ class StateSync:
         return replace(state, round=round, started_s=min(state.started_s, self._replica.clock.unix_time() - age_s))
 
     async def _restore(self, state: State, source: str, reason: str, why: str) -> None:
-        """Resume from a local state."""
+        """Resume training from a state that is stored locally."""
         with self._suspend_exchanges():
             await self._replica.queue.run(lambda _: self._manager.replace_state(state))
         detail = f"continuing from the {source} of round {state.round}: {why}"
         self._events.write(StateDecision(state.round, source, True, reason, detail))
 
     async def _follow_rollback(self) -> None:
-        """Apply a new rollback from the local checkpoint, if available. Otherwise, start searching for a donor."""
+        """Apply a rollback that the organizer has newly requested.
+
+        The local rollback checkpoint is used if it is available. Otherwise, a search for a donor is started.
+        """
         order = self._members.amendment.rollback
         if order is None or order.generation <= max(self._generation, self._replica.state.generation):
             return
@@ -223,7 +229,7 @@ class StateSync:
         return 2 * finished > len(view.candidates)
 
     async def download_initial_weights(self) -> None:
-        """Download a state in place of the missing initial weights.
+        """Download a state from another peer because the initial weights are not available locally.
 
         Raises:
             ConfigError: If no peer provides a state.
@@ -295,8 +301,8 @@ class StateSync:
     def _extrapolate_members(self) -> list[Member]:
         """Return the live members, with their round numbers extrapolated to the current time.
 
-        Partners reject offers based on current rounds, so with stale records this peer might not notice that it has
-        fallen behind.
+        Extrapolation is needed because records can be stale. Without it, this peer might not notice that it has fallen
+        behind, even though its partners already reject its offers.
         """
 
         def advance(member: Member) -> Member:
@@ -307,7 +313,10 @@ class StateSync:
         return list(map(advance, self._members.live))
 
     def _round_after(self, start: int, seconds: float, member: Member) -> int:
-        """Estimate the round that a member reaches after `seconds`, or return `start` if its rounds are not timed."""
+        """Estimate which round a member will have reached `seconds` after round `start`.
+
+        If the member's rounds have no fixed duration, `start` is returned unchanged.
+        """
         round_s = member.claims.tokens_per_s and self._run.round_seconds
         return max(start, min(start + round(seconds / round_s), self._replica.clock.rounds)) if round_s else start
 

@@ -39,10 +39,10 @@ IDLE_TIMEOUT_S = 20.0
 """Timeout for sending or receiving a single message, in seconds."""
 
 SNAPSHOT_S = 120.0
-"""Seconds that a joining peer waits for a snapshot. A donor keeps an unused snapshot for the same duration."""
+"""Timeout for receiving a snapshot, in seconds. A donor keeps an unused snapshot for the same duration."""
 
 RECONNECT_S = 300.0
-"""Seconds that a snapshot is kept for a reader that lost its connection."""
+"""Number of seconds for which a snapshot is kept after its reader loses the connection."""
 
 MAX_READERS, MAX_SNAPSHOTS = 8, 2
 """Maximum number of concurrent readers and of stored snapshots. Requests beyond these limits are refused as busy."""
@@ -50,10 +50,13 @@ MAX_READERS, MAX_SNAPSHOTS = 8, 2
 CLEANUP_INTERVAL_S = 1.0
 
 MAX_TRIES, PAUSE_S = 3, 1.0
-"""A download gives up on a donor after `MAX_TRIES` attempts without progress, made `PAUSE_S` seconds apart."""
+"""A download is retried every `PAUSE_S` seconds, and is abandoned after `MAX_TRIES` attempts without progress."""
 
 RETRY_SHARE = 0.1
-"""Fraction of its elapsed time for which a download keeps retrying beyond `MAX_TRIES`, up to `IDLE_TIMEOUT_S`."""
+"""Retry period of an interrupted download, as a fraction of the time already spent downloading.
+
+The period is capped at `IDLE_TIMEOUT_S`. During this period, retries continue even if `MAX_TRIES` has been reached.
+"""
 
 Progress = Callable[[Member, int, int], None]
 """Progress callback that receives the donor, the number of bytes downloaded, and the total number of bytes."""
@@ -115,7 +118,10 @@ def _split(values: Tensor, layout: dict[str, tuple[int, ...]]) -> dict[str, Tens
 
 
 def _locate_tensor(state: State, name: str) -> tuple[dict[str, Tensor], str]:
-    """Return the dictionary and the key under which `state` stores the named tensor of `state_layout`."""
+    """Return the dictionary in `state` that holds a tensor, and the tensor's key in that dictionary.
+
+    `name` must be one of the names returned by `state_layout`.
+    """
     part, _, rest = name.partition("/")
     if name.startswith(_WEIGHTS):
         return getattr(state, part), rest
@@ -134,11 +140,11 @@ def check_request(request: StateRequest | RunRequest, run_id: str) -> Refusal | 
 
 @dataclass(eq=False)
 class Snapshot:
-    """A copy of the state for downloads. Timestamps are from `time.monotonic`.
+    """A copy of the training state that other peers can download. Timestamps are from `time.monotonic`.
 
     Attributes:
         revision: `Replica.revision` at the time of the copy.
-        readers: One peer id per open stream.
+        readers: Peer ids of the current readers, with one entry per open stream.
         disconnected_s: Time at which each disconnected reader lost its connection, keyed by peer id.
     """
 
@@ -161,7 +167,10 @@ class Snapshot:
 
 
 class StateServer:
-    """Serves this peer's state to joiners, which share at most `MAX_SNAPSHOTS` snapshots."""
+    """Serves this peer's training state to joining peers.
+
+    At most `MAX_SNAPSHOTS` snapshots are kept in memory. Several peers can download the same snapshot.
+    """
 
     def __init__(self, replica: Replica, members: MemberList) -> None:
         self._run, self._replica, self._members = replica.run, replica, members
@@ -290,7 +299,7 @@ class StateServer:
 
 
 async def receive_pieces(stream: Stream, write: Callable[[bytes], object], max_bytes: int, piece_bytes: int) -> None:
-    """Pass pieces to `write` until the stream ends or `max_bytes` have arrived.
+    """Call `write` on each received piece of data until the stream ends or `max_bytes` bytes have arrived.
 
     Raises:
         ProtocolError: If the sender refuses the request, exceeds `max_bytes`, or sends a short piece before the last
@@ -325,7 +334,7 @@ class Download:
     Attributes:
         size_bytes: Size of the whole state, in bytes.
         donor: Peer id of the donor of an incomplete download, or an empty string if there is none.
-        tokens: Number of tokens that the donor reports having trained on itself.
+        tokens: Number of tokens processed by the donor alone, as reported by the donor.
     """
 
     def __init__(self, run: Run, expected: dict[str, tuple[int, ...]]) -> None:

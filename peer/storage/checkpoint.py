@@ -50,7 +50,7 @@ PARTS = (*MODEL_PARTS, *OPTIMIZER_PARTS)
 WEIGHTS, OPTIMIZER, ABOUT = "weights.safetensors", "optimizer.safetensors", "state.json"
 MANAGED = ".managed"
 NEW, OLD = ".new-", ".old-"
-"""Folder name prefixes: `NEW` marks a checkpoint that is being written, and `OLD` one that is being deleted."""
+"""Folder name prefixes for checkpoints that are being written (`NEW`) or deleted (`OLD`)."""
 
 _NAME = re.compile(r"round-\d{8,}-step-\d{8,}-save-(\d{8,})")
 
@@ -374,7 +374,8 @@ def save(
         home: The peer's home.
         state: The state to save.
         run_id: Id of the run that the state belongs to.
-        label: Checkpoint metadata. Defaults to a regular checkpoint. All other kinds are weights-only.
+        label: Checkpoint metadata. Defaults to a regular checkpoint. Checkpoints of any other kind are saved without
+            optimizer state.
         max_bytes: Maximum total size of all checkpoints in bytes. Defaults to `peer.core.retention.default_budget`.
 
     Raises:

@@ -118,12 +118,12 @@ class Gate:
         self.stopping, self.closed = asyncio.Event(), asyncio.Event()
 
     def stop(self) -> None:
-        """Close the gate permanently."""
+        """Mark the peer as shutting down, which closes the gate permanently."""
         self.stopping.set()
         self.closed.set()
 
     def update(self) -> Refusal | None:
-        """Check whether the peer may take part, and open or close the gate."""
+        """Check whether the peer is available, and set or clear the `closed` event accordingly."""
         self.refusal = self._check()
         if self.refusal is not None:
             self.closed.set()
@@ -132,7 +132,11 @@ class Gate:
         return self.refusal
 
     async def wait(self) -> bool:
-        """Wait until the peer is available. Return False if it is stopped first."""
+        """Wait until the peer is available.
+
+        Returns:
+            True once the peer is available, or False if the peer is stopped while waiting.
+        """
         reported: Refusal | None = None
         while not self.stopping.is_set():
             if (refusal := self.update()) is None:

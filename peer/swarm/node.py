@@ -162,7 +162,7 @@ class Node:
             time.sleep(POLL_S)
 
     def end_round(self) -> None:
-        """Take and log the outer step, then run validation and save a checkpoint if either is due."""
+        """Perform the outer step and log the round. Then run validation and save a checkpoint if they are due."""
         replica, info = self.replica, self._info
         stats = replica.end_round()
         losses = [member.claims.loss for member in self.members.live if member.claims.loss is not None]
@@ -245,7 +245,10 @@ class Node:
     # ------------------------------------------------------------------ from start to end
 
     async def open(self) -> None:
-        """Wait until the peer is available or stopped, so that the model is not loaded too early."""
+        """Wait until the peer is available or has been stopped.
+
+        Waiting prevents the caller from loading the model before the peer is allowed to train.
+        """
         await run_until(self.stopping, self._opened.wait())
 
     async def _run(self) -> None:
@@ -314,7 +317,10 @@ class Node:
         return await self._attached.wait()
 
     async def _serve(self, stream: IncomingStream) -> None:
-        """Serve an incoming stream, provided that the model is loaded before the caller times out."""
+        """Serve an incoming stream once the model is loaded.
+
+        The stream is ignored if the model is not loaded within `FIRST_MESSAGE_TIMEOUT_S` seconds.
+        """
         if await wait_for_event(self._attached, FIRST_MESSAGE_TIMEOUT_S):
             await self._server.serve(stream)
 
@@ -359,7 +365,7 @@ class Node:
         )
 
     async def _follow_amendment(self) -> None:
-        """Check for a late extension or rollback before leaving a run that is over."""
+        """Before leaving a finished run, check whether the organizer has extended it or rolled it back."""
         await self.members.refresh_amendment()
         self._apply_amendment()
         if not self.sync.has_finished:
@@ -417,7 +423,7 @@ class Node:
                 task.result()  # raises the error that ended it
 
     async def _supervise(self, has_trained: bool) -> None:
-        """Return when there is nothing left to train or to serve, or the weights have become non-finite."""
+        """Wait until this peer has finished training and serving the model, or until its weights become non-finite."""
         replica, clock = self.replica, self.replica.clock
         while replica.weights_status != "missing":
             if clock.run_is_over and has_trained:
@@ -437,7 +443,7 @@ class Node:
                 return
 
     async def _wait_for_peers(self, missing: int) -> None:
-        """Return when the number of missing peers has changed."""
+        """Wait until the number of peers that are still needed to start training changes."""
         detail = f"waiting for {counted(missing, 'more peer')}; to begin now, restart with --peers 1"
         self.events.write(Alarm("waiting", True, detail))
         exchanges = 0
@@ -508,7 +514,7 @@ class Node:
                 await self.sync.poll()
 
     def _free_shard(self) -> int:
-        """Return a shard of the data that no other peer reads, if there is one."""
+        """Return a data shard that no other peer is reading, if one exists."""
         taken = {member.shard for member in self.members.live}
         return choose_shard(self.members.peer_id, self.run.shards, taken)
 
@@ -564,7 +570,11 @@ class Node:
         return Refusal("starting", "this peer is not ready yet; try another peer")
 
     async def _pause(self) -> bool:
-        """Wait until this peer is available again, and catch up. Return False if it is stopped first."""
+        """Wait until this peer is available again, and then catch up with the swarm.
+
+        Returns:
+            True if training can resume, or False if the peer is stopped while waiting.
+        """
         began_s = time.monotonic()
         if await self._gate.run(self.sync.catch_up) is None:
             return False

@@ -45,7 +45,7 @@ class Swarm:
     runs the network on the current event loop, in which case the optimizer must be created and used in another thread.
 
     Args:
-        run: The run, or a join link that one of its peers has printed.
+        run: The run definition, or a join link printed by a peer of the run.
         home: Folder for this peer's key, checkpoints and event log. Use a separate folder for each peer and each run.
         config: A complete configuration, as an alternative to `settings`.
         on_event: Callback that receives each record of the event log. It may be called from any thread, and must not
@@ -99,7 +99,7 @@ class Swarm:
 
     @property
     def link(self) -> str:
-        """The join link with which other peers find this run. It is usable once the optimizer is created."""
+        """The link that other peers use to join this run. The link can be used once the optimizer has been created."""
         self.node.wait_until(lambda: self.node.is_online or self.is_run_over)
         return str(self.node.link)
 

@@ -4,9 +4,9 @@ Torch keeps a thread count for each Python thread. Training uses all cores, and 
 Otherwise, multiple thread pools would compete for the same cores and run many times slower.
 
 A training step on a CPU allocates and frees gigabytes of memory. By default, glibc returns large allocations to the
-kernel, which must zero the pages again in the next step. This accounts for a third of the step time. To avoid this
-overhead, freed memory is kept in a single arena until `release_freed_memory` is called. These settings apply only
-to glibc.
+kernel, which must zero the pages again in the next step. Zeroing takes a third of the step time. To avoid this
+overhead, freed memory is kept in a single arena until `release_freed_memory` is called. These settings apply only to
+glibc.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Detection of other programs that are using the peer's GPU, based on NVIDIA's NVML library.
 
-A program is considered active if it uses the streaming multiprocessors, which excludes an idle desktop and programs
-that only hold memory. If NVML does not report per-process utilization, any program with a compute context is considered
-active. Detection is unavailable without NVML, on non-NVIDIA devices, and in containers that hide other processes.
+A program is considered active if it uses the GPU's streaming multiprocessors. An idle desktop and programs that only
+hold GPU memory are not considered active. If NVML does not report per-process utilization, any program with a compute
+context is considered active. Detection is unavailable without NVML, on non-NVIDIA devices, and in containers that hide
+other processes.
 """
 
 from __future__ import annotations

@@ -36,7 +36,8 @@ class Interrupts:
     shell send it when the terminal is closed. Under nohup, SIGHUP is ignored.
 
     Args:
-        on_interrupt: Callback that receives the signal count whenever the count increases. It may raise exceptions.
+        on_interrupt: Callback that receives the signal count whenever the count increases. The callback may raise
+            exceptions.
         signals: The signals to handle.
     """
 
@@ -101,7 +102,7 @@ def on_shutdown_signal(leave: Callable[[], object]) -> Iterator[None]:
 
 
 def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine in a new event loop. A shutdown signal cancels it and raises KeyboardInterrupt."""
+    """Run a coroutine in a new event loop. A shutdown signal cancels the coroutine and raises KeyboardInterrupt."""
     import asyncio
 
     async def run() -> T:

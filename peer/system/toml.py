@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CHECKED: ConfigDict = {"extra": "forbid", "allow_inf_nan": False, "revalidate_instances": "always"}
-"""`__pydantic_config__` for dataclasses passed to `validate`. It also applies to nested dataclasses."""
+"""Pydantic configuration for dataclasses passed to `validate`. It also applies to nested dataclasses."""
 
 LIMIT_BYTES = 1 << 20
 """Maximum size of a TOML file in bytes."""
@@ -75,7 +75,10 @@ def parse(text: str) -> dict[str, Any]:
 
 
 def merge(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `below` updated with `above`. Tables that appear in both are merged one level deep."""
+    """Merge two mappings, giving precedence to the values in `above`.
+
+    Tables that appear in both mappings are merged one level deep.
+    """
     both = {
         key: {**below[key], **value}
         for key, value in above.items()

@@ -162,8 +162,8 @@ def columns(unit: str) -> tuple[str, ...]:
 def peer_rows(known: PeerList, own: Status | None = None) -> list[tuple[str, ...]]:
     """Return one row per peer, matching `columns`.
 
-    The local peer is listed first, followed by the other peers in descending order of round.
-    The values of other peers are self-reported.
+    The local peer is listed first, followed by the other peers, sorted by round number in descending order.
+    The statistics of the other peers are self-reported.
     """
     me, members = "", sorted(known.peers, key=lambda member: (-member.round, member.peer_id))
     if own is not None:

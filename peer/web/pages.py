@@ -147,7 +147,7 @@ class RunPage:
                     self._figures["sentence"] = str(error)
 
     def _summarize(self, known: PeerList, unit: str, rounds: int) -> Figures:
-        """Extend the loss curve, and return the page content for these records."""
+        """Update the loss curve from the peers' records and return the page content."""
         if not known.peers:
             return {"state": "empty", "sentence": "No peer of this run is online."}
         round = median(each.round for each in known.peers)

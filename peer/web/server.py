@@ -45,7 +45,7 @@ def application(page: HomePage | RunPage, token: str = "") -> web.Application:
 
     Args:
         page: The page to serve.
-        token: Secret prefix of all paths. If empty, the Host header must name the loopback interface.
+        token: Secret prefix of all URL paths. If empty, the Host header must name the loopback interface.
     """
 
     async def index(_: web.Request) -> web.FileResponse:
@@ -80,7 +80,7 @@ def application(page: HomePage | RunPage, token: str = "") -> web.Application:
 
 
 def _add_actions(app: web.Application, root: str, page: HomePage) -> None:
-    """Add the routes that pause, resume and generate text."""
+    """Add the routes for pausing and resuming training and for generating text."""
     one_at_a_time = asyncio.Lock()
 
     async def pause(_: web.Request) -> web.Response:

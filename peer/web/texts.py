@@ -87,8 +87,8 @@ class Samples:
     async def update(self, round: int | None) -> None:
         """Generate a sample from the latest checkpoint.
 
-        This method does nothing if the checkpoint already has a sample, or if generating a sample now would exceed
-        `CPU_SHARE`.
+        This method does nothing if the checkpoint already has a sample, or if generating a sample now would exceed the
+        CPU budget set by `CPU_SHARE`.
         """
         if round is None or (self.all and self.all[-1]["round"] == round) or time.monotonic() < self._next_s:
             return
@@ -106,8 +106,8 @@ class Samples:
 def most_redundant(rounds: list[int]) -> int:
     """Return the index of the sample to discard.
 
-    The sample whose neighbors are closest together on a logarithmic scale is chosen, so more samples are kept from
-    early rounds.
+    This function selects the sample whose removal leaves the smallest gap between round numbers on a logarithmic scale.
+    As a result, more samples are kept from early rounds.
     """
     return min(range(1, len(rounds) - 1), key=lambda at: rounds[at + 1] / max(1, rounds[at - 1]))
 

@@ -68,7 +68,7 @@ class Unit:
         name: A description of the unit, used in log and error messages.
         records: Function that yields the raw records in a deterministic order. It may raise `SourceUnavailable` or one
             of `READ_ERRORS`.
-        parse: Converts a record to a row. It is not called for the records of other shards.
+        parse: Converts a record to a row. This function is not called for records that belong to other shards.
     """
 
     name: str
@@ -76,7 +76,7 @@ class Unit:
     parse: Callable[[Any], Row]
 
     def rows(self, first: int = 0, step: int = 1) -> Iterator[tuple[int, Row]]:
-        """Yield (index, row) for ``rows[first::step]``."""
+        """Yield an (index, row) pair for every ``step``-th row, starting at index ``first``."""
         for index, record in itertools.islice(enumerate(self.records()), first, None, step):
             try:
                 yield index, self.parse(record)
@@ -90,7 +90,7 @@ def _replace_surrogates(text: str) -> str:
 
 
 class RowFilter:
-    """Selects the documents among the rows of a source.
+    """Filters out the invalid and empty rows of a source.
 
     Attributes:
         skipped: Number of skipped items by category ("rows" or "parts of files"). In each category, only the 1st, 10th,
@@ -118,7 +118,7 @@ class RowFilter:
             raise ConfigError(f"data '{self._source}' mixes conversations and plain text; use separate sources")
 
     def skip(self, what: str, description: str) -> None:
-        """Count a skipped item."""
+        """Increment the count of skipped items in the category ``what``."""
         self.skipped[what] += 1
         if str(self.skipped[what]).rstrip("0") == "1":
             logger.info(f"data '{self._source}': skipped {description} (skipped {what}: {self.skipped[what]})")
@@ -127,7 +127,7 @@ class RowFilter:
 # ------------------------------------------------------------------ the text of a record
 
 NAMES = ("text", "content", "messages", "conversations")
-"""Default fields for a record's text or conversation."""
+"""Field names that are searched by default for a record's text or conversation."""
 
 _PAIRS = (("prompt", "completion"), ("prompt", "response"), ("instruction", "output"), ("question", "answer"))
 """Pairs of fields that form a single-turn conversation."""
@@ -142,8 +142,8 @@ class TextField:
     """Extracts the document from a record.
 
     Attributes:
-        name: Name of the field, with dots for nested fields. If empty, one of `NAMES` or a pair such as prompt and
-            completion is used.
+        name: Name of the field, with dots for nested fields. If empty, the text is read from one of the default fields
+            in `NAMES`, or from a pair of fields such as "prompt" and "completion".
         chat: Renders a conversation as text.
     """
 
@@ -213,7 +213,7 @@ def _messages(values: list[object]) -> list[dict[str, str]]:
 # ------------------------------------------------------------------ records
 
 TEXT_CHUNK_BYTES = 1 << 16
-"""Size of the documents into which streamed plain text is split."""
+"""Size in bytes of the documents into which streamed plain text is split."""
 
 MAX_LEVELS = 1000
 """Maximum nesting depth of a JSON array. The memory use of ijson grows quadratically with the depth."""
@@ -291,7 +291,7 @@ def _csv_records(file: File) -> Iterator[object]:
 
 
 def _table_records(file: File, field: TextField, footer: Any, part: int, parts: int) -> Iterator[pyarrow.StructScalar]:
-    """Yield the records in one of ``parts`` equal ranges of a Parquet file's row groups.
+    """Yield the records in one part of a Parquet file whose row groups are divided into ``parts`` equal ranges.
 
     If ``footer`` is None, it is read from the file.
     """

@@ -32,11 +32,11 @@ _TICK_S = 0.05
 
 @dataclass(frozen=True)
 class Part:
-    """One source of a mixture.
+    """A single data source in a `Mixture`.
 
     Attributes:
         name: The key under which a `Cursor` stores the read position of this source.
-        weight: Sampling weight relative to the other parts.
+        weight: Sampling weight relative to the other sources.
         stream: The training sequences.
         heldout: Function that returns validation tokens, given the desired and the minimum number of tokens.
     """
@@ -113,7 +113,7 @@ class Mixture:
             part.stream.close()
 
     def _choose(self, owed: dict[str, float], missing: list[int], names: list[str]) -> dict[str, list[int]]:
-        """Assign each missing sequence to a source, updating ``owed`` in place."""
+        """Choose a source for each sequence that remains to be read, updating the credits in ``owed`` in place."""
         total = sum(self._parts[name].weight for name in names)
         chosen: dict[str, list[int]] = {}
         for number in missing:
@@ -159,7 +159,7 @@ PREVIEW_CHARACTERS = 120
 """Number of characters in the preview of a source."""
 
 _PREVIEW_TOKENS = 4096
-"""Number of tokens decoded for the preview. A source is rejected if they are all whitespace."""
+"""Number of tokens decoded for the preview. A source is rejected if these tokens are all whitespace."""
 
 
 @dataclass(frozen=True)
@@ -209,7 +209,7 @@ class SourceLoader:
     def _bytes_per_token(self, source: Source, files: list[File]) -> float:
         """Estimate the number of bytes per token.
 
-        Plain text uses a typical value. For conversations, the ratio is measured on a padded sample.
+        For plain text, a typical ratio is assumed. For conversations, the ratio is measured on a padded sample.
         """
         texts = itertools.islice(self._documents(source, files).all_texts(), 500) if self.tokenizer.chat else ()
         if not (sample := [text for text in texts if isinstance(text, Conversation)]):
@@ -300,11 +300,12 @@ def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | 
     The count is exact for token files and for text up to `SMALL_BYTES`, and otherwise estimated from the file sizes.
 
     Args:
-        sources: The data sources, as for `SourceLoader.open`. Local files must be given as paths rather than pins.
-            Sampling weights are ignored.
+        sources: The data sources, in the format that `SourceLoader.open` accepts. Local files must be specified by path
+            rather than by content hash. Sampling weights are ignored.
         tokenizer: The run's tokenizer.
         cache: Folder for tokenized text.
-        sequence_length: Determines the padding of packed conversations. As in training, padding tokens are counted.
+        sequence_length: Number of tokens per sequence, which determines the padding of packed conversations. As in
+            training, padding tokens are counted.
 
     Raises:
         ConfigError: If a source is missing or unreadable.
@@ -315,7 +316,7 @@ def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | 
 
 
 def _text_bytes(file: File) -> float:
-    """Estimate the size of a file's text from typical compression ratios of English."""
+    """Estimate the uncompressed size of a file's text in bytes, using typical compression ratios for English."""
     return file.size_bytes * (1.6 if file.content.format is Format.PARQUET else 2.7 if file.content.compression else 1)
 
 

@@ -16,12 +16,12 @@ Ints = NDArray[np.int64]
 T = TypeVar("T")
 
 _GROUPS, _ASSIGNMENT, _OFFSETS, _ORDER = range(4)
-"""Tags that keep permutations with the same seed independent."""
+"""Tags that are combined with the seed to derive independent permutations."""
 
 
 @dataclass(frozen=True)
 class DataCursor:
-    """Position in one data source.
+    """The read position in a single data source.
 
     Attributes:
         epoch: Number of completed passes over the source.
@@ -38,7 +38,7 @@ class DataCursor:
 
 @dataclass(frozen=True)
 class Cursor:
-    """Position of a peer in all data sources.
+    """A peer's read position in each of its data sources.
 
     Attributes:
         shard: Index of the data shard that this peer reads.
@@ -58,9 +58,10 @@ class Cursor:
 class ShardSampler:
     """Splits the indices below ``count`` into one group per shard, with a seeded permutation.
 
-    In epoch p, shard s reads group sigma_p(s) in an order seeded by (seed, p, group). sigma_p is a permutation, so
-    shards are disjoint within an epoch, and every ``shards`` epochs each shard has read every group once. If there are
-    fewer indices than shards, shards share indices and read them in independent orders.
+    In each epoch, a permutation assigns one group to each shard, so the shards are disjoint within an epoch. A group is
+    read in a random order that depends on the seed, the epoch and the group. The assignment rotates so that each shard
+    reads every group once in ``shards`` epochs. If there are fewer indices than shards, shards share indices and read
+    them in independent orders.
     """
 
     def __init__(self, count: int, shards: int, seed: int) -> None:
@@ -71,7 +72,7 @@ class ShardSampler:
         self._cached: tuple[tuple[int, int], Ints] | None = None
 
     def group(self, shard: int, epoch: int) -> int:
-        """Return sigma_epoch(shard), the group that a shard's peer reads in an epoch."""
+        """Return the index of the group that is assigned to a shard in the given epoch."""
         # A Latin square for every `groups` epochs: the rows are cyclic shifts, with offsets and groups shuffled.
         block, row = divmod(epoch, self.groups)
         assignment = self._shuffle(self.groups, self._seed, _ASSIGNMENT, block)
@@ -117,7 +118,7 @@ class Sequences:
     windows read in the current epoch.
 
     Raises:
-        ConfigError: If there is no complete window, or a token id is not below the optional ``vocabulary_size``.
+        ConfigError: If there is no complete window, or a token id is out of range for ``vocabulary_size`` (if given).
     """
 
     bad_rows = 0
@@ -174,7 +175,7 @@ def check_ids(tokens: Tokens | Ints, where: str, vocabulary_size: int) -> None:
     """Check that all token ids are within the vocabulary.
 
     Raises:
-        ConfigError: If an id is out of range. The message refers to the data as ``where``.
+        ConfigError: If an id is out of range. The error message uses ``where`` as the name of the data.
     """
     if tokens.size and tokens.max() >= vocabulary_size:
         raise ConfigError(

@@ -69,11 +69,11 @@ class Source:
     """A parsed data source.
 
     Attributes:
-        name: The source without its weight, used as the key of its read position.
+        name: The source specification without the weight suffix. The read position is stored under this key.
         where: The location of the data, which is "moby-dick", a path, a glob, a `Pin` or a `HubDataset`.
         column: The field that holds the text; see `peer.lm.data.formats.TextField`.
         weight: Sampling weight relative to the other sources.
-        written: The original string.
+        written: The source specification as it was originally written.
     """
 
     name: str
@@ -110,7 +110,7 @@ class Source:
 
     @property
     def pin(self) -> Pin | None:
-        """The pin, if the source identifies files by their content."""
+        """The `Pin` that identifies the source's files by their content, or None if the source has no `Pin`."""
         found = _PIN.fullmatch(self.where)
         return Pin(found[1], int(found[2]), found[3]) if found else None
 
@@ -125,12 +125,12 @@ class Source:
         return f"{self.moved(self.pin.name)} ({size(self.pin.size_bytes)})" if self.pin else self.written
 
     def moved(self, where: str) -> str:
-        """Return the source at another location, with the same column and weight."""
+        """Return this source's specification with the location replaced by ``where``, keeping column and weight."""
         return where + self.written.removeprefix(self.where)
 
     @property
     def dataset(self) -> HubDataset | None:
-        """The dataset, if the source is on the Hub."""
+        """The Hub dataset that the source refers to, or None if the source is not on the Hub."""
         found = _DATASET.fullmatch(self.where)
         return HubDataset(found["dataset"], found["subset"] or "", found["commit"] or "") if found else None
 
@@ -215,7 +215,10 @@ class Content:
 
 @dataclass(frozen=True)
 class File:
-    """A seekable local or remote file. `size_bytes` and `open` refer to its bytes before decompression."""
+    """A seekable local or remote file.
+
+    For a compressed file, `size_bytes` and `open` refer to the compressed data.
+    """
 
     name: str
     size_bytes: int

@@ -23,7 +23,7 @@ HELD_OUT = 100
 """On average, one in every `HELD_OUT` documents is assigned to the validation set."""
 
 MAX_PARTS = 256
-"""Limit on the number of parts into which the units of a source are split.
+"""Limit on the number of parts that are created by splitting the units of a source.
 
 Splitting is limited because a peer must read a whole unit to use any of its parts.
 """
@@ -41,7 +41,9 @@ class Window:
 
 
 class Documents:
-    """The documents of a source. ``find_units`` is called on first use, since it may need the network.
+    """Provides access to the documents of a streamed data source.
+
+    ``find_units`` is not called until first use, because it may require network access.
 
     `ShardSampler` distributes the units over the shards. If there are fewer units than shards, each unit is split into
     parts by assigning rows round-robin. A shard's documents are concatenated, each followed by the end-of-text token,
@@ -69,7 +71,7 @@ class Documents:
         return self._units
 
     def windows(self, shard: int, place: DataCursor) -> Iterator[Window]:
-        """Yield a shard's windows endlessly, starting at ``place``."""
+        """Yield a shard's windows indefinitely, starting at ``place``."""
         pending, documents = np.empty(0, self._tokenizer.dtype), self._tokens(shard, place)
         for at, tokens in documents:
             if has_conversations(tokens):

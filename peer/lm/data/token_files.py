@@ -178,7 +178,7 @@ def sweep(cache: Path) -> None:
 
 HEADER_BYTES = 1024
 _KINDS = {(20240520, 1): "<u2", (20240801, 7): "<u4"}
-"""Token dtype by the magic number and version in llm.c's header."""
+"""Maps the magic number and version in an llm.c file header to the dtype of the tokens."""
 
 _VAL = re.compile(r"(?<![a-z])val(id(ation)?)?(?![a-z])", re.IGNORECASE)
 _SAMPLES = 64
@@ -206,7 +206,7 @@ def load_token_file(paths: list[Path], vocabulary_size: int) -> tuple[list[Token
 
 
 def first_tokens(paths: list[Path], vocabulary_size: int, max_tokens: int) -> Tokens:
-    """Return about ``max_tokens`` tokens, taken equally from the start of each .bin file."""
+    """Return about ``max_tokens`` tokens by reading an equal number from the start of each .bin file."""
     share = -(-max_tokens // len(paths))
     tokens = np.concatenate([_map_bin(path, vocabulary_size)[:share] for path in paths])
     check_ids(tokens, f"data '{paths[0]}'", vocabulary_size)

@@ -1,7 +1,7 @@
 """Causal language models, built from a config and a seed. The architectures come from transformers.
 
-A run's initial weights are drawn from its seed, with random numbers that are the same on every machine, or read from a
-folder of safetensors.
+A run's initial weights are either generated from its seed or loaded from a folder of safetensors files. The same seed
+produces the same random numbers on every machine.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ _BLOCK = 1 << 20
 class PortableRandomInit(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Dispatch mode that draws normal and uniform samples from NumPy's PCG64 in float64.
 
-    torch's `normal_` is not bitwise reproducible across CPUs, because it has one kernel per instruction set. All peers
-    of a run need identical initial weights.
+    NumPy is used because all peers of a run need identical initial weights. PyTorch's `normal_` is not bitwise
+    reproducible across CPUs, because it uses a different kernel for each instruction set.
     """
 
     def __init__(self, seed: int) -> None:
@@ -129,8 +129,8 @@ def loss(model: Callable[..., Any], inputs: Tensor, targets: Tensor) -> Tensor:
 
     Args:
         model: A causal language model.
-        inputs: (batch, length) int64 token ids.
-        targets: The token that follows each input, in the same shape.
+        inputs: Token ids, as an int64 tensor of shape (batch, length).
+        targets: The id of the token that follows each input token. Has the same shape as ``inputs``.
     """
     logits = model(input_ids=inputs, use_cache=False).logits  # (batch, length, vocabulary)
     return functional.cross_entropy(logits.float().flatten(0, 1), targets.flatten())

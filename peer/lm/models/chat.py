@@ -1,10 +1,10 @@
-"""Chat formats as plain data, and the packing of conversations into windows.
+"""Declarative chat formats, and utilities for packing conversations into training windows.
 
 A chat template is a Jinja program, which is executed only by the creator of a run, in `extract_format`. All other peers
 only concatenate the resulting strings.
 
 The token ids of a conversation carry two flags in their high bits, so a batch remains one integer array in which rows
-of conversations and of plain text can be mixed. `split_windows` turns it into the model's inputs.
+of conversations and of plain text can be mixed. `split_windows` converts such a batch into the model's inputs.
 """
 
 from __future__ import annotations
@@ -63,11 +63,11 @@ class ChatFormat:
         before_last_answer: Replaces ``before_answer`` in the last turn.
         after_answer: Text between an answer and the next user message.
         end: Text after the last answer.
-        end_of_turn: The common prefix of ``after_answer`` and ``end`` that the model generates. It ends with a special
-            token.
+        end_of_turn: The common prefix of ``after_answer`` and ``end`` that the model generates. This prefix ends with a
+            special token.
         generation_prompt: Text appended to the user's message during inference.
-        strip: Roles whose messages are stripped of surrounding whitespace. "last" stands for the leading newlines
-            of the last answer.
+        strip: Roles whose messages are stripped of surrounding whitespace. The special value "last" strips the leading
+            newlines of the last answer.
         rewrites_reasoning: Whether the template modifies <think> blocks. If True, answers that contain such blocks are
             not supported.
         pipeline: JSON object with the entries of tokenizer.json that are overridden by the model's tokenizer class in
@@ -125,7 +125,7 @@ def extract_format(path: Path, make_encoder: Callable[[ChatFormat], Callable[[st
     """Extract a `ChatFormat` from a model's chat template, and verify it against ``apply_chat_template``.
 
     Args:
-        path: The tokenizer.json of a model that the local user has chosen. It must never come from another peer.
+        path: The tokenizer.json of a model that the local user has chosen. This file must never come from another peer.
         make_encoder: Function that returns the run's encoding function for a given chat format.
 
     Returns:
@@ -203,7 +203,7 @@ def token_ids(tokens: Ids) -> Ids:
 
 
 def count_labels(windows: Ids) -> int:
-    """Return the number of tokens in (sequences, length + 1) windows that contribute to the loss."""
+    """Count the tokens that contribute to the loss in a batch of shape (sequences, length + 1)."""
     return int(np.count_nonzero(windows[:, 1:] < UNLABELED))
 
 

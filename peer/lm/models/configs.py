@@ -29,7 +29,7 @@ GPT2_TOKENS = 50257
 """Size of GPT-2's vocabulary, whose last token is the end-of-text token."""
 
 BASELINE = "gpt2-124m"
-"""The preset that keeps the original GPT-2 recipe, for comparisons."""
+"""Name of the preset that follows the original GPT-2 training recipe and serves as a baseline."""
 
 INIT_KEY = "peerloom_init"
 """Config key that selects peerloom's weight initialization instead of the default. It is ignored by transformers."""
@@ -96,7 +96,8 @@ def preset_names() -> tuple[str, ...]:
 def tokenizer_for(model: str, config: Mapping[str, Any], base: Path | None = None) -> str:
     """Return the path of the tokenizer.json next to a config file.
 
-    The fallback is "gpt2", or "bytes" if the model's vocabulary is too small for GPT-2's tokenizer.
+    If there is no such file, "gpt2" is returned, or "bytes" if the model's vocabulary is too small for GPT-2's
+    tokenizer.
     """
     path = (base or Path()) / ("" if _is_text(model) else model)
     beside = (path if os.path.isdir(path) else path.parent) / "tokenizer.json"

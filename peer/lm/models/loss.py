@@ -56,7 +56,7 @@ class NextTokenLoss:
         """Return the mean loss over the labeled targets as a float32 scalar tensor.
 
         Args:
-            inputs: (batch, length) token ids.
+            inputs: Token ids of shape (batch, length).
             targets: The token id that follows each input. If ``positions`` is given, targets equal to `IGNORE_INDEX`
                 are ignored.
             positions: Position ids of packed sequences, each of which starts at 0 and attends only to itself.
@@ -84,7 +84,7 @@ class NextTokenLoss:
 
 @contextmanager
 def _causal_attention(config: Any, length: int) -> Iterator[None]:
-    """Select SDPA under a name for which transformers builds no attention mask.
+    """Temporarily use SDPA, registered under a custom name so that transformers does not build an attention mask.
 
     The change is temporary, because generation needs the mask.
     """

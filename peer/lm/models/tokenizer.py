@@ -41,11 +41,11 @@ Ids = NDArray[np.unsignedinteger[Any]]
 
 _ASSETS = Path(__file__).with_name("assets")
 _ENDS = (END_OF_TEXT, "<|end_of_text|>", "</s>", "<eos>", "[EOS]", "[SEP]")
-"""Fallback end-of-text tokens."""
+"""Candidate end-of-text tokens for tokenizers that do not declare one."""
 
 
 _BYTE = re.compile("<0x[0-9A-F]{2}>")
-"""Pattern of byte-fallback tokens."""
+"""Regular expression that matches byte-fallback tokens, such as "<0x0A>"."""
 
 _PIECE = 1 << 16
 """Approximate number of characters per tokenizer input.
@@ -61,11 +61,11 @@ _LAST_GAP = re.compile(r".*\w(?=[ \n])", re.DOTALL)
 
 
 class Tokenizer:
-    """Converts between text and token ids. Special tokens are recognized in the text.
+    """Converts between text and token ids. Special tokens that appear in the text are encoded as their special ids.
 
     Attributes:
         end_of_text: Id of the end-of-text token.
-        vocabulary_size: The highest id plus one.
+        vocabulary_size: Size of the vocabulary, defined as the highest token id plus one.
         fingerprint: Hex SHA-256 of the tokenizer's files.
         chat: The run's chat format, if it has one.
         is_shipped: Whether the tokenizer is bundled with peerloom.
