@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -26,6 +27,8 @@ os.environ["OMP_NUM_THREADS"] = "1"
 if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
     os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
 os.environ["HF_HUB_OFFLINE"] = "1"
+if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # under nohup; unlike SIG_IGN, a handler is not inherited
+    signal.signal(signal.SIGHUP, lambda *_: None)
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("full", deadline=None, max_examples=100)
 settings.load_profile("quick")

@@ -1,11 +1,11 @@
 """Pairwise gossip averaging logic, shared by real and simulated peers. It performs no I/O.
 
-Both sides of an exchange apply the same delta with opposite signs, or neither does (`peer.core.exchange_protocol`):
+Both sides of an exchange apply the same delta with opposite signs, or neither does (`peer.core.exchange_protocol`).
 
-    Planner            plans the number of exchanges per round, and their size
-    BaseAverager       chooses a partner and agrees on terms, or answers an offer
-    a subclass         carries the messages: `Averager` over the network, the simulator in memory
-    DeltaQueue         clips the delta, and has the training thread add it between two steps
+* `Planner` determines the number and size of exchanges per round.
+* `BaseAverager` selects a partner and negotiates terms, or responds to an offer.
+* Subclasses implement the transport. `Averager` uses the network, and the simulator passes messages in memory.
+* `DeltaQueue` clips the delta and queues it for the training thread to apply between steps.
 """
 
 from __future__ import annotations

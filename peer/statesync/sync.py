@@ -240,11 +240,10 @@ class StateSync:
             if self._members.network.is_isolated and not self._members.live:
                 break
             await asyncio.sleep(SEARCH_PAUSE_S)
-        known = len(self._members.live)
         raise ConfigError(
-            "this run starts from weights that are not on this machine, and no other peer sent them: "
-            f"{f'none of the {known} known peers did' if known else 'no peer is known'}; specify their folder with "
-            "--init, or retry when peers are online"
+            "the initial weights of this run were not found on this machine and could not be downloaded "
+            f"(known peers: {len(self._members.live)}); specify the folder that contains them with --init, or retry "
+            "when peers are online"
         )
 
     async def catch_up(self) -> bool:

@@ -338,8 +338,8 @@ class Node:
             self._log_link()
         if how == "fresh-alone" and self._config.bootstrap:
             logger.warning(
-                "no other peer of this run is online, so training starts at round 0. If the run has been trained "
-                "before, this peer switches to that model when one of its peers returns."
+                "no other peers are online for this run, so training starts at round 0. If the run has already been "
+                "trained, this peer will load the existing model when another peer reconnects."
             )
         if not resumed:
             self.replica.state.shard = self._free_shard()

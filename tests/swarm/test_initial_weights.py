@@ -107,7 +107,7 @@ async def test_missing_folder_without_other_peers_is_an_actionable_error(
 ) -> None:
     monkeypatch.setattr(sync, "SEARCHES", 1)
     swarm = MemorySwarm(tmp_path / "swarm", run_from(write_folder(tmp_path / "folder", "llama")))
-    with pytest.raises(ConfigError, match=r"no peer is known.* --init"):
+    with pytest.raises(ConfigError, match=r"known peers: 0.* --init"):
         await swarm.join("ben")
     assert not swarm.events("ben", "round")
     assert not (tmp_path / "swarm" / "ben" / "checkpoints").exists()
@@ -130,7 +130,7 @@ async def test_frozen_values_that_a_donor_changed_are_refused(tmp_path: Path, mo
     swarm.join("ann", init=folder)
     await swarm.train(1, "ann")
     next(iter(swarm.node("ann").replica.state.fixed.values())).add_(1e-3)
-    with pytest.raises(ConfigError, match="none of the 1 known peers did"):
+    with pytest.raises(ConfigError, match="known peers: 1"):
         await swarm.join("ben")
     assert swarm.events("ben", "skip")[0]["detail"].startswith("init-hash: ")
     swarm.daemons["ann"].stop()

@@ -123,7 +123,10 @@ class Documents:
             ConfigError: If the source has fewer than ``min_count`` validation tokens.
         """
         if len(tokens := self.first(count, held_out)) < min_count:
-            raise ConfigError(f"data '{self.name}' has only {len(tokens)} of {min_count} validation tokens; add data")
+            raise ConfigError(
+                f"data '{self.name}' has {len(tokens)} validation tokens, but {min_count} are required; "
+                "use a larger dataset"
+            )
         return tokens
 
     def _tokens(self, shard: int, place: DataCursor) -> Iterator[tuple[DataCursor, Tokens]]:

@@ -102,7 +102,7 @@ def test_one_document_in_a_hundred_is_held_out_for_any_number_of_shards(tmp_path
 
 def test_too_little_validation_text_is_refused(tmp_path: Path) -> None:
     documents = open_documents(write_files(tmp_path, "jsonl", ["one", "two"]))
-    with pytest.raises(ConfigError, match=r"validation tokens; add data"):
+    with pytest.raises(ConfigError, match=r"validation tokens, .* larger dataset"):
         documents.heldout(100, 33)
 
 
