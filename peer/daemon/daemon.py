@@ -17,6 +17,7 @@ from peer.daemon.plan import PlanReporter
 from peer.daemon.setup import set_up_training
 from peer.daemon.startup import open_run
 from peer.daemon.trackers import event_listener
+from peer.errors import Unreachable
 from peer.lm.data import huggingface, token_files
 from peer.lm.manifest import Manifest
 from peer.lm.multi_gpu import WorkerGroup, is_worker, launch_workers, run_worker
@@ -85,6 +86,8 @@ class Daemon:
                     training.cancel()  # an abandoned step may fail once the last deltas change its weights
                 if not training.cancelled():
                     training.result()
+            if self._workers is not None and self._workers.faults:  # a worker may also die between two steps
+                raise Unreachable(self._workers.faults[0])
         if swarm.is_run_over:
             self._explain_end_of_run()
         assert swarm.end is not None

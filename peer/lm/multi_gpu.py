@@ -98,9 +98,13 @@ class WorkerGroup:
     Messages are sent over Gloo, and tensors over the default backend of their device.
 
     All processes call the same methods in the same order. The methods raise `Unreachable` if a process has exited.
+
+    Attributes:
+        faults: Descriptions of the workers that terminated prematurely.
     """
 
     def __init__(self, environment: Mapping[str, str]) -> None:
+        self.faults: list[str] = []
         with _unreachable_if_lost():
             dist.init_process_group(timeout=START_TIMEOUT)
             timeout = WORKER_TIMEOUT if dist.get_rank() == LEADER else IDLE_TIMEOUT
@@ -289,6 +293,7 @@ def launch_workers(device: str, home: Path) -> Iterator[WorkerGroup | None]:
             for worker in _start_workers(children, device, count, home):
                 threading.Thread(target=watch, args=(worker,), name="process-watch", daemon=True).start()
         workers = WorkerGroup(os.environ)
+        workers.faults = faults
         stack.callback(workers.end_workers)
         stack.callback(leaving.set)  # runs first
         yield workers

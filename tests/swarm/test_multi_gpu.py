@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from peer.storage import checkpoint
+from peer.storage.home import Home
 from tests.support.process_swarm import DEADLINE_S, PEER, ProcessSwarm, children, gone
 
 pytestmark = pytest.mark.slow
@@ -67,9 +68,13 @@ def test_multi_device_peer_exchanges_and_its_workers_exit_with_it(swarm: Process
     swarm.until(lambda: gone(below))
 
 
-def test_peer_saves_and_exits_when_a_worker_is_killed(swarm: ProcessSwarm) -> None:
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_peer_saves_and_exits_when_a_worker_is_killed(swarm: ProcessSwarm, is_paused: bool) -> None:
     several = swarm.join("several", *TWO_DEVICES)
     swarm.until(lambda: swarm.events("several", "round"))
+    if is_paused:  # no collective operation notices the loss
+        Home(swarm.folder / "several").pause()
+        swarm.until(lambda: swarm.events("several", "pause"))
     (worker,) = workers(swarm, "several")
     os.kill(worker, signal.SIGKILL)
     assert several.wait(DEADLINE_S) == 75
