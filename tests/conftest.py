@@ -27,8 +27,9 @@ os.environ["OMP_NUM_THREADS"] = "1"
 if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
     os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
 os.environ["HF_HUB_OFFLINE"] = "1"
-if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # under nohup; unlike SIG_IGN, a handler is not inherited
-    signal.signal(signal.SIGHUP, lambda *_: None)
+for number in (signal.SIGHUP, signal.SIGINT):  # ignored under nohup and in background jobs
+    if signal.getsignal(number) == signal.SIG_IGN:
+        signal.signal(number, lambda *_: None)  # unlike SIG_IGN, subprocesses do not inherit a handler
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("full", deadline=None, max_examples=100)
 settings.load_profile("quick")

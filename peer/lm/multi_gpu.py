@@ -269,10 +269,8 @@ def launch_workers(device: str, home: Path) -> Iterator[WorkerGroup | None]:
     already started them.
 
     Yields:
-        The process group, or None if there is only one process.
-
-    Raises:
-        Unreachable: If a worker terminated prematurely. The error is raised when the context exits.
+        The process group, or None if there is only one process. If a worker terminates prematurely, it is recorded in
+        `WorkerGroup.faults`, and this process receives SIGTERM.
     """
     count = len(device.split(","))
     if count == 1 and not has_several_processes(os.environ):
@@ -297,8 +295,6 @@ def launch_workers(device: str, home: Path) -> Iterator[WorkerGroup | None]:
         stack.callback(workers.end_workers)
         stack.callback(leaving.set)  # runs first
         yield workers
-    if faults:
-        raise Unreachable(faults[0])
 
 
 def _start_workers(children: ChildProcesses, device: str, count: int, home: Path) -> Iterator[ChildProcess]:
