@@ -79,7 +79,7 @@ SETTINGS = {
         "--tokens COUNT": "Length of a new run in tokens, such as 5B.  [default: the preset's, at most 4 epochs]",
         "--epochs N": "Length of a new run in passes over the corpus, counted across all peers.",
         "--duration TIME": "Duration of a new run, such as 30min, 8h or 2d. The run ends at the first limit reached.",
-        "--peers N": "Start training once N peers have joined. With --data, also scales a new run's length by N.",
+        "--peers N": "Wait for N peers before training. With --data, the length of a new run is also multiplied by N.",
         "--checkpoint NAME": "Checkpoint to load: latest, best, replaced, a round or a folder.  [default: latest]",
         "--serve": "Keep serving the model to other peers after the run ends.",
     },

@@ -47,7 +47,7 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
         name = key.replace("_", "-")
         for each in value if isinstance(value, list) else [value]:
             words += [f"--{'' if each else 'no-'}{name}"] if isinstance(each, bool) else [f"--{name}", str(each)]
-    message = f"remembered options: {shlex.join(words)} (unset one with --forget NAME)"
+    message = f"reusing saved options: {shlex.join(words)} (use --forget NAME to clear one)"
     return Config.load(flags), message if words else ""
 
 
@@ -144,7 +144,7 @@ def describe(record: Record) -> str | None:
         case "start":
             parameters = f"{quantity(record['parameters'])} parameters"
             return (
-                f"peer {record['peer_id'][:8]} trains run {record['run_id'][:8]} ({record['name']}, {parameters}) "
+                f"peer {record['peer_id'][:8]} is training run {record['run_id'][:8]} ({record['name']}, {parameters}) "
                 f"from round {record['round']} ({record['how']}) on {record['device']} in {record['dtype']}"
             )
         case "round":

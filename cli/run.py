@@ -169,7 +169,7 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
         if finish_in:
             new = organizer.with_finish(new, run, present, finish_in, spent)
         before, after = (run.lr_factor(each, present, spent) for each in (old, new))
-        click.echo(f"The run is at round {present}, at {after:.0%} of the peak learning rate (before: {before:.0%}).")
+        click.echo(f"The learning rate at round {present} is now {after:.0%} of its peak (previously {before:.0%}).")
         return new
 
     _publish(flags, revise, start_over)
@@ -250,7 +250,7 @@ def _change_access(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, 
         connected = {member.peer_id for member in members}
         ids = {resolve_peer_id(peer, connected | old.access.peers) for peer in peers}
         if not invite and own_peer_id(home) in ids:
-            raise ConfigError(f"cannot block this home's own peer; stop it, or run: peer pause{home.option}")
+            raise ConfigError(f"the local peer cannot be blocked; stop it instead, or run: peer pause{home.option}")
         return with_access(old, run, ids, invite)
 
     _publish(flags, revise, start_over, f"{counted(len(set(peers)), 'peer')} {'invited' if invite else 'blocked'}")
@@ -303,7 +303,7 @@ def _publish(
     if home.is_running or (published and not needs_own_peer):
         click.echo("Connected peers receive the change within a minute, and other peers when they restart.")
     elif home.is_library:
-        click.echo(f"The change takes effect once this home's peer is connected; {home.start_advice}.")
+        click.echo(f"The change takes effect once the local peer is connected; {home.start_advice}.")
     else:
         started = not flags["run"] or os.path.exists(home.manifest)
         options = ("" if started else f" --run {shlex.quote(flags['run'])}") + home.option

@@ -274,7 +274,7 @@ class Run:
             if not run.signature_valid:
                 raise ConfigError(
                     "the organizer's signature is invalid because the file was modified; restore the original, or "
-                    "remove the keys organizer, signature and closed to start a separate run"
+                    "remove the keys 'organizer', 'signature' and 'closed' to start a separate run"
                 )
             return run
         except ConfigError as error:

@@ -166,7 +166,7 @@ class Averager(BaseAverager):
             await stream.send(Message(answer=answer), ANSWER_S)
             layout = await stream.receive(ANSWER_S + 2 * offer.compute_ms / 1000)
             if layout is None:
-                raise Unreachable("the initiator closed the stream of an accepted offer")
+                raise Unreachable("the initiator closed the stream after its offer was accepted")
             exchange.protocol.receive(layout)
             await self._run_protocol(exchange, stream)
         except Unreachable as error:
@@ -182,7 +182,7 @@ class Averager(BaseAverager):
         applied = self._outcomes.get(inquiry.exchange_id)
         for exchange in self._open:
             if exchange.role == "responder" and exchange.exchange_id == inquiry.exchange_id:
-                exchange.mark_lost("lost", "the initiator lost the stream")
+                exchange.mark_lost("lost", "the initiator was disconnected during the exchange")
                 applied = exchange.applied
         await stream.send(outcome_message(applied), ANSWER_S)
 

@@ -124,8 +124,8 @@ class BaseAverager(ABC):
         if speeds and (own := self._replica.claims.tokens_per_s) and not self._run.exchange.equal_weights:
             typical = median_low(speeds)
             detail = (
-                f"this peer is too slow to contribute: {own:.3g} {unit}/s, while a typical peer reaches {typical:.3g}. "
-                "Use a GPU, or join a run with a smaller model"
+                f"this peer is too slow to contribute ({own:.3g} {unit}/s, compared with a median of {typical:.3g}); "
+                "use a GPU, or join a run with a smaller model"
             )
             self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
         if live and self.link.seen_bits_per_s and clock.round_s:
@@ -133,8 +133,8 @@ class BaseAverager(ABC):
             sent, model = self._planner.plan.round_bytes / 2 * round_s / clock.round_s, self._model_bytes
             needed = rate(8 * ADVISED_UPLOAD_MODELS * model / round_s)
             detail = (
-                f"this peer can upload {size(sent)} per round, too little for a model of {size(model)}, so most of its "
-                f"work is lost. Allow {needed} for exchanges (--max-upload, --share), or choose a smaller model"
+                f"this peer can upload only {size(sent)} per round for a model of {size(model)}, so most of its work "
+                f"is lost. Allow {needed} for exchanges (--max-upload, --share), or choose a smaller model"
             )
             self._stats.check_minimum("slow-upload", sent / model, MIN_UPLOAD_MODELS, detail)
 
@@ -284,7 +284,7 @@ class BaseAverager(ABC):
         if self._leaving:
             return Refusal("stopping", "this peer is leaving the swarm; try another peer")
         if self._replica.is_final:
-            return Refusal("finished", "the run is over, and its final model is no longer averaged")
+            return Refusal("finished", "the run has finished, so this peer no longer accepts exchanges")
         if self._stats.scores.is_banned(offer.peer_id, self._stats.now()):
             return Refusal("banned", "temporarily banned after too many refused deltas; try another peer")
         if offer.exchange_id in self._outcomes:
@@ -330,7 +330,7 @@ class BaseAverager(ABC):
             self._stats.done(exchange.event(self._replica.clock.round), exchange.pull < LIGHT_PULL)
             self._on_queued(exchange, adding)
         elif refusal is None:
-            detail = "this peer left before the partner confirmed that it applied the delta"
+            detail = "this peer stopped before the partner confirmed the exchange"
             self._stats.failed(exchange, Refusal("in-doubt", detail))
         elif exchange.declined is not None or refusal.reason in PASSING:
             self._stats.declined(exchange.partner, refusal, *exchange.bytes, exchange.retry_after_s)

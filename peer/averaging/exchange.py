@@ -122,7 +122,7 @@ class Exchange:
         if self.protocol is None:
             return self.declined or self.failed or Refusal("lost", "this peer cancelled the exchange")
         if not math.isfinite(self.model_norm) and not self.in_doubt:
-            return Refusal("diverged", "this peer's own weights are not finite; the partner is not at fault")
+            return Refusal("diverged", "the local weights contain NaN or infinity")
         return Refusal("in-doubt" if self.in_doubt else self.protocol.reason or "lost", self.protocol.detail)
 
     def event(self, round: int) -> events.ExchangeDone:

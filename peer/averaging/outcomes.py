@@ -74,7 +74,7 @@ class ExchangeStats:
         self._log(exchange)
         if self._divergence.add(None if is_light else exchange.divergence):
             warning, divergence = self._divergence.warning, self._divergence.median or 0.0
-            detail = warning or f"the divergence has fallen to {divergence:.0%}"
+            detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"
             self._log(Alarm("divergence", warning is not None, detail, divergence, ALARM_ON))
 
     def taken_back(self, exchange: Exchange, refusal: Refusal) -> None:
@@ -113,7 +113,7 @@ class ExchangeStats:
         is_on = value < (2 * minimum if what in self._alarms else minimum)
         if is_on != (what in self._alarms):
             self._alarms ^= {what}
-            self._log(Alarm(what, is_on, detail if is_on else f"the {what} alarm has ended"))
+            self._log(Alarm(what, is_on, detail if is_on else f"the {what} alarm has been cleared"))
 
     def take_done(self) -> int:
         """Return the number of exchanges since the last call."""

@@ -36,7 +36,7 @@ class AccessRules:
     def check(self, peer_id: str, closed: bool) -> Refusal | None:
         """Return a refusal if the peer is excluded from the run, otherwise None."""
         if not closed and peer_id in self.peers:
-            detail = f"the run's organizer has blocked peer {peer_id} and can undo this with: peer run invite {peer_id}"
+            detail = f"peer {peer_id} is blocked; the run's organizer can unblock it with: peer run invite {peer_id}"
             return Refusal("blocked", detail)
         if closed and peer_id not in self.peers:
             detail = (

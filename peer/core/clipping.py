@@ -103,7 +103,7 @@ class DeltaClipper:
         if len(self._last) > MAX_PARTNERS:
             self._last.popitem(last=False)
         if may_refuse and enough and excess > REFUSAL_RATIO:
-            detail = f"the delta is {excess:.0f} times the limit derived from other partners' deltas; it was discarded"
+            detail = f"the delta was discarded because its norm is {excess:.0f} times the outlier threshold"
             return Refusal("proportion", detail)
         return 1 / max(1.0, excess)
 

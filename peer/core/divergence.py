@@ -145,7 +145,7 @@ class DivergenceMonitor:
 
 def _advice(divergence: float) -> str:
     return (
-        f"the peers' weights drifted {divergence:.0%} apart, so their average may be unusable; "
-        "check 'plan' and 'exchanges' in peer status, allow more bandwidth (--share, --max-upload), or download "
-        "another peer's state by joining with a new --home"
+        f"the peers' weights have diverged by {divergence:.0%}, so their average may be unusable. Check 'plan' and "
+        "'exchanges' in peer status. Allow more bandwidth (--share, --max-upload), or join with a new --home to "
+        "download another peer's state"
     )

@@ -296,14 +296,14 @@ class ExchangeProtocol:
 
     def _process_frame(self, frame: Frame) -> None:
         if frame.leg not in self._readers:
-            raise ProtocolError("malformed", f"received an unexpected frame of leg {frame.leg}")
+            raise ProtocolError("malformed", f"received an unexpected frame for leg {frame.leg}")
         payload = frame.payload  # each access makes a copy
         self._readers[frame.leg].add(payload)
         self.received_bytes += len(payload)
 
     def _process_ack(self, received_bytes: int) -> None:
         if not self.acked_bytes <= received_bytes <= self.sent_bytes:
-            raise ProtocolError("malformed", f"{received_bytes} bytes were acknowledged, {self.sent_bytes} were sent")
+            raise ProtocolError("malformed", f"received an invalid ack for {received_bytes} of {self.sent_bytes} bytes")
         self.acked_bytes = received_bytes
 
     def _process_layout(self, layout: Layout) -> None:
@@ -479,7 +479,7 @@ class Responder(ExchangeProtocol):
         if self._leg3.ready:
             index, leg3 = self._leg3.next()
             if index not in self._partial:
-                raise ProtocolError("malformed", "leg 3 of a tensor arrived before its leg 2 was sent")
+                raise ProtocolError("malformed", "received leg 3 of a tensor before leg 2 was sent")
             part = self._parts[index]
             self._store(index, compression.reconstruct_delta(part, self._codec, self._partial.pop(index), leg3))
             return (part.rows + part.columns) * part.rank
@@ -502,6 +502,6 @@ class Responder(ExchangeProtocol):
 
     def _process_commit(self, commit: Commit) -> None:
         if not (self._leg1.complete and self._leg3.complete):
-            raise ProtocolError("truncated", "the initiator committed before all of its legs arrived")
+            raise ProtocolError("truncated", "the initiator committed before all of its data was received")
         self._partner_sample = self._sample.checked(commit.sample)
         self._commit_received = True

@@ -59,7 +59,7 @@ class FrameReader:
             ProtocolError: If the payload is empty, or exceeds `FRAME_BYTES` or the remaining size of the leg.
         """
         if not 0 < len(payload) <= min(FRAME_BYTES, self._missing_bytes):
-            raise ProtocolError("oversized", f"got a frame of {len(payload)} bytes; {self._missing_bytes} remain")
+            raise ProtocolError("oversized", f"invalid frame size {len(payload)} ({self._missing_bytes} bytes left)")
         self._missing_bytes -= len(payload)
         view = memoryview(payload)
         while view:

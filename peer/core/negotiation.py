@@ -117,33 +117,33 @@ def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Re
 def _check_format(offer: Offer) -> Refusal | None:
     """Reject out-of-range values."""
     faults = [
-        f"{field} has {len(text)} characters; expected 1 to {MAX_TEXT_LENGTH} printable characters"
+        f"{field} must have 1 to {MAX_TEXT_LENGTH} printable characters, but got {len(text)}"
         for field in ("run_id", "init_hash", "peer_id", "codec")
         if not 1 <= len(text := getattr(offer, field)) <= MAX_TEXT_LENGTH or not (text.isascii() and text.isprintable())
     ]
     if len(offer.exchange_id) != EXCHANGE_ID_BYTES:
-        faults.append(f"exchange_id has {len(offer.exchange_id)} bytes, not {EXCHANGE_ID_BYTES}")
+        faults.append(f"exchange_id must have {EXCHANGE_ID_BYTES} bytes, but got {len(offer.exchange_id)}")
     faults += _invalid_terms(offer)
     if offer.compute_ms > MAX_COMPUTE_MS:
-        faults.append(f"compute_ms {offer.compute_ms} is more than {MAX_COMPUTE_MS}")
+        faults.append(f"compute_ms must be at most {MAX_COMPUTE_MS}, but got {offer.compute_ms}")
     return Refusal("malformed", f"the offer is malformed: {faults[0]}; upgrade the initiator") if faults else None
 
 
 def _check_match(offer: Offer, own: LocalState) -> Refusal | None:
     """Reject an offer for a different run or model, or one that exceeds `max_lag`."""
     if offer.peer_id == own.peer_id:
-        return Refusal("self", "the offer came from this peer's own id; use a separate home folder for each daemon")
+        return Refusal("self", "the offer has this peer's own id; use a separate home folder for each daemon")
     if offer.run_id != own.run_id:
         detail = f"the offer is for run {offer.run_id:.12}, not run {own.run_id:.12}; join with the same manifest"
         return Refusal("run", detail)
     if offer.init_hash != own.init_hash:
         detail = (
-            f"the offer has initial weights {offer.init_hash:.12}, but this peer has {own.init_hash:.12}; restart from "
-            "the run's initial weights"
+            f"the offer is based on initial weights {offer.init_hash:.12}, but this peer started from "
+            f"{own.init_hash:.12}; restart from the run's initial weights"
         )
         return Refusal("init-hash", detail)
     if offer.codec not in own.codecs:
-        detail = f"the offer has codec {offer.codec:.32}, but the run uses {' or '.join(own.codecs)}; switch the codec"
+        detail = f"the offer uses codec {offer.codec:.32}, but the run requires {' or '.join(own.codecs)}"
         return Refusal("codec", detail)
     lag = offer.round - own.round
     if abs(lag) > own.max_lag:
@@ -158,7 +158,7 @@ def _check_availability(offer: Offer, own: LocalState, busy: bool, offering: boo
     if busy:
         return Refusal("busy", "this peer is busy with other exchanges; try another peer or retry later")
     if offering and offer.peer_id > own.peer_id:
-        return Refusal("collision", "this peer's own offer is pending and takes precedence; answer that offer")
+        return Refusal("collision", "this peer has a pending offer that takes precedence; answer that offer instead")
     return None
 
 
@@ -180,9 +180,9 @@ def check_answer(answer: Answer, codecs: Sequence[str]) -> Refusal | None:
 def _invalid_terms(message: Offer | Answer) -> list[str]:
     faults = []
     if not 0 < message.weight <= MAX_WEIGHT:  # refuses NaN too
-        faults.append(f"weight {message.weight:g} must be above 0 and at most {MAX_WEIGHT:g}")
+        faults.append(f"weight must be in (0, {MAX_WEIGHT:g}], but got {message.weight:g}")
     if message.budget_bytes < 1:
-        faults.append("budget_bytes is 0 but must be positive")
+        faults.append("budget_bytes must be positive, but got 0")
     return faults
 
 
@@ -196,7 +196,7 @@ def check_norm(norm: float, model_norm: float) -> Refusal | None:
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
         return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")
     if norm > 2 * model_norm:
-        detail = f"delta norm {norm:.3g} exceeds 2 × the model norm {model_norm:.3g}; the delta was discarded"
+        detail = f"discarded a delta whose norm ({norm:.3g}) exceeds twice the model norm ({model_norm:.3g})"
         return Refusal("proportion", detail)
     return None
 
@@ -316,10 +316,10 @@ def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, Codec
     """Plan a round's exchanges for the run's `codec`. `costs` lists the allowed codecs, most accurate first."""
     # The budget covers both directions, hence the factor of 2.
     allowed = 2 * limits.share * limits.bits_per_s * limits.round_s / 8
-    exchanges, reason = float(limits.max_exchanges), "the run's target, at most one per step"
+    exchanges, reason = float(limits.max_exchanges), "limited by the run's target or the step count"
     for most, why in (
-        (_ratio(LATENCY_SHARE * limits.round_s, limits.waiting_s), "more would not fit into a round"),
-        (_ratio(STALL_SHARE * limits.round_s, limits.stall_s), "more would slow training down"),
+        (_ratio(LATENCY_SHARE * limits.round_s, limits.waiting_s), "limited by latency"),
+        (_ratio(STALL_SHARE * limits.round_s, limits.stall_s), "limited by the training overhead"),
     ):
         most = max(most, min(MIN_EXCHANGES, limits.max_exchanges))
         if most < exchanges:
@@ -331,12 +331,10 @@ def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, Codec
     budget = min(int(each[spec]), costs[spec].whole_bytes) if limits.budget_bytes is None else limits.budget_bytes
     budget = max(budget, costs[spec].min_bytes)
     if budget * exchanges > affordable[spec]:
-        reason = (
-            "more would exceed the bandwidth" if affordable[spec] == allowed else "more would take too much CPU time"
-        )
+        reason = "limited by bandwidth" if affordable[spec] == allowed else "limited by CPU time"
         exchanges = _round_down(affordable[spec] / budget)
     if exchanges < (fewest := min(MIN_FREQUENCY, limits.max_exchanges)):
-        exchanges, reason = fewest, "the minimum at any bandwidth"
+        exchanges, reason = fewest, "the minimum frequency"
     plan = ExchangePlan(exchanges, spec, budget, allowed)
     if spec != next(iter(affordable)) and budget * exchanges <= affordable[spec]:
         plan = _add_upgrades(plan, limits, costs)
@@ -389,7 +387,7 @@ def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, Cod
     bandwidth = rate(limits.bits_per_s)
     share = f"the limit of {bandwidth}" if limits.limited else f"{limits.share:.0%} of {bandwidth}"
     return (
-        f"{share} for a round of {limits.round_s:.3g} s is {size(plan.round_bytes / 2)} each way: "
+        f"{share} allows {size(plan.round_bytes / 2)} each way per round of {limits.round_s:.3g} s: "
         f"{plan.exchanges:.3g} exchange{'' if plan.exchanges == 1 else 's'} ({reason}), each with {content}"
     )
 

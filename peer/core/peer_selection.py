@@ -318,7 +318,7 @@ def choose_partner(
         return Refusal("alone", "no other live peer of this run is known; other peers can join with --bootstrap")
     reachable = [member for member in others if member.addresses]
     if not reachable:
-        detail = f"none of {len(others)} live peers has an address; keep this peer's port open so that they can connect"
+        detail = f"none of the {len(others)} peers is reachable; keep this peer's port open so that they can connect"
         return Refusal("address", detail)
     near = [member for member in reachable if abs(member.round - round) <= max_lag]
     if not near:
@@ -326,7 +326,7 @@ def choose_partner(
     ready = [member for member in near if not scores.is_resting(member, now_s)]
     if not ready:
         wait_s = max(0.0, min(scores.backoff(member.peer_id).until_s for member in near) - now_s)
-        detail = f"all {len(near)} peers within max_lag failed or were busy; the next offer is in {wait_s:.1f} s"
+        detail = f"all {len(near)} eligible peers are busy or have failed; retrying in {wait_s:.1f} s"
         return Refusal("backoff", detail)
     direct = [member for member in ready if not scores.is_relayed(member.peer_id)]
     if 0 < len(direct) < len(ready) and random.random() >= 1 / RELAYED_EVERY:
@@ -345,9 +345,7 @@ def choose_partner(
 def _too_far(members: Sequence[Member], round: int, max_lag: int) -> Refusal:
     nearest = min((member.round for member in members), key=lambda other: abs(other - round))
     advice = "this peer has to catch up" if nearest > round else "the other peers have to catch up"
-    detail = (
-        f"the nearest of {len(members)} live peers is at round {nearest}, this peer at {round} (max_lag is {max_lag})"
-    )
+    detail = f"this peer is at round {round}, and the closest of {len(members)} peers at {nearest} (max_lag={max_lag})"
     return Refusal("lag", f"{detail}; {advice}")
 
 

@@ -107,15 +107,15 @@ def decode(payload: Buffer, format: Format, shape: tuple[int, ...]) -> Tensor:
     """
     count = prod(shape)
     if len(payload) != encoded_bytes(format, count):
-        raise ProtocolError("malformed", f"{len(payload)} bytes, expected {encoded_bytes(format, count)} for {shape}")
+        raise ProtocolError("malformed", f"expected {encoded_bytes(format, count)} bytes, but got {len(payload)}")
     if not count:
         return torch.zeros(shape)
     if format not in _LEVELS:
         numbers = torch.frombuffer(payload, dtype=_DTYPE[format]).float()
-        _check_finite(numbers, "the partner sent numbers that are not finite")
+        _check_finite(numbers, "the received values contain NaN or infinity")
         return numbers.view(shape)
     scales = torch.frombuffer(payload, dtype=torch.bfloat16, count=-(-count // BLOCK)).float()
-    _check_finite(scales * 2 * _LEVELS[format], "the partner sent numbers that are not finite")
+    _check_finite(scales * 2 * _LEVELS[format], "the received values contain NaN or infinity")
     integers = torch.frombuffer(payload, dtype=torch.int8, offset=2 * len(scales))
     if format is Format.INT4:
         integers = _unpack_nibbles(integers).sub_(8)
@@ -211,8 +211,7 @@ def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor
         ProtocolError: If `packed` has the wrong size or `own` is not finite.
     """
     if len(packed) != packed_bytes(bits, own.numel()):
-        shape = tuple(own.shape)
-        raise ProtocolError("malformed", f"{len(packed)} bytes, expected {packed_bytes(bits, own.numel())} for {shape}")
+        raise ProtocolError("malformed", f"expected {packed_bytes(bits, own.numel())} bytes, but got {len(packed)}")
     out = torch.empty(own.shape)
     if not own.numel():
         return out

@@ -198,11 +198,11 @@ class Decision:
 def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
     """Return a refusal if averaging two peers' weights would degrade the better model, otherwise None."""
     if one.generation != other.generation:
-        return Refusal("rollback", "only one of the two peers has applied the organizer's rollback so far")
+        return Refusal("rollback", "only one of the two peers has applied the organizer's rollback")
     if have_different_inits(one, other):
         return Refusal("init-hash", "the models started from different weights, so one model will replace the other")
     if _outclasses(one.validation, other.validation) or _outclasses(other.validation, one.validation):
-        detail = "the validation losses are too far apart to average; the worse model is replaced instead"
+        detail = "the validation losses differ too much for averaging, so the worse model will be replaced"
         return Refusal("quality", detail)
     return None
 
@@ -288,13 +288,13 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
         if _is_ahead(claimed, own, limits):
             # The age never decreases; otherwise false claims could exempt the model from measurement forever.
             round, age_s = max(claimed.round, min(own.round, NEW_ROUNDS)), max(claimed.age_s, own.age_s)
-            return Decision("replace", "ahead", "the donor reports at least as much training", round, age_s)
-        return keep("unmeasured", "the donor no longer reports more training than this peer")
+            return Decision("replace", "ahead", "the donor reports at least as much progress", round, age_s)
+        return keep("unmeasured", "the donor is no longer ahead of this peer")
     if measured is None or own.validation is None:
         return keep("unmeasured", "no validation data is available yet to compare the two models")
     losses = f"the donor's validation loss is {measured.loss:.3f} and this peer's is {own.validation.loss:.3f}"
     if _is_behind(claimed, own, limits) and donor not in find_donors(view):
-        return keep("behind", f"the donor has less training and is not clearly better: {losses}")
+        return keep("behind", f"the donor is behind and its model is not clearly better: {losses}")
     if measured.loss <= own.validation.loss:
         return Decision("replace", "no-worse", losses, round, age_s)
     if _is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):

@@ -64,6 +64,6 @@ def check_protocol(protocol: int) -> Refusal | None:
     """
     if protocol == PROTOCOL:
         return None
-    side = "called" if protocol > PROTOCOL else "calling"
-    versions = f"the calling peer uses {Version(protocol, '')}, the called peer {Version()}"
-    return Refusal("protocol", f"{versions}; the {side} peer must upgrade: {UPGRADE}")
+    side = "server" if protocol > PROTOCOL else "client"
+    versions = f"the client uses {Version(protocol, '')} and the server uses {Version()}"
+    return Refusal("protocol", f"{versions}; the {side} must upgrade: {UPGRADE}")

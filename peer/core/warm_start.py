@@ -307,7 +307,7 @@ class Allocation:
         """
         if not self.codec.low_rank:
             if ranks:
-                raise ProtocolError("malformed", f"received ranks for codec {self.codec.spec}, which has none")
+                raise ProtocolError("malformed", f"received ranks, but codec {self.codec.spec} is not a low-rank codec")
             return tensor_slices(self._shapes, self.codec)
         if len(ranks) != len(self._shapes):
             raise ProtocolError("malformed", f"received {len(ranks)} ranks for {len(self._shapes)} tensors")

@@ -179,7 +179,7 @@ def check_run(run: Run, amendments: AmendmentStore, own_id: str, others: int) ->
     if amendments.current.version and (refusal := amendments.check(own_id)) is not None:
         return Finding("run", "error", refusal.detail)
     if not others:
-        return Finding("run", "warning", f"no other peer is training {name}, so this peer would start alone")
+        return Finding("run", "warning", f"no other peer is training {name}, so this peer would train alone")
     return Finding("run", "ok", f"{name}, {counted(others, 'other peer')}")
 
 

@@ -79,7 +79,7 @@ class PlanReporter:
         if not self._reported_time:
             self._reported_time = True
             swarm = f"; with the current swarm: {self._describe_forecast(own + others)}" if others else ""
-            logger.info(f"time left on this machine alone ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
+            logger.info(f"time left without other peers ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
             if not self._run.is_pretrained:  # a smaller preset cannot replace a pretrained model
                 self._warn_if_slow()
         epochs = self._forecast(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
@@ -106,7 +106,7 @@ class PlanReporter:
         left_s, _ = self._forecast(progress.work_per_s + progress.others_per_s)
         steps = counted(progress.steps, "step")
         return (
-            f"round {progress.round + 1} is {progress.fraction:.0%} done, {steps}; the run ends in {duration(left_s)}"
+            f"round {progress.round + 1} is {progress.fraction:.0%} done ({steps}); the run ends in {duration(left_s)}"
         )
 
     def _forecast(self, tokens_per_s: float) -> tuple[float, float]:
@@ -132,6 +132,6 @@ class PlanReporter:
             options = [word for each in self._config.data for word in ("--data", each)]
             command = shlex.join(["peer", "join", "--model", preset, *options, "--home", f"{self._config.home}-small"])
             logger.warning(
-                f"this machine is too slow for {run.model}: {counted(max(1, int(run.round_seconds / step_s)), 'step')} "
-                f"per round, compared with hundreds on a GPU. Try a smaller model: {command}"
+                f"this machine is too slow for {run.model} ({counted(max(1, int(run.round_seconds / step_s)), 'step')} "
+                f"per round, compared with hundreds on a GPU); try a smaller model: {command}"
             )

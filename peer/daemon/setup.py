@@ -72,7 +72,7 @@ def set_up_training(
     loader = SourceLoader(tokenizer, length, run.shards, run.seed, home.cache)
     reader = loader.open(data.train)
     gradients = _gradient_accumulator(config, run, home, backend, workers)
-    logger.info("training on %s, micro-batch of %d, batch of %d", backend, gradients.micro_batch, run.data.batch)
+    logger.info("training on %s (micro-batch %d, batch %d)", backend, gradients.micro_batch, run.data.batch)
     placement = place_state(run, backend, shapes_of(causal_lm.trained_parameters(gradients.model)))
     if placement.reason:
         logger.info("%s", placement.reason)

@@ -173,7 +173,7 @@ class WeightsAverager:
             if not peers:
                 min_weight = MIN_RELATIVE_WEIGHT * self._work_weight(member)
             elif self._work_weight(member) < min_weight:
-                self._refuse(member.peer_id, "its share of the work is negligible")
+                self._refuse(member.peer_id, "its contribution to training is negligible")
                 continue
             try:
                 state, tokens = await self._download(member)
@@ -200,7 +200,7 @@ class WeightsAverager:
                 "or --bootstrap. If the run is over, ask a participant to serve its model with: peer join --serve"
             )
         if len(others) == len(peers):
-            logger.warning("an equal number of peers sent a different model; average more peers to break the tie")
+            logger.warning("the peers are split evenly between two models; average more peers to break the tie")
         return ModelSource(first.model_tensors | mean.mean, tuple(peers), mean.divergence)
 
     def _work_weight(self, member: Member) -> float:
@@ -312,7 +312,7 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
             await download_attachment(network, run, RESTRICTED + name, size_bytes, sha256)
 
     try:
-        with activity(f"getting the base model ({total}; --hours and --quota do not apply)"):
+        with activity(f"fetching the base model ({total}; --hours and --quota do not apply)"):
             settings.find_base(folder)
         return
     except PeerError as error:
@@ -320,7 +320,7 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(folder).free < settings.size_bytes - stored_bytes():
-            raise OSError(f"it needs {total} of disk space")
+            raise OSError(f"{total} of free disk space is required")
         with activity(lambda: f"downloading the base model: {size(stored_bytes())} of {total}"):
             client_session(_client_options(run, config, home), download)
     except OSError as error:
@@ -494,7 +494,7 @@ def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
         raise ConfigError(f"'{min(wrong)}' is missing, unexpected or of the wrong shape; use the run's own model")
     for name, weight in weights.items():
         if name in parameters and not bool(torch.isfinite(weight).all()):
-            raise ConfigError(f"'{name}' is not finite: training has diverged; use an earlier checkpoint")
+            raise ConfigError(f"'{name}' contains NaN or infinity because training diverged; use an earlier checkpoint")
         tensors[name].copy_(weight.detach())
     return model
 

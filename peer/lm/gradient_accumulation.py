@@ -93,7 +93,7 @@ class GradientAccumulator:
                     self._shrink(windows.shape[1] - 1)
                 elif self._loss.compiled:
                     self._set_compiled(False)
-                    logger.warning("torch.compile failed (%s); training without it, which is slower", _summary(error))
+                    logger.warning("torch.compile failed (%s); falling back to eager mode", _summary(error))
                 else:
                     raise
             self.zero_grad()
@@ -167,10 +167,10 @@ class GradientAccumulator:
         self._stable_steps, self._growth_steps = 0, 2 * self._growth_steps
         if self.micro_batch > 1:
             self.micro_batch //= 2
-            logger.info("low on memory: reducing the micro-batch size to %d for now", self.micro_batch)
+            logger.info("memory is low; temporarily reducing the micro-batch size to %d", self.micro_batch)
         elif not self._checkpointing and getattr(self.model, "supports_gradient_checkpointing", False):
             self._set_checkpointing(True)
-            logger.info("low on memory: using gradient checkpointing for now, which is slower")
+            logger.info("memory is low; temporarily enabling gradient checkpointing, which is slower")
         else:
             raise memory_error(self.backend.device, f"a single sequence of {length} tokens")
 

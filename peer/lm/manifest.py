@@ -262,7 +262,7 @@ class Manifest(Run):
             "--init": init is not None and not manifest.is_pretrained,
         }
         if option := next(filter(conflicts.get, conflicts), None):
-            raise ConfigError(f"{option} contradicts run manifest '{run}'; omit {option}, or omit --run for a new run")
+            raise ConfigError(f"{option} conflicts with manifest '{run}'; omit {option}, or omit --run for a new run")
         manifest.check_rank(rank)
         return manifest
 
@@ -279,7 +279,7 @@ class Manifest(Run):
         """
         run = super().check()
         if run.task:
-            raise ConfigError("a manifest that names a model cannot have a task; remove that key")
+            raise ConfigError("model and task are mutually exclusive; remove task from the manifest")
         if run.data.sequence_length > _positions(run.config):
             raise ConfigError(
                 f"data.sequence_length is {run.data.sequence_length}, but the model's limit is {_positions(run.config)}"

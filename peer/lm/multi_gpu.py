@@ -226,7 +226,7 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
         model = causal_lm.build_model(task.config, seed=0)
     gradients = GradientAccumulator(model, backend, task.batch, task.length)
     parameters = list(causal_lm.trained_parameters(model).values())
-    logger.info("process %d of this peer is using %s", workers.rank, backend)
+    logger.info("worker process %d is using %s", workers.rank, backend)
     while True:
         header = json.loads(workers.broadcast_bytes())
         windows = np.frombuffer(workers.broadcast_bytes(), np.int64).reshape(header["count"], -1)
@@ -253,8 +253,8 @@ def _unreachable_if_lost() -> Iterator[None]:
     except (RuntimeError, ValueError) as error:
         first_line = (str(error).splitlines() or [""])[0]
         raise Unreachable(
-            f"the processes of this peer have lost their connection ({first_line}); check the output of the process "
-            "that exited first, then restart the peer to resume from the last checkpoint"
+            f"the worker processes have lost their connection ({first_line}); check the output of the process that "
+            "exited first, then restart the peer to resume from the last checkpoint"
         ) from error
 
 
@@ -281,7 +281,7 @@ def launch_workers(device: str, home: Path) -> Iterator[WorkerGroup | None]:
     def watch(worker: ChildProcess) -> None:
         status = worker.process.wait()
         if not leaving.is_set() and not faults:
-            faults.append(f"a process of this peer ended with status {status}{worker.log_tail()}")
+            faults.append(f"a worker process exited with status {status}{worker.log_tail()}")
             logger.error(faults[0])
             os.kill(os.getpid(), signal.SIGTERM)
 

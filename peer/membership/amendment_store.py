@@ -110,7 +110,7 @@ class AmendmentStore:
             Unreachable: If the other peer disconnects or does not respond.
         """
         if request.run_id != self._run.run_id:
-            await refuse(stream, Refusal("run", f"this peer trains run {self._run.run_id}; contact a peer of your run"))
+            await refuse(stream, Refusal("run", f"this peer belongs to run {self._run.run_id}; try another peer"))
         elif request.version < self.current.version:
             await stream.send(Message(amendment_update=self._signed), ANSWER_TIMEOUT_S)
         elif request.version > self.current.version:

@@ -107,8 +107,8 @@ def organizer_key(home: Home, run: Run) -> Identity:
         if key.public_key.hex() == run.organizer:
             return key
     raise ConfigError(
-        f"the key of run {run.run_id} ({run.name}) is not in home '{home.path}'; only its organizer can do this: set "
-        "--home to the folder that contains organizer.key"
+        f"only the organizer of run {run.run_id} ({run.name}) can do this, but home '{home.path}' does not contain "
+        "the run's key; set --home to the folder that contains organizer.key"
     )
 
 
@@ -183,7 +183,7 @@ def with_rounds(draft: Amendment, run: Run, present: int, rounds: int) -> Amendm
             f"the run is already at round {present}; set --rounds to a larger total, or end the run with --finish-in"
         )
     if not run.tokens and check_schedule(run.schedule, rounds) is not None:
-        raise ConfigError(f"{rounds} rounds are too few for the run's warm-up and decay; add more, or use --finish-in")
+        raise ConfigError(f"{rounds} rounds are too few for warm-up and decay; increase --rounds, or use --finish-in")
     return replace(draft, rounds=rounds, tokens=None, decay=None)
 
 
@@ -208,7 +208,7 @@ def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: i
     """
     last, end = draft.last_round(run.rounds), present + rounds
     if not present:
-        raise ConfigError("no finished round is known; pass a node's address with --bootstrap, or use --rounds")
+        raise ConfigError("the current round is unknown; pass a node's address with --bootstrap, or use --rounds")
     if present >= last or end > (draft.rounds or run.rounds):
         raise ConfigError(f"the run is at round {present} and ends at round {last}; extend it with --rounds {end}")
     if run.is_over(draft, present, tokens):
@@ -251,8 +251,8 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
         return median
     if strict and votes:
         raise ConfigError(
-            f"the current round is unclear: this home and the peers report rounds {min(votes)} to {max(votes)}; try "
-            f"again while this home's peer is training; {home.start_advice}"
+            f"the current round is ambiguous because the peers report rounds {min(votes)} to {max(votes)}; try again "
+            f"while the local peer is training; {home.start_advice}"
         )
     return saved.round if saved else 0
 

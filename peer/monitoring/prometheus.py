@@ -54,15 +54,15 @@ def _training_metrics(status: Status) -> Iterator[Family]:
         saved_s = datetime.fromisoformat(status.checkpoint_time).timestamp()
         yield _metric("checkpoint_timestamp_seconds", "Unix time of the last checkpoint", saved_s)
     if status.paused:
-        yield _metric("paused", "1 while the peer is paused", {status.paused.reason: 1}, "reason")
+        yield _metric("paused", "whether the peer is paused (0 or 1)", {status.paused.reason: 1}, "reason")
     yield _metric("tokens_total", "number of training tokens processed", status.total_tokens)
-    yield _metric("alarm", "1 while an alarm is active", dict.fromkeys(status.alarms, 1), "alarm")
+    yield _metric("alarm", "whether an alarm is active (0 or 1)", dict.fromkeys(status.alarms, 1), "alarm")
 
 
 def _exchange_metrics(status: Status) -> Iterator[Family]:
     outcomes = {"done": status.exchanges, "declined": status.declined, "failed": status.failed}
     yield _metric("exchanges_total", "exchanges by outcome", outcomes, "outcome")
-    yield _metric("skips_total", "declined and failed exchanges and state downloads", status.skipped, "reason")
+    yield _metric("skips_total", "number of declined or failed exchanges and state downloads", status.skipped, "reason")
     yield _metric("state_syncs_total", "number of state downloads, including rejected states", status.state_syncs)
     yield _metric("sent_bytes_total", "bytes sent in exchanges", status.bytes_sent)
     yield _metric("received_bytes_total", "bytes received in exchanges", status.bytes_received)
@@ -72,7 +72,7 @@ def _exchange_metrics(status: Status) -> Iterator[Family]:
     if status.up_bits_per_s:
         yield _metric("uplink_bytes_per_second", "highest upload rate in the last exchange", status.up_bits_per_s / 8)
     if status.codec:
-        yield _metric("plan_codec", "1 for the most accurate codec offered", {status.codec: 1}, "codec")
+        yield _metric("plan_codec", "most accurate codec offered, given by the label", {status.codec: 1}, "codec")
         yield _metric("plan_budget_bytes", "byte budget per exchange (sent and received)", status.budget_bytes)
 
 

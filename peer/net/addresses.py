@@ -105,9 +105,9 @@ def parse_announce(text: str) -> tuple[str, int | None]:
     """
     host, port = _split(text.strip())
     if host is None or not (port is None or _port(port)):
-        raise ConfigError(f"The announced address {text!r} is malformed; use a form such as {EXAMPLE_ANNOUNCE}.")
+        raise ConfigError(f"announced address {text!r} is malformed; use a form such as {EXAMPLE_ANNOUNCE}")
     if ip_version(host) is not None and ip_address(host).is_unspecified:
-        raise ConfigError(f"Peers cannot dial {text!r}: announce an address of this machine, like {EXAMPLE_ANNOUNCE}.")
+        raise ConfigError(f"other peers cannot connect to {text!r}; announce an address such as {EXAMPLE_ANNOUNCE}")
     return host, None if port is None else int(port)
 
 
@@ -135,7 +135,7 @@ def parse_address(text: str) -> tuple[str, int]:
     """
     host, port = _split(text)
     if host is None or port is None or not _port(port):
-        raise InvalidAddress(f"the address {text[:80]!r} is not host:port")
+        raise InvalidAddress(f"address {text[:80]!r} must have the form HOST:PORT")
     return host, int(port)
 
 
@@ -157,7 +157,7 @@ def parse_peer(address: str) -> tuple[bytes, str, int]:
     """
     key, _, location = address.partition("@")
     if not _PUBLIC_KEY.fullmatch(key):
-        raise InvalidAddress(f"the peer address {address[:80]!r} is not KEY@host:port")
+        raise InvalidAddress(f"peer address {address[:80]!r} must have the form KEY@HOST:PORT")
     return bytes.fromhex(key), *parse_address(location)
 
 

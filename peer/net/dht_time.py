@@ -126,8 +126,8 @@ def clock_warning(own_s: float, dht_s: float) -> str | None:
         return None
     where = "ahead of" if offset_s > 0 else "behind"
     return (
-        f"this machine's clock is {where} the other peers' by {timedelta(seconds=round(abs(offset_s)))}; peer "
-        "discovery uses their time. If this clock is wrong, synchronize it, e.g. with: sudo timedatectl set-ntp true"
+        f"the system clock is {where} the other peers' clocks by {timedelta(seconds=round(abs(offset_s)))}, so peer "
+        "discovery uses their time. If the system clock is wrong, synchronize it with: sudo timedatectl set-ntp true"
     )
 
 

@@ -115,7 +115,7 @@ class _GrpcStream:
         """Send a message, as described in `peer.net.base.Stream.send`."""
         data = message.SerializeToString()
         if len(data) > MAX_MESSAGE_BYTES:
-            raise ValueError(f"a message of {len(data)} bytes is larger than the limit of {MAX_MESSAGE_BYTES} bytes")
+            raise ValueError(f"message size ({len(data)} bytes) exceeds the limit of {MAX_MESSAGE_BYTES} bytes")
         if self._writing is not None:  # left by a send that timed out
             await self._result(self._writing, timeout_s, "accepted")
         await self._wait_for_limit(self._limits.wait_to_send(len(data), self._lost))
@@ -146,7 +146,7 @@ class _GrpcStream:
         try:
             return Message.FromString(data)
         except DecodeError as error:
-            raise ProtocolError("malformed", "the other side sent a malformed message") from error
+            raise ProtocolError("malformed", "the remote peer sent a malformed message") from error
 
     async def _check_end(self) -> None:
         """Raise `Unreachable` if the other side disconnected without closing the stream."""
@@ -170,13 +170,13 @@ class _GrpcStream:
         if task.cancelled():
             raise Unreachable(_CLOSED)
         if not task.done():
-            raise Unreachable(f"the other side {verb} nothing for {timeout_s:g} s")
+            raise Unreachable(f"the remote peer {verb} no data for {timeout_s:g} s")
         try:
             return task.result()
         except grpc.aio.AioRpcError as error:
             raise Unreachable(f"the connection was lost ({printable(error.details() or '')})") from error
         except _FAILURES as error:
-            raise Unreachable("the other side has ended the stream") from error
+            raise Unreachable("the remote peer closed the stream") from error
 
     def fail(self, reason: str) -> None:
         """Mark the stream as failed, so that all pending and future calls raise `Unreachable` with the given reason."""
@@ -317,7 +317,7 @@ class GrpcTransport:
             )
         except RuntimeError as error:
             await server.stop(None)
-            raise ConfigError(f"Port {port} is already in use. Choose another one with --port.") from error
+            raise ConfigError(f"cannot listen on port {port}, which may be in use; choose another --port") from error
         self._server, self.host = server, listen or LOOPBACK
         starting = asyncio.ensure_future(server.start())
         try:
@@ -383,14 +383,14 @@ class GrpcTransport:
                 await context.abort(grpc.StatusCode.ABORTED, "the stream handler was aborted")
             await stream.drain()
         finally:
-            stream.fail("the other side disconnected")
+            stream.fail("the remote peer disconnected")
             await stream.cancel_pending()
 
     def _on_served(self, task: asyncio.Task[None]) -> None:
         self._serving.discard(task)
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, PeerError):
-            task.get_loop().call_exception_handler({"message": "serving a stream failed", "exception": error})
+            task.get_loop().call_exception_handler({"message": "failed to handle a stream", "exception": error})
 
 
 def client_credentials(certificate: Certificate, public_key: bytes) -> grpc.ChannelCredentials:
@@ -432,5 +432,5 @@ async def _connection_error(channel: Any, place: str) -> str:
     """
     details = await channel.stream_stream(f"/{SERVICE}/{METHOD}")().details() or ""
     if "CERTIFICATE_VERIFY_FAILED" in details:
-        return f"a different host answers at {place}, or the connection is intercepted: key verification failed"
+        return f"key verification failed for {place}: the host has changed or the connection is intercepted"
     return f"the service at {place} is not a peer" if "handshake" in details else f"{place} cannot be reached"

@@ -154,9 +154,7 @@ def reserved_port(port: int) -> Iterator[int]:
         try:
             holder.bind(("0.0.0.0", port))
         except OSError as error:
-            raise ConfigError(
-                f"Port {port} for the DHT cannot be used: {error.strerror}. Choose another one with --port."
-            ) from error
+            raise ConfigError(f"cannot use port {port} for the DHT: {error.strerror}; choose another --port") from error
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         yield holder.getsockname()[1]
 

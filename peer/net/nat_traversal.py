@@ -129,7 +129,7 @@ class RelayConnection:
         except (*PIPE_ERRORS, TimeoutError) as error:
             raise Unreachable("the other peer did not connect to the relay") from error
         if first is EOF:
-            raise Unreachable(printable(await self._call.details() or "the relay has ended the connection"))
+            raise Unreachable(printable(await self._call.details() or "the relay closed the connection"))
         return str(first.seen)
 
     def check(self, address: str) -> None:
@@ -334,7 +334,7 @@ class NatTraversal:
             parse_address(answer.seen)
             return answer
         except (*PIPE_ERRORS, ValueError) as error:
-            raise Unreachable(f"{location_of(observer)} did not dial back") from error
+            raise Unreachable(f"{location_of(observer)} did not connect back") from error
         finally:
             await channel.close()
 

@@ -311,7 +311,7 @@ def _two_ports(port: int, dht_first: bool) -> tuple[int, int]:
     if not port:
         return 0, 0
     if port >= MAX_PORT:
-        raise ConfigError(f"--port {port} is too high, since the next port is also needed; choose a lower port.")
+        raise ConfigError(f"--port {port} is too high because the next port is also used; choose a lower port")
     return (port + 1, port) if dht_first else (port, port + 1)
 
 
@@ -370,7 +370,7 @@ def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T
 async def _run(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
     async with connect(options) as network:
         if network.is_isolated:
-            logger.info("the swarm is not reachable yet, retrying; ask for a newer join link, or run: peer doctor")
+            logger.info("cannot reach the swarm; retrying (if this persists, get a new join link or run peer doctor)")
         return await work(network)
 
 

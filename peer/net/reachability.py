@@ -91,7 +91,7 @@ class ReachabilityMonitor:
         announce: tuple[str, int | None] | None,
         port_mapping: bool = True,
     ) -> None:
-        self.reachability = Reachability("unknown", "no peer is available to dial back yet")
+        self.reachability = Reachability("unknown", "no peer is available for the check yet")
         self.addresses: tuple[str, ...] = ()
         self._transport, self._traversal, self._find_relays = transport, traversal, find_relays
         self._announce, self._port_mapping = announce, port_mapping
@@ -136,7 +136,7 @@ class ReachabilityMonitor:
         usable = [[relay for relay in relays if ip_version(parse_peer(relay)[1]) == version] for version in hosts]
         found = [await self._measure_with(each) for each in usable if each]
         found.sort(key=lambda each: _ORDER.index(each[0].route))
-        self.reachability = found[0][0] if found else Reachability("unknown", "no peer is available to dial back yet")
+        self.reachability = found[0][0] if found else Reachability("unknown", "no peer is available for the check yet")
         self.addresses = tuple(address for _, addresses in found for address in addresses)
         self._traversal.own_addresses = tuple(address for address in self.addresses if "/" not in address)
 

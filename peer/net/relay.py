@@ -170,7 +170,7 @@ class RelayServer:
         """
         public_key, seen = await self._caller(context), seen_address(context.peer())
         if self._dialling.locked():
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many dial-backs are in progress")
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many reachability checks are in progress")
         async with self._dialling:
             host, _ = parse_address(seen)
             address = f"{public_key.hex()}@{format_address(host, request.port)}"

@@ -133,10 +133,10 @@ def check_schedule(schedule: ScheduleConfig, rounds: int) -> Refusal | None:
     """Return a refusal if the warm-up and decay do not fit into the run, or None otherwise."""
     warmup, decay = schedule.warmup_rounds, schedule.decay_rounds
     if schedule.kind == "cosine" and warmup >= rounds:
-        return Refusal("warmup", f"warmup_rounds {warmup:g} must be less than {rounds} rounds; reduce it in [schedule]")
+        return Refusal("warmup", f"warmup_rounds ({warmup:g}) in [schedule] must be less than rounds ({rounds})")
     if schedule.kind == "wsd" and warmup + decay > rounds:
         return Refusal(
             "decay",
-            f"warmup_rounds {warmup:g} and decay_rounds {decay:g} exceed {rounds} rounds; reduce them in [schedule]",
+            f"warmup_rounds ({warmup:g}) plus decay_rounds ({decay:g}) in [schedule] must not exceed rounds ({rounds})",
         )
     return None

@@ -148,7 +148,7 @@ class Checkpointer:
             self._events.write(Checkpoint(state.round, str(saved.path), saved.size_bytes, saved.seconds))
             if self._errno is not None and not self._unsaved_best:
                 self._errno = None
-                self._events.write(Alarm("saving", False, f"round {state.round} is saved"))
+                self._events.write(Alarm("saving", False, f"saved a checkpoint at round {state.round}"))
             return True
 
     def keep_replaced(self, state: State) -> Path | None:
@@ -188,7 +188,7 @@ class Checkpointer:
         try:
             saved = checkpoint.save(self._home, state, self._run_id, label, self._max_bytes)
         except checkpoint.NonFiniteState as error:
-            logger.warning("%s and is not saved", error)
+            logger.warning("%s and was not saved", error)
             return None
         except OSError as error:
             self._report_disk_error(error, state)

@@ -64,7 +64,7 @@ class StateManager:
         own = self.replica.state
         if self.checkpoints is not None and self.replica.weights_status == "trained":
             if (path := self.checkpoints.keep_replaced(own)) is not None:
-                logger.info("the weights of round %d are kept in '%s'", own.round, path)
+                logger.info("saved the previous weights (round %d) to '%s'", own.round, path)
             else:
                 logger.warning("the weights of round %d could not be saved before they were replaced", own.round)
         if state.generation != own.generation:

@@ -57,7 +57,7 @@ class StepQueue:
             except Exception as error:  # noqa: BLE001  as in any executor, the future receives it
                 future.set_exception(error)
             except KeyboardInterrupt:
-                future.set_exception(Unreachable("interrupted twice; the last checkpoint is kept"))
+                future.set_exception(Unreachable("interrupted twice; exiting without saving a new checkpoint"))
                 raise
 
         self._jobs.put(run)

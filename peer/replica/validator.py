@@ -134,7 +134,7 @@ class Validator:
             )
             self._log(Alarm(what, True, detail, loss))
         for what in sorted(self._alarms - self.monitor.alarms):
-            self._log(Alarm(what, False, f"the {what} alarm has ended; validation loss is {loss:.3f}", loss))
+            self._log(Alarm(what, False, f"the {what} alarm has been cleared; validation loss is {loss:.3f}", loss))
         self._alarms = self.monitor.alarms
 
 
@@ -212,7 +212,7 @@ class LossGuard:
         if not loss <= with_margin(lowest, LOSS_JUMP):  # also for NaN
             if not self._rounds_left:
                 logger.info(
-                    "the loss went from %.3f to %.3f; checking all deltas, if validation is available", lowest, loss
+                    "the loss rose from %.3f to %.3f; checking all deltas if validation is available", lowest, loss
                 )
             self._rounds_left = ROUNDS
         elif self._rounds_left:

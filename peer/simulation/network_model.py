@@ -206,7 +206,7 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
             raise ConfigError(f"{place}: {change.at_s:g} s is listed after {now_s:g} s; sort the lines by time")
         # Changes at the same time count as one, so one peer may replace another.
         if change.at_s > now_s and not present:
-            raise ConfigError(f"{place}: no peer is present before {change.at_s:g} s; keep at least one peer online")
+            raise ConfigError(f"{place}: no peer is online before {change.at_s:g} s; keep at least one peer online")
         if change.present == (change.peer in present):
             state = "already online" if change.present else "already offline"
             raise ConfigError(f"{place}: peer {change.peer + 1} is {state}; remove the line")
@@ -214,7 +214,7 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
         present ^= {change.peer}
         changes.append(change)
     if not present:
-        raise ConfigError(f"churn trace '{path}': no peer is present after the last line; keep at least one online")
+        raise ConfigError(f"churn trace '{path}' ends with no peer online; keep at least one peer online")
     return tuple(changes)
 
 

@@ -156,7 +156,7 @@ async def _fetch_from(fetch: FetchFile, run_id: str, kind: type[RunT], folder: P
     run = await kind.from_definition(parse_run_config(text), fetch, folder)
     if run.run_id != run_id:
         raise ConfigError(
-            f"this version of peerloom computes the id {run.run_id} for run {run_id}; use the other peers' version"
+            f"this version of peerloom computes id {run.run_id} for run {run_id}; install the same version as its peers"
         )
     if run.organizer:
         run = replace(run, signature=(await fetch(SIGNATURE, SIGNATURE_BYTES)).hex())

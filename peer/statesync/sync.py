@@ -147,9 +147,9 @@ class StateSync:
             if state is not None and state.is_finite:
                 await self._restore(state, "anchor" if source == "anchor" else "checkpoint", "non-finite", why)
                 return
-        advice = f"; list the intact checkpoints with: peer checkpoints{self._home.option}"
+        advice = f"; list the available checkpoints with: peer checkpoints{self._home.option}"
         raise ConfigError(
-            f"training keeps diverging: {why}, even from an earlier state. Check the data and the hardware, try "
+            f"training diverged again after restoring an earlier state: {why}. Check the data and the hardware, try "
             f"float32, or lower the learning rate{advice if checkpoint.newest(self._home.path) else ''}"
         )
 
@@ -181,7 +181,7 @@ class StateSync:
         state, age_s = loaded.state, max(0.0, loaded.time - loaded.state.started_s)
         round = min(state.round, self._replica.clock.limits.max_round(age_s))
         if round < state.round:
-            message = "checkpoint '%s' claims round %d, which is implausible after %s of training; using round %d"
+            message = "checkpoint '%s' is labeled round %d, which is implausible after %s of training; using round %d"
             logger.warning(message, loaded.path, state.round, duration(age_s), round)
         return replace(state, round=round, started_s=min(state.started_s, self._replica.clock.unix_time() - age_s))
 
@@ -372,7 +372,7 @@ class StateSync:
             self._timeouts += 1
             if not self._manager.view().needs_state:
                 self._manager.policy.reject(donor.peer_id, time.monotonic())
-            detail = f"the download did not finish within {duration(timeout_s)}; one of the two connections is too slow"
+            detail = f"the download did not finish within {duration(timeout_s)} because the connection is too slow"
             self._events.write(Skip(donor.peer_id, "failed", "state-sync", detail))
             return None
         except (ProtocolError, Unreachable) as error:
@@ -405,7 +405,7 @@ class StateSync:
         if (refusal := self._members.check_access(donor.peer_id)) is not None:
             raise ProtocolError(refusal.reason, refusal.detail)
         if donor.summary.generation < self._manager.view().generation:
-            raise ProtocolError("rollback", "the organizer has rolled the run back during the download")
+            raise ProtocolError("rollback", "the organizer rolled the run back during the download")
         if time.monotonic() - self._progress_s > PROGRESS_S:
             self._progress_s = time.monotonic()
             done = f"{size(done_bytes)} of {size(size_bytes)}"

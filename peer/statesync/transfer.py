@@ -65,7 +65,7 @@ FIRST_ROUND = 0.25
 """Fraction of the first round during which the weights are still considered initial."""
 
 _STOPPING = Refusal("stopping", "this peer is leaving the swarm; try another peer")
-_BUSY = Refusal("busy", "this peer is at its download limit; try another peer or retry later")
+_BUSY = Refusal("busy", "this peer is serving too many downloads; try another peer or retry later")
 
 _WEIGHTS = ("weights/", "fixed/", "buffers/")
 
@@ -134,7 +134,7 @@ def _locate_tensor(state: State, name: str) -> tuple[dict[str, Tensor], str]:
 
 def check_request(request: StateRequest | RunRequest, run_id: str) -> Refusal | None:
     """Return a refusal if a request is for another protocol version or run."""
-    other_run = Refusal("run", f"this peer trains run {run_id}; contact a peer of your run")
+    other_run = Refusal("run", f"this peer belongs to run {run_id}; try another peer")
     return check_protocol(request.protocol) or (other_run if request.run_id != run_id else None)
 
 
@@ -309,7 +309,7 @@ async def receive_pieces(stream: Stream, write: Callable[[bytes], object], max_b
     done_bytes = 0
     while done_bytes < max_bytes and (message := await _receive(stream, IDLE_TIMEOUT_S)) is not None:
         if not (payload := message.piece.payload) or done_bytes % piece_bytes:
-            raise ProtocolError("malformed", "the peer sent a short piece that was not the last one")
+            raise ProtocolError("malformed", "received an incomplete piece before the end of the transfer")
         done_bytes += len(payload)
         if done_bytes > max_bytes:
             raise ProtocolError("oversized", f"the peer sent more than {max_bytes} bytes")
@@ -369,7 +369,7 @@ class Download:
     async def _resume(self, members: MemberList, donor: Member, progress: Progress) -> State:
         def write(piece: bytes) -> None:
             if len(piece) != min(PIECE_BYTES, self.size_bytes - len(self._content)):
-                raise ProtocolError("malformed", f"the donor sent a piece of {len(piece)} bytes")
+                raise ProtocolError("malformed", f"the donor sent a piece of invalid size {len(piece)}")
             self._content += piece
             progress(donor, len(self._content), self.size_bytes)
 
@@ -392,7 +392,7 @@ class Download:
 
     def _check(self, header: StateHeader) -> None:
         if self._run.init_hash not in ("", header.init_hash):
-            raise ProtocolError("init-hash", f"the donor started from weights {header.init_hash[:12]!a}, not the run's")
+            raise ProtocolError("init-hash", f"the donor has the wrong initial weights ({header.init_hash[:12]!a})")
         entries = {entry.name: tuple(entry.shape) for entry in header.tensors}
         if mismatch := describe_mismatch(self._expected, entries):
             raise ProtocolError("shapes", f"the donor's model has different shapes: {mismatch}")

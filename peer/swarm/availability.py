@@ -60,7 +60,7 @@ class Availability:
         if hours is None or hours.open_at(minute):
             return None
         opens = clock(min((start for start, _ in hours.windows), key=lambda start: (start - minute) % DAY_MINUTES))
-        return Refusal("hours", f"outside the hours {hours}; training resumes at {opens}")
+        return Refusal("hours", f"paused outside the training hours ({hours}); resuming at {opens}")
 
     def _quota_used_up(self, now: datetime) -> Refusal | None:
         limit_bytes, today = self._config.quota, now.date()
@@ -96,7 +96,7 @@ class GpuYieldPolicy:
                 self._program = None
         if self._program is None:
             return None
-        return Refusal("gpu", f"{self._program} uses the GPU; resuming once the GPU is idle for {IDLE_S:.0f} s")
+        return Refusal("gpu", f"{self._program} is using the GPU; resuming once the GPU is idle for {IDLE_S:.0f} s")
 
 
 class Gate:

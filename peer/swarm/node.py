@@ -270,7 +270,7 @@ class Node:
         Returns:
             A `Stop` event with the reason if training does not start, otherwise None.
         """
-        too_early, config, run = Stop(0, "signal", "asked to stop before training began"), self._config, self.run
+        too_early, config, run = Stop(0, "signal", "stopped before training began"), self._config, self.run
         if not await self._gate.wait():
             return too_early
         saved = checkpoint.newest(self._home.path)
@@ -395,7 +395,7 @@ class Node:
             why = "Peers" if self._config.bootstrap else "No bootstrap node was given; peers"
             if self._config.bootstrap and self._network.is_isolated:
                 why = "No bootstrap node is reachable (still retrying), so this peer starts its own swarm; peers"
-            logger.info("%s elsewhere join with:\n  %s", why, self._info.join_command.format(self.link))
+            logger.info("%s elsewhere can join with:\n  %s", why, self._info.join_command.format(self.link))
 
     # ------------------------------------------------------------------ an active period
 
@@ -444,7 +444,7 @@ class Node:
 
     async def _wait_for_peers(self, missing: int) -> None:
         """Wait until the number of peers that are still needed to start training changes."""
-        detail = f"waiting for {counted(missing, 'more peer')}; to begin now, restart with --peers 1"
+        detail = f"waiting for {counted(missing, 'more peer')}; to start immediately, restart with --peers 1"
         self.events.write(Alarm("waiting", True, detail))
         exchanges = 0
         with activity(detail):

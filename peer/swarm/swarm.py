@@ -203,7 +203,7 @@ class Swarm:
         with suppress(ConfigError):  # resuming needs no other peer
             if (run := Run.load(home.manifest)).run_id == link.run_id:
                 return run
-        logger.info("asking the peers of run %s for its definition", link.run_id)
+        logger.info("fetching the definition of run %s from its peers", link.run_id)
         options = ClientOptions(
             self._config.bootstrap, known_peers_file=home.path / KNOWN_FILE, listen=self._config.listen
         )

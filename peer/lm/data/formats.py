@@ -362,7 +362,7 @@ def _table_units(file: File, field: TextField, footer: parquet.FileMetaData | No
 def _text_units(file: File, field: TextField, range_bytes: int) -> Iterator[Unit]:
     format, name = file.content.format, f"'{file.name}'"
     if format is Format.TOKENS:
-        raise ConfigError(f"{name} holds tokens; list token files separately, such as DIR/*.bin")
+        raise ConfigError(f"{name} contains tokens; list token files separately, such as DIR/*.bin")
     if format is Format.CSV:
         yield Unit(name, partial(_csv_records, file), field.read)
     elif format is Format.JSON and (head := file.head()).removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"["):

@@ -264,7 +264,7 @@ class SourceLoader:
         if source.where != token_files.BUILT_IN:
             words = " ".join(self.tokenizer.decode(token_ids(tokens[:_PREVIEW_TOKENS])).split())
             if not words:
-                raise ConfigError(f"data '{source.name}' starts with only whitespace or bad rows; check its content")
+                raise ConfigError(f"the first rows of data '{source.name}' are empty or invalid; check its content")
             shown = "".join(each if each.isprintable() else "?" for each in words[:PREVIEW_CHARACTERS])
             logger.info("data '%s' begins: %s", source.name, shown)
 

@@ -86,7 +86,7 @@ class ShardSampler:
             ConfigError: If the shard index is out of range.
         """
         if not 0 <= shard < self.shards:
-            raise ConfigError(f"there is no shard {shard}; this run has shards 0 to {self.shards - 1}")
+            raise ConfigError(f"shard {shard} is out of range; expected 0 to {self.shards - 1}")
         if self._cached is None or self._cached[0] != (shard, epoch):
             group = self.group(shard, epoch)
             first, end = (self.count * each // self.groups for each in (group, group + 1))

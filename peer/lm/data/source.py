@@ -168,7 +168,7 @@ def _weight(written: str, text: str) -> float:
     except ValueError:
         weight = math.nan
     if not 0 < weight < 1e9:
-        raise ConfigError(f"data '{text}' has the weight {written}; expected a number above 0, such as @0.5 or @2")
+        raise ConfigError(f"data '{text}' has an invalid weight {written}; expected a positive number, such as @0.5")
     return weight
 
 
@@ -272,7 +272,7 @@ def _check_head(name: str, format: Format, head: bytes) -> None:
     # A few corrupt bytes are tolerated. In another encoding, most non-ASCII characters fail to decode.
     is_text = head.count(0) <= len(head) / 100 and 2 * text.count("\ufffd") <= len(re.findall("[^\0-\x7f]", text))
     if format is Format.TOKENS and (head.startswith(b"PK\x03\x04") or (head and is_text)):
-        raise ConfigError(f"data '{name}' does not hold raw tokens; use numpy's tofile for tokens, or .txt for text")
+        raise ConfigError(f"data '{name}' is not a raw token file; save tokens with numpy's tofile, or text as .txt")
     if _UNSUPPORTED.search(name) or (format not in (Format.TOKENS, Format.PARQUET) and not is_text):
         raise ConfigError(
             f"data '{name}' is neither UTF-8 text nor in a supported format ({', '.join(_FORMATS)}); extract or "
@@ -310,7 +310,7 @@ def find_files(source: str) -> list[Path]:
     matches = glob.glob(str(path.relative_to(folder)), root_dir=folder, recursive=True)
     found = sorted(folder / each for each in matches if (folder / each).is_file())
     if not found:
-        raise ConfigError(f"there is no data at '{source}'; specify a text file, a folder, a glob, or moby-dick")
+        raise ConfigError(f"data '{source}' does not exist; specify a text file, a folder, a glob, or moby-dick")
     return found
 
 

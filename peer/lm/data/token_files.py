@@ -73,8 +73,8 @@ def load_corpus(
     starts = np.flatnonzero(tokens & START)
     if len(too_long := starts[np.diff(starts, append=len(tokens)) > length]):
         dropped = sum(not count_labels(tokens[None, start : start + length]) for start in too_long)
-        counts = f"{len(too_long) - dropped} are truncated and {dropped} dropped"
-        logger.warning(f"data '{source}': of {len(starts)} conversations, {counts} for exceeding {length} tokens")
+        counts = f"{len(too_long) - dropped} were truncated and {dropped} dropped"
+        logger.warning(f"data '{source}' has conversations longer than {length} tokens: {counts} (of {len(starts)})")
     tokens = pack_array(tokens, length)
     windows = len(tokens) // length
     cut = (windows - max(2, int(windows * HELDOUT_SHARE))) * length  # the loss guard needs two windows
@@ -198,7 +198,7 @@ def load_token_file(paths: list[Path], vocabulary_size: int) -> tuple[list[Token
     train = [row for path, row in rows.items() if not _VAL.search(path.name)]
     val = [row for path, row in rows.items() if _VAL.search(path.name)]
     if not train:
-        raise ConfigError(f"data '{paths[0]}' is held out because its name contains \"val\"; add training files")
+        raise ConfigError(f"data '{paths[0]}' is validation data (its name contains 'val'); add training files")
     if val:
         return train, val[0] if len(val) == 1 else np.concatenate(val)
     cut = len(train[-1]) - int(len(train[-1]) * HELDOUT_SHARE)

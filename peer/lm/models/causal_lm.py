@@ -165,7 +165,7 @@ def check_tokenizer_fits(config: dict[str, Any], vocabulary_size: int, sequence_
     positions = getattr(text, "max_position_embeddings", None)
     if positions is not None and sequence_length > positions:
         raise ConfigError(
-            f"sequences of {sequence_length} tokens do not fit the model's {positions} positions; lower sequence_length"
+            f"sequence_length ({sequence_length}) must not exceed the model's context length ({positions})"
         )
 
 
@@ -194,7 +194,7 @@ def config_settings(config: dict[str, Any]) -> PretrainedConfig:
 
 def _instantiate(config: dict[str, Any]) -> torch.nn.Module:
     if INIT_KEY in config and (config[INIT_KEY], config.get("model_type")) != ("fan_in", "qwen3"):
-        raise ConfigError(f'{INIT_KEY} can only be "fan_in", in a qwen3 model; remove it from the model\'s config')
+        raise ConfigError(f'{INIT_KEY} supports only "fan_in" in qwen3 models; remove it from the model\'s config')
     plan = config_settings(config)
     try:
         model: torch.nn.Module = _transformers().AutoModelForCausalLM.from_config(plan, dtype=torch.float32)
@@ -277,7 +277,7 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
         *report.get("error_msgs", ()),
     ]
     if problems:
-        raise ConfigError(f"the weights in '{folder}' do not match config.json: {min(problems)}; use their own config")
+        raise ConfigError(f"the weights in '{folder}' do not match config.json: {min(problems)}; use the original file")
     for name, weight in expected.items():
         model.get_parameter(name).requires_grad_(weight.requires_grad)  # loading resets requires_grad
     tensors: list[Tensor] = [*model.parameters(), *model.buffers()]
@@ -285,7 +285,7 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
         tensor.data = tensor.data.clone()  # memory-mapped files may be modified or deleted
     for name, value in trained_parameters(model).items():
         if not bool(torch.isfinite(value).all()):
-            raise ConfigError(f"'{name}' in '{folder}' is not finite; use another checkpoint")
+            raise ConfigError(f"'{name}' in '{folder}' contains NaN or infinity; use another checkpoint")
     return model.train()
 
 

@@ -144,7 +144,7 @@ def extract_format(path: Path, make_encoder: Callable[[ChatFormat], Callable[[st
         for count, system in itertools.product((2, 4, 8), (False, bool(found.system))):
             messages = _sample(count, system, 'Is {} < 9?\n\n  "Café" & more.')
             if token_ids(encode(found.render(messages))).tolist() != apply(messages):
-                raise ValueError("a test conversation has different token ids")
+                raise ValueError("the template tokenizes a test conversation differently")
     except Exception as error:  # noqa: BLE001  (a template can raise anything)
         logger.warning(f"the chat template of '{path}' is not supported ({error}); use this model with plain text")
         return None

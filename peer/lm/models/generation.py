@@ -50,7 +50,7 @@ def generate_text(
         stop_ids += tokenizer.encode(tokenizer.chat.end_of_turn)[-1:].tolist()
     ids = tokenizer.encode(prompt).tolist() or [tokenizer.end_of_text]
     if len(ids) >= context:
-        logger.info(f"the prompt exceeds the context length of {context:,} tokens; using its last {context // 2:,}")
+        logger.info(f"the prompt exceeds the context length of {context:,} tokens; keeping the last {context // 2:,}")
         ids = ids[-(context // 2) :]
     generator = torch.Generator().manual_seed(seed)
     nucleus: Any = TopPLogitsWarper(top_p)

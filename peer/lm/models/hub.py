@@ -50,7 +50,7 @@ def local_folder(folder: Path) -> Path:
 
     set_request_timeout()
     wanted = ["config.json", "*.safetensors", "*.safetensors.index.json", FILE, *COMPANIONS, *OLD_FILES]
-    logger.info("looking up %s on the Hugging Face Hub; its files are downloaded once", name[1])
+    logger.info("looking up %s on the Hugging Face Hub and downloading any missing files", name[1])
     try:
         # Skip pickled files, code, and subfolders, which hold the same model in other formats.
         found = huggingface_hub.snapshot_download(
@@ -64,7 +64,7 @@ def local_folder(folder: Path) -> Path:
     except network_errors() as error:
         if getattr(error, "errno", None) in (*FULL, errno.EACCES, errno.EROFS):
             raise ConfigError(
-                f"this machine cannot store model '{name[1]}' ({reason(error)}); set HF_HOME to a folder with space"
+                f"cannot store model '{name[1]}' ({reason(error)}); set HF_HOME to a folder with enough free space"
             ) from error
         raise Unreachable(
             f"model '{name[1]}' cannot be downloaded from the Hub: {reason(error)}; try again, or use a folder"
