@@ -5,7 +5,8 @@ Ctrl-C exits without a traceback, even while `peer.cli.main` is still being impo
 
 import signal
 
-if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # background jobs ignore SIGINT
+# If SIGINT is already ignored, as it is in background jobs, leave it unchanged.
+if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 from .main import main

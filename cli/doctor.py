@@ -36,7 +36,7 @@ def command(**flags: Any) -> None:
     prevent a peer from participating.
     """
     config = Config.load(flags)
-    from peer.daemon.diagnostics import Finding, diagnose  # deferred: importing torch is slow
+    from peer.daemon.diagnostics import Finding, diagnose  # Imported lazily because torch is slow to load.
 
     levels = set()
 

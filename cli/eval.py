@@ -60,10 +60,10 @@ def command(
         raise click.UsageError("--home can be combined with MODEL only if MODEL is an exported model.")
     model = model or home
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
-    Config.of({"device": device})  # validates the name
+    Config.of({"device": device})  # Validate the device name.
     from peer.daemon.run_data import with_validation_data
     from peer.lm.device import choose_device
-    from peer.lm.evaluation import evaluate, heldout_text  # deferred: importing torch is slow
+    from peer.lm.evaluation import evaluate, heldout_text  # Imported lazily because torch is slow to load.
     from peer.lm.export import load_model
 
     where = choose_device(device)

@@ -63,7 +63,7 @@ def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, *
         raise click.UsageError("--bootstrap only applies to downloads; add --swarm K.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config, home = _settings(flags)
-    from peer.lm import export  # deferred: importing torch is slow
+    from peer.lm import export  # Imported lazily because torch is slow to load.
     from peer.lm.manifest import Manifest
 
     export.check_free(out)
@@ -93,7 +93,8 @@ def _settings(flags: dict[str, Any]) -> tuple[Config, Home | None]:
         A tuple of the export settings and the home folder. The folder is None if a join link is given without --home.
 
     Raises:
-        ConfigError: If an option is invalid, or if no link is given and no peer has trained in the home.
+        ConfigError: If an option is invalid, or if no link is given and the home directory has never been used for
+            training.
     """
     home = Home(Path(flags["home"])) if flags["home"] else None
     if flags["link"]:

@@ -79,7 +79,7 @@ def command(
         raise click.UsageError("Specify either --model or --home, but not both.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     prompt = _read(prompt)
-    from peer.lm.export import load_model  # deferred: importing torch is slow
+    from peer.lm.export import load_model  # Imported lazily because torch is slow to load.
     from peer.lm.models.generation import generate_text
 
     found = load_model(expand_user(model or home or HOME))
@@ -101,7 +101,7 @@ def _read(prompt: str | None) -> str:
     The text is read from standard input if `prompt` is "-", or if `prompt` is None and the input is not a terminal.
     """
     if prompt == "-" or (prompt is None and not sys.stdin.isatty()):
-        raw = sys.stdin.buffer.read().removesuffix(b"\n")  # `echo` adds a newline
+        raw = sys.stdin.buffer.read().removesuffix(b"\n")  # Remove the trailing newline that `echo` adds.
     else:
         raw = os.fsencode(prompt or "")
     return raw.decode(errors="replace")

@@ -36,7 +36,7 @@ class Option(click.Option):
             ConfigError: If the value is an empty string, which usually indicates an unset shell variable.
         """
         given = value if isinstance(value, (tuple, list)) else (value,)
-        refuse_empty(self.opts[0], given)  # before the text becomes a path
+        refuse_empty(self.opts[0], given)  # Check the string before it is converted to a path.
         return super().process_value(ctx, value)
 
 

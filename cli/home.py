@@ -64,8 +64,8 @@ def pause_command(home: str | None) -> None:
 def resume_command(home: str | None) -> None:
     """Resume a peer that was paused with `peer pause`.
 
-    The peer catches up with the swarm and continues training. It remains paused outside the times set by --hours, when
-    its --quota is exhausted, or while another program uses its GPU.
+    The peer catches up with the swarm and continues training. However, it remains paused outside the time windows set
+    by --hours, when its --quota is exhausted, or while another program is using its GPU.
     """
     owner = _used_home(home)
     click.echo("Resumed." if owner.resume() else "The peer was not paused.")
@@ -96,7 +96,7 @@ def checkpoints_command(home: str | None) -> None:
     The --checkpoint option of other commands accepts latest, best, replaced, or a round or folder from this list.
     """
     owner = _used_home(home)
-    from peer.storage import checkpoint  # deferred: importing torch is slow
+    from peer.storage import checkpoint  # Imported lazily because torch is slow to load.
 
     found = checkpoint.entries(owner.path)
     managed, best = [entry for entry in found if entry.managed], retention.current_best(found)

@@ -81,8 +81,8 @@ def command(**flags: Any) -> None:
     definition can be downloaded. Without a link, specify the run with the options below.
 
     A new peer first downloads the current state from another peer. Training continues even if no other peer is
-    reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`. The home
-    stores the run, the data, the limits, and the network and device options. Options can also be set in
+    reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`. The run
+    and the options for data, limits, network and device are saved in the home directory. Options can also be set in
     HOME/config.toml. Each daemon needs its own home.
     """
     config, reused = load_config(flags)
@@ -93,7 +93,7 @@ def command(**flags: Any) -> None:
         logger.info("%s", reused)
     use_one_arena()
     with activity("loading torch"):
-        from peer.daemon.daemon import main  # deferred: importing torch is slow
+        from peer.daemon.daemon import main  # Imported lazily because torch is slow to load.
 
     main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
     exit_process(0)
@@ -167,7 +167,7 @@ def describe(record: Record) -> str | None:
         case "state-sync":
             donor, seconds = record["donor"][:8], record["seconds"]
             return f"downloaded the state of round {record['round']} from {donor} in {seconds:.1f} s"
-        case "stop" if record["reason"] != "error":  # the command prints errors itself
+        case "stop" if record["reason"] != "error":  # Errors are printed separately when the command exits.
             return f"stopped ({record['reason']}): {record['detail']}"
     return None
 

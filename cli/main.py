@@ -47,7 +47,7 @@ OPENMP_SPIN_COUNT = 1_000
 """Number of busy-wait iterations before an idle OpenMP thread sleeps.
 
 OpenMP's default of 300,000 is a few percent faster on an idle machine, but much slower on shared cores. Even with a
-value of 15,000, four gpt-nano peers on two cores ran at less than half the speed.
+value of 15,000, the throughput of four gpt-nano peers sharing two cores was reduced by more than half.
 """
 
 
@@ -81,7 +81,7 @@ def main(arguments: list[str] | None = None) -> None:
     """
     limit_openmp_spinning(os.environ)
     print_messages(_print_message)
-    if isinstance(sys.stdout, io.TextIOWrapper):  # unencodable characters must not stop training
+    if isinstance(sys.stdout, io.TextIOWrapper):  # Escape unencodable characters so that they do not stop training.
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         with Interrupts(interrupt_main_thread, [signal.SIGINT]), heartbeat.running():
@@ -112,7 +112,8 @@ def limit_openmp_spinning(environment: MutableMapping[str, str]) -> None:
 
 
 def _print_message(sentence: str) -> None:
-    print(f"peer: {sentence}", file=sys.stderr, flush=True)  # unlike click.echo, prints above a progress bar
+    # Unlike `click.echo`, `print` writes the message above an active progress bar.
+    print(f"peer: {sentence}", file=sys.stderr, flush=True)
 
 
 def _fail(sentence: str, status: int) -> None:

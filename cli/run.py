@@ -149,7 +149,7 @@ _finish_in = option("--finish-in", type=int, metavar="ROUNDS", help="Decay the l
 def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_over: bool, **flags: Any) -> None:
     """Extend the run, change its learning rate, or finish it early. The join link stays valid.
 
-    A finished run can also be extended. Its peers continue training when they are restarted.
+    A finished run can also be extended. In that case, the peers resume training when they are restarted.
     """
     _check_ranges(rounds, lr, finish_in)
     tokens = Config.of({"tokens": flags.pop("tokens")}).tokens
@@ -185,7 +185,7 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
     """Roll all peers back to a checkpoint stored in this home.
 
     CHECKPOINT is "best", "latest", a round number or a checkpoint folder.
-    This home's peer must be running, because the other peers download the weights from it.
+    The local peer must be running, because it serves the weights to the other peers.
     """
     _check_ranges(None, lr, finish_in)
     from peer.membership import organizer
@@ -291,7 +291,8 @@ def _publish(
 
     async def work(network: Network) -> bool:
         connected = [each for each in await network.members(run.run_id, everyone=True) if each.addresses]
-        others = [each for each in connected if each.peer_id != own_id]  # the local peer only has the local copy
+        # Skip the local peer, because it uses the same copy of the amendment as this command.
+        others = [each for each in connected if each.peer_id != own_id]
         sign(connected, bool(others) and await store.synchronize(network, others))
         return await store.synchronize(network)
 

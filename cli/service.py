@@ -46,8 +46,9 @@ WantedBy=default.target
 def command(home: str | None) -> None:
     """Write a systemd user unit that runs this machine's peer.
 
-    Run `peer join` once first: the service resumes the home's run with the remembered options. The peer runs at low
-    priority and is restarted after a crash. Use systemctl to start, inspect and stop the service.
+    Run `peer join` at least once before using this command, because the service resumes the run and reuses the options
+    that are saved in the home directory. The peer runs at low priority and is restarted after a crash. Use systemctl to
+    start, inspect and stop the service.
     """
     owner = Home(home or HOME)
     owner.check_trained()
@@ -70,6 +71,7 @@ def command(home: str | None) -> None:
 def _quote(argument: str) -> str:
     """Quote a command line argument for a systemd unit file.
 
-    JSON string escapes are used. The characters % and $ are also escaped, because systemd would expand them.
+    The argument is escaped as a JSON string. The characters % and $ are also escaped, because systemd would expand
+    them.
     """
     return json.dumps(argument, ensure_ascii=False).replace("%", "%%").replace("$", "$$")

@@ -197,7 +197,7 @@ def _folder(out: Path | None, name: str) -> Path:
     """Choose the output folder of a simulation.
 
     Returns:
-        `out` if it is given. Otherwise, the first unused path among `name`, `name-2`, `name-3` and so on.
+        The path `out` if it is given, or else the first unused path among `name`, `name-2`, `name-3` and so on.
 
     Raises:
         ConfigError: If `out` is not empty.

@@ -60,7 +60,7 @@ def command(peers: int, model: str | None, home: str | None, json: bool, **flags
         click.echo(f"training {run.name} with {counted(peers, 'peer')} in {home}", err=True)
         report = run_swarm(run, peers, Path(home).absolute(), init=config.init, device=config.device)
         if report.failures:
-            stack.pop_all()  # keep the logs
+            stack.pop_all()  # Skip the cleanup so that the logs are kept.
         if json:
             click.echo(to_json(report.assessment, inf_nan_mode="null"))
         else:

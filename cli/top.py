@@ -71,7 +71,7 @@ def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequenc
     known = known or PeerList(now_s, 0, ())
     own = Table.grid(Column(style="cyan", no_wrap=True), Column(overflow="fold"), padding=(0, 1))
     for label, text in lines(status, known.count):
-        if label in ("now", "alarm"):  # these may contain commands, which must not be truncated
+        if label in ("now", "alarm"):  # These rows may contain commands, which must not be truncated.
             own.add_row(label, Text(text, style="red" if label == "alarm" else ""))
         else:
             own.add_row(label, Text(text, no_wrap=True, overflow="ellipsis"))
@@ -102,8 +102,8 @@ def chart(points: Sequence[Point], rows: int = CHART_ROWS) -> list[str]:
 def _keys() -> Iterator[Callable[[float], str | None]]:
     """Yield a function that waits for a key press.
 
-    The function takes a timeout in seconds. It returns the key, None on timeout, or an empty string if the terminal was
-    closed.
+    The function takes a timeout in seconds. It returns the key that was pressed, None on timeout, or an empty string if
+    the terminal was closed.
     """
     if not sys.stdin.isatty():
         yield time.sleep
@@ -119,5 +119,5 @@ def _keys() -> Iterator[Callable[[float], str | None]]:
         tty.setcbreak(file)
         yield pressed
     finally:
-        with suppress(termios.error):  # the terminal is closed
+        with suppress(termios.error):  # The terminal may have been closed.
             termios.tcsetattr(file, termios.TCSADRAIN, before)

@@ -47,8 +47,8 @@ class Refusal:
 def refusal_from_peer(reason: str, detail: str) -> Refusal:
     """Sanitize a refusal received from another peer so that it can be logged.
 
-    An invalid `reason` is replaced with "malformed". The `detail` is enclosed in quotation marks, because it is written
-    from the sender's point of view.
+    An invalid `reason` is replaced with "malformed". The `detail` text is enclosed in quotation marks, because it is
+    written from the sender's point of view.
     """
     quoted = printable(detail or reason).replace('"', "'")
     return Refusal(reason if _REASON.fullmatch(reason) else "malformed", f'the remote peer says: "{quoted}"')

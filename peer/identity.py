@@ -71,7 +71,7 @@ class Identity:
         if not isinstance(key, Ed25519PrivateKey):
             loss = "this creates a new identity" if name == FILE_NAME else "existing runs can then no longer be amended"
             raise ConfigError(f"{path} is not an Ed25519 key; restore it from a backup, or rename it ({loss})")
-        with suppress(OSError):  # file system without owners, or read-only
+        with suppress(OSError):  # The file system may be read-only or may not support file ownership.
             path.chmod(0o600)
         return cls(key.private_bytes_raw())
 
@@ -124,7 +124,8 @@ def peer_id_of(public_key: bytes) -> str:
 
 # ---------------------------------------------------------------- TLS certificates
 
-# Ignore warnings about unusual fields in other peers' certificates. `catch_warnings` would not be thread-safe.
+# Ignore warnings about unusual fields in other peers' certificates. A global filter is used because
+# `warnings.catch_warnings` is not thread-safe.
 warnings.filterwarnings("ignore", module=r"peer\.identity$")
 
 NAME = "peer"

@@ -105,7 +105,7 @@ class Optimizer(torch.optim.Optimizer):
         ```
     """
 
-    _step_supports_amp_scaling = True  # a GradScaler then calls `step` even for non-finite gradients
+    _step_supports_amp_scaling = True  # This flag makes a GradScaler call `step` even if the gradients are not finite.
 
     def __init__(
         self,
@@ -143,7 +143,7 @@ class Optimizer(torch.optim.Optimizer):
         At the end of a round, this method also performs the outer step and saves a checkpoint if one is due.
 
         This method never waits for another peer during training. It blocks while this peer is paused and during the
-        final averaging after the last round. Once `finished` is true, it is a no-op.
+        final averaging after the last round. Once `finished` is True, this method is a no-op.
 
         Args:
             closure: An optional closure that is passed to the wrapped optimizer.
@@ -162,7 +162,7 @@ class Optimizer(torch.optim.Optimizer):
         with replica.queue.owner:
             if self.finished:
                 self._warn_of_ignored_step()
-            elif replica.clock.run_is_over:  # an amendment has ended the run since the last step
+            elif replica.clock.run_is_over:  # An amendment has ended the run since the last step.
                 pass
             elif self._unscale_gradients():
                 result = replica.step(closure, loss, int(work))
@@ -171,7 +171,9 @@ class Optimizer(torch.optim.Optimizer):
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
                     self._check_unchanged()
-                    replica.queue.serve()  # a peer that pauses or leaves may save here, so it takes no outer step
+                    # If the peer is pausing or leaving, a queued job may save a checkpoint here. In that case, the
+                    # outer step is skipped.
+                    replica.queue.serve()
                     if replica.is_active and replica.clock.round_is_over and replica.check_finite():
                         self._node.end_round()
         self.poll()
@@ -180,8 +182,8 @@ class Optimizer(torch.optim.Optimizer):
     def poll(self) -> None:
         """Apply the deltas received from other peers without performing a step.
 
-        This method blocks while this peer is paused. You can optionally call it during a long wait between steps. Do
-        not call it between a forward and a backward pass.
+        This method blocks while this peer is paused. You can optionally call this method during a long wait between
+        steps. Do not call this method between a forward and a backward pass.
 
         Raises:
             PeerError: If the peer has failed.
@@ -205,10 +207,12 @@ class Optimizer(torch.optim.Optimizer):
             if name in (saved := self._replica.state.extra):
                 stateful.load_state_dict(saved[name])
                 if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler):
-                    self._restore_groups()  # the scheduler's constructor has reset the parameter groups
+                    # Restore the parameter groups, which were reset by the scheduler's constructor.
+                    self._restore_groups()
                     for group, lr in zip(stateful.optimizer.param_groups, stateful.get_last_lr(), strict=True):
                         group["lr"] = lr
-            checkpoint.encode_tree(stateful.state_dict(), name, {})  # fail now rather than at the first checkpoint
+            # Report an unserializable state now instead of when the first checkpoint is saved.
+            checkpoint.encode_tree(stateful.state_dict(), name, {})
             self._registered[name] = stateful
 
     def offload(self) -> None:
@@ -292,14 +296,16 @@ class Optimizer(torch.optim.Optimizer):
         """Return the complete checkpoint state, without copying tensors."""
         state = self._replica.state
         for other in self._registered.values():
-            if isinstance(other, torch.optim.Optimizer):  # non-finite state would corrupt recovered weights
+            # Zero out non-finite optimizer state, which would otherwise corrupt the weights after recovery.
+            if isinstance(other, torch.optim.Optimizer):
                 for value in (each for slots in other.state.values() for each in slots.values()):
                     if isinstance(value, Tensor) and not value.is_sparse:
                         value.nan_to_num_(0.0, 0.0, 0.0)
         extra = state.extra | {name: each.state_dict() for name, each in self._registered.items()}
         if modules := {key: each for key, each in self._model.state_dict().items() if key.endswith("_extra_state")}:
             extra[_MODULES] = modules
-        # Some optimizers keep running estimates in their groups. Unchanged entries are left to the script.
+        # Some optimizers store running estimates in their parameter groups. Only entries that have changed are saved,
+        # so all other entries keep the values set by the training script.
         changes = [
             {
                 key: group[key]

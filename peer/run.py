@@ -91,7 +91,7 @@ class Run:
         inner_steps: Fixed number of inner steps per round, as an alternative to `round_seconds`. Use this option only
             if all peers have the same speed.
         unit: Display name of the unit for the ``work`` argument of `Optimizer.step`, such as "images".
-        tokens: Work budget of the run. The run ends early once the total work of all peers reaches this value.
+        tokens: Budget for the total work of all peers. The run ends early once this budget is reached.
         peers: Number of peers required to start training. Training continues if some of them leave later.
         shards: Number of data shards. See `Optimizer.shard`.
         task: JSON-serializable values that all peers must agree on, such as hyperparameters. Joining peers receive
@@ -99,7 +99,7 @@ class Run:
         schedule: Learning rate schedule, which scales the optimizer's learning rates as the run progresses. By default,
             the learning rates are constant.
         outer: Settings of the outer optimizer.
-        exchange: Settings of pairwise averaging.
+        exchange: Settings for pairwise averaging.
         init_hash: Hash of the initial weights. If set, a peer whose initial weights differ downloads the state from
             another peer before training.
         organizer: Public key of the organizer, who signs the run and its amendments. It is set by `create_run`.
@@ -135,7 +135,8 @@ class Run:
     organizer: Annotated[str, Field(pattern="^([0-9a-f]{64})?$")] = ""
     signature: Annotated[str, Field(pattern=f"^([0-9a-f]{{{2 * SIGNATURE_BYTES}}})?$")] = ""
     closed: bool = False
-    implied: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)  # dotted key → unhashed default
+    # Default values that are excluded from the hash, keyed by dotted name.
+    implied: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def check(self) -> Self:
         """Validate this run and return a copy with all values converted to their declared types.
@@ -150,7 +151,8 @@ class Run:
             raise ConfigError("specify either inner_steps or round_seconds")
         negotiation.codec_ladder(run.exchange.codec)
         try:
-            run = replace(run, task=json.loads(json.dumps(run.task)))  # as joiners will see it
+            # Convert the task to JSON and back so that it matches the values that joining peers receive.
+            run = replace(run, task=json.loads(json.dumps(run.task)))
             run.canonical()
         except (TypeError, ValueError) as error:
             raise ConfigError(f"the run has a value that is not JSON serializable: {error}") from error
@@ -221,7 +223,8 @@ class Run:
 
     def _stated_values(self) -> dict[str, Any]:
         """Return the run's fields as a dict, excluding None values and the defaults listed in `implied`."""
-        values = asdict(toml.validate(type(self), self))  # 1 and 1.0 are the same learning rate
+        # Normalize the types so that, for example, learning rates of 1 and 1.0 produce the same hash.
+        values = asdict(toml.validate(type(self), self))
         implied = values.pop("implied")
         opaque = {key: value for key, value in values.items() if isinstance(getattr(self, key), dict)}
         return _without(values, implied) | opaque
@@ -336,7 +339,7 @@ def _missing(values: Mapping[str, Any], table: Mapping[str, Any], prefix: str = 
 
 
 def _without(values: Mapping[str, Any], implied: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Recursively drop values that are None or equal to the entry for their dotted key in `implied`."""
+    """Recursively remove values that are None or equal to their default in `implied`."""
     return {
         key: _without(value, implied, f"{prefix}{key}.") if isinstance(value, dict) else value
         for key, value in values.items()

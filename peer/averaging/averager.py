@@ -142,7 +142,8 @@ class Averager(BaseAverager):
             exchange.mark_lost("unreachable", str(error))
         except ProtocolError as error:
             exchange.mark_lost(error.reason, error.detail)
-            if exchange.stream is not None and exchange.driver is None:  # a driver sends the reason itself
+            # If the exchange has a driver, the driver sends the abort reason.
+            if exchange.stream is not None and exchange.driver is None:
                 with suppress(Unreachable):
                     await exchange.stream.send(Message(abort=Abort(reason=error.reason, detail=error.detail)), ANSWER_S)
         finally:

@@ -37,7 +37,10 @@ from peer.units import rate, size
 from peer.wire.peer_pb2 import Answer, Offer
 
 MAX_ACTIVE = 3
-"""Maximum number of concurrent exchanges. Concurrency keeps a slow partner from blocking the others."""
+"""Maximum number of concurrent exchanges.
+
+Exchanges run concurrently so that a slow partner does not block exchanges with other partners.
+"""
 
 MAX_OPEN = 2 * MAX_ACTIVE
 """Maximum number of open exchanges, including those whose outcome is still being queried."""
@@ -52,7 +55,7 @@ ADVISED_UPLOAD_MODELS = 0.25
 """Recommended upload per round, as a fraction of the model size. Peers that upload less get a lower work weight."""
 
 MIN_RELATIVE_SPEED = MIN_UPLOAD_MODELS = 0.01
-"""Thresholds below which an alarm is raised.
+"""Alarm thresholds for the training speed and the upload volume.
 
 `MIN_RELATIVE_SPEED` applies to this peer's training speed relative to the median of the other peers.
 `MIN_UPLOAD_MODELS` applies to the upload per round, as a fraction of the model size.
@@ -95,11 +98,12 @@ class BaseAverager(ABC):
         self._open: list[Exchange] = []
         self._leaving = self._suspended = False
         self._model_bytes, self._sent_bytes = 4 * sum(self._view.sizes.values()), 0
-        self._light_s = -math.inf  # when a low-weight peer was last accepted
+        # Time of the last accepted offer from a peer with a low work weight.
+        self._light_s = -math.inf
 
     @property
     def counts(self) -> Counts:
-        """Number of exchanges and transferred bytes since the peer started."""
+        """Number of exchanges and number of bytes transferred since the peer started."""
         return self._stats.counts
 
     @property
@@ -112,7 +116,8 @@ class BaseAverager(ABC):
         plan, enough = self._planner.plan, min(MIN_EXCHANGES, self._run.exchange.per_round)
         by_bytes = plan.round_bytes / 2 / self._model_bytes / ADVISED_UPLOAD_MODELS
         mixing = min(1.0, by_bytes**2, plan.exchanges / enough) if enough else 1.0
-        if not self._replica.clock.run_is_over:  # the final averaging and exports use the weights of training
+        # The final averaging and model exports use the work weights that were in effect during training.
+        if not self._replica.clock.run_is_over:
             self._replica.adapt_settings(self._sent_bytes / self._model_bytes, mixing)
         self._sent_bytes = 0
         self._check_contribution()
@@ -152,7 +157,7 @@ class BaseAverager(ABC):
     def _load(self) -> float:
         """The weighted number of pending exchanges.
 
-        An exchange counts as less than one if the partner has a lower work weight than this peer.
+        Each exchange contributes 1 to the total, or less than 1 if the partner has a lower work weight than this peer.
         """
         return sum(min(1.0, each.pull) for each in self._pending)
 
@@ -257,7 +262,8 @@ class BaseAverager(ABC):
         terms = self._decide(offer)
         answer = self._negotiator.answer(terms)
         if isinstance(terms, Refusal):
-            if terms.reason not in (*PASSING, "banned"):  # the initiator counts these
+            # Transient refusals and bans are counted by the initiator.
+            if terms.reason not in (*PASSING, "banned"):
                 self._stats.declined(offer.peer_id[:64], terms)
             return answer, None
         exchange = Exchange("responder", offer.peer_id, offer.exchange_id, terms)
@@ -336,7 +342,8 @@ class BaseAverager(ABC):
             self._stats.declined(exchange.partner, refusal, *exchange.bytes, exchange.retry_after_s)
         else:
             self._stats.failed(exchange, refusal)
-        # The protocol refers back to the exchange. That cycle would keep a whole delta until a full garbage collection.
+        # Break the reference cycle between the protocol and the exchange. Otherwise, the delta would stay in memory
+        # until the next full garbage collection.
         exchange.protocol = exchange.driver = None
 
     @abstractmethod

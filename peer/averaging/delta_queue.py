@@ -46,7 +46,8 @@ class DeltaQueue:
         offended = self._stats.scores.backoff(exchange.partner).offences > 0
         is_foreign = exchange.has_other_data and (exchange.protocol.divergence or 0.0) > ALARM_ON
         exchange.suspicious = offended or is_foreign or self._clipper.is_outlier(norms, exchange.model_norm)
-        # A much faster peer is legitimately far from a majority of slow ones, which must not ban it.
+        # The weights of a much faster peer can legitimately differ from those of a slow majority. Its deltas are
+        # therefore clipped but not refused, so that the peer is not banned.
         factor = self._clipper.clip(exchange.partner, norms, exchange.model_norm, exchange.pull <= 2 - LIGHT_PULL)
         if isinstance(factor, Refusal):
             return factor
@@ -67,7 +68,8 @@ class DeltaQueue:
             return None
 
         def add_delta() -> Refusal | None:
-            if replica.is_final:  # the final model has been saved, and must stay the one that is served
+            # The final model has already been saved, and the served weights must remain identical to it.
+            if replica.is_final:
                 return Refusal("finished", "the run ended before the delta could be applied")
             began_s, guard = time.perf_counter(), replica.guard if check else LossGuard()
             refusal = guard.apply(

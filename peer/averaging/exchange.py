@@ -33,8 +33,8 @@ class Exchange:
         has_other_data: Whether the partner uses a different validation set, so that its loss is not comparable.
         suspicious: Whether the delta has to be checked on the validation set.
         must_improve: Whether the delta is kept only if it lowers the validation loss.
-        pull: Multiplier of the delta, computed from both work weights by `peer.core.token_count.partner_pull`. It is 1
-            until the partner has reported its work weight.
+        pull: Multiplier of the delta, computed from both work weights by `peer.core.token_count.partner_pull`. The
+            multiplier is 1 until the partner has reported its work weight.
         bytes: Number of bytes sent and received. Set when the exchange ends.
     """
 
@@ -75,7 +75,7 @@ class Exchange:
     def active(self) -> bool:
         """Whether the exchange counts toward the concurrency limit.
 
-        An exchange stops counting once it is aborted or its outcome is in doubt.
+        An exchange no longer counts toward the limit once it has been aborted or its outcome is in doubt.
         """
         return self.protocol is None or self.protocol.phase not in (Phase.ABORTED, Phase.IN_DOUBT)
 

@@ -1,8 +1,8 @@
 """Runs the protocol of one exchange over a stream, concurrently with training.
 
-Receiving, computing (in a worker thread) and sending run as three concurrent tasks. The data in flight is limited to
-about one second of transfer, to avoid starving other traffic. The partner acknowledges bytes several times per
-second, so that a slow transfer can be distinguished from a lost connection.
+Receiving, computing (in a worker thread) and sending run as three concurrent tasks. To avoid starving other traffic,
+the data in flight is limited to the amount that can be sent in about one second. The partner acknowledges bytes several
+times per second, so that a slow transfer can be distinguished from a lost connection.
 """
 
 from __future__ import annotations
@@ -39,14 +39,17 @@ MIN_PROGRESS = 1 / 256
 MIN_PROGRESS_BYTES = 16 * 1024
 """Minimum amount of transferred data that counts as progress.
 
-The threshold is `MIN_PROGRESS` times the size of the exchange, or `MIN_PROGRESS_BYTES` if that is smaller. It prevents
-a partner from occupying an exchange slot by sending data very slowly.
+The threshold is `MIN_PROGRESS` times the size of the exchange, or `MIN_PROGRESS_BYTES` if that is smaller. This
+threshold prevents a partner from occupying an exchange slot by sending data very slowly.
 """
 
 IN_FLIGHT_S = 1.0
 MIN_IN_FLIGHT_BYTES = 64 * 1024
 MAX_IN_FLIGHT_BYTES = 32 * 1024 * 1024
-"""Bounds on the bytes in flight. The upper bound saturates a 2.5 Gbit/s link with a round-trip time of 0.1 s."""
+"""Bounds on the number of unacknowledged bytes.
+
+The upper bound is large enough to saturate a 2.5 Gbit/s link with a round-trip time of 0.1 s.
+"""
 
 
 class ExchangeDriver:
@@ -90,7 +93,8 @@ class ExchangeDriver:
         began_s = time.monotonic()
         try:
             while not sending.done():
-                if self._computing:  # the partner waits for this peer
+                # Local computation does not count as idle time, because the partner is waiting for this peer.
+                if self._computing:
                     self._moved_s = time.monotonic()
                 max_s = max(MAX_EXCHANGE_S, 8 * self._protocol.size_bytes / MIN_BITS_PER_S)
                 if time.monotonic() - began_s > max_s:
@@ -101,7 +105,7 @@ class ExchangeDriver:
                     self._protocol.connection_lost("silent", f"no progress for {self._idle_timeout_s:.0f} s")
                     break
                 if self._protocol.ended and self._protocol.phase is not Phase.APPLIED:
-                    # send a final message if that does not block
+                    # Allow a short time for the final message to be sent.
                     await asyncio.wait({sending}, timeout=LAST_MESSAGE_S)
                     break
                 await asyncio.wait(tasks, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
@@ -112,7 +116,8 @@ class ExchangeDriver:
         except asyncio.CancelledError:
             sending.cancel()
             await asyncio.wait({sending})
-            if not self._protocol.ended:  # an agreed delta cannot be aborted any more
+            # The exchange cannot be aborted once both peers have agreed on the delta.
+            if not self._protocol.ended:
                 with suppress(Unreachable):
                     await self._stream.send(self._protocol.abort("stopping", "this peer is stopping"), LAST_MESSAGE_S)
             raise
@@ -126,7 +131,7 @@ class ExchangeDriver:
 
     @property
     def transfer_s(self) -> float:
-        """Seconds between the first and the last frame in either direction."""
+        """Time between the first and the last frame in either direction, in seconds."""
         return 0.0 if self._transfer is None else self._transfer[1] - self._transfer[0]
 
     def abandon(self, why: Refusal) -> None:
@@ -149,7 +154,8 @@ class ExchangeDriver:
             now_s = time.monotonic()
             min_bytes = max(1, min(MIN_PROGRESS_BYTES, int(MIN_PROGRESS * protocol.size_bytes)))
             moved = ((protocol.received_bytes + protocol.acked_bytes) // min_bytes, protocol.phase)
-            if moved != self._moved:  # messages without progress count as silence
+            # Only messages that make progress reset the idle timeout.
+            if moved != self._moved:
                 self._moved, self._moved_s = moved, now_s
             self._record_transfer(now_s)
             self.throughput.record_ack(now_s, protocol.acked_bytes, protocol.sent_bytes)
@@ -196,13 +202,15 @@ class ExchangeDriver:
             last, self._last_message = self._last_message, None
             return last
         now_s, protocol = time.monotonic(), self._protocol
-        early = protocol.received_bytes >= 2 * self._acked_to_bytes  # early acks let the partner's frames grow
+        # Acknowledge early so that the partner can increase its frame size sooner.
+        early = protocol.received_bytes >= 2 * self._acked_to_bytes
         if (early or now_s - self._acked_to_s >= ACK_S) and (progress := protocol.next_ack()) is not None:
             self._acked_to_s, self._acked_to_bytes = now_s, protocol.received_bytes
             return progress
         rate = self.throughput.measure or max(self._bits_per_s, self.throughput.bound or 0.0)
         in_flight = protocol.sent_bytes - protocol.acked_bytes
-        # the rate may be a guess: frames and bytes in flight grow with the acknowledged bytes
+        # The rate estimate may be inaccurate, so the frame size and the amount of data in flight are increased
+        # gradually as bytes are acknowledged.
         bold = min(MIN_IN_FLIGHT_BYTES + protocol.acked_bytes, MAX_IN_FLIGHT_BYTES)
         if protocol.ended or in_flight > min(bold, max(MIN_IN_FLIGHT_BYTES, IN_FLIGHT_S * rate / 8)):
             self.throughput.record_idle(in_flight)
@@ -232,7 +240,8 @@ class ExchangeDriver:
             self._work.set()
 
     def _abort(self, reason: str, detail: str) -> None:
-        if not self._aborted:  # only the first reason is sent
+        # Only the first abort reason is sent to the partner.
+        if not self._aborted:
             self._last_message, self._aborted = self._protocol.abort(reason, detail), True
         for event in (self._wake, self._work):
             event.set()

@@ -33,7 +33,7 @@ MAX_OUTCOMES = 256
 ANSWER_S = 10.0
 QUERY_PAUSE_S, MAX_QUERY_PAUSE_S = 0.2, 5.0
 QUERY_TIMEOUT_S = 60.0
-"""Timeout for querying an exchange's outcome, in seconds. It equals the lifetime of a peer record."""
+"""Timeout for querying an exchange's outcome, in seconds. The timeout equals the lifetime of a peer record."""
 
 
 @dataclass
@@ -78,7 +78,10 @@ class ExchangeStats:
             self._log(Alarm("divergence", warning is not None, detail, divergence, ALARM_ON))
 
     def taken_back(self, exchange: Exchange, refusal: Refusal) -> None:
-        """Record that the loss guard reverted a delta. Its bytes have already been counted."""
+        """Record that the loss guard reverted a delta.
+
+        The bytes transferred in the exchange have already been counted.
+        """
         self._fail(exchange, refusal, 0, 0)
 
     def declined(

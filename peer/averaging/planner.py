@@ -98,7 +98,7 @@ class ExchangeSchedule:
 
     @property
     def codecs(self) -> list[str]:
-        """Codecs of the exchanges that have begun in this round."""
+        """Codecs of the exchanges that have started in this round."""
         self._begin_round()
         return self._codecs
 
@@ -160,7 +160,8 @@ class Planner:
         bits_per_s, share, most = self.link.bits_per_s, self._share, self._max_bits_per_s
         limited = most is not None and most < share * bits_per_s
         if most is not None and limited:
-            bits_per_s, share = most, 1.0  # the limit is for this peer alone
+            # The user's limit applies to this peer only, so the peer may use all of it.
+            bits_per_s, share = most, 1.0
         limits = ResourceLimits(
             bits_per_s=bits_per_s,
             waiting_s=self._idle_s,
@@ -205,7 +206,8 @@ class Planner:
         """Record the CPU time of an exchange that transferred `size_bytes` in both directions combined."""
         if size_bytes:
             known = self._cpu_s_per_byte.pop(codec, 0.0)
-            self._cpu_s_per_byte[codec] = _mean(known, seconds / size_bytes)  # the newest is the last one
+            # Reinsert the entry so that the most recently used codec is last in the dictionary.
+            self._cpu_s_per_byte[codec] = _mean(known, seconds / size_bytes)
 
     def note_stall(self, seconds: float, exchanges: int) -> None:
         """Record how long a round's exchanges stalled training."""
@@ -221,7 +223,10 @@ class Planner:
         }
 
     def _cpu_of(self, codec: str) -> float:
-        """Return CPU seconds per byte. For an unused codec, extrapolate from the most recently used one."""
+        """Return the CPU cost of a codec, in seconds per byte.
+
+        If the codec has not been used yet, its cost is extrapolated from that of the most recently used codec.
+        """
         known = self._cpu_s_per_byte
         if codec in known or not known:
             return known.get(codec, 0.0)

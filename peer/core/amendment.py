@@ -1,7 +1,7 @@
 """Amendments, which record the changes that a run's organizer has made since signing the manifest.
 
-An amendment is cumulative, so only the newest version matters. It is not part of the run id, so the join link stays
-valid.
+Amendments are cumulative, so only the newest version is needed. An amendment does not change the run id, so the join
+link remains valid.
 
 An amendment also includes the access list, which determines which peers may join the run.
 """
@@ -29,7 +29,11 @@ MAX_LISTED_PEERS = 50_000
 
 @dataclass(frozen=True)
 class AccessRules:
-    """An access list: the ids of the peers that are invited to a closed run, or blocked in an open one."""
+    """The access list of a run.
+
+    In a closed run, the list contains the ids of the invited peers. In an open run, it contains the ids of the blocked
+    peers.
+    """
 
     peers: frozenset[str] = frozenset()
 
@@ -73,11 +77,13 @@ class Rollback:
 
 @dataclass(frozen=True)
 class Decay:
-    """A linear learning rate decay that ends a run early, at the schedule's minimum learning rate.
+    """A linear learning rate decay that ends a run early.
+
+    The learning rate decreases to the minimum learning rate of the schedule.
 
     Attributes:
         start: Round at which the decay begins.
-        end: Round at which the decay and the run end.
+        end: Round at which the decay is complete and the run ends.
         factor: Learning rate at `start`, relative to the peak.
     """
 
@@ -114,7 +120,7 @@ class Amendment:
         return self.tokens if self.rounds else manifest_tokens
 
     def last_round(self, manifest_rounds: int) -> int:
-        """Return the round at which the run ends, unless its token budget is spent earlier."""
+        """Return the round at which the run ends, unless its token budget is exhausted first."""
         return self.decay.end if self.decay else self.rounds or manifest_rounds
 
     def to_wire(self) -> AmendmentUpdate:
@@ -159,7 +165,10 @@ _JSON = TypeAdapter(Amendment)
 
 
 def signed_content(run_id: str, update: AmendmentUpdate) -> bytes:
-    """Return the signed payload: the run id, the version, the hash of the access list, and the terms."""
+    """Return the payload that is covered by the signature of an amendment.
+
+    The payload consists of the run id, the version, the hash of the access list and the terms.
+    """
     ids = hashlib.sha256(update.peers).digest()
     return b"peerloom amendment v1\0" + run_id.encode() + update.version.to_bytes(8, "big") + ids + update.terms
 
@@ -170,10 +179,12 @@ def next_version(known: int, now_s: float, confirmed: bool) -> int:
     Args:
         known: Version that the new amendment is based on, or 0 if there is none.
         now_s: Unix time.
-        confirmed: Whether another peer has confirmed that `known` is current. If not, the version stays just above
-            `known`, so that an amendment based on a stale copy cannot override later versions held by the swarm.
+        confirmed: Whether another peer has confirmed that `known` is current. If False, the new version is only
+            slightly greater than `known`. This prevents an amendment that is based on a stale copy from overriding
+            later amendments.
     """
     now_us = int(now_s * 1e6)
     if confirmed or not known:
         return max(known + 1, now_us)
-    return known + 1 + now_us % 10_000  # two copies of one home should not choose the same version
+    # The offset makes it unlikely that two copies of the same home directory choose the same version.
+    return known + 1 + now_us % 10_000

@@ -4,8 +4,8 @@ No probe traffic is sent. While the network path is saturated, the rate at which
 path's bandwidth. This rate is only a lower bound on the bandwidth if the measurement period is short, or if the path
 may have been idle while this peer was computing. The path is considered saturated while the data in flight exceeds a
 small multiple of the bandwidth-delay product. A measurement period begins when its first byte is sent. Acknowledgements
-can be delayed because they are queued behind the partner's frames, but they never arrive early. A period can therefore
-appear up to one round trip too long, so rates may be underestimated but are never overestimated.
+can be delayed because they are queued behind the partner's frames. This delay can lengthen a measurement period by up
+to one round-trip time. As a result, rates may be underestimated but are never overestimated.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections import OrderedDict, deque
 from dataclasses import dataclass
 
 MIN_PERIOD_S = 0.8
-"""Minimum duration of a measurement in seconds. Shorter periods only give a lower bound."""
+"""Minimum duration of a measurement in seconds. Shorter measurements only give a lower bound on the bandwidth."""
 
 MIN_BYTES = 16 * 1024
 """Minimum number of bytes in a measurement.
@@ -26,7 +26,7 @@ QUEUED_ROUND_TRIPS = 2.0
 """Multiple of the bandwidth-delay product that must be in flight for a path to count as saturated."""
 
 OPTIMISM = 2.0
-"""Assumed ratio of bandwidth to the highest observed rate, for a path that was never saturated."""
+"""Factor applied to the highest observed rate to estimate the bandwidth of a path that has never been saturated."""
 
 START_BITS_PER_S = 10e6
 """Bandwidth in bit/s that is assumed before the first measurement."""
@@ -44,8 +44,8 @@ class ThroughputEstimator:
         round_trip_s: Round-trip time of the idle connection in seconds.
 
     Attributes:
-        measure: Highest measurement in bit/s, if any.
-        bound: Highest lower bound in bit/s, if any.
+        measure: Highest rate in bit/s that was measured while the path was saturated, if any.
+        bound: Highest observed lower bound on the bandwidth in bit/s, if any.
     """
 
     def __init__(self, round_trip_s: float = 0.0) -> None:
@@ -63,7 +63,10 @@ class ThroughputEstimator:
         return max(known, default=None)
 
     def record_send(self, now_s: float, acked_bytes: int, sent_bytes: int) -> None:
-        """Record that data is being sent. The byte counts are the stream's totals before this send."""
+        """Record that data is being sent.
+
+        The byte counts are cumulative, and exclude the data that is being sent.
+        """
         if self._since is None:
             self._since, self._acked_bytes = (now_s, acked_bytes), acked_bytes
         if self._saturated_since is None:
@@ -76,13 +79,14 @@ class ThroughputEstimator:
             self._saturated_since = None
 
     def record_ack(self, now_s: float, acked_bytes: int, sent_bytes: int) -> None:
-        """Record an acknowledgement. The byte counts are the stream's current totals."""
+        """Record an acknowledgement. The byte counts are cumulative totals for the stream."""
         if self._since is None:
             return
-        if acked_bytes > self._acked_bytes and now_s > self._since[0]:  # other messages acknowledge nothing new
+        # Ignore messages that do not acknowledge any new bytes.
+        if acked_bytes > self._acked_bytes and now_s > self._since[0]:
             self._acked_bytes = acked_bytes
             self.bound = _higher_rate(self.bound, self._since, now_s, acked_bytes)
-            # a queue is only detectable after a few round trips
+            # Queueing on the path can only be detected after a few round trips.
             min_s = MIN_PERIOD_S + 2 * QUEUED_ROUND_TRIPS * self._round_trip_s
             since = self._saturated_since
             if since and now_s - since[0] >= min_s and acked_bytes - since[1] >= MIN_BYTES:
@@ -110,7 +114,10 @@ class _PartnerPath:
 
 
 class LinkEstimates:
-    """Upload rate and round trip time from recent exchanges, overall and per partner. Rates are in bit/s."""
+    """Estimates of the upload rate and the round-trip time, based on recent exchanges.
+
+    Both overall and per-partner estimates are maintained. All rates are in bit/s.
+    """
 
     def __init__(self, bits_per_s: float = START_BITS_PER_S, max_bits_per_s: float | None = None) -> None:
         self._bits_per_s, self._max_bits_per_s = bits_per_s, max_bits_per_s

@@ -2,13 +2,14 @@
 
 Honest partners have similar delta norms. In short runs, delta norms stayed below 3.2 times the running median (9.1
 times for single tensors) and rarely exceeded twice the median. Deltas above the limit are scaled down, and deltas far
-above the limit are refused. A peer that was offline for a long time, or on the smaller side of a network partition,
-observes a large median norm. Such a peer therefore moves toward the majority's weights, while clipping limits its
-effect on the majority.
+above the limit are refused. The median norm is large for a peer that has been offline for a long time, or that was on
+the smaller side of a network partition. The weights of such a peer can therefore move toward those of the majority,
+while clipping limits its effect on the other peers.
 
-A larger byte budget captures more of the difference: the squared norm grows at most linearly with the budget, since the
-largest directions come first. Reference norms from smaller budgets are therefore scaled up by √(budget ratio). They are
-never scaled down.
+An exchange with a larger byte budget captures more of the difference between two models. Because the dominant
+directions are sent first, the squared norm of a delta grows at most linearly with the budget. Reference norms that were
+measured with a smaller budget are therefore multiplied by the square root of the ratio of the two budgets. Reference
+norms are never scaled down.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from dataclasses import dataclass
 from peer.errors import Refusal
 
 MAX_PARTNERS = 32
-"""Number of partners in the reference set. Only the latest delta of each partner is kept."""
+"""Maximum number of partners whose deltas determine the limit. Only the latest delta of each partner is kept."""
 
 MIN_PARTNERS = 4
 """Minimum number of partners required to compute a median.
@@ -38,15 +39,15 @@ NEAR_SHARE = 1 / 64
 MAX_RATIO = 2.0
 """Maximum ratio of a delta's norm to the typical norm. Larger deltas are scaled down to this limit.
 
-The limit is kept low because, at a ratio of 4, malicious peers that make up a quarter of the swarm could make the
-honest peers diverge and thereby inflate the typical norm.
+The limit is deliberately low. With a ratio of 4, an attacker who controls a quarter of the swarm could cause the honest
+peers to diverge, which would inflate the typical norm.
 """
 
 MAX_TENSOR_RATIO = 16.0
 """Maximum ratio of a single tensor's delta norm to its typical norm.
 
-This limit exceeds `MAX_RATIO` because vectors are sent rarely but in full, whereas matrices are sent often but only in
-part.
+This limit is higher than `MAX_RATIO` because vectors and matrices are exchanged differently. Vectors are sent
+infrequently and in full, whereas matrices are sent frequently as low-rank approximations.
 """
 
 REFUSAL_RATIO = 2.0
@@ -55,7 +56,7 @@ REFUSAL_RATIO = 2.0
 
 @dataclass(frozen=True)
 class DeltaNorms:
-    """The L2 norm of a delta per parameter, and the size of its exchange in bytes."""
+    """The per-parameter L2 norms of a delta, together with the size of the exchange in bytes."""
 
     norms: Mapping[str, float]
     bytes: int
@@ -66,7 +67,10 @@ class DeltaNorms:
         return math.hypot(*self.norms.values())
 
     def scale_to(self, other: DeltaNorms) -> float:
-        """Return the factor (at least 1) that scales this delta's norm to another exchange's byte budget."""
+        """Return the factor that adjusts the norm of this delta to the byte budget of another exchange.
+
+        The factor is at least 1.
+        """
         return math.sqrt(max(1.0, other.bytes / max(1, self.bytes)))
 
 
@@ -84,14 +88,17 @@ class DeltaClipper:
         """Return whether a delta should be checked on the validation set. Call this method before `clip`.
 
         A delta is an outlier if its norm exceeds `MAX_RATIO` times the median norm. While fewer than `MIN_PARTNERS`
-        partners are known, the minimum norm is used instead of the median. The first delta is always an outlier.
+        partners are known, the minimum norm is used instead of the median. The first delta is always treated as an
+        outlier.
         """
         if len(self._last) >= MIN_PARTNERS:
             return self._excess(delta, model_norm) > 1
         return not self._last or delta.norm > MAX_RATIO * self._smallest(delta, model_norm)
 
     def clip(self, partner: str, delta: DeltaNorms, model_norm: float, may_refuse: bool = True) -> float | Refusal:
-        """Record a delta's norms, and return its scale factor in (0, 1], or a refusal if the delta is too large.
+        """Record the norms of a delta and compute its scale factor.
+
+        The result is a factor in (0, 1], or a refusal if the delta is too large.
 
         For an averaging weight w ≤ 1, the L2 norm of the resulting weight change is at most w × `MAX_RATIO` ×
         max(median norm, `NEAR_SHARE` × `model_norm`), regardless of `may_refuse`.
@@ -108,7 +115,10 @@ class DeltaClipper:
         return 1 / max(1.0, excess)
 
     def _excess(self, delta: DeltaNorms, model_norm: float) -> float:
-        """Return the largest ratio of norm to limit, over the whole model and each tensor."""
+        """Return the largest ratio between a norm and its limit.
+
+        Both the norm of the whole delta and the norms of the individual tensors are considered.
+        """
         last = [(each, each.scale_to(delta)) for each in self._last.values()]
         typical = max(NEAR_SHARE * model_norm, _median(each.norm * scale for each, scale in last)) or 1
         ratios = [delta.norm / typical / MAX_RATIO]

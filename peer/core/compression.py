@@ -1,4 +1,6 @@
-"""Compression of the difference between two models, one tensor at a time, in three messages (legs).
+"""Compression of the difference between two models.
+
+Each tensor is compressed separately, using up to three messages that are called legs.
 
 A low-rank codec takes one step of power iteration on the difference D = X_a − X_b, as PowerGossip does (Vogels,
 Karimireddy, Jaggi 2020). Below, a is the initiator, b is the responder, X is a tensor viewed as a matrix (m × n, m ≥
@@ -9,13 +11,14 @@ n), and r is the rank:
     leg 3, a → b:   W = Z (P̂ᵀ P̂)⁻¹ (n × r)
     both sides:     C = P̂ Wᵀ (m × n), the projection of D on the columns of P̂
 
-Vectors need only two legs, as do all tensors if the codec is not low-rank. The first leg carries X_a, and the second
-carries C = X_a − X_b.
+Only two legs are needed if the tensor is a vector or if the codec is not low-rank. The first leg carries X_a, and the
+second carries C = X_a − X_b.
 
-Two kinds of quantization are used. Q, P̂, W and C are quantized in blocks. P_a, Z_b and X_a have the magnitude of the
-weights, while D is at most about 1% of that magnitude, so blockwise rounding errors would mask D. These *references*
-are instead sent as remainders on a grid whose range matches the magnitude of D, and the receiver decodes them using its
-own values (modulo quantization). Both kinds are implemented in `peer.core.quantization`.
+Two kinds of quantization are used. Q, P̂, W and C are quantized in blocks. P_a, Z_b and X_a are called *references*,
+and have the same magnitude as the weights. Because D is at most about 1% of that magnitude, it would be lost in the
+rounding error of blockwise quantization. References therefore use modulo quantization instead. They are sent as
+remainders on a grid whose range matches the magnitude of D, and the receiver decodes them using its own values. Both
+kinds of quantization are implemented in `peer.core.quantization`.
 
 Both sides compute C from the rounded values that were sent, so their results are bitwise identical. Machine-dependent
 operations run on one side only: the responder computes the QR decomposition, and the initiator solves the linear
@@ -114,7 +117,7 @@ def parse_codec(spec: str) -> Codec:
 SLICE = 2**18
 """Maximum number of elements in a dense slice, chosen so that a slice fits in the CPU cache and in a frame.
 
-A slice exceeds this limit only if it consists of a single longer row.
+A slice can exceed this limit only if it consists of a single row.
 """
 
 _FEW_COLUMNS = 3
@@ -126,7 +129,8 @@ class TensorSlice:
     """The part of one tensor that an exchange sends, as a matrix X (rows × columns).
 
     Attributes:
-        transposed: Whether X is the transposed tensor, so that rows ≥ columns for a low-rank slice.
+        transposed: Whether X is the transpose of the tensor. A low-rank slice is transposed if necessary so that it has
+            at least as many rows as columns.
         rank: Rank of the approximation. If 0, the slice is dense and all elements are sent in memory order.
         leg_bytes: Encoded size of the slice in each leg, in bytes.
         first_row: Index of the first row of this slice. Large dense tensors are split into several slices.
@@ -151,12 +155,12 @@ class TensorSlice:
         return self.view(x.detach()).clone()
 
     def times(self, x: Tensor, q: Tensor) -> Tensor:
-        """Return X Q (rows × rank) for Q (columns × rank), in float32."""
+        """Return the float32 product X Q of shape (rows, rank), where Q has shape (columns, rank)."""
         q = upload(q, x.device)
         return _left_product(x, q) if self.transposed else _right_product(x, q)
 
     def transposed_times(self, x: Tensor, p: Tensor) -> Tensor:
-        """Return Xᵀ P (columns × rank) for P (rows × rank), in float32."""
+        """Return the float32 product Xᵀ P of shape (columns, rank), where P has shape (rows, rank)."""
         p = upload(p, x.device)
         return _right_product(x, p) if self.transposed else _left_product(x, p)
 
@@ -172,7 +176,7 @@ def _right_product(x: Tensor, thin: Tensor) -> Tensor:
 
 
 def _left_product(x: Tensor, thin: Tensor) -> Tensor:
-    # not _flat(x).T @ thin: for small ranks that is over ten times slower
+    # For small ranks, this is more than ten times faster than _flat(x).T @ thin.
     return (thin.T @ _flat(x)).T
 
 
@@ -229,10 +233,16 @@ INITIAL_RANGE = 8.0
 """Largest weight difference that the first exchange can represent, as a multiple of the weights' magnitude."""
 
 ReadTensor = Callable[[Callable[[Tensor], Tensor]], Tensor]
-"""Apply a function to a parameter's live tensor while updates are blocked, and return the result."""
+"""Callable that applies a function to a parameter and returns the result.
+
+Updates to the parameter are blocked during the call.
+"""
 
 RIDGE = 1e-4
-"""Ridge term for P̂ᵀ P̂, whose diagonal is about 1. It regularizes nearly collinear columns of P̂."""
+"""Ridge regularization term for P̂ᵀ P̂, whose diagonal entries are close to 1.
+
+The term stabilizes the solution when columns of P̂ are nearly collinear.
+"""
 
 OUTSIDE = 2.0
 """Expected magnitude of the columns of Z, relative to the estimate derived from P.
@@ -318,7 +328,7 @@ def encode_leg3(part: TensorSlice, codec: Codec, read: ReadTensor, leg2: Buffer)
     x_a_p = read(lambda x: part.transposed_times(x, partial.left)).T  # rank × columns
     z_b = view[encoded_bytes(codec.format, part.rows * part.rank) + encoded_bytes(Format.BF16, part.rank) :]
     w = -decode_reference(z_b, x_a_p, codec.z_rounding)
-    if codec.format is not Format.FP32:  # otherwise P̂ is orthonormal
+    if codec.format is not Format.FP32:  # In float32, P̂ is already orthonormal.
         gram = partial.left.T @ partial.left + RIDGE * torch.eye(part.rank)
         w = torch.linalg.solve_ex(gram, w)[0]
     sent_w = encode(w, codec.format)
@@ -344,7 +354,7 @@ _CHUNK = 2**18
 _GRAM_ROWS = 1024
 
 _TINY = 1e-9
-"""Added to the diagonal of P̂ᵀ P̂ to keep it positive definite."""
+"""Small constant that is added to the diagonal of P̂ᵀ P̂ to keep the matrix positive definite."""
 
 
 @dataclass(frozen=True)
@@ -429,7 +439,7 @@ class ModelDelta:
         """Add weight × C in place to one or more models of the same shapes, such as the weights and the anchor.
 
         The computation runs on the device of the first model. An offloaded tensor is copied to that device and back
-        only once for all of its slices.
+        only once, regardless of its number of slices.
         """
         for name, group in groupby(self.tensors, lambda delta: delta.part.name):
             deltas = list(group)
@@ -467,9 +477,11 @@ MIN_STD = 0.25
 def encode_reference(
     own: Tensor, std: Tensor | None, rounding: Rounding | None, max_ratio: float = INITIAL_RANGE
 ) -> Buffer:
-    """Encode values (groups × size) as one grid step per group, followed by their remainders.
+    """Encode a tensor of shape (groups, size) with modulo quantization.
 
-    `std` (groups,) is the expected standard deviation of the difference. Where it is None or 0, the grid covers
+    The payload contains the step size of each group, followed by the remainders of the values.
+
+    `std` is the expected standard deviation of the difference in each group. If it is None or 0, the grid covers
     differences of up to `max_ratio` times the root mean square of the values.
 
     Raises:
@@ -482,7 +494,7 @@ def encode_reference(
 
 
 def decode_reference(reference: memoryview, own: Tensor, rounding: Rounding | None) -> Tensor:
-    """Return the partner's values minus `own` (groups × size) as a float32 tensor on the CPU."""
+    """Return the partner's values minus `own` as a float32 CPU tensor of shape (groups, size)."""
     if rounding is None:
         return decode(reference, Format.FP32, (own.shape[0], own.shape[1])) - own.detach().float().cpu()
     steps_bytes = encoded_bytes(Format.BF16, own.shape[0])
@@ -491,7 +503,9 @@ def decode_reference(reference: memoryview, own: Tensor, rounding: Rounding | No
 
 
 def measured_std(difference: Tensor, reference: memoryview, rounding: Rounding | None) -> Tensor:
-    """Return the standard deviation (groups,) of a decoded difference (groups × size).
+    """Return the standard deviation of each group of a decoded difference.
+
+    `difference` has shape (groups, size), and the result has shape (groups,).
 
     The estimate is increased for groups whose difference has probably wrapped around because the grid was too narrow.
     """
@@ -523,7 +537,7 @@ def with_floor(std: Tensor) -> Tensor:
 
 
 def reference_bytes(rounding: Rounding | None, groups: int, size: int) -> int:
-    """Return the encoded size of a reference (groups × size)."""
+    """Return the encoded size in bytes of a reference of shape (groups, size)."""
     if rounding is None:
         return encoded_bytes(Format.FP32, groups * size)
     return encoded_bytes(Format.BF16, groups) + packed_bytes(rounding.bits, groups * size)

@@ -6,8 +6,8 @@ positions. The sample contains n_t of the N_t weights of tensor t:
     ‖w_a − w_b‖²  ≈  Σ_t (N_t / n_t) Σ_i (a_i − b_i)²            i: positions in tensor t
     divergence    =  √½ ‖w_a − w_b‖ / (½ ‖w_a‖ + ½ ‖w_b‖)
 
-½ ‖w_a − w_b‖² is the sample variance of two models around their mean. In a swarm of n peers, the root mean square
-divergence over all pairs is √(n / (n − 1)) times the peers' relative distance from the mean model.
+The quantity ½ ‖w_a − w_b‖² is the sample variance of two models around their mean. In a swarm of n peers, the root mean
+square divergence over all pairs is √(n / (n − 1)) times the peers' relative distance from the mean model.
 
 The estimate of the squared distance is unbiased. The divergence has a relative standard error of ½ √((κ − 1) / n),
 where n is the sample size and κ is the kurtosis of the weight differences. This error is 2 % for normally distributed
@@ -35,13 +35,19 @@ MIN_SAMPLES, MAX_SAMPLES = 128, 1024
 """Bounds on the number of sampled weights, corresponding to a payload of 0.5 to 4 kB in each direction."""
 
 SPARSITY = 1000
-"""Number of model weights per sampled weight, which keeps the sample small relative to the exchange."""
+"""Ratio of the number of model weights to the number of sampled weights.
+
+The ratio is chosen so that the sample is small compared to the rest of the exchange.
+"""
 
 Floats = NDArray[np.float32]
 
 
 def sample_size(weights: int) -> int:
-    """Return the sample size for a model with this many weights, before it is rounded up per tensor."""
+    """Return the sample size for a model with the given number of weights.
+
+    The actual sample may be larger, because the number of positions in each tensor is rounded up.
+    """
     return min(MAX_SAMPLES, max(MIN_SAMPLES, weights // SPARSITY))
 
 
@@ -128,7 +134,7 @@ class DivergenceMonitor:
 
     @property
     def median(self) -> float | None:
-        """The median over recent exchanges, or None if there are none."""
+        """The median divergence of recent exchanges, or None if there are none."""
         return median(self._latest) if self._latest else None
 
     def add(self, divergence: float | None) -> bool:

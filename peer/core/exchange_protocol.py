@@ -40,13 +40,14 @@ class Phase(Enum):
     `APPLIED`, `ABORTED` and `IN_DOUBT` are final states, although `IN_DOUBT` can still be resolved later.
     """
 
-    INITIATING = "initiating"  # initiator: sends Layout and legs 1 and 3, receives leg 2
-    COMMITTING = "committing"  # initiator: has sent Commit, and waits for Done
-    ACCEPTED = "accepted"  # responder: has accepted the offer, and waits for Layout
-    RESPONDING = "responding"  # responder: receives legs 1 and 3, sends leg 2
+    INITIATING = "initiating"  # The initiator sends Layout and legs 1 and 3, and receives leg 2.
+    COMMITTING = "committing"  # The initiator has sent Commit and is waiting for Done.
+    ACCEPTED = "accepted"  # The responder has accepted the offer and is waiting for Layout.
+    RESPONDING = "responding"  # The responder receives legs 1 and 3, and sends leg 2.
     APPLIED = "applied"
     ABORTED = "aborted"
-    IN_DOUBT = "in-doubt"  # initiator: Done is missing, so the responder may or may not have applied the delta
+    # The initiator did not receive Done, so the responder may or may not have applied the delta.
+    IN_DOUBT = "in-doubt"
 
 
 class Event(Enum):
@@ -56,10 +57,10 @@ class Event(Enum):
     FRAME = "frame"
     ACK = "ack"
     COMMIT_SENT = "commit-sent"
-    COMMIT = "commit"  # Commit was received, and the delta is complete
+    COMMIT = "commit"  # Commit was received, and the delta is complete.
     DONE = "done"
-    ABORT = "abort"  # by either side: a protocol violation, a refused delta or a shutdown
-    LOST = "lost"  # the stream has ended or timed out
+    ABORT = "abort"  # Either side aborted because of a protocol violation, a refused delta or a shutdown.
+    LOST = "lost"  # The stream has ended or timed out.
 
 
 TABLE: dict[tuple[Phase, Event], Phase] = {
@@ -89,7 +90,7 @@ MESSAGE_EVENTS = {event.value: event for event in Event if event not in (Event.C
 """Mapping from the name of a message body to the event that it triggers."""
 
 BATCH = 2**22
-"""Approximate number of weights processed per call of `compute`, which takes a few milliseconds."""
+"""Approximate number of weights processed in each call to `compute`. A call takes a few milliseconds."""
 
 BACKLOG_BYTES = 4 * 2**20
 """Maximum size of a backlog in bytes.
@@ -99,9 +100,11 @@ not yet decoded.
 """
 
 MAX_OVERSTATEMENT = 10.0
-"""Maximum ratio of the difference norm reported by a responder to the largest acceptable delta norm.
+"""Limit on the norm of the difference that a responder may report.
 
-An honest report can exceed the true difference if the quantization grid was too narrow. A grossly inflated report would
+The limit is a multiple of the largest acceptable delta norm.
+
+An honest responder can overestimate the norm if the quantization grid was too narrow. A grossly inflated value would
 corrupt the warm start of later exchanges.
 """
 
@@ -181,7 +184,7 @@ class ExchangeProtocol:
             return None
         return self._sample.divergence(self._own_sample, self._partner_sample)
 
-    # ------------------------------------------------------------------ computing, in a worker thread
+    # ------------------------------------------------------------------ computation (worker thread)
 
     @property
     def has_work(self) -> bool:
@@ -205,7 +208,7 @@ class ExchangeProtocol:
         raise NotImplementedError
 
     def _compute_tensor(self, read: Read) -> int:
-        """Advance one tensor by one step, and return the number of weights processed."""
+        """Run the next encoding or decoding step for one tensor, and return the number of weights processed."""
         raise NotImplementedError
 
     def _store(self, index: int, delta: TensorDelta) -> None:
@@ -235,7 +238,8 @@ class ExchangeProtocol:
             payload = b"" if self.ended else writer.take(max_bytes)
             if payload:
                 self.sent_bytes += len(payload)
-                return Message(frame={"leg": leg, "payload": payload})  # a Frame object would be copied once more
+                # Passing a dict instead of a Frame object avoids an extra copy of the payload.
+                return Message(frame={"leg": leg, "payload": payload})
         return None
 
     @property
@@ -254,7 +258,8 @@ class ExchangeProtocol:
     def _ackable_bytes(self) -> int:
         """Number of received bytes that may be acknowledged.
 
-        Bytes that exceed the decoding backlog are excluded, which applies back-pressure to the partner.
+        If more than `BACKLOG_BYTES` bytes are waiting to be decoded, the excess is not acknowledged. This applies
+        back-pressure to the partner.
         """
         waiting_bytes = sum(reader.ready_bytes for reader in self._readers.values())
         return self.received_bytes - max(0, waiting_bytes - BACKLOG_BYTES)
@@ -415,7 +420,7 @@ class Initiator(ExchangeProtocol):
         return self._begun < len(self._parts) and self._leg1.waiting_bytes < BACKLOG_BYTES
 
     def _compute_tensor(self, read: Read) -> int:
-        # leg 1 first: the responder has more to compute, and cannot begin without it
+        # Leg 1 has priority because the responder has more work to do and cannot start until this leg arrives.
         if self._may_begin and self._leg2.ready_bytes <= BACKLOG_BYTES // 2:
             part = self._parts[self._begun]
             self._leg1.put(

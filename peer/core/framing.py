@@ -1,7 +1,7 @@
-"""Splitting of an exchange's byte streams into frames, and their reassembly.
+"""Utilities for splitting the byte streams of an exchange into frames and reassembling them.
 
-An exchange consists of three byte streams, called legs (`peer.core.compression`). Each leg concatenates the encoded
-parts of all tensors, and both peers know all sizes before the first byte arrives. Frame boundaries are arbitrary.
+An exchange consists of three byte streams, called legs (`peer.core.compression`). Each leg is the concatenation of the
+encoded parts of all tensors. The size of every part is known to both peers in advance. Frame boundaries are arbitrary.
 Because gRPC preserves the order of frames and TLS detects corruption, a frame contains only the leg number and the
 payload.
 """
@@ -34,7 +34,7 @@ class FrameReader:
         self._expected = deque((index, size) for index, size in enumerate(sizes) if size)
         self._missing_bytes = sum(sizes)
         self._part = bytearray()
-        self._ready_bytes, self._read_bytes = 0, 0  # each is written by one thread only
+        self._ready_bytes, self._read_bytes = 0, 0  # Each counter is written by only one thread.
 
     @property
     def complete(self) -> bool:
@@ -78,7 +78,7 @@ class FrameWriter:
     """Splits the parts of an outgoing leg into frames. One thread may call `put` while another one calls `take`."""
 
     def __init__(self) -> None:
-        self._put_bytes, self._taken_bytes = 0, 0  # each is written by one thread only
+        self._put_bytes, self._taken_bytes = 0, 0  # Each counter is written by only one thread.
         self._waiting: deque[memoryview] = deque()
 
     @property

@@ -1,13 +1,13 @@
 """Exchange planning, validation of offers, and negotiation of terms.
 
 **Plan.** Each peer aims for the run's target number of exchanges per round, and chooses an exact, quantized or low-rank
-codec according to its bandwidth. At equal traffic, many small exchanges converge better than a few large ones
-(docs/algorithms.md). The number of exchanges is reduced only if the budget is too small for a single tensor, or to
-limit latency, CPU time and training stalls. If the byte budget falls between the sizes that two codecs require, some
-exchanges of each round are *upgraded* to the more accurate codec.
+codec according to its bandwidth. For the same amount of traffic, training converges better with many small exchanges
+than with a few large ones (docs/algorithms.md). The number of exchanges is reduced only if the budget is too small for
+a single tensor, or to limit latency, CPU time and training stalls. If the byte budget falls between the sizes that two
+codecs require, some exchanges of each round are *upgraded* to the more accurate codec.
 
-**Terms.** The offer and the answer each state the codec, byte budget and averaging weight that the sender proposes.
-Both sides use the lossier codec, the smaller budget and the smaller weight.
+**Terms.** Each peer proposes a codec, a byte budget and an averaging weight in its offer or answer. Both sides use the
+lossier codec, the smaller budget and the smaller weight.
 
 **Checks.** The validation functions return None on success, or a `Refusal` that states the reason for failure.
 """
@@ -49,7 +49,7 @@ LATENCY_SHARE = 0.3
 """Maximum fraction of a round that exchanges may spend on round trips and computation, excluding transfer time."""
 
 STALL_SHARE = 0.005
-"""Maximum fraction of a round that training may lose to exchanges."""
+"""Maximum fraction of a round during which exchanges may stall training."""
 
 CPU_SHARE = 0.1
 """Maximum fraction of a round that one core spends on exchanges.
@@ -166,8 +166,8 @@ def check_answer(answer: Answer, codecs: Sequence[str]) -> Refusal | None:
     """Validate the responder's answer to an offer.
 
     Returns:
-        None if the responder accepted with valid terms and one of `codecs`. Otherwise, the responder's own refusal, or
-        a refusal with the reason "malformed" if the terms are invalid.
+        None if the responder accepted the offer with valid terms and a codec from `codecs`. If the responder declined,
+        its refusal is returned. If the terms are invalid, a refusal with the reason "malformed" is returned.
     """
     if not answer.accepted:
         return refusal_from_peer(answer.reason, answer.detail)
@@ -179,7 +179,7 @@ def check_answer(answer: Answer, codecs: Sequence[str]) -> Refusal | None:
 
 def _invalid_terms(message: Offer | Answer) -> list[str]:
     faults = []
-    if not 0 < message.weight <= MAX_WEIGHT:  # refuses NaN too
+    if not 0 < message.weight <= MAX_WEIGHT:  # This also rejects NaN.
         faults.append(f"weight must be in (0, {MAX_WEIGHT:g}], but got {message.weight:g}")
     if message.budget_bytes < 1:
         faults.append("budget_bytes must be positive, but got 0")
@@ -189,9 +189,9 @@ def _invalid_terms(message: Offer | Answer) -> list[str]:
 def check_norm(norm: float, model_norm: float) -> Refusal | None:
     """Check the L2 norm of a decoded delta against that of the model, and return a refusal or None.
 
-    The reason is "non-finite" if either norm is NaN or infinite. It is "proportion" if `norm` exceeds twice
-    `model_norm`, which is the maximum distance between two models of that norm. Neither side applies a refused delta.
-    See also `peer.core.clipping`.
+    The reason is "non-finite" if either norm is NaN or infinite. The reason is "proportion" if `norm` exceeds twice
+    `model_norm`, because two models with that norm cannot be further apart. Neither side applies a refused delta. See
+    also `peer.core.clipping`.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
         return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")
@@ -342,7 +342,10 @@ def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, Codec
 
 
 def _add_upgrades(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, CodecCost]) -> ExchangePlan:
-    """Mix the plan's codec with the next more accurate one to make the best use of bandwidth and CPU time."""
+    """Upgrade some exchanges to a more accurate codec to make the best use of bandwidth and CPU time.
+
+    The upgraded exchanges use the codec that precedes the plan's codec in `costs`.
+    """
     ladder = list(costs)
     richer = ladder[ladder.index(plan.codec) - 1]
     cost, upgrade_bytes = costs[plan.codec], costs[richer].whole_bytes
@@ -361,13 +364,16 @@ def _add_upgrades(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str
         excess = max(0.0, mix.budget_bytes - max(cost.min_bytes, LOW_RANK_SHARE * cost.whole_bytes))
         return mix.upgrades * upgrade_bytes + (mix.exchanges - mix.upgrades) * (mix.budget_bytes - excess / 2)
 
-    # Prefer the most even mix among those that differ only by rounding.
+    # If several plans are equally good up to rounding, prefer the one with the most uniform exchange sizes.
     enough = max(map(useful_bytes, mixes)) - plan.exchanges
     return next(mix for mix in mixes if useful_bytes(mix) >= enough)
 
 
 def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, CodecCost], reason: str) -> str:
-    """Describe a plan and the factor that limits the exchange size. ``reason`` explains the number of exchanges."""
+    """Describe a plan and the factor that limits the exchange size.
+
+    ``reason`` is a description of the factor that determines the number of exchanges.
+    """
     cost, ladder = costs[plan.codec], list(costs)
     is_whole = plan.budget_bytes >= cost.whole_bytes
     content = (
@@ -402,14 +408,14 @@ def codec_within_budget(
     Args:
         costs: Costs of the allowed codecs, most accurate first.
         bits_per_s: Bandwidth to the partner in bit/s.
-        used: Codecs of the exchanges that have begun in this round.
+        used: Codecs used by the exchanges that have already started in this round.
     """
     link = _max_exchange_bytes(bits_per_s, round_s)
     may_upgrade = used.count(plan.upgrade_codec) < plan.upgrades
     if may_upgrade and costs[plan.upgrade_codec].whole_bytes <= link:
         return plan.upgrade_codec, costs[plan.upgrade_codec].whole_bytes
     ladder = list(costs)
-    # The bytes of upgrades that partners could not afford are redistributed to the other exchanges.
+    # If the connection to the partner is too slow for an upgrade, spread the budget evenly over all exchanges.
     budget = plan.round_bytes / plan.exchanges if may_upgrade else plan.budget_bytes
     most = {
         spec: min(budget, link, costs[spec].affordable_bytes(round_s) / max(plan.exchanges, 1.0))
@@ -424,7 +430,7 @@ def _max_exchange_bytes(bits_per_s: float, round_s: float) -> int:
 
 
 def _richest(costs: Mapping[str, CodecCost], each_bytes: Mapping[str, float]) -> str:
-    """Return the first codec whose smallest exchange fits its budget, falling back to the last codec."""
+    """Return the first codec whose minimum exchange size is within budget, or the last codec if there is none."""
     *richer, poorest = each_bytes
     return next((spec for spec in richer if costs[spec].min_bytes <= each_bytes[spec]), poorest)
 

@@ -5,14 +5,15 @@ Each peer maintains a random sample of the live peers. It obtains their signed r
     DHT        A peer's record is stored under key h mod K of its run, where h is a hash of its peer id. K grows with
                the swarm, so that every key holds about `RECORDS_PER_KEY` records. A peer reads a few random keys at
                a time. This yields a uniform sample, and the number of records per key indicates the swarm's size.
-    exchanges  The responder of an exchange sends the initiator a few random records that it knows. This needs no
-               lookup, and puts no load on the DHT (the pull variant of Jelasity et al. 2007).
+    exchanges  The responder of an exchange sends the initiator a few random records from its own sample. This is
+               the pull variant of Jelasity et al. (2007). It requires no lookup and puts no load on the DHT.
 
-Each record holds its peer's estimate of the swarm's size, which determines K. A peer takes the median of the
-estimates that it reads, and corrects the median with its own record count, so all peers converge on the same K without
-a leader. Peers find each other even before convergence: K is a power of two, so the keys of a small K are also keys of
-a larger K. Partitions of a swarm also merge through these shared keys. A joining peer starts with K = 64 and reduces K
-until it finds records, which spreads joining peers over many keys.
+K is derived from the swarm size, and every peer publishes its estimate of this size in its record. Each peer takes the
+median of the published estimates and adjusts it according to the number of records found. As a result, all peers
+converge on the same K without a leader. Because K is a power of two, the keys for a smaller K are a subset of the keys
+for a larger K. Peers can therefore discover each other even before they agree on K. These shared keys also allow a
+partitioned swarm to merge. A joining peer starts with K = 64 and reduces K until it finds records. This distributes the
+load from joining peers over many keys.
 
 The caller verifies the signatures of records.
 """
@@ -50,7 +51,9 @@ FIRST_SIZE = 64.0 * RECORDS_PER_KEY
 """Swarm size that a joining peer initially assumes."""
 
 CORRECTION = 0.2
-"""Weight of a peer's own record count relative to the median of the other peers' estimates.
+"""Weight of the local record count in the estimate of the swarm size.
+
+The remaining weight is given to the median of the other peers' estimates.
 
 A change in the swarm's size is detected after about 1 / `CORRECTION` reads.
 """
@@ -89,7 +92,10 @@ def refresh_interval_s(size: float) -> float:
 
 
 def greatest_age_s(size: float) -> float:
-    """Return the record age beyond which a peer is presumed dead, for a swarm of this size."""
+    """Return the maximum age of a record in seconds for a given swarm size.
+
+    A peer is presumed dead if its record is older.
+    """
     return max(3 * SHORTEST_INTERVAL_S, 1.2 * refresh_interval_s(size))
 
 
@@ -110,11 +116,13 @@ class SwarmSize:
         return random.sample(range(keys), min(KEYS_PER_READ, keys))
 
     def record_read(self, records: Iterable[Member], keys_read: int, now_s: float) -> None:
-        """Update the size estimate from the records read from the DHT, including this peer's own record.
+        """Update the size estimate based on the result of a DHT read.
+
+        `records` includes this peer's own record.
 
         If m of K keys were read, each record represents K / m peers. If the peer that published a record assumes a
-        larger number of keys, that number is used in place of K. If all keys are empty, K is too large, and the caller
-        should read again immediately unless the estimate has reached 1.
+        larger number of keys, that number is used in place of K. If all keys are empty, K is too large. In that case,
+        the caller should read again immediately unless the estimate has reached 1.
         """
         estimates = [record.swarm_size for record in records if record.addresses and is_fresh(record, now_s)]
         if not estimates:
@@ -128,15 +136,15 @@ class SwarmSize:
 
     @property
     def is_counted(self) -> bool:
-        """Whether the size is an exact count, because every refresh reads all records."""
+        """Whether the size is an exact count. This is the case if every refresh reads all records."""
         return number_of_keys(self.size) <= KEYS_PER_READ
 
 
 class PeerSample:
     """The latest known record of each sampled peer.
 
-    A record that was not read from the DHT is attributed to the partner that sent it first. Each partner has a bounded
-    share of the sample, and cannot evict the records of other partners.
+    A record that was not read from the DHT is attributed to the partner that sent it first. Each partner can contribute
+    only a limited number of records, and cannot evict the records of other partners.
     """
 
     def __init__(self, own_id: str, random: Random) -> None:

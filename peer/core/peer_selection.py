@@ -2,9 +2,9 @@
 
 All decisions are local and depend only on the records, counters and time that are passed in.
 
-The candidates for an exchange are the live peers within max_lag rounds that have not failed recently. Each candidate is
-scored by its work weight times the number of exchanges since it was last chosen. The highest score wins; ties are
-broken at random.
+A live peer is a candidate for an exchange if it is within `max_lag` rounds of this peer and has not failed recently.
+The score of a candidate is its work weight multiplied by the number of exchanges since it was last chosen. The
+candidate with the highest score is selected, with ties broken at random.
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ falsely reported work weight.
 """
 
 RELAYED_EVERY = 8
-"""Average interval, in exchanges, at which relayed peers are considered even if direct partners are available.
+"""Controls how often relayed peers are considered when direct partners are available.
+
+On average, relayed peers are considered once every `RELAYED_EVERY` exchanges.
 
 Relayed peers are retried because a direct route may have become available.
 """
@@ -58,7 +60,7 @@ class Claims:
     Attributes:
         loss: Mean loss of the last round in nats per token.
         up_bits_per_s: Highest recent upload rate, capped at the user's limit.
-        partners: Peer ids of the peer's current partners.
+        partners: Ids of the peer's current partners.
         state: See `Member.summary`.
     """
 
@@ -71,7 +73,7 @@ class Claims:
 
 @dataclass(frozen=True)
 class Member:
-    """A peer of a run, as described by its signed record.
+    """A peer that participates in a run, as described by its signed record.
 
     Attributes:
         addresses: The peer's addresses in order of preference, or an empty tuple if the peer has left. A direct address
@@ -80,7 +82,7 @@ class Member:
         node: Multiaddr of the peer's DHT node, or an empty string if it is unknown.
         swarm_size: The peer's estimate of the number of live peers.
         signed: The serialized record, which is kept so that it can be forwarded to other peers.
-        version: The peer's version. If it is incompatible, only the record's envelope was parsed.
+        version: The peer's version. If the version is incompatible, only the envelope of the record is parsed.
     """
 
     run_id: str
@@ -114,7 +116,7 @@ class Member:
 
 
 def median_round(members: Sequence[Member], round: int) -> int:
-    """Return the lower median round of the other live peers, or `round` if there are none."""
+    """Return the lower median of the rounds of the other live peers, or `round` if there are none."""
     rounds = sorted(member.round for member in members)
     return rounds[(len(rounds) - 1) // 2] if rounds else round
 
@@ -124,9 +126,10 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
 
     Each peer is paired with the reason for its exclusion, or with None if it is included.
 
-    The reference is the most advanced peer that is at most max_lag rounds ahead of the median, so that a dishonest
-    minority cannot choose the reference. Peers that are ahead of the reference, or more than max_lag rounds behind it,
-    are excluded from an average. Ties are broken by a hash of `own_id` and the peer's id.
+    The reference round is the highest round that is at most `max_lag` rounds ahead of the median. This limit prevents a
+    dishonest minority from controlling the reference round. Peers are excluded from the average if they are ahead of
+    the reference round or more than `max_lag` rounds behind it. Ties are broken by a hash of `own_id` and the peer's
+    id.
     """
     found = [member for member in members if member.addresses]
     middle = median_round(found, 0)
@@ -143,11 +146,13 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
 
 
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
-    """Return the reachable donors in descending order of round. Donors far ahead of the median come last.
+    """Return the reachable donors in descending order of round.
 
-    Ties are ordered by a hash of both peer ids, so that joining peers are distributed evenly among the donors. A
-    donor's round is reduced by `max_lag` for the ranking if its upload rate is less than half of the median, and again
-    if it has no direct address.
+    Donors that are far ahead of the median round are ranked last.
+
+    Ties are ordered by a hash of both peer ids, so that joining peers are distributed evenly among the donors. A donor
+    is penalized by `max_lag` rounds if its upload rate is less than half of the median rate. The same penalty is added
+    if the donor has no direct address.
     """
     donors = [member for member in members if member.addresses]
     rates = [member.claims.up_bits_per_s for member in donors if member.claims.up_bits_per_s is not None]
@@ -196,8 +201,8 @@ class Backoff:
 class PeerScores:
     """Tracks the backoff state of each peer and the order of recent exchanges.
 
-    At most `capacity` peers are tracked. Beyond that limit, the backoff entry that expires first and the oldest
-    exchange entry are evicted.
+    At most `capacity` peers are tracked. When the backoff table is full, the entry that expires first is evicted. When
+    the exchange history is full, the oldest entry is evicted.
     """
 
     def __init__(self, capacity: int = MAX_SCORES) -> None:
@@ -239,7 +244,7 @@ class PeerScores:
         return self._exchanges - self.last_exchange(peer_id)
 
     def reset_failures(self, peer_id: str) -> None:
-        """Reset a peer's failure and offence counts after a delta from that peer has been kept."""
+        """Reset the failure and offence counts of a peer after one of its deltas has been applied and kept."""
         self._backoffs.pop(peer_id, None)
 
     def record_busy(self, peer_id: str, now_s: float, rest_s: float = 0.0) -> None:
@@ -262,7 +267,8 @@ class PeerScores:
     def record_offence(self, peer_id: str, now_s: float) -> None:
         """Record that a peer sent invalid data, which also counts as a failure.
 
-        The third consecutive offence bans the peer for 30 s. Each further offence doubles the ban, up to one day.
+        A peer is banned for 30 s after its third consecutive offence. Each further offence doubles the duration of the
+        ban, up to a maximum of one day.
         """
         self.record_failure(peer_id, now_s)
         known = self.backoff(peer_id)
@@ -334,7 +340,7 @@ def choose_partner(
 
     def priority(member: Member) -> float:
         preference = min(max(relative_weight(member), MIN_PREFERENCE), MAX_PREFERENCE)
-        # Round to a power of two. Otherwise all peers would pick the same, marginally fastest partner.
+        # Round to a power of two, so that a slightly faster partner is not selected by all peers at once.
         return math.ldexp(1 + scores.exchanges_since(member.peer_id), math.floor(math.log2(preference) + 0.5))
 
     highest = max(map(priority, ready))

@@ -1,7 +1,7 @@
 """Blockwise and modulo quantization of floating-point tensors.
 
 **Blockwise quantization** (`encode`, `decode`) is used when the receiver has no approximation of the values. Each block
-of 64 values shares a bfloat16 scale s, chosen so that nothing is clipped:
+of 64 values shares a bfloat16 scale s, which is chosen so that no value is clipped:
 
     sent: s and k = round(x / s)          decoded: s k
 
@@ -16,15 +16,15 @@ remainder modulo L = 2^bits is sent:
     c = (k − k') mod L, from −L/2 to L/2 − 1
     d = β s c                             estimate of x − x'
 
-If the difference is smaller than L/2 − 1 grid steps, the error is less than one step and averages to zero over the
-position of x on the grid. A larger difference wraps around, in which case d is unrelated to the true difference but is
-at most s L/2.
+If the difference is smaller than L/2 − 1 grid steps, the error is less than one step. The error is zero when averaged
+over all positions of x relative to the grid. A larger difference wraps around. In that case, d is unrelated to the true
+difference, but its magnitude is at most s L/2.
 
-On a grid that is far wider than the difference, c is mostly rounding noise. The shrinkage factor β of the optimal
-linear (Wiener) estimate removes this noise. Let q be the mean of c². Normally distributed differences with standard
-deviation τ s have q ≈ τ² + 1/6 for large τ, and q ≈ √(2/π) τ for small τ. The variance is therefore estimated as τ² = π
-q² / 2 if q < 1/π, and as τ² = q − 1/(2π) otherwise. The shrinkage factor is then β = τ² / q. Each group of values has
-its own step size.
+If the grid is much coarser than the difference, c consists mostly of rounding noise. This noise is suppressed by the
+shrinkage factor β of the optimal linear (Wiener) estimator. Let q be the mean of c². Normally distributed differences
+with standard deviation τ s have q ≈ τ² + 1/6 for large τ, and q ≈ √(2/π) τ for small τ. The variance is therefore
+estimated as τ² = π q² / 2 if q < 1/π, and as τ² = q − 1/(2π) otherwise. The shrinkage factor is then β = τ² / q. Each
+group of values has its own step size.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _WIDTH = {Format.FP32: 4, Format.BF16: 2, Format.INT8: 1}
 _LEVELS = {Format.INT8: 127, Format.INT4: 7}
 
 with warnings.catch_warnings():
-    # torch warns once that the memory of bytes is read-only; decoded tensors are never written to
+    # Suppress PyTorch's one-time warning about read-only buffers. Decoded tensors are never modified.
     warnings.simplefilter("ignore")
     torch.frombuffer(b"\0", dtype=torch.uint8)
 
@@ -126,7 +126,7 @@ def decode(payload: Buffer, format: Format, shape: tuple[int, ...]) -> Tensor:
 def _encode_blocks(chunk: Tensor, format: Format, out: bytearray, first: int, count: int) -> None:
     levels, size, split = _LEVELS[format], chunk.numel(), 2 * -(-count // BLOCK)
     blocks = _pad(chunk, BLOCK).view(-1, BLOCK)
-    # 1/128 more than needed, so that rounding the scale to bfloat16 never clips the largest number
+    # Increase the scale by 1/128 so that the largest value is not clipped after the scale is rounded to bfloat16.
     scales = (blocks.abs().amax(1) * ((1 + 2**-7) / levels)).bfloat16()
     wide = scales.float()[:, None]
     _check_finite(wide, "the values computed by this peer contain NaN or infinity")
@@ -148,13 +148,19 @@ def _raw(x: Tensor) -> Buffer:
 
 
 def _pad(flat: Tensor, multiple: int) -> Tensor:
-    """Zero-pad to a multiple of a length, without copying a contiguous tensor that needs no padding."""
+    """Pad a tensor with zeros so that its length is divisible by `multiple`.
+
+    No copy is made if the tensor is contiguous and needs no padding.
+    """
     missing = -len(flat) % multiple
     return torch.nn.functional.pad(flat, (0, missing)) if missing else flat.contiguous()
 
 
 def _pack_nibbles(nibbles: Tensor) -> Tensor:
-    """Pack int8 values from 0 to 15 in pairs, low nibble first. Unlike strided access, int16 shifts are vectorized."""
+    """Pack int8 values from 0 to 15 in pairs, low nibble first.
+
+    The implementation uses int16 shifts because they are vectorized, whereas strided access is not.
+    """
     pairs = _pad(nibbles, 2).view(torch.int16)
     return (pairs | (pairs >> 4)).to(torch.int8)
 
@@ -175,7 +181,7 @@ def _check_finite(numbers: Tensor, detail: str) -> None:
 
 
 _REMAINDER_DTYPE = {4: torch.int8, 8: torch.int8, 16: torch.int16}
-"""Integer type for each remainder width. Overflow in these types wraps around, which implements the modulo."""
+"""Integer dtype for each bit width of the remainders. The modulo operation is implemented by integer overflow."""
 
 _MAX_STEPS = 2.0**22
 """Largest absolute grid index at which float32 can still represent half steps.
@@ -190,9 +196,9 @@ def packed_bytes(bits: int, count: int) -> int:
 
 
 def encode_remainders(x: Tensor, steps: Tensor, bits: int) -> bytearray:
-    """Quantize `x` (groups × size), and return the remainders k mod L, packed group by group.
+    """Quantize a tensor of shape (groups, size), and return the remainders k mod L, packed group by group.
 
-    `steps` (groups,) contains the positive step size s of each group.
+    `steps` has shape (groups,) and contains the positive step size s of each group.
 
     Raises:
         ProtocolError: If x is not finite.
@@ -205,7 +211,9 @@ def encode_remainders(x: Tensor, steps: Tensor, bits: int) -> bytearray:
 
 
 def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor, bits: int) -> Tensor:
-    """Return the difference d between the partner's values and `own` (groups × size) as a float32 CPU tensor.
+    """Return the difference d between the partner's values and `own`.
+
+    The result is a float32 CPU tensor of shape (groups, size).
 
     Raises:
         ProtocolError: If `packed` has the wrong size or `own` is not finite.
@@ -215,7 +223,7 @@ def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor
     out = torch.empty(own.shape)
     if not own.numel():
         return out
-    remainders = torch.frombuffer(bytearray(packed), dtype=_REMAINDER_DTYPE[bits])  # copy for alignment
+    remainders = torch.frombuffer(bytearray(packed), dtype=_REMAINDER_DTYPE[bits])  # Copy to align the data.
     remainders = (_unpack_nibbles(remainders)[: own.numel()] if bits == 4 else remainders).view(own.shape)
     for first, last in _spans(own):
         wrapped = remainders[first:last].sub_(_rounded(own[first:last], steps[first:last]).to(remainders.dtype))

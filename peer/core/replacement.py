@@ -2,13 +2,13 @@
 
 The weights and the round number are chosen separately, because only the weights can be verified:
 
-* **Weights are decided by measurement.** Trained weights are replaced only by weights whose loss on this peer's
+* **The weights are chosen by validation loss.** Trained weights are replaced only by weights whose loss on this peer's
   validation set is no higher, unless the organizer has signed a rollback.
-* **The round is decided by majority.** The new round is the median round of the peers whose loss is similar to that of
-  the retained model. Rounds that are implausibly high for the elapsed time are ignored.
+* **The round is chosen by majority vote.** The new round is the median round of the peers whose loss is similar to that
+  of the retained model. Rounds that are implausibly high for the elapsed time are ignored.
 
-The model with more self-reported progress is chosen instead if the peer cannot measure a loss, or if both models are
-new and have different initial weights (see `_goes_by_claims`).
+Validation losses are not compared if the peer cannot measure a loss, or if both models are new and have different
+initial weights. In these cases, the model with more self-reported progress is chosen (see `_goes_by_claims`).
 
 A published `StateSummary` is unverified. It is used to select the states that are worth downloading
 (`find_donors`) and to prevent models of very different quality from being averaged (`check_partner`).
@@ -35,7 +35,7 @@ Two such models are not averaged, and the worse model is excluded from the vote 
 """
 
 NOISE_MARGIN = 0.02
-"""Relative difference in validation loss that is treated as noise and does not justify downloading a model."""
+"""Relative difference in validation loss that is treated as noise. Smaller differences do not trigger a download."""
 
 NEW_ROUNDS, NEW_S = 2, 60.0
 """A model counts as new until it has trained for at least `NEW_ROUNDS` rounds and `NEW_S` seconds."""
@@ -136,14 +136,14 @@ class SwarmView:
         others: State summaries of the other live peers, keyed by peer id.
         generation: Generation of the organizer's latest rollback, or 0 if there is none.
         limits: Bounds on the rounds of the run.
-        best: This peer's lowest validation loss so far. A donor at an earlier round with only a slightly lower loss is
-            compared against this value, because the current loss rises temporarily whenever the learning rate
-            increases.
-        is_returning: Whether this peer has yet to start or resume training. If True, a tied vote is decided in favor of
-            the peers that are already training.
+        best: This peer's lowest validation loss so far. This value is used instead of the current loss if a donor is at
+            an earlier round and its loss is only slightly lower. The current loss would be misleading, because it rises
+            temporarily whenever the learning rate increases.
+        is_returning: Whether this peer has not yet started or resumed training. If True, a tied vote is decided in
+            favor of the peers that are already training.
         is_overdue: Whether this peer has been out of sync with the swarm's round for too long. A peer with better
-            weights first waits for the other peers to adopt them. Once it is overdue, it rejoins the swarm, and the
-            models are merged by averaging.
+            weights first waits for the other peers to adopt them. Once the peer is overdue, it rejoins the swarm, and
+            the models are merged by averaging.
         can_measure: Whether this peer has a function that measures the loss.
     """
 
@@ -158,7 +158,10 @@ class SwarmView:
 
     @property
     def candidates(self) -> dict[str, StateSummary]:
-        """Other peers that have applied the latest rollback and whose round is plausible for their model's age."""
+        """The other peers that are eligible as donors.
+
+        A peer is eligible if it has applied the latest rollback and its round is plausible for the age of its model.
+        """
         return {
             peer_id: other
             for peer_id, other in self.others.items()
@@ -173,7 +176,7 @@ class SwarmView:
 
 @dataclass(frozen=True)
 class Decision:
-    """The decision about a downloaded state.
+    """The outcome of evaluating a downloaded state.
 
     Attributes:
         action: The action to take, which is one of the following:
@@ -265,7 +268,8 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
         view: The state of the swarm, including the donor. ``view.own.validation`` must have been measured at the same
             time as ``measured``.
         donor: Peer id of the donor.
-        measured: This peer's measurement of the donor's weights, or None if this peer has no validation data.
+        measured: Validation result of the donor's weights as measured by this peer, or None if this peer has no
+            validation data.
     """
     own, claimed, limits = view.own, view.others[donor], view.limits
 
@@ -286,7 +290,7 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
         return Decision("replace", "untrained", "this peer had no trained weights", round, age_s)
     if _goes_by_claims(view, claimed):
         if _is_ahead(claimed, own, limits):
-            # The age never decreases; otherwise false claims could exempt the model from measurement forever.
+            # Never decrease the age. Otherwise, false reports could keep a model new and bypass validation forever.
             round, age_s = max(claimed.round, min(own.round, NEW_ROUNDS)), max(claimed.age_s, own.age_s)
             return Decision("replace", "ahead", "the donor reports at least as much progress", round, age_s)
         return keep("unmeasured", "the donor is no longer ahead of this peer")
@@ -307,31 +311,37 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
 
 
 def vote_on_tokens(view: SwarmView, round: int) -> int:
-    """Return the token count to use at the given round after a replacement, determined by majority vote."""
+    """Return the token count to use at the given round after a replacement.
+
+    The count is determined by majority vote.
+    """
     own = view.own
-    # A stale count cannot be scaled to a much later round, since the swarm may have grown meanwhile.
+    # A stale token count cannot be extrapolated to a much later round, because the swarm may have grown since then.
     voters = [*view.others.values(), *([own] if own.tokens and own.round + view.limits.max_lag >= round else [])]
-    # The upper bound uses all generations; otherwise the first peer to claim a rollback would decide alone.
+    # The upper bound is computed from the peers of all generations. Otherwise, the first peer to report a rollback
+    # could determine the result on its own.
     current = [voter for voter in voters if voter.generation == view.generation]
     voted = min(tokens_at_round(round, [(each.round, each.tokens) for each in group]) for group in (voters, current))
-    return voted if view.needs_state else max(voted, own.tokens)  # the new weights are no worse, so keep the count
+    # If trained weights are replaced, the new weights are at least as good, so the token count must not decrease.
+    return voted if view.needs_state else max(voted, own.tokens)
 
 
 def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[int, float]:
-    """Return the median round and age of the peers whose models are not clearly worse than the kept model."""
+    """Return the median round and age of the peers whose models are not clearly worse than the retained model."""
     own, limits = view.own, view.limits
     has_vote = not view.needs_state and not _is_better(kept, own.validation, CLEAR_MARGIN)
 
     def is_voter(other: StateSummary) -> bool:
         if _are_comparable(kept, other.validation):
             return not _is_better(kept, _best_case(other, limits), CLEAR_MARGIN)
-        if limits.are_near(own.round, other.round):  # peers that average with each other share a model
+        # Peers that average their weights with each other effectively have the same model.
+        if limits.are_near(own.round, other.round):
             return has_vote
         return other.round > 0
 
     voters = [other for peer_id, other in view.candidates.items() if peer_id == donor or is_voter(other)]
     voters += [own] if has_vote else []
-    # While most peers have yet to apply a rollback, the few that claim to have done so cannot advance the round.
+    # Until most peers have applied a rollback, the peers that report having applied it cannot advance the round.
     pending = [each for each in (own, *view.others.values()) if each.generation < view.generation and each.round]
     if len(pending) > len(view.candidates) + has_vote:
         age_s = median_low(each.age_s for each in pending)
@@ -360,7 +370,9 @@ def _goes_by_claims(view: SwarmView, other: StateSummary) -> bool:
 
 
 def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
-    """Return whether the first of two models that cannot be averaged is ahead of the second.
+    """Return whether the first model is ahead of the second model.
+
+    The result is False if the two models can be averaged.
 
     The models are compared by token count if the counts differ by more than a factor of 2. Otherwise they are compared
     by round or, if their rounds are close, by the hash of their initial weights.
@@ -376,15 +388,15 @@ def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bo
 def _is_behind(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
     """Return whether the first model has been trained less than the second.
 
-    A model with less training must be clearly better to replace another model. A peer that is disconnected from its
-    swarm reduces its learning rate, which immediately lowers its loss by a few percent, even though the swarm will
-    eventually produce the better model.
+    A model that has been trained less can replace another model only if it is clearly better. This margin is needed
+    because a peer reduces its learning rate when it is disconnected from the swarm. The lower learning rate immediately
+    improves the loss by a few percent, even though the swarm will eventually produce the better model.
     """
     return one.round < other.round - limits.max_lag and one.tokens < other.tokens
 
 
 def _best_case(summary: StateSummary, limits: RoundLimits) -> Validation | None:
-    """Extrapolate a peer's stale validation loss, assuming that it decays as 1 / round."""
+    """Extrapolate a peer's stale validation loss, assuming that the loss is inversely proportional to the round."""
     if (found := summary.validation) is None:
         return None
     return replace(found, loss=found.loss * min(1.0, (found.round + limits.max_lag + 1) / (summary.round + 1)))
@@ -401,7 +413,11 @@ def _is_better(one: Validation | None, other: Validation | None, margin: float) 
 
 
 def _outclasses(one: Validation | None, other: Validation | None) -> bool:
-    """Return whether one model is clearly better, even if the other model's loss has since decayed as 1 / round."""
+    """Return whether the first model is clearly better than the second model.
+
+    If the loss of the second model was measured in an earlier round, it is assumed to have decayed in proportion to
+    1 / round since then.
+    """
     if one is None or other is None:
         return False
     progress = min(1.0, (other.round + 1) / (one.round + 1))
@@ -414,12 +430,14 @@ class ReplacementPolicy:
     The backoff limits the download traffic that a peer can cause by publishing a false summary.
 
     Attributes:
-        patience_s: The initial backoff in seconds. It is also the time after which a peer is overdue (see `SwarmView`).
+        patience_s: The initial backoff in seconds. This value is also the time after which an out-of-sync peer is
+            considered overdue (see `SwarmView`).
     """
 
     def __init__(self, patience_s: float) -> None:
         self.patience_s = patience_s
-        self._rejected: dict[str, tuple[int, float]] = {}  # peer id → rejections in a row, end of the backoff
+        # Maps each peer id to the number of consecutive rejections and the time at which the backoff ends.
+        self._rejected: dict[str, tuple[int, float]] = {}
         self._generation, self._apart_since_s = 0, math.inf
 
     def find_donors(self, view: SwarmView, now_s: float) -> dict[str, int]:
@@ -434,7 +452,8 @@ class ReplacementPolicy:
     def decide(self, view: SwarmView, donor: str, measured: Validation | None, now_s: float) -> Decision:
         """Return the result of `decide_replacement`, and back off from the donor if it is rejected."""
         decision = decide_replacement(self._at(view, now_s), donor, measured)
-        # A donor that stays at another round would look promising again, and repeatedly reset this peer.
+        # Also back off from a donor that remains at a different round. Otherwise, the donor would be selected again,
+        # and the state of this peer would be replaced repeatedly.
         stays_apart = decision.reason == "no-worse" and decision.round != view.others[donor].round
         if decision.action != "keep" and not stays_apart:
             self._rejected.pop(donor, None)
@@ -443,7 +462,7 @@ class ReplacementPolicy:
         return decision
 
     def reject(self, donor: str, now_s: float) -> None:
-        """Double the backoff of a donor."""
+        """Double the backoff time of a donor."""
         count, _ = self._rejected.pop(donor, (0, 0.0))
         self._rejected[donor] = (count + 1, now_s + min(self.patience_s * 2 ** min(count, 30), MAX_BACKOFF_S))
         if len(self._rejected) > MAX_DONORS:
@@ -454,7 +473,10 @@ class ReplacementPolicy:
 
 
 class RecoveryPolicy:
-    """Selects recovery states for a peer with non-finite weights, trying older states after repeated failures."""
+    """Selects the state to restore when the weights of a peer become non-finite.
+
+    Older states are tried after repeated failures.
+    """
 
     SOURCES = ("anchor", "latest", "best", "donor")
     HEALTHY_ROUNDS = 10

@@ -20,7 +20,7 @@ Kind = Literal["regular", "best", "replaced"]
 Reason = Literal["latest", "previous", "best", "replaced", "history"]
 
 Series = tuple[str, int]
-"""A pair of a validation set hash and a generation, which identifies a series of comparable checkpoints.
+"""A (validation set hash, generation) tuple that identifies a series of comparable checkpoints.
 
 Each series has its own best checkpoint, and a rollback starts a new series.
 """
@@ -66,7 +66,10 @@ Info = TypeVar("Info", bound=CheckpointInfo)
 
 
 def default_budget(weights_bytes: int, optimizer_bytes: int) -> int:
-    """Return the default disk budget in bytes: two full checkpoints and `DEFAULT_WEIGHT_COPIES` weights-only ones."""
+    """Return the default disk budget in bytes.
+
+    The budget is large enough for two full checkpoints and `DEFAULT_WEIGHT_COPIES` weights-only checkpoints.
+    """
     return 2 * (weights_bytes + optimizer_bytes) + DEFAULT_WEIGHT_COPIES * weights_bytes
 
 
@@ -120,7 +123,10 @@ def planned_bytes(checkpoints: Sequence[CheckpointInfo], plan: Sequence[Sequence
 
 
 def best_by_series(checkpoints: Sequence[Info]) -> dict[Series, Info]:
-    """Return the checkpoint with the lowest measured loss of each series. Ties go to the first checkpoint."""
+    """Return the checkpoint with the lowest measured loss in each series.
+
+    In case of a tie, the checkpoint that is listed first is returned.
+    """
     measured = [(each.validation, each) for each in checkpoints if each.measured and each.validation]
     best: dict[Series, Info] = {}
     for validation, each in sorted(measured, key=lambda pair: pair[0].loss):
@@ -136,10 +142,11 @@ def current_best(checkpoints: Sequence[Info]) -> Info | None:
 
 
 def _select_history(checkpoints: Sequence[CheckpointInfo], plan: list[list[Reason]], max_bytes: float) -> list[int]:
-    """Return the indices of further checkpoints to keep, evenly spaced in the logarithm of their age.
+    """Return the indices of additional checkpoints to keep, such that their ages are logarithmically spaced.
 
-    Repeatedly drops the checkpoint that leaves the smallest gap, measured as the ratio of its neighbours' ages. Because
-    this ratio decreases over time, a dropped checkpoint is never needed by a later call.
+    The function repeatedly drops the checkpoint whose removal leaves the smallest gap. The gap is defined as the ratio
+    between the ages of the two neighbouring checkpoints. Because this ratio decreases over time, a dropped checkpoint
+    is never needed by a later call.
     """
     now = max((each.time for each, reasons in zip(checkpoints, plan, strict=True) if reasons), default=0.0)
     age_s = [1.0 + abs(now - each.time) for each in checkpoints]  # the clock may have been set back

@@ -24,7 +24,7 @@ No other thread can modify the parameter during the call.
 
 
 SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "started_s")
-"""The fields of `State` that are single numbers or strings."""
+"""Names of the scalar and string fields of `State`."""
 
 
 @dataclass
@@ -47,8 +47,10 @@ class State:
         init_hash: Hash of the initial model, as computed by `hash_model`. Only peers with the same hash average their
             weights.
         fixed: The model's frozen parameters.
-        buffers: The model's other persistent buffers. They are saved and downloaded, but not averaged.
-        extra: State of the objects that the training loop has registered. It is saved, but never sent.
+        buffers: The model's other persistent buffers. These buffers are included in checkpoints and state downloads,
+            but are not averaged.
+        extra: State of the objects that the training loop has registered. This state is saved in checkpoints, but is
+            never sent to other peers.
         validation: The latest validation result, which may predate the current weights.
         generation: Identifier of the latest rollback that was applied to this state, or 0 if there was none.
         started_s: Unix time at which the training of this model began, according to the local clock.
@@ -104,7 +106,8 @@ class _LiveBuffers(Mapping[str, Tensor]):
 
 def state_of(model: nn.Module, with_frozen: bool = True) -> State:
     """Return a state that refers to a model's tensors. Tied parameters appear once."""
-    model = getattr(model, "_orig_mod", model)  # peers with and without torch.compile need the same names
+    # Unwrap compiled models so that parameter names are the same with and without torch.compile.
+    model = getattr(model, "_orig_mod", model)
     persistent = model.state_dict(keep_vars=True)
     buffers = {name: each for name, each in model.named_buffers() if name in persistent}
     weights: Tensors = {name: each for name, each in model.named_parameters() if each.requires_grad}
@@ -141,7 +144,8 @@ def hash_tensors(weights: Mapping[str, Tensor]) -> str:
     """
     digest = hashlib.sha256()
     for name in sorted(weights):
-        weight = weights[name].detach().to("cpu", torch.float32, copy=True)  # numpy() pins the size of a storage
+        # Make a copy, because a storage can no longer be resized after numpy() has been called on its tensor.
+        weight = weights[name].detach().to("cpu", torch.float32, copy=True)
         digest.update(f"{name}\0{tuple(weight.shape)}\0".encode())
         digest.update(weight.contiguous().numpy().astype("<f4", copy=False).reshape(-1).data)
     return digest.hexdigest()
@@ -176,7 +180,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def offloaded_copy(tensor: Tensor) -> Tensor:
-    """Return a CPU copy, in pinned memory for faster transfers if a GPU is available."""
+    """Return a copy of a tensor on the CPU. If a GPU is available, pinned memory is used to speed up transfers."""
     return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=torch.cuda.is_available()).copy_(tensor)
 
 
@@ -188,13 +192,13 @@ def on_device(tensor: Tensor, device: torch.device) -> Iterator[Tensor]:
         return
     copied = tensor.to(device, non_blocking=True, copy=True)
     yield copied
-    tensor.copy_(copied)  # not non_blocking: the CPU may read it next
+    tensor.copy_(copied)  # This copy must be blocking, because the CPU may read the tensor immediately.
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:
     """Move a tensor to a device with a non-blocking copy."""
     if device.type == "cuda" and tensor.device.type == "cpu":
-        # torch keeps the pinned memory until the copy is done, even if the tensor is freed first
+        # PyTorch keeps the pinned memory alive until the copy has completed, even if the tensor is freed earlier.
         return tensor.pin_memory().to(device, non_blocking=True)
     return tensor.to(device)
 
@@ -204,7 +208,7 @@ def l2_norm(tensor: Tensor) -> float:
 
     The norm is accumulated row by row, because a single float32 sum over an embedding matrix has an error of 1e-3.
     """
-    rows = torch.linalg.vector_norm(tensor, dim=-1).cpu()  # MPS has no float64
+    rows = torch.linalg.vector_norm(tensor, dim=-1).cpu()  # MPS does not support float64.
     return float(torch.linalg.vector_norm(rows, dtype=torch.float64))
 
 

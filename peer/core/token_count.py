@@ -1,9 +1,10 @@
 """Accounting of the work done by a swarm.
 
-The total work determines when a run with a token budget ends. Each peer's work determines its weight in averages.
+The total work determines when a run with a token budget ends. The work done by each peer determines the weight that it
+receives when models are averaged.
 
-A peer counts its own tokens exactly. Other peers' counts are self-reported, so they are only used through medians or
-after being capped.
+The local token count is exact. The counts of other peers are self-reported, so they are always either capped or
+aggregated with a median.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from statistics import fmean, median_low
 MAX_TOKENS = 10**18
 MIN_CLAIMS = 3
 LIGHT_PULL = 0.5
-"""Threshold on `partner_pull` below which a partner counts as low-weight.
+"""Value of `partner_pull` below which a partner is considered to have a low work weight.
 
 Such a partner has less than a third of this peer's work weight.
 """
@@ -25,7 +26,7 @@ MAX_SPEED_RATIO = 10.0
 """Cap on another peer's self-reported speed, as a multiple of the median speed.
 
 The cap is never lower than this peer's own speed. The ratio is large enough to cover typical speed differences between
-GPUs, because peers would compute different learning rates if a correctly reported speed were capped.
+GPUs. If a correctly reported speed were capped, the peers would compute different learning rates.
 """
 
 
@@ -44,7 +45,7 @@ def combined_speed(own: float, claims: Sequence[float | None], peers: int) -> fl
 
 
 def max_plausible_weight(own: float, claims: Sequence[float]) -> float:
-    """Return the work weight above which a reported value is an outlier, or infinity if too few peers are known."""
+    """Return the largest plausible work weight, or infinity if too few peers are known."""
     return MAX_SPEED_RATIO * max(own, median_low([own, *claims])) if len(claims) >= MIN_CLAIMS else math.inf
 
 
@@ -68,7 +69,7 @@ def tokens_at_round(round: int, claims: Iterable[tuple[int, int]]) -> int:
     """Estimate the token count at a round from several self-reported (round, tokens) pairs.
 
     Returns:
-        The median of the counts after scaling each to `round`, or 0 if `claims` is empty.
+        The median of the token counts after they have been scaled linearly to `round`, or 0 if `claims` is empty.
     """
     scaled = [tokens * max(1, round) // max(1, at) for at, tokens in claims]
     return min(MAX_TOKENS, median_low(scaled or [0]))

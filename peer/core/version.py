@@ -30,7 +30,7 @@ class Version:
 
     @property
     def is_compatible(self) -> bool:
-        """Whether this process can train with a peer of this version."""
+        """Whether this version is compatible with the local version."""
         return self.protocol == PROTOCOL
 
     def __str__(self) -> str:

@@ -1,17 +1,18 @@
 """Warm starts for the power iteration of an exchange, and allocation of ranks to tensors.
 
-A tensor's **warm start** holds the directions and magnitudes of the differences that recent exchanges found. The
-next exchange, with any partner, starts its power iteration from these directions (`peer.core.compression`). A peer's
-weights differ from those of other peers mostly in the directions of its own recent updates. The initiator therefore
-first applies one step of power iteration with its outer momentum M (m × n) to the known directions Q₀, which gives Q =
-orth(Mᵀ M Q₀ + ε ‖M‖² / n Q₀). The second term preserves directions in which M is zero.
+A tensor's **warm start** stores the directions and magnitudes of the differences measured in recent exchanges. These
+directions initialize the power iteration of the next exchange, regardless of the partner (`peer.core.compression`). A
+peer's weights differ from those of other peers mostly in the directions of its own recent updates. The initiator
+therefore first refines the stored directions Q₀ with one step of power iteration on its outer momentum M (m × n). The
+result is Q = orth(Mᵀ M Q₀ + ε ‖M‖² / n Q₀). The second term preserves directions in which M is zero.
 
 **Choice of ranks.** An exchange with a low-rank codec has a budget in bytes. The initiator allocates this budget
 greedily, adding directions in order of expected loss reduction per byte. The *energy* σ² of a direction is the
 corresponding squared singular value of the difference. Averaging along a direction lowers the loss by about h σ², where
 h is the sensitivity of the loss to the tensor (`Replica.sensitivity`). The estimate of σ² is taken from the warm start.
-A new direction receives the same score as the weakest known direction, so a tensor's rank grows gradually while the
-gain justifies the cost. A tensor's energy estimates are increased after each exchange in which they are not measured.
+A new direction is assumed to have the same energy as the weakest known direction. The rank of a tensor therefore grows
+gradually as long as the expected loss reduction per byte remains high enough. A tensor's energy estimates are increased
+after each exchange in which they are not measured.
 """
 
 from __future__ import annotations
@@ -51,18 +52,21 @@ It has no effect once a difference has been measured.
 """
 
 MIN_RANGE = 1e-3
-"""Quantization range below which a difference that is still undetected is assumed to be zero."""
+"""Threshold on the quantization range.
+
+If no difference has been detected by the time the range falls to this value, the difference is assumed to be zero.
+"""
 
 FADING = 0.5
 """Decay factor applied to the estimated difference when a smaller difference is measured.
 
-The estimate decays gradually because the next partner's model may differ more.
+The estimate decays gradually because the difference may be larger with the next partner.
 """
 
 MIN_SIZE = 0.1
 """Lower bound on a direction's expected difference, as a fraction of the largest expected difference.
 
-The bound allows for small differences that grow before the next exchange.
+The bound is needed because a small difference may grow before the next exchange.
 """
 
 FLOOR = 0.1
@@ -77,16 +81,18 @@ GROWTH = 1.15
 
 @dataclass(frozen=True)
 class WarmStart:
-    """The expected difference of one tensor. The tensor attributes are None before the first exchange.
+    """An estimate of how one tensor differs between this peer and its partners.
+
+    All tensor-valued attributes are None before the first exchange.
 
     Attributes:
-        basis: Orthonormal directions (columns × known), largest first.
-        energy: Squared norm per direction (known,). If the tensor was sent densely, every entry holds the mean over all
-            directions.
+        basis: Matrix with one orthonormal column for each known direction, in order of decreasing magnitude.
+        energy: Squared norm of the difference along each known direction. If the tensor was sent densely, every entry
+            holds the mean over all directions.
         std: Expected standard deviation per direction. See `InitialBasis`.
         row_std: Expected standard deviation per row, used if the tensor is sent densely.
         max_ratio: See `InitialBasis`.
-        idle: Number of consecutive exchanges that omitted this tensor.
+        idle: Number of consecutive exchanges in which this tensor was omitted.
     """
 
     basis: Tensor | None = None
@@ -112,7 +118,9 @@ class WarmStart:
         random = torch.randn(part.columns, part.rank, generator=generator)
         known = random[:, :0] if self.basis is None else self.basis[:, : part.rank]
         new = random[:, known.shape[1] :]
-        if new.numel():  # QR keeps the span of the first columns, but not their signs, so take only the new columns
+        # The QR decomposition preserves the span of the known columns but may flip their signs, so only the new
+        # columns are taken from its result.
+        if new.numel():
             new = torch.linalg.qr(torch.cat((known, new), 1))[0][:, known.shape[1] :]
         std = self.std
         if std is None and self.energy is not None:
@@ -137,7 +145,8 @@ class WarmStart:
         basis, sizes, _ = torch.linalg.svd(first.right @ first.gram_root(), full_matrices=False)
         sizes = torch.maximum(sizes, MIN_SIZE * sizes[0])
         if first.std is not None:
-            # C is too small if P̂ missed the difference (e.g. after a wraparound), so the size of P is a lower bound.
+            # C underestimates the difference if P̂ is misaligned with it, for example after a wraparound.
+            # The magnitude of P is therefore used as a lower bound.
             sizes = torch.maximum(sizes, math.sqrt(part.rows) * first.std.sort(descending=True)[0])
         std = with_floor(sizes / math.sqrt(max(1, part.rows)))
         found = WarmStart(basis, sizes.square(), std, self.row_std, max_ratio)
@@ -154,7 +163,10 @@ class WarmStart:
         return None if self.max_ratio > MIN_RANGE else torch.zeros(1)
 
     def _merged(self, found: WarmStart) -> WarmStart:
-        """Merge new directions with known ones that the exchange did not cover, decaying the old magnitudes."""
+        """Merge the newly measured directions with the stored directions that were not part of the exchange.
+
+        The previous magnitudes are decayed.
+        """
         assert self.basis is not None and self.energy is not None and self.std is not None
         assert found.basis is not None and found.energy is not None and found.std is not None
         size, known = len(found.energy), len(self.energy)
@@ -183,7 +195,7 @@ def initial_warm_starts(names: Iterable[str]) -> WarmStarts:
 
 
 def exchange_seed(exchange_id: bytes) -> int:
-    """Return the seed of an exchange's random directions."""
+    """Return the seed that is used to generate the random directions of an exchange."""
     return int.from_bytes(exchange_id[:8], "big", signed=True)
 
 
@@ -232,7 +244,10 @@ VECTOR_SHARE = 1 / 4
 """Fraction of the vectors' total size that is added to the byte budget of a fixed-rank codec."""
 
 MAX_GROWTH = 4
-"""Divisor that limits rank growth. Per exchange, a rank can grow by 25% or by one, whichever is larger."""
+"""Limits how quickly the rank of a tensor can grow.
+
+In each exchange, a rank can increase by 25% (1 / `MAX_GROWTH`) or by one, whichever is larger.
+"""
 
 MAX_QR_WORK = 2**32
 """Upper bound on rows × rank² for a slice, which corresponds to about one second of CPU time.
@@ -241,21 +256,24 @@ The bound is needed because no data is sent while a slice is being computed.
 """
 
 MAX_IDLE = 16
-"""Number of consecutive exchanges that may omit a tensor before it is given the highest priority."""
+"""Number of consecutive exchanges in which a tensor can be omitted before it is given the highest priority."""
 
 
 @dataclass(frozen=True, order=True)
 class _Candidate:
     """A candidate for increasing a tensor's rank by one. Candidates are ordered by cost and then by rank."""
 
-    cost: float  # −(h σ²) per byte
+    cost: float  # Negative of the expected loss reduction (h σ²) per byte.
     rank: int
     name: str
     bytes: int
 
 
 class Allocation:
-    """Divides the byte budget of an exchange among tensors, whose shapes are given in the model's order."""
+    """Divides the byte budget of an exchange among the tensors of a model.
+
+    `shapes` must list the tensors in the order in which the model defines them.
+    """
 
     def __init__(self, shapes: Mapping[str, Sequence[int]], codec: Codec) -> None:
         self.codec = codec
@@ -334,7 +352,7 @@ class Allocation:
         """Yield a candidate for increasing a tensor's rank to `rank`, unless `rank` exceeds the tensor's limit."""
         start, before = warm_starts[name], self._slice(name, rank - 1) if rank > 1 else None
         if before is not None and not before.rank:
-            return  # the whole tensor is sent already
+            return  # The tensor is already sent in full.
         known = None if start.energy is None else len(start.energy)
         max_rank = first_rank if known is None else known + max(1, known // MAX_GROWTH)
         more_bytes = _bytes(self._slice(name, rank)) - (_bytes(before) if before else 0)
@@ -343,7 +361,7 @@ class Allocation:
             yield _Candidate(-energy * sensitivity.get(name, 1.0) / more_bytes, rank, name, more_bytes)
 
     def _slice(self, name: str, rank: int) -> TensorSlice:
-        rank = min(rank, self._max_ranks[name])  # so that the cache is bounded
+        rank = min(rank, self._max_ranks[name])  # Clamp the rank to limit the size of the cache.
         if (name, rank) not in self._slices:
             self._slices[name, rank] = tensor_slice(name, self._shapes[name], self.codec, rank)
         return self._slices[name, rank]
@@ -357,9 +375,9 @@ def _max_rank(shape: tuple[int, ...]) -> int:
 def _in_order(parts: list[TensorSlice]) -> list[TensorSlice]:
     """Move the largest slice away from the start of the transmission order.
 
-    The largest slice, usually the embedding, is slow to compute. It is placed at the first position where the preceding
-    slices add up to at least half of its size. Placing it first would leave the partner idle, and placing it last would
-    leave both sides waiting.
+    The largest slice, usually the embedding, is slow to compute. It is inserted as soon as the total size of the
+    preceding slices reaches half of its own size. If this slice were sent first, the partner would be idle during its
+    computation. If it were sent last, both peers would have to wait for it.
     """
     largest = max(parts, key=_bytes)
     others, before = [each for each in parts if each is not largest], 0

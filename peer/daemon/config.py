@@ -49,8 +49,8 @@ class Config(SwarmConfig):
     Attributes:
         home: Data directory.
         run: Path of the run's manifest.
-        model: Name of a preset, or path of a transformers config.json. Empty if the model is determined by `run`,
-            `init` or `link`.
+        model: Name of a preset, or path of a transformers config.json. This string is empty if the model is determined
+            by `run`, `init` or `link`.
         init: Folder with the initial weights, or hf:OWNER/NAME.
         lora: Rank of the LoRA adapters of a new run. By default, all weights are trained.
         inner: Inner optimizer, which overrides the preset's optimizer.
@@ -117,7 +117,8 @@ class Config(SwarmConfig):
         home = Home(cls.of({"home": given.get("home", values["home"])}).home)
         written = _read(home.config)
         if {"run", "link"} & given.keys():
-            for key in ("run", "link", "model", "inner", "lora", "tokens", "epochs", "duration"):  # for another run
+            # These options may have been written for a different run.
+            for key in ("run", "link", "model", "inner", "lora", "tokens", "epochs", "duration"):
                 written.pop(key, None)
         if not {"run", "model"} & {*written, *given} and os.path.exists(home.manifest):
             values["run"] = home.manifest
@@ -205,7 +206,8 @@ def _given(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 def _read(path: Path) -> dict[str, Any]:
     """Read a config.toml file if it exists. Relative paths are resolved against the file's folder."""
-    if not os.path.exists(path):  # unlike Path.exists, it does not raise for a folder without permission
+    # Unlike `Path.exists`, `os.path.exists` does not raise an exception if the folder is inaccessible.
+    if not os.path.exists(path):
         return {}
     try:
         values = toml.parse(toml.read(path))

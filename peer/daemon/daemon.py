@@ -46,7 +46,7 @@ class Daemon:
         config: The peer's settings.
         run: The run's manifest.
         home: The peer's data directory.
-        workers: The peer's other processes, if it trains on several GPUs.
+        workers: The group of worker processes, if the peer trains on multiple GPUs.
         **options: Additional arguments passed to `Swarm`.
     """
 
@@ -83,10 +83,12 @@ class Daemon:
                 finally:
                     self.stop()
                     await asyncio.wait({training}, timeout=STEP_GRACE_S)
-                    training.cancel()  # an abandoned step may fail once the last deltas change its weights
+                    # Ignore the result of an abandoned step, which may fail when the remaining deltas modify the
+                    # weights.
+                    training.cancel()
                 if not training.cancelled():
                     training.result()
-            if self._workers is not None and self._workers.faults:  # a worker may also die between two steps
+            if self._workers is not None and self._workers.faults:  # A worker process can also fail between steps.
                 raise Unreachable(self._workers.faults[0])
         if swarm.is_run_over:
             self._explain_end_of_run()
@@ -144,7 +146,10 @@ class Daemon:
 # ---------------------------------------------------------------- entry point
 
 MAX_OPEN_FILES = 8192
-"""Target limit on open files. Each connection needs a file descriptor, and the default limit is often 1024 or 256."""
+"""Requested limit on the number of open files.
+
+Each connection needs a file descriptor, and the default limit is often 1024 or 256.
+"""
 
 
 def main(config: Config, on_event: Callable[[Record], None], options: Mapping[str, Any] | None = None) -> Stop:
@@ -156,7 +161,7 @@ def main(config: Config, on_event: Callable[[Record], None], options: Mapping[st
         options: Command line options to save in the home.
 
     Raises:
-        PeerError: If the peer cannot start or fails.
+        PeerError: If the peer cannot start or fails while running.
     """
     Home(config.home).create()
     _raise_file_limit()

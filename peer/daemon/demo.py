@@ -29,7 +29,7 @@ RATE_LIMIT_WINDOW_S = 300.0
 ROUNDS, ROUND_S, BATCH, SEQUENCE_LENGTH = 5, 20.0, 2, 128
 """Number of rounds, seconds per round, batch size and sequence length of a demo.
 
-The batch is small so that a CPU can complete steps even for a large model.
+The batch is small so that training steps complete on a CPU even if the model is large.
 """
 
 MAX_TOKENS = 1_000_000
@@ -103,7 +103,8 @@ def demo_run(run: Manifest) -> Manifest:
         inner_steps=None,
         round_seconds=ROUND_S,
         data=replace(run.with_bundled_text().data, batch=BATCH, sequence_length=length),
-        inner=replace(run.inner, optimizer="adamw"),  # on a CPU, Muon would take most of the time of such a small step
+        # Use AdamW, because Muon would dominate the step time on a CPU with such a small batch.
+        inner=replace(run.inner, optimizer="adamw"),
         schedule=replace(run.schedule, kind="wsd", warmup_rounds=1.0, decay_rounds=2.0),
     ).check()
 
@@ -129,7 +130,8 @@ def _probe_hub(datasets: Sequence[source.HubDataset]) -> str:
     with suppress(TimeoutError):
         while (left_s := deadline_s - time.monotonic()) > 0:
             result = Future[object]()
-            Thread(target=probe, args=(result,), name="hub", daemon=True).start()  # DNS lookups ignore HTTP timeouts
+            # Run the request in a thread, because HTTP timeouts do not apply to DNS lookups.
+            Thread(target=probe, args=(result,), name="hub", daemon=True).start()
             try:
                 result.result(left_s)
                 return ""

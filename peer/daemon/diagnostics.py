@@ -73,7 +73,7 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
         report(Finding("swarm", "warning", "skipped (no known peers); run peer doctor LINK, or pass --bootstrap"))
         return
     options = ClientOptions(bootstraps, listen=config.listen, port_mapping=config.port_mapping)
-    if not home.is_running:  # otherwise the daemon holds the port
+    if not home.is_running:  # The configured port is available only if the daemon is not running.
         options = replace(options, port=config.port, announce=config.announce, ports_of=home.path)
     try:
         client_session(options, lambda network: asyncio.wait_for(check_swarm(network, config, report), SWARM_TIMEOUT_S))
@@ -111,7 +111,8 @@ def check_disk(home: Home, max_disk: int | None = None) -> Finding:
     parameters = (read_status(home).parameters if os.path.exists(home.events) else 0) or DEFAULT_PARAMETERS
     saved_bytes = sum(each.stat().st_size for each in home.checkpoints.glob("*/*"))
     weights, optimizer = WEIGHTS_BYTES * parameters, OPTIMIZER_BYTES * parameters
-    always_kept = 3 * weights + optimizer  # the latest, the best and the most recently replaced checkpoint
+    # The latest, the best and the most recently replaced checkpoints are always kept.
+    always_kept = 3 * weights + optimizer
     budget = max(always_kept, max_disk or default_budget(weights, optimizer))
     free, needed = files.free_bytes(folder), budget + weights + optimizer - saved_bytes
     if free is None or free >= needed:
@@ -134,7 +135,7 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     report(Finding("DHT", "ok", "connected"))
     warning = clock_warning(time.time(), network.now())
     report(Finding("clock", "warning" if warning else "ok", warning or "in sync with the swarm"))
-    if not home.is_running:  # `peer status` shows the reachability of a running peer
+    if not home.is_running:  # The reachability of a running peer is reported by `peer status` instead.
         report(await check_reachability(network, config.port))
 
     run, own_id = await _find_run(network, config), own_peer_id(home)
@@ -159,7 +160,7 @@ async def _find_run(network: Network, config: Config) -> Run:
     run = complete_run(config, requested_run(config)) if config.run or config.model else None
     if run is not None and (config.link is None or config.link.run_id == run.run_id):
         return run
-    assert config.link is not None  # without a link there is a default model
+    assert config.link is not None  # If no link is given, the default model is used and the function returns above.
     with tempfile.TemporaryDirectory(prefix="peer-doctor-") as folder:
         return await fetch_run_config(network, config.link.run_id, Run, Path(folder), RUN_TIMEOUT_S)
 

@@ -1,6 +1,6 @@
 """Runs and evaluates a local swarm, in which a bootstrap node and several daemons run as separate processes.
 
-The processes are started with the same commands as in a real deployment. They are monitored only through their event
+The processes are started with the same commands as in a real deployment, and are monitored only through their event
 logs and checkpoints.
 """
 
@@ -79,7 +79,8 @@ def swarm_manifest(
     if run.is_pretrained and init is None:
         raise ConfigError("this run starts from pretrained weights; specify their folder with --init")
     if file is None and any(each.dataset for each in source.parse(run.data.corpus)):
-        run, data = run.with_bundled_text(), data or (source.BUILT_IN,)  # use the Hub only on request
+        # Use datasets from the Hub only if the user explicitly requests them.
+        run, data = run.with_bundled_text(), data or (source.BUILT_IN,)
     sources = tuple(map(source.absolute, data or run.data.corpus))
     if rounds is None:
         with tempfile.TemporaryDirectory() as cache:
@@ -89,14 +90,14 @@ def swarm_manifest(
     return replace(
         run,
         name=f"swarm-{run.name}"[:64],
-        organizer="",  # these peers are on no access list
+        organizer="",  # Remove the organizer, because the local peers are not on any access list.
         signature="",
         closed=False,
         rounds=run.rounds if rounds is None else rounds,
         schedule=run.schedule.stretched((rounds or run.rounds) / run.rounds),
         seed=run.seed if seed is None else seed,
         shards=max(run.shards, peers),
-        peers=run.peers and min(run.peers, peers),  # no other peer will join
+        peers=run.peers and min(run.peers, peers),  # Do not wait for more peers than are started.
         data=replace(run.data, corpus=sources),
     ).check()
 
@@ -160,7 +161,7 @@ def run_swarm(
     Args:
         run: The run's manifest.
         peers: Number of daemons.
-        folder: Folder for the manifest and the peers' homes. It must be empty or not exist yet.
+        folder: Folder for the manifest and the peers' homes. If the folder already exists, it must be empty.
         on_poll: Callback that is invoked several times per second with the peers that have been started.
         init: Folder of the run's initial weights, if any.
         device: Device shared by all daemons and the evaluation.
@@ -176,14 +177,15 @@ def run_swarm(
     Home(folder).create()
     manifest = folder / "run.toml"
     manifest.write_text(run.to_toml(), encoding="utf-8")
-    run = pin_corpus(run)  # as each daemon does with that file
+    run = pin_corpus(run)  # Pin the corpus, as each daemon does when it loads the manifest.
     started: list[LocalPeer] = []
     threads = max(1, core_count() // peers)
     with Interrupts() as interrupts, ChildProcesses(folder, threads) as children:
         bootstrap = children.start("bootstrap", "bootstrap", "--port", "0", "--listen", LOOPBACK)
         address = _bootstrap_address(bootstrap, interrupts)
         arguments = ["--run", str(manifest), "--bootstrap", address, "--listen", LOOPBACK]
-        arguments += ["--device", device, "--no-compile"]  # every daemon would compile at the same time
+        # Disable compilation, because all daemons would compile the model at the same time.
+        arguments += ["--device", device, "--no-compile"]
         arguments += [] if init is None else ["--init", str(hub.local_folder(init).absolute())]
         while not interrupts.count and (len(started) < peers or any(peer.is_running for peer in started)):
             starting = sum(peer.is_running and not peer.status.started for peer in started)
@@ -199,7 +201,7 @@ def run_swarm(
         peer.poll()
         if (status := peer.child.process.returncode) not in (0, -signal.SIGTERM):
             failures.append(f"{peer.name} failed with exit status {status}{peer.child.log_tail()}")
-    torch.set_num_threads(threads)  # one thread per core is much slower on a busy machine
+    torch.set_num_threads(threads)  # Limit the thread count, because using all cores is much slower on a busy machine.
     with activity("evaluating the peers' models"):
         return Report(started, measure_losses(run, heldout, _weights(run, started), chosen, init), failures)
 
@@ -216,7 +218,7 @@ def heldout_tokens(run: Manifest) -> Tokens:
         loader = SourceLoader(tokenizer, length, run.shards, run.seed, Path(cache))
         reader = loader.open(run.data.corpus)
         heldout = reader.heldout(max(COMPARED_TOKENS, MIN_WINDOWS * length) + 1, length + 1)
-        return np.array(heldout)  # copied because the cached file is about to be removed
+        return np.array(heldout)  # Copy the data, because the cached file is about to be removed.
 
 
 def _bootstrap_address(bootstrap: ChildProcess, interrupts: Interrupts) -> str:

@@ -80,7 +80,8 @@ class PlanReporter:
             self._reported_time = True
             swarm = f"; with the current swarm: {self._describe_forecast(own + others)}" if others else ""
             logger.info(f"time left without other peers ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
-            if not self._run.is_pretrained:  # a smaller preset cannot replace a pretrained model
+            # The warning suggests a smaller preset, which is not an option for a pretrained model.
+            if not self._run.is_pretrained:
                 self._warn_if_slow()
         epochs = self._forecast(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
         if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):

@@ -32,7 +32,10 @@ For up to four epochs, repeated data is almost as useful as new data (Muennighof
 """
 
 BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
-"""Block size in bytes and maximum number of blocks per fingerprint. Sources larger than 256 MiB are sampled evenly."""
+"""Block size in bytes and maximum number of blocks per fingerprint.
+
+For sources larger than 256 MiB, evenly spaced blocks are sampled.
+"""
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +50,7 @@ class DataSources:
 
     Attributes:
         train: Sources to train on.
-        corpus: The run's corpus, resolved to local paths. Empty if any part of the corpus is missing.
+        corpus: The run's corpus, resolved to local paths. This tuple is empty if any part of the corpus is missing.
     """
 
     train: tuple[str, ...]
@@ -124,7 +127,8 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
         raise ConfigError("--lora needs data to fine-tune on; specify a dataset with --data FILE")
     if config.peers and config.data:
         run = replace(run, peers=config.peers)
-    elif (config.peers or 1) > (run.peers or 1):  # storing it would change the id of a shared run
+    elif (config.peers or 1) > (run.peers or 1):
+        # Do not store --peers in the manifest, because doing so would change the id of a shared run.
         logger.info(f"--peers applies only to this peer; the others must also pass --peers {config.peers}")
     is_pinned = any(each.pin for each in source.parse(sources))
 
@@ -171,10 +175,10 @@ def select_data(config: Config, run: Manifest) -> DataSources:
     given = source.parse(own)
     needed = {pin.fingerprint for pin in run.data.pins}
     saved = [path for path, value in SavedSettings.load(Home(config.home)).fingerprints.items() if value in needed]
-    copies: dict[str, str] = {}  # fingerprint → path
+    copies: dict[str, str] = {}  # Maps fingerprints to paths.
     for path in dict.fromkeys([*(each.location for each in given if each.local), *saved]):
         if needed - copies.keys():
-            with suppress(ConfigError):  # a missing source to train on is reported when it is opened
+            with suppress(ConfigError):  # A missing training source is reported later, when it is opened.
                 copies.setdefault(pin_files(path).fingerprint, path)
     if needed - copies.keys():
         if not given:

@@ -33,7 +33,7 @@ from peer.system.gpu_usage import installed_gpus
 from peer.system.progress import activity
 
 VALIDATION_TOKENS, MIN_SEQUENCES, MAX_SEQUENCES = 16_384, 8, 32
-"""Target number of tokens, and minimum and maximum number of sequences, in the validation set.
+"""Target size of the validation set in tokens, and its minimum and maximum number of sequences.
 
 The size depends only on the run, so that validation losses are comparable across peers.
 """
@@ -81,7 +81,7 @@ def set_up_training(
     info.processes, info.join_command = 1 if workers is None else workers.size, "peer join {}"
 
     def measure_corpus() -> None:
-        with suppress(PeerError):  # the size is only displayed
+        with suppress(PeerError):  # Errors are ignored because the size is used only for display.
             tokens = estimate_tokens(data.corpus, tokenizer, home.cache, length) if data.corpus else None
             info.dataset_size = tokens and tokens * (run.peers or 1)
 

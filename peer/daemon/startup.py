@@ -39,8 +39,9 @@ def open_run(
         config: Settings of the daemon.
         home: The data directory, which must exist.
         options: Command line options to remember.
-        has_started: Returns whether the daemon has started training. If a `ConfigError` occurs before training starts,
-            the previous run and settings are restored, so that a mistyped option or an unusable corpus is not saved.
+        has_started: Function that returns whether the daemon has started training. If a `ConfigError` occurs before
+            training starts, the previous run and settings are restored, so that a mistyped option or an unusable corpus
+            is not saved.
 
     Raises:
         PeerError: If the run or its data cannot be found, or the home is in use or belongs to another run.
@@ -52,7 +53,7 @@ def open_run(
             stack.enter_context(home.lock(run.run_id, Identity.load(home.path).peer_id))
             fingerprints = saved.fingerprints | _check_unchanged(paths, run, saved, home)
             request = saved.request if config.run == home.manifest else _hash_request(config)
-            # Saved first, so that a stored run always has a record of the command and the data that created it.
+            # Save the settings first, so that the options and data of a stored run are always recorded.
             SavedSettings(dict(options), fingerprints, request).save(home)
             run.store(home)
         try:
@@ -62,7 +63,8 @@ def open_run(
                 download_base(run, config, home)
             yield run
         except ConfigError as error:
-            awaits_data = isinstance(error, MissingData) and config.init is None  # the next start only adds --data
+            # Keep the run if only its data is missing, so that the user can simply restart with --data.
+            awaits_data = isinstance(error, MissingData) and config.init is None
             if not (has_started() or awaits_data or home.lost):
                 with suppress(OSError, ConfigError):
                     if is_new and config.link is None:
@@ -72,7 +74,7 @@ def open_run(
 
 
 def requested_run(config: Config) -> Manifest:
-    """Return the run that --run, --model, --init and --inner specify.
+    """Return the run specified by the --run, --model, --init and --inner options.
 
     If the stored run was created with the same options, it is returned even if its preset has since changed.
 
@@ -97,7 +99,7 @@ def _hash_request(config: Config) -> str:
     request += [config.lora] if config.lora else []
     request += [config.length] if any(config.length) else []
     if config.run is not None:
-        with suppress(ConfigError):  # `Manifest.load` reports the error, with the file name
+        with suppress(ConfigError):  # Errors are reported by `Manifest.load`, which includes the file name.
             table = toml.parse(toml.read(config.run))
             request.append(table | {"model": resolve(str(table.get("model")), config.run.parent)})
     return hashlib.sha256(json.dumps([config.run is None, request], sort_keys=True, default=str).encode()).hexdigest()

@@ -59,7 +59,8 @@ def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator
         for name in dict.fromkeys(config.log):
             package, _, project = name.partition(":")
             found = importlib.util.find_spec(package)
-            if found is None or found.origin is None:  # a plain folder of that name has no origin
+            # `origin` is None if the name refers to a plain folder instead of an installed package.
+            if found is None or found.origin is None:
                 raise ConfigError(f"--log {package} needs an optional dependency: pip install 'peerloom[{package}]'")
             track = partial(_log_to_wandb, project or DEFAULT_PROJECT) if package == "wandb" else _log_to_tensorboard
             listeners.append(stack.enter_context(tracker_thread(name, partial(track, config.home, run))))
@@ -141,6 +142,7 @@ def _log_to_wandb(project: str, home: Path, run: Manifest, start: Record, record
     config = {"run": json.loads(run.canonical()), "peer": {name: start[name] for name in _START_FIELDS}}
     name, group = start["peer_id"][:8], start["run_id"]
     with wandb.init(project=project, dir=home, name=name, group=group, config=config, settings=settings) as tracker:
-        tracker.define_metric("*", step_metric="round")  # wandb's own step cannot decrease after a rollback
+        # Use a custom step metric, because the built-in W&B step cannot decrease after a rollback.
+        tracker.define_metric("*", step_metric="round")
         for record in records:
             tracker.log({**scalars(record), "round": record["round"]})

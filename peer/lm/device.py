@@ -53,7 +53,8 @@ def choose_device(name: str) -> torch.device:
     best = "cuda" if torch.cuda.is_available() else "cpu"
     try:
         device = torch.device(best if name == "auto" else name)
-        torch.ones(1, device=device).item()  # allocation alone succeeds even without kernels for the GPU
+        # Run a kernel, because allocating memory succeeds even if PyTorch has no kernels for this GPU.
+        torch.ones(1, device=device).item()
     except (RuntimeError, AssertionError) as error:
         reason = str(error).splitlines()[0]
         if is_out_of_memory(error):

@@ -28,7 +28,7 @@ from peer.lm.models.chat import UNLABELED, count_labels
 from peer.lm.models.tokenizer import Tokenizer
 
 COMPARED_TOKENS, MIN_WINDOWS = 16384, 8
-"""Number of tokens used to compare peers, and the minimum number of windows in the comparison."""
+"""Number of tokens and minimum number of windows on which the models of peers are compared."""
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,7 @@ class WeightSpread:
     """Tracks the mean of several models and their spread around the mean, using Welford's online algorithm.
 
     Attributes:
-        mean: Mean of the models added so far. It is empty until the first model is added.
+        mean: Mean of the models added so far. The mean is empty until the first model is added.
     """
 
     def __init__(self) -> None:

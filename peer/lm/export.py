@@ -65,10 +65,13 @@ SEARCH_S = 20.0
 MAX_DOWNLOADS = 64
 DOWNLOAD_S = 150.0
 SLOWEST_BITS_PER_S = 1e6
-"""Minimum download rate in bit/s. The timeout is `DOWNLOAD_S` plus the transfer time at this rate."""
+"""Minimum download rate in bit/s.
+
+A download times out after `DOWNLOAD_S` seconds plus the time that the transfer would take at this rate.
+"""
 
 MIN_RELATIVE_WEIGHT = 0.01
-"""Minimum work weight that a peer needs to be included in the average, relative to the first peer added."""
+"""Minimum work weight for a peer to be included in the average, as a fraction of the first included peer's weight."""
 
 MAX_DISTANCE = 0.5
 """Maximum relative distance of a model from the mean.
@@ -146,7 +149,7 @@ class WeightsAverager:
     """Downloads the weights of peers and averages them in proportion to their work weights.
 
     Models are added to a running average instead of being stored individually. If peers serve different models, the
-    model of the majority is used. `expected` holds the names and shapes of the weights (see
+    model served by the majority of peers is used. `expected` holds the names and shapes of the weights (see
     `peer.statesync.transfer.state_layout`).
     """
 
@@ -184,7 +187,8 @@ class WeightsAverager:
             if first is not None and (far or state.init_hash != first.init_hash):
                 self._refuse(member.peer_id, OTHER_MODEL)
                 others.append(member.peer_id)
-                if len(others) > len(peers):  # outvoted: restart from these weights
+                # Most peers so far disagree with the current average, so discard it and start over.
+                if len(others) > len(peers):
                     self._refused |= {peer.peer_id: OTHER_MODEL for peer in peers}
                     self._tried -= set(others)
                     mean, peers, others, first = WeightSpread(), [], [], None
@@ -382,7 +386,8 @@ def load_model(path: Path, checkpoint_name: str | None = None) -> LoadedModel:
         ConfigError: If the model is missing or invalid.
     """
     path = Home(hub.local_folder(path)).or_demo().path
-    is_adapter = os.path.exists(path / lora.WEIGHTS_FILE)  # Path.exists raises for a folder without permission
+    # Use os.path.exists, because Path.exists raises an error if the folder is not accessible.
+    is_adapter = os.path.exists(path / lora.WEIGHTS_FILE)
     has_config = os.path.exists(path / CONFIG_FILE)
     if (has_config or is_adapter) and checkpoint_name is not None:
         raise ConfigError(f"'{path}' is a model, not a home with checkpoints; omit --checkpoint")
@@ -429,9 +434,9 @@ def write_hf_folder(
 
 def _save_model(model: Any, config: dict[str, Any], tokenizer: Tokenizer, out: Path, texts: Mapping[str, str]) -> None:
     for key, value in config.items():
-        if "drop" in key:  # dropout is disabled only for training
+        if "drop" in key:  # Restore the original dropout rates, which were disabled for training.
             setattr(model.config, key, value)
-    if tokenizer.is_shipped:  # a model with its own tokenizer already has the right ids
+    if tokenizer.is_shipped:  # A model with a custom tokenizer already has the correct special token ids.
         for settings in (model.config, model.generation_config):
             settings.bos_token_id = settings.eos_token_id = tokenizer.end_of_text
     if padding := list(range(tokenizer.vocabulary_size, getattr(model.config.get_text_config(), "vocab_size", 0))):
@@ -452,7 +457,8 @@ def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> It
     try:
         parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=parent, prefix=f".{out.name}-") as around, quiet_transformers():
-            folder = Path(around) / "model"  # a subfolder, since only the owner can read the temporary folder
+            # Use a subfolder, because the temporary folder is readable only by its owner.
+            folder = Path(around) / "model"
             folder.mkdir()
             with files.system_errors(folder):
                 yield folder
@@ -460,8 +466,11 @@ def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> It
             for name, text in texts.items():
                 (folder / name).write_text(text, encoding="utf-8")
             for path in folder.iterdir():
-                path.chmod(folder.stat().st_mode & 0o666)  # safetensors files are only readable by the owner
-            if out.exists():  # the working directory or a mount point cannot be replaced
+                # Reset the permissions, because safetensors creates files that are readable only by their owner.
+                path.chmod(folder.stat().st_mode & 0o666)
+            # Move the files individually, because `out` cannot be replaced if it is the working directory or a mount
+            # point.
+            if out.exists():
                 for path in sorted(folder.iterdir(), key=lambda path: path.name in (CONFIG_FILE, lora.WEIGHTS_FILE)):
                     os.replace(path, out / path.name)
             else:
@@ -503,7 +512,8 @@ def _model_card(found: ModelSource, run: Manifest, merge: bool) -> str:
     """Return the model card in Markdown."""
     method = f"LoRA of rank {run.lora.rank} on {run.lora.base or 'a local model'}" if run.lora else "all weights"
     sources = (Path(each.label).name if each.local else each.label for each in source.parse(run.data.corpus))
-    data = " ".join(", ".join(sources).replace("`", "'").split())  # must stay inside of its code span
+    # Replace backticks and line breaks, which would terminate the Markdown code span.
+    data = " ".join(", ".join(sources).replace("`", "'").split())
     peers = "\n".join(f"| `{peer.peer_id}` | {peer.round} | {peer.tokens:,} |" for peer in found.peers)
     base = run.lora.base.removeprefix(hub.HUB).partition("@")[0] if run.lora else ""
     return f"""---

@@ -18,7 +18,7 @@ MICRO_TOKENS = {"cpu": 1024, "cuda": 16384, "mps": 8192}
 """Maximum number of tokens per micro-batch, by device type."""
 
 MAX_CPU_ADAPTER_TOKENS = 512
-"""Maximum number of tokens in a LoRA micro-batch on the CPU before gradient checkpointing is enabled.
+"""Micro-batch size in tokens above which LoRA training on the CPU uses gradient checkpointing.
 
 A fixed limit is needed because the operating system swaps instead of raising an out-of-memory error.
 """
@@ -74,7 +74,7 @@ class GradientAccumulator:
             windows: Token ids of shape (sequences, length + 1). The ids may include the flags defined in
                 `peer.lm.models.chat`.
             share: This process's fraction of a data-parallel batch.
-            scale: Loss scale for float16.
+            scale: Loss scaling factor for float16 training.
 
         Returns:
             The mean loss multiplied by ``share``, or None if the computation was abandoned.
@@ -86,8 +86,9 @@ class GradientAccumulator:
         while True:
             try:
                 return self._accumulate(windows, share, scale)
-            except Exception as error:  # compilers raise arbitrary errors, even in the backward pass
-                if self._abandoned:  # torch raises if a delta is added during the backward pass
+            except Exception as error:  # torch.compile can raise any type of exception, even during the backward pass.
+                # Autograd raises an error if a delta is added to the weights during the backward pass.
+                if self._abandoned:
                     return None
                 if is_out_of_memory(error):
                     self._shrink(windows.shape[1] - 1)
@@ -155,7 +156,7 @@ class GradientAccumulator:
 
     def _set_checkpointing(self, enabled: bool) -> None:
         self._checkpointing = enabled
-        # Older versions of transformers only have the "gradient" prefix.
+        # In older versions of transformers, these methods exist only with the "gradient" prefix.
         prefix = "activation" if hasattr(self.model, "activation_checkpointing_enable") else "gradient"
         if enabled:
             getattr(self.model, f"{prefix}_checkpointing_enable")({"use_reentrant": False})
@@ -163,7 +164,7 @@ class GradientAccumulator:
             getattr(self.model, f"{prefix}_checkpointing_disable")()
 
     def _shrink(self, length: int) -> None:
-        """Halve the micro-batch, or enable gradient checkpointing. The effective batch size is unchanged."""
+        """Halve the micro-batch size, or enable gradient checkpointing. The effective batch size is unchanged."""
         self._stable_steps, self._growth_steps = 0, 2 * self._growth_steps
         if self.micro_batch > 1:
             self.micro_batch //= 2

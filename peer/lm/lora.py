@@ -69,8 +69,8 @@ class LoraConfig:
 
         If `cache` already holds the model, `cache` is returned. If `init` is given, its files are symlinked into
         `cache`, and `cache` is returned. Otherwise, the model is downloaded from the Hub and the download folder is
-        returned. Only the files in `cache` are served to other peers. This prevents a manifest from making a peer
-        redistribute a private model that the peer's Hub account can access.
+        returned. Only the files in `cache` are served to other peers. Without this restriction, a manifest could cause
+        a peer to redistribute a private model that its Hub account can access.
 
         Raises:
             PeerError: If the model is not available, or its checksums do not match.
@@ -101,11 +101,12 @@ class LoraConfig:
         Raises:
             ConfigError: If peft does not support the model.
         """
-        import peft  # slow to import
+        import peft  # peft is imported lazily to reduce startup time.
 
         config = peft.LoraConfig(r=self.rank, lora_alpha=self.alpha, target_modules="all-linear", task_type="CAUSAL_LM")
         try:
-            with warnings.catch_warnings(action="ignore"):  # peft reports that GPT-2's matrices are transposed
+            # Suppress peft's warning that the weight matrices of GPT-2 are transposed.
+            with warnings.catch_warnings(action="ignore"):
                 peft.inject_adapter_in_model(config, model)
         except ValueError as error:
             raise ConfigError(f"peft cannot adapt this model ({hub.reason(error)}); omit --lora") from error
@@ -158,7 +159,8 @@ def merge(model: Any) -> nn.Module:
     for name, module in list(model.named_modules()):
         if hasattr(module, "lora_A"):
             module.merge()
-            if "base_layer" not in name:  # adapters of stacked experts are nested
+            # Adapters of stacked expert weights are nested, so only the outermost module is replaced.
+            if "base_layer" not in name:
                 model.set_submodule(name, module.get_base_layer())
     del model.peft_config
     return model  # type: ignore[no-any-return]

@@ -43,7 +43,7 @@ ROUND_S = 120.0
 """Default duration of a round, in seconds."""
 
 MIN_WARMUP_STEPS, MAX_WARMUP_SHARE = 100, 0.1
-"""Minimum warm-up of a run with a token budget.
+"""Parameters that determine the minimum warm-up length of a run with a token budget.
 
 The warm-up lasts at least `MIN_WARMUP_STEPS` steps or `MAX_WARMUP_SHARE` of the budget, whichever is shorter.
 """
@@ -51,7 +51,10 @@ The warm-up lasts at least `MIN_WARMUP_STEPS` steps or `MAX_WARMUP_SHARE` of the
 NOT_A_LANGUAGE_MODEL = "this run belongs to a program that uses peer.Swarm; train or load its model with that program"
 
 FINE_TUNING_LR = 0.1
-"""Factor applied to the preset's learning rate when fine-tuning. The full rate would degrade pretrained weights."""
+"""Factor applied to the preset's learning rate when fine-tuning.
+
+The unscaled learning rate would degrade the pretrained weights.
+"""
 
 LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3.0, 4, 1024, 60.0
 """Default number of epochs, batch size, sequence length and round duration in seconds for a LoRA run."""
@@ -89,7 +92,7 @@ class DataConfig:
 
     @property
     def text(self) -> str:
-        """The corpus's only data source. The simulator uses this property.
+        """The single data source of the corpus, for use by the simulator.
 
         Raises:
             ConfigError: If the corpus has several sources.
@@ -101,12 +104,13 @@ class DataConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class Manifest(Run):
-    """A run that trains a language model. The fields below are sent to other peers as the run's task.
+    """A run that trains a language model. The fields below form the run's task, which is sent to other peers.
 
     Attributes:
         model: Name of a preset, or the type of another model, such as "llama". This field does not affect the run id.
         config: The model's configuration, as returned by `peer.lm.models.configs`.
-        tokenizer: "bytes", "gpt2", or the absolute path of a tokenizer.json, which is hashed by its content.
+        tokenizer: "bytes", "gpt2", or the absolute path of a tokenizer.json. The run id depends on the content of this
+            file rather than on its path.
         seed: Random seed for the data order. It also determines the initial weights unless `init_hash` is set.
         epochs: Number of passes over the corpus, from which `tokens` is computed for a new run.
         data: The corpus and the batch size.
@@ -159,7 +163,7 @@ class Manifest(Run):
         """Return the manifest that another peer has sent, and download its tokenizer.
 
         Raises:
-            ConfigError: If the run does not train a language model, or names a local file.
+            ConfigError: If the run does not train a language model, or refers to a local file.
             ProtocolError: If the tokenizer does not match the run.
         """
         task = values.pop("task")
@@ -206,7 +210,8 @@ class Manifest(Run):
         """Return a run that fine-tunes a pretrained model.
 
         Args:
-            init: A folder or hf:OWNER/NAME. If `peer export` wrote the model, the settings of its run are inherited.
+            init: A folder or hf:OWNER/NAME. If the model was exported with `peer export`, the new run inherits the
+                settings of the original run.
             model: If given, the model configuration to use instead of the folder's config.json.
             rank: If given, LoRA adapters of this rank are trained instead of all weights.
 
@@ -226,7 +231,8 @@ class Manifest(Run):
                 )
         else:
             run = cls.from_folder(folder, model)
-            # Plain AdamW: most published weights were trained with it, and the scales are meant for random weights.
+            # Use plain AdamW, because most published models were trained with it. The preset's learning rate scales are
+            # intended for randomly initialized weights.
             run = replace(run, inner=InnerConfig(lr=run.inner.lr * FINE_TUNING_LR))
         if rank or hub.is_on_hub(init):
             words = re.findall("[A-Za-z0-9][A-Za-z0-9._]*", init.name.removeprefix(hub.HUB).partition("@")[0])
@@ -234,7 +240,8 @@ class Manifest(Run):
         if rank:
             causal_lm.check_folder(folder, run.config)
             return run._with_lora(LoraConfig.for_base(init, rank))
-        if run.lora:  # the model is merged, and the adapters' learning rate is too high for full fine-tuning
+        # The adapters have been merged into the model. Their learning rate is too high for full fine-tuning.
+        if run.lora:
             run = replace(run, lora=None, inner=InnerConfig(lr=run.inner.lr * FINE_TUNING_LR))
         return replace(run, init_hash=causal_lm.weights_hash_of_folder(folder, run.config)).check()
 
@@ -253,7 +260,8 @@ class Manifest(Run):
             preset = cls.preset(model)._with_chat_format() if init is None else cls.from_weights(init, model, rank)
             return preset if inner is None else preset.with_optimizer(inner)
         base = None
-        if init is not None and not (run.parent / tokenizer.FILE).exists():  # use the tokenizer of the weights
+        # If there is no tokenizer next to the manifest, use the tokenizer of the pretrained model.
+        if init is not None and not (run.parent / tokenizer.FILE).exists():
             base = hub.local_folder(init) if toml.parse(toml.read(run)).get("tokenizer") == tokenizer.FILE else None
         manifest = cls.load(run, base)
         conflicts = {
@@ -399,7 +407,7 @@ class Manifest(Run):
         return base | {name: path.parent / name for name in tokenizer.COMPANIONS} | {tokenizer.FILE: path}
 
     def to_portable_toml(self) -> str:
-        """Return a relocatable manifest for a folder that also holds the run's tokenizer."""
+        """Return the manifest as portable TOML, which must be stored in the same folder as the run's tokenizer."""
         return (self if self.tokenizer in tokenizer.SHIPPED else replace(self, tokenizer=tokenizer.FILE)).to_toml()
 
     def _definition(self) -> dict[str, Any]:
@@ -432,7 +440,9 @@ def load_run(path: Path) -> Run:
 
 
 def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Fill in a manifest's missing values from its model's preset, scaling the schedule to its `rounds`.
+    """Fill in a manifest's missing values from its model's preset.
+
+    The learning rate schedule is rescaled to match the manifest's `rounds`.
 
     Args:
         table: The contents of the parsed TOML file.
@@ -447,7 +457,7 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
     model = configs.preset_of_text(model) or model
     config = configs.resolve_config(model, base) | dict(changes)
     defaults: dict[str, Any] = dict(OMITTED) if table.get("complete") else _preset(model, config, base)
-    if {"inner_steps", "round_seconds"} & table.keys():  # they are mutually exclusive
+    if {"inner_steps", "round_seconds"} & table.keys():  # These two keys are mutually exclusive.
         defaults = {key: value for key, value in defaults.items() if key not in ("inner_steps", "round_seconds")}
     if LENGTH_KEYS & table.keys():
         defaults.pop("tokens", None)
@@ -457,7 +467,8 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
     values = toml.merge(defaults, table)
     values.pop("complete", None)
     if isinstance(name := values.get("tokenizer"), str) and name not in tokenizer.SHIPPED:
-        values["tokenizer"] = os.path.abspath((base or Path()) / name)  # symlinks are not resolved
+        # Unlike Path.resolve, os.path.abspath does not resolve symlinks.
+        values["tokenizer"] = os.path.abspath((base or Path()) / name)
     return values | {"config": config, "model": model if model in configs.preset_names() else str(config["model_type"])}
 
 

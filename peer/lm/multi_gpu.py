@@ -1,9 +1,9 @@
 """Data parallelism within one peer: one process per GPU. Rank 0 is the daemon (the leader), and the others are workers.
 
-Only the leader holds state and does I/O. At each step, the leader broadcasts the weights and the batch. Every process
-then computes the gradients for its share of the batch, and the gradients are summed on the leader. This scheme
-transfers as many bytes as an all-reduce, but stores the optimizer state only once, and needs no extra messages for
-deltas or outer steps. Frozen parameters and buffers are sent again only when training restarts.
+Only the leader holds the training state and performs I/O. At each step, the leader broadcasts the weights and the
+batch. Every process then computes the gradients for its share of the batch, and the gradients are summed on the leader.
+This scheme transfers as many bytes as an all-reduce, but stores the optimizer state only once, and needs no extra
+messages for deltas or outer steps. Frozen parameters and buffers are sent again only when training restarts.
 
 The processes are started by torchrun, or by the leader. Workers always exit when the leader does. This module has been
 tested with Gloo on CPUs, but not yet with NCCL.
@@ -53,7 +53,7 @@ WORKER_TIMEOUT = timedelta(minutes=30)
 IDLE_TIMEOUT = timedelta(days=365)
 """Timeout for idle workers, which is long because the leader may pause for weeks.
 
-Workers still detect immediately if the leader exits.
+Regardless of this timeout, workers are notified immediately when the leader exits.
 """
 
 logger = logging.getLogger(__name__)
@@ -123,7 +123,7 @@ class WorkerGroup:
         return f"cuda:{self.local_rank}" if on_cuda else names
 
     def broadcast_bytes(self, message: bytes = b"") -> bytes:
-        """Broadcast the leader's message and return it. Workers pass no argument."""
+        """Broadcast the leader's message and return it. Workers call this method without an argument."""
         with _unreachable_if_lost():
             size = torch.tensor([len(message)])
             dist.broadcast(size, LEADER, self._messages)
@@ -135,7 +135,9 @@ class WorkerGroup:
         """Copy the leader's trainable parameters, and optionally all other tensors, to the workers."""
         tensors = causal_lm.trained_parameters(model) | (causal_lm.fixed_tensors(model) if with_fixed else {})
         with _unreachable_if_lost():
-            for tensor in tensors.values():  # a worker builds its own tensors, so they are already contiguous
+            # On workers, the tensors are created locally and are already contiguous, so the broadcast updates them in
+            # place.
+            for tensor in tensors.values():
                 dist.broadcast(tensor.data.contiguous(), LEADER, self._tensors)
 
     def reduce_gradients(self, parameters: Sequence[Tensor], loss: Tensor) -> Tensor:
@@ -153,7 +155,7 @@ class WorkerGroup:
         return sums[0]
 
     def end_workers(self, status: int = 0) -> None:
-        """Tell the workers to exit with this status."""
+        """Signal the workers to exit with the given status."""
         for rank in range(1, self.size):
             with suppress(RuntimeError):  # the worker has already exited
                 dist.send(torch.tensor([status]), rank, self._exits)
@@ -187,7 +189,8 @@ class DataParallelGradients(GradientAccumulator):
 
     def accumulate(self, windows: NDArray[np.int64], share: float = 1.0, scale: float = 1.0) -> Tensor | None:
         """Accumulate the gradients of a batch across all processes (see `GradientAccumulator.accumulate`)."""
-        if self._unreduced:  # the leader abandoned the last batch, but the workers are waiting to reduce its gradients
+        # The leader abandoned the previous batch, but the workers are still waiting to reduce its gradients.
+        if self._unreduced:
             self._reduce(torch.zeros((), device=self.backend.device))
             self.zero_grad()
         header = {"count": len(windows), "share": share, "scale": scale, "fixed": not self._fixed_sent}
@@ -205,7 +208,7 @@ class DataParallelGradients(GradientAccumulator):
 
 
 def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
-    """Compute this process's share of each batch until the leader tells it to exit.
+    """Compute this process's share of each batch until the leader requests a shutdown.
 
     `device` is the value of --device.
 
@@ -213,7 +216,8 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
         ConfigError: If the device does not exist or has too little memory.
     """
     for number in SHUTDOWN_SIGNALS:
-        signal.signal(number, signal.SIG_IGN)  # the leader also receives the signal, and stops the workers
+        # Workers ignore the signal, because the leader also receives it and then stops them.
+        signal.signal(number, signal.SIG_IGN)
     workers.exit_with_leader()
     task = WorkerTask(**json.loads(workers.broadcast_bytes()))
     backend = choose_backend(workers.device(device), task.dtype, task.compile)
@@ -232,7 +236,7 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
         windows = np.frombuffer(workers.broadcast_bytes(), np.int64).reshape(header["count"], -1)
         workers.broadcast_model(model, header["fixed"])
         loss = gradients.accumulate(*_own_share(windows, header["share"], workers), header["scale"])
-        assert loss is not None  # only the leader abandons batches
+        assert loss is not None  # Only the leader can abandon a batch.
         workers.reduce_gradients(parameters, loss)
         gradients.zero_grad()
 
@@ -245,7 +249,7 @@ def _own_share(windows: NDArray[np.int64], share: float, workers: WorkerGroup) -
 
 @contextmanager
 def _unreachable_if_lost() -> Iterator[None]:
-    """Turn errors of torch.distributed into `Unreachable`."""
+    """Convert torch.distributed errors to `Unreachable`."""
     try:
         yield
     except torch.cuda.OutOfMemoryError:
@@ -301,7 +305,7 @@ def _start_workers(children: ChildProcesses, device: str, count: int, home: Path
     with socket.create_server((LOOPBACK, 0)) as probe:
         common = {"MASTER_ADDR": LOOPBACK, "MASTER_PORT": str(probe.getsockname()[1]), "WORLD_SIZE": str(count)}
     environments = [common | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(count)]
-    os.environ.update(environments[LEADER])  # read by torch.distributed
+    os.environ.update(environments[LEADER])  # These variables are read by torch.distributed.
     arguments = ("join", "--home", str(home), "--device", device)
     for rank in range(1, count):
         yield children.launch(home / f"process-{rank}.log", *arguments, environment=environments[rank])

@@ -1,9 +1,9 @@
 """Decides which parts of the training state are offloaded from the GPU to the CPU.
 
-Weights, gradients and activations stay on the GPU. The remaining state is offloaded one parameter at a time until the
-rest fits, starting with the least frequently used: first the outer momentum (used once per round), then the anchor
-(also used in every exchange), and finally the inner optimizer's state (used in every step). All computation still runs
-on the GPU (see `peer.core.state.on_device`), so results are bit-identical.
+Weights, gradients and activations stay on the GPU. Other state is offloaded one parameter at a time until training fits
+into GPU memory. The least frequently used state is offloaded first. The order is the outer momentum (used once per
+round), the anchor (also used in every exchange), and the inner optimizer's state (used in every step). All computation
+still runs on the GPU (see `peer.core.state.on_device`), so results are bit-identical.
 
 torchao's CPUOffloadOptimizer is not used, because it keeps a second copy of the weights that would not receive the
 deltas from other peers.
@@ -44,7 +44,7 @@ LAYER_ACTIVATIONS = 24
 """Number of activations that a layer saves per token and hidden unit.
 
 A GPT-2 layer saves 17 activations per token and hidden unit (arXiv:2205.05198). Models with SwiGLU and QK normalization
-save more.
+save more activations.
 """
 
 Shapes = Mapping[str, tuple[int, ...]]
@@ -58,7 +58,7 @@ class Placement:
 
     Attributes:
         moved: Names of the offloaded parameters for each part of the state (see `Sizes`).
-        missing_bytes: Additional GPU memory that is still needed after offloading.
+        missing_bytes: Additional GPU memory in bytes that is still required after offloading.
         reason: Human-readable explanation of the placement, used in log messages.
     """
 
@@ -75,7 +75,8 @@ def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes
     for part in ("momentum", "anchor", "inner"):
         before = missing
         for name, size_bytes in sizes.get(part, {}).items():
-            pinned_bytes = 1 << (size_bytes - 1).bit_length()  # torch rounds pinned memory up to a power of two
+            # PyTorch rounds the size of pinned memory allocations up to a power of two.
+            pinned_bytes = 1 << (size_bytes - 1).bit_length()
             if missing > 0 and pinned_bytes <= host_bytes:
                 moved.setdefault(part, []).append(name)
                 missing, host_bytes = missing - size_bytes, host_bytes - pinned_bytes
@@ -108,7 +109,7 @@ def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch
         config: The model's configuration.
         shapes: Shapes of the trainable parameters.
         tokens: Number of tokens in the micro-batch.
-        dtype: The autocast type, in which a copy of the trainable parameters is kept.
+        dtype: The autocast dtype. A copy of the trainable parameters is kept in this dtype.
         checkpointing: Whether gradient checkpointing is enabled. If True, each layer saves only its float32 input, and
             the activations of the layer being recomputed are counted twice.
     """
@@ -167,7 +168,7 @@ class PartwiseOptimizer(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """Update every weight that has a gradient. Closures are not supported."""
-        # load_state_dict rebinds both attributes
+        # Pass both attributes to the wrapped optimizer again, because load_state_dict replaces them.
         self._optimizer.state, self._optimizer.param_groups = self.state, self.param_groups
         gradients = {weight: weight.grad for weight in self._weights if weight.grad is not None}
         for weight in gradients:
@@ -180,7 +181,8 @@ class PartwiseOptimizer(torch.optim.Optimizer):
         finally:
             if self._offloaded and (device := self._weights[0].device).type == "cuda":
                 event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
-                torch.cuda.current_stream(device).record_event(event).synchronize()  # the CPU may read the state next
+                # Wait for the copies to finish, because the CPU may read the offloaded state after this step.
+                torch.cuda.current_stream(device).record_event(event).synchronize()
 
     def _step_part(self, part: list[Tensor]) -> None:
         kept = {weight: dict(self.state.get(weight, {})) for weight in part}
@@ -196,7 +198,7 @@ class PartwiseOptimizer(torch.optim.Optimizer):
                     for slot, tensor in self.state[weight].items()
                 }
         except (RuntimeError, MemoryError):
-            for weight in part:  # discard half-initialized state, and the device's copies of offloaded state
+            for weight in part:  # Discard partially initialized state and any device copies of offloaded state.
                 self.state[weight] = kept[weight]
                 if not kept[weight]:
                     del self.state[weight]

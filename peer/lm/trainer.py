@@ -32,7 +32,7 @@ MAX_FAILED_UPDATES = 3
 """Maximum number of consecutive out-of-memory errors in the optimizer."""
 
 VALIDATION_BATCH_TOKENS, MIN_VALIDATION_BATCHES = 1024, 4
-"""Target validation batch size in tokens, and the minimum number of validation batches.
+"""Target validation batch size in tokens and minimum number of validation batches.
 
 Several batches are needed to estimate the standard error of a change in loss.
 """
@@ -102,7 +102,7 @@ class Trainer:
         self.gradients.wait_for_forward()
         info.micro_batch, info.bad_rows = self.gradients.micro_batch, self._reader.bad_rows
         if loss is not None:
-            self.cursor = cursor  # before the step, which may save it
+            self.cursor = cursor  # Advance the cursor first, because the optimizer step may save it in a checkpoint.
             self._try_update(optimizer, loss)
         self.gradients.zero_grad()
 
@@ -155,7 +155,8 @@ class Trainer:
 def clip_gradients(weights: list[Tensor], max_norm: float) -> None:
     """Clip the norm of the gradients. If the norm is not finite, the gradients are set to zero."""
     norm = nn.utils.clip_grad_norm_(weights, max_norm)
-    # One bad batch must not corrupt the weights. On a GPU, branching on the norm would force a host sync.
+    # A single bad batch must not corrupt the weights. On a GPU, the mask is applied unconditionally, because
+    # branching on the norm would force a host synchronization.
     if norm.device.type != "cpu" or not norm.isfinite():
         is_bad = ~norm.isfinite()
         for weight in weights:
@@ -169,7 +170,7 @@ class ValidationSet:
     The data is read in a background thread so that a remote source does not delay training.
 
     Args:
-        trainer: The trainer, whose last batch is used until the validation set is available.
+        trainer: The trainer. Its most recent batch is used as a substitute until the validation set is available.
         read: Function that returns token ids of shape (sequences, length + 1). The call is retried if it raises
             `Unreachable`.
         retry_s: Minimum time between two read attempts, in seconds.
@@ -182,7 +183,10 @@ class ValidationSet:
         self._start_reading()
 
     def __call__(self) -> Iterator[float]:
-        """Yield one loss per batch, weighted so that their mean equals the mean loss over all labeled tokens."""
+        """Yield one loss per batch.
+
+        The losses are weighted so that their mean equals the mean loss over all labeled tokens.
+        """
         windows = self._trainer.last_batch if self._windows is None else self._windows
         if windows is not None:
             count = min(len(windows), max(MIN_VALIDATION_BATCHES, windows.size // VALIDATION_BATCH_TOKENS))

@@ -35,7 +35,7 @@ FILE_POLL_S = 1.0
 SPREAD = 4
 """Number of peers to which each peer forwards a new amendment.
 
-Gossip reaches 98% of the peers, and the periodic version comparisons reach the rest.
+Gossip delivers an amendment to 98% of the peers. The remaining peers receive it through periodic version comparisons.
 """
 
 ANSWER_TIMEOUT_S = 20.0
@@ -59,9 +59,9 @@ class AmendmentStore:
         self._changed = asyncio.Event()
         self.current = Amendment()
         self.refreshed = False
-        """Whether other peers have been asked for the amendment.
+        """Whether the amendment has been requested from other peers.
 
-        Until then, `current` may be outdated or missing.
+        While this flag is False, `current` may be outdated or missing.
         """
 
         self._read_file()
@@ -77,7 +77,7 @@ class AmendmentStore:
     async def follow(
         self, network: Network, known: Callable[[], Sequence[Member]], changed: Callable[[], None]
     ) -> None:
-        """Keep the amendment up to date and gossip each new one, until cancelled.
+        """Keep the amendment up to date and propagate new versions to other peers until cancelled.
 
         Args:
             network: The network used to contact other peers.
@@ -85,7 +85,8 @@ class AmendmentStore:
             changed: Callback that is invoked whenever the amendment changes.
         """
         due_s = time.monotonic() + 2 * COMPARE_S * self._random.random()
-        async with asyncio.TaskGroup() as comparisons:  # a peer that does not answer must not delay the next change
+        # Comparisons run in background tasks so that an unresponsive peer does not delay the next amendment.
+        async with asyncio.TaskGroup() as comparisons:
             while True:
                 self._read_file()
                 if is_new := self._changed.is_set():
@@ -126,7 +127,8 @@ class AmendmentStore:
             return False
         self._read_file()
         found = among or await network.members(self._run.run_id)
-        # Exclude this peer by address, since a client may share the peer id of the daemon in its home.
+        # Exclude this peer by address rather than by id, because a client may have the same peer id as the daemon that
+        # runs in the same home.
         members = [member for member in found if member.addresses and member.addresses != network.addresses]
         chosen = self._random.sample(members, min(count, len(members)))
         return any(await asyncio.gather(*(self._compare(network, member) for member in chosen)))
@@ -140,7 +142,8 @@ class AmendmentStore:
                     return True
                 if answer.HasField("amendment_request") and answer.amendment_request.version < self.current.version:
                     await stream.send(Message(amendment_update=self._signed), ANSWER_TIMEOUT_S)
-                    return await stream.receive(ANSWER_TIMEOUT_S) is None  # the peer has received the update
+                    # The other peer closes the stream once it has received the update.
+                    return await stream.receive(ANSWER_TIMEOUT_S) is None
                 return self._take(answer)
         return False
 
@@ -151,8 +154,9 @@ class AmendmentStore:
         """Adopt and save a received amendment if it is newer, and return whether it was adopted."""
         if message is None or not message.HasField("amendment_update") or not self.merge(message.amendment_update):
             return False
-        if not self._read_file():  # a command may have written a newer one meanwhile
-            with suppress(OSError):  # on a full disk, the amendment still applies until the peer exits
+        if not self._read_file():  # an organizer command may have saved a newer amendment in the meantime
+            # If the disk is full, the amendment is kept in memory and applies until the peer exits.
+            with suppress(OSError):
                 self.save()
         return True
 
@@ -168,7 +172,7 @@ class AmendmentStore:
             return False
         if not verify(bytes.fromhex(self._run.organizer), signed_content(self._run.run_id, change), change.signature):
             return False
-        change.DiscardUnknownFields()  # the signature does not cover them
+        change.DiscardUnknownFields()  # unknown fields are not covered by the signature
         try:
             self.current, self._signed = Amendment.from_wire(change), change
         except ValueError:

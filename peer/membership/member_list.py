@@ -60,7 +60,8 @@ def write(path: Path, known: PeerList) -> None:
         OSError: If the file cannot be written.
     """
     text = _JSON.dump_json(known, exclude={"peers": {"__all__": {"signed"}}})
-    files.write_atomically(path, text, lasting=False)  # rewritten every few seconds
+    # Durability is not required because the file is rewritten every few seconds.
+    files.write_atomically(path, text, lasting=False)
 
 
 def read(path: Path) -> PeerList | None:
@@ -76,7 +77,7 @@ def require_compatible(members: Sequence[Member]) -> None:
     The check passes if there are no live members.
 
     Raises:
-        ConfigError: If all live members use another protocol version. The message names both versions.
+        ConfigError: If all live members use another protocol version. The error message includes both versions.
     """
     if (version := _foreign_version(members)) is not None:
         raise ConfigError(describe_skew(version))
@@ -129,7 +130,7 @@ class MemberList:
 
     @property
     def live(self) -> list[Member]:
-        """The other live members with a compatible version. In a large swarm, this is a random sample of them."""
+        """The other live members with a compatible version. In a large swarm, only a random sample is included."""
         return [member for member in self._admitted if member.version.is_compatible]
 
     @property
@@ -143,7 +144,7 @@ class MemberList:
 
     @property
     def count(self) -> int:
-        """The number of other live members, estimated if this peer does not know all of them."""
+        """The number of other live members. The value is an estimate if only a sample of the members is tracked."""
         live, admitted = len(self.live), len(self._admitted)
         compatible_share = live / admitted if admitted else 1.0
         return live if self.knows_all else max(live, round(compatible_share * (self._size.size - 1)))
@@ -155,7 +156,7 @@ class MemberList:
 
     @property
     def expected_rounds(self) -> int:
-        """The expected length of the run in rounds, as the median of `Run.expected_rounds` over the live members."""
+        """The expected number of rounds, computed as the median of `Run.expected_rounds` over the live members."""
         states = [member.summary for member in self.live] or [StateSummary()]
         return median_low(self._run.expected_rounds(self.amendment, each.round, each.tokens) for each in states)
 
@@ -193,10 +194,11 @@ class MemberList:
                 upgrade before the rest of the swarm.
 
         Raises:
-            ConfigError: If only incompatible members are found. No error is raised if they use an older version and
-                `has_checkpoint` is True.
+            ConfigError: If only incompatible members are found. No error is raised if these members use an older
+                version and `has_checkpoint` is True.
         """
-        if not await self.refresh() and self._admitted and not self.knows_all:  # a sample may miss compatible ones
+        # A random sample may miss the compatible members, so read all records in that case.
+        if not await self.refresh() and self._admitted and not self.knows_all:
             self._sample.add(await self.network.members(self.run_id, everyone=True), self.now())
         version = _foreign_version(self._admitted)
         if version is not None and (version.protocol > PROTOCOL or not has_checkpoint):
@@ -214,7 +216,7 @@ class MemberList:
     def records_for_partner(self) -> list[bytes]:
         """Return the signed records to forward to an exchange partner.
 
-        The list is empty if the swarm is small enough for this peer to know all members.
+        The list is empty if the swarm is small enough for this peer to track all members.
         """
         return [] if self.knows_all else [record.signed for record in self._sample.select(self.now())]
 
@@ -249,7 +251,9 @@ class MemberList:
         """
         while True:
             published = progress()
-            await self.refresh()  # read first: publishing would overwrite the record of a duplicate peer
+            # Read before publishing, because publishing would overwrite the record of another peer that uses the same
+            # key.
+            await self.refresh()
             await self.publish(*published, claims())
             await self._write_file()
             self._warn_of_other_versions()
@@ -290,5 +294,5 @@ class MemberList:
             now_s = time.time()
             ahead_s = now_s - self.now()
             peers = tuple(replace(member, expires_s=member.expires_s + ahead_s) for member in self.live)
-            with suppress(OSError):  # a full disk does not stop the peer
+            with suppress(OSError):  # ignore write errors, such as a full disk
                 await asyncio.to_thread(write, self._file, PeerList(now_s, self.count, peers))

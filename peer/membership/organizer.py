@@ -52,7 +52,7 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
 
     Args:
         run: The run to sign.
-        home: The organizer's home. A signing key is created there if it does not exist yet.
+        home: The organizer's home. A signing key is created in this folder if none exists yet.
         closed: If True, admit only invited peers. Otherwise, admit any peer that is not blocked.
 
     Returns:
@@ -73,7 +73,8 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
     run.check_home(folder)
     store = AmendmentStore(run, folder.amendment(run.run_id))
     if not store.current.version:
-        # Version 1: creating the same run again from a copy of the key must not undo its amendments.
+        # The first amendment always has version 1, so that recreating the run from a copy of the key does not override
+        # later amendments.
         sign_and_save(store, first_amendment(folder, run), key)
     return run
 
@@ -140,7 +141,7 @@ def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, sta
     Args:
         home: The organizer's home.
         run: The run to amend.
-        known: The newest amendment found in the home or received from a peer.
+        known: The newest amendment that was loaded from the home or received from a peer.
         confirmed: Whether other peers have confirmed that `known` is the newest amendment. See `next_version`.
         start_over: Whether to start from the manifest if no amendment is known.
 
@@ -188,7 +189,7 @@ def with_rounds(draft: Amendment, run: Run, present: int, rounds: int) -> Amendm
 
 
 def with_tokens(draft: Amendment, spent: int, tokens: int) -> Amendment:
-    """Return a copy of the draft in which only a token budget limits the length of the run.
+    """Return a copy of the draft in which the length of the run is limited only by a token budget.
 
     Raises:
         ConfigError: If the run has already consumed at least `tokens` tokens.
@@ -199,7 +200,7 @@ def with_tokens(draft: Amendment, spent: int, tokens: int) -> Amendment:
 
 
 def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: int = 0) -> Amendment:
-    """Schedule the run to end `rounds` rounds after round `present`.
+    """Schedule the run to end after `rounds` more rounds, counted from round `present`.
 
     The learning rate decays from its value at round `present` and token count `tokens`.
 
@@ -231,10 +232,10 @@ def with_rollback(draft: Amendment, run: Run, round: int, sha256: str) -> Amendm
 def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
     """Return the swarm's current round.
 
-    If the peer in `home` is training, its current round is returned. Otherwise, the round is determined by a vote,
-    because the rounds of other peers are self-reported. Each connected peer and the latest local checkpoint count as
-    one vote. The median is returned if a majority of the votes are within `max_lag` rounds of it. If there is no
-    majority, the round of the latest local checkpoint is returned.
+    If the peer in `home` is training, its current round is returned. Otherwise, the round is determined by a majority
+    vote, because the round numbers of other peers are self-reported. Each connected peer and the latest local
+    checkpoint count as one vote. The median is returned if a majority of the votes are within `max_lag` rounds of it.
+    If there is no majority, the round of the latest local checkpoint is returned.
 
     Raises:
         ConfigError: If there is no majority and `strict` is set.
@@ -263,7 +264,7 @@ def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
     The token count reported by the peer in `home` is used if it is available. Otherwise, the count is the median of the
     estimates from the latest checkpoint and the connected members.
     """
-    with suppress(ConfigError):  # no peer has run in this home
+    with suppress(ConfigError):  # raised if no peer has run in this home
         if (status := read_status(home)).round == round and status.swarm_tokens:
             return status.swarm_tokens
     states = [checkpoint.newest(home.path), *(member.summary for member in connected)]
@@ -284,9 +285,10 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
         for file in path.iterdir():
             try:
                 os.link(file, new / file.name)
-            except OSError:  # another file system, or one without hard links
+            except OSError:  # the target is on another file system, or hard links are not supported
                 shutil.copyfile(file, new / file.name)
-        if not all_finite(checkpoint.read(path, run.run_id, ["weights", "anchor"]).state.weights):  # both files
+        # Read both the weights and the anchor so that both files are verified.
+        if not all_finite(checkpoint.read(path, run.run_id, ["weights", "anchor"]).state.weights):
             raise ConfigError(f"the weights of checkpoint '{path}' are not finite; choose an earlier checkpoint")
         if home.rollback.exists():
             shutil.rmtree(old, ignore_errors=True)

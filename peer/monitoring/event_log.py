@@ -27,9 +27,9 @@ class EventLog:
 
     Args:
         path: The log file.
-        on_record: Called with every record, in order.
-        limit_bytes: Size at which the file is rotated to PATH.1. The new file begins with a copy of the last `start`
-            event, marked "copy": true, so that it is self-contained.
+        on_record: Callback that is invoked with each record, in the order in which the events are logged.
+        limit_bytes: Size at which the file is rotated to PATH.1. To make the new file self-contained, it begins with a
+            copy of the last `start` event. The copy is marked with `"copy": true`.
         now: Function that returns the current Unix time.
     """
 
@@ -82,7 +82,7 @@ class EventLog:
             if self._start is not None and entry["event"] != Start.kind:
                 data = _line({**self._start, "copy": True}) + data
         elif size_bytes and os.pread(file, 1, size_bytes - 1) != b"\n":
-            data = b"\n" + data  # a killed daemon left an incomplete line
+            data = b"\n" + data  # Terminate the incomplete line left by a killed daemon.
         if os.write(file, data) != len(data):
             os.ftruncate(file, size_bytes)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -124,7 +124,8 @@ class Tail:
     def _new_lines(self) -> Iterator[bytes]:
         with ExitStack() as stack:
             unread: dict[int, BinaryIO] = {}
-            for path in log_files(self._path):  # newest first, so that a concurrent rotation cannot hide a file
+            # Open the newest file first, so that no file is missed if the log is rotated concurrently.
+            for path in log_files(self._path):
                 with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
                     file: BinaryIO = stack.enter_context(path.open("rb"))
                     unread[os.fstat(file.fileno()).st_ino] = file
@@ -132,12 +133,12 @@ class Tail:
                         file.seek(self._offset)
                         break
             for inode, file in reversed(unread.items()):
-                while (line := file.readline()).endswith(b"\n"):  # an incomplete line is read again next time
+                while (line := file.readline()).endswith(b"\n"):  # An incomplete line is read again on the next call.
                     self._inode, self._offset, self._line = inode, file.tell(), line
                     yield line
 
     def _is_current(self, file: BinaryIO) -> bool:
-        """Return whether the last line was read from this file.
+        """Return whether the most recently read line came from `file`.
 
         The line's contents are compared as well as the inode, because inode numbers can be reused.
         """
@@ -146,7 +147,7 @@ class Tail:
 
 
 def read(path: Path) -> Iterator[Record]:
-    """Yield all events of a log, including its rotated files, oldest first. Damaged lines are skipped."""
+    """Yield all events of a log, including its rotated files, oldest first. Malformed lines are skipped."""
     return Tail(path).new()
 
 

@@ -1,7 +1,8 @@
 """Event types of the daemon's log. Each event is written as one JSON object.
 
-A record is {"time": ISO-8601 in UTC with milliseconds, "event": kind, ...the fields below}. Non-finite numbers are
-written as null. The docstrings in this module are mirrored in docs/events.md.
+Each record contains the fields of its event and two additional keys. The "time" key holds an ISO 8601 timestamp in UTC
+with millisecond precision, and the "event" key holds the event type. Non-finite numbers are written as null. The
+docstrings in this module are mirrored in docs/events.md.
 """
 
 from __future__ import annotations
@@ -17,13 +18,14 @@ Record = dict[str, Any]
 
 @dataclass
 class TaskInfo:
-    """Details supplied by the training loop.
+    """Information about the model and the data, supplied by the training loop.
 
     All attributes are optional. Most of them are copied to the `Start` or `Round` event.
 
     Attributes:
-        data_wait_s: Seconds spent waiting for data. Accumulated by the loop and reset after each round.
-        dataset_size: Size of the run's data in `Run.unit`, for counting epochs.
+        data_wait_s: Seconds spent waiting for data. The training loop accumulates this value, which is reset after each
+            round.
+        dataset_size: Size of the dataset, measured in `Run.unit`. It is used to compute the number of epochs.
         join_command: The command shown to other users, with {} as a placeholder for the join link.
     """
 
@@ -38,7 +40,7 @@ class TaskInfo:
     join_command: str = "{}"
 
     def epoch(self, work: int) -> float | None:
-        """Return the number of epochs that corresponds to `work`, or None if the dataset's size is unknown."""
+        """Convert `work` (measured in `Run.unit`) to epochs, or return None if the dataset size is unknown."""
         return round(work / self.dataset_size, 3) if self.dataset_size else None
 
 
@@ -59,17 +61,17 @@ class Start(Event):
     model: name of the preset, or the model type of a custom config, such as "llama"
     parameters: number of model parameters
     device: torch device
-    dtype: torch dtype of the forward and backward pass
-    round: completed outer steps
-    rounds: total number of outer steps; estimated if there is a token budget, and 0 if unknown
+    dtype: torch dtype used for the forward and backward passes
+    round: number of completed outer steps
+    rounds: total number of outer steps; an estimate if the run has a token budget, or 0 if unknown
     how: source of the initial state: "fresh" (the run's initial weights), "resumed" (a checkpoint), "caught-up"
         (another peer), "fresh-alone" (initial weights, because no other peer was found)
     addresses: this peer's "host:port" addresses in order of preference
-    bootstraps: multiaddrs of this peer's DHT node, in the format of --bootstrap
+    bootstraps: multiaddrs of this peer's DHT node, in the format accepted by `--bootstrap`
     pid: process id
     version: version of peerloom
     processes: number of training processes of this peer (one per GPU)
-    link: join link of the run, for `peer join`
+    link: join link of the run, which can be passed to `peer join`
     max_upload: upload limit in bits per second, null if unlimited
     max_download: download limit in bits per second, null if unlimited
     quota: monthly traffic limit in bytes (sent and received), null if unlimited
@@ -103,7 +105,7 @@ class Start(Event):
 class Round(Event):
     """An outer step has completed. The exchange counts and byte counts are cumulative.
 
-    round: completed outer steps
+    round: number of completed outer steps
     steps: number of inner steps in this round
     loss: mean training loss of the round, in nats per token
     lr: inner learning rate at the end of the round
@@ -116,17 +118,17 @@ class Round(Event):
     failed: number of failed exchanges
     bytes_sent: bytes sent in exchanges
     bytes_received: bytes received in exchanges
-    stall_s: seconds that training waited for exchanges in this round
-    micro_batch: sequences per forward pass; smaller than the batch when memory is low
+    stall_s: time spent waiting for exchanges in this round, in seconds
+    micro_batch: number of sequences per forward pass, which is smaller than the batch size when memory is low
     optimizer_bytes: size of the inner optimizer's state in bytes
-    data_wait_s: seconds that training waited for data in this round
+    data_wait_s: time spent waiting for data in this round, in seconds
     bad_rows: number of invalid data rows skipped since the daemon started
-    relayed_bytes: bytes that this peer has relayed for others since the start
-    others_loss: median loss reported by the other live peers, null if there is none
+    relayed_bytes: number of bytes relayed for other peers since the daemon started
+    others_loss: median loss reported by the other live peers, or null if no loss was reported
     epoch: estimated number of passes over the corpus by all peers combined, null if the corpus size is unknown
-    swarm_tokens: estimated total of training tokens across all peers
-    rounds: as in the `start` event
-    work_share: this peer's fraction of the swarm's total work weight, from 0 to 1
+    swarm_tokens: estimated total number of training tokens processed by all peers
+    rounds: total number of outer steps, as in the `start` event
+    work_share: this peer's averaging weight as a fraction of the total weight of all peers, from 0 to 1
     """
 
     kind = "round"
@@ -160,8 +162,8 @@ class Round(Event):
 class Evaluation(Event):
     """The loss on the validation set was measured.
 
-    round: completed outer steps
-    epoch: as in the `round` event
+    round: number of completed outer steps
+    epoch: estimated number of passes over the corpus, as in the `round` event
     loss: validation loss, in nats per token
     best_loss: lowest validation loss so far
     best_round: round in which the lowest validation loss was measured
@@ -186,8 +188,8 @@ class ExchangeDone(Event):
     round: outer steps completed by this peer
     partner_round: outer steps completed by the partner
     codec: negotiated codec for compressing the delta, such as "rank-int4"
-    budget_bytes: negotiated byte budget, counting both directions
-    weight: factor by which this peer applies the delta; reduced when the delta is unusually large
+    budget_bytes: negotiated byte budget, including bytes sent and received
+    weight: scale factor that this peer applies to the delta (reduced if the delta is unusually large)
     bytes_sent: bytes sent in this exchange
     bytes_received: bytes received in this exchange
     seconds: wall time of the exchange, measured from the offer
@@ -244,10 +246,10 @@ class Skip(Event):
 class Plan(Event):
     """The planned number or size of exchanges has changed.
 
-    round: completed outer steps
-    exchanges: exchanges per round; may be less than 1
+    round: number of completed outer steps
+    exchanges: planned number of exchanges per round, which may be less than 1
     codec: codec to offer to partners (if a more accurate codec is also offered, `detail` names it)
-    budget_bytes: byte budget to offer for an exchange, counting both directions
+    budget_bytes: proposed byte budget per exchange, including bytes sent and received
     up_bits_per_s: estimated upload rate in bits per second
     rtt_s: median round-trip time to partners in seconds
     detail: reason for this plan
@@ -265,7 +267,7 @@ class Plan(Event):
 
 @dataclass(frozen=True)
 class ReachabilityChange(Event):
-    """The route for incoming connections was determined or has changed.
+    """The peer's reachability was determined for the first time or has changed.
 
     route: "direct" (reachable directly), "mapped" (through a port mapping on the router), "relayed" (through a
         relay), "unknown" (no other peer was available to test the route) or "none" (unreachable)
@@ -284,8 +286,9 @@ class Alarm(Event):
     """A persistent problem has begun or ended.
 
     what: "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
-        "slow-device" and "slow-upload" (this peer contributes little), "waiting" (too few peers to start),
-        "overfitting" (validation loss rises while training loss falls) or "loss-spike" (validation loss has jumped)
+        "slow-device" and "slow-upload" (a slow device or upload limits this peer's contribution), "waiting" (too few
+        peers to start), "overfitting" (validation loss rises while training loss falls) or "loss-spike" (validation
+        loss has jumped)
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action
     value: median divergence over the last 8 exchanges, or null for alarms other than "divergence"
@@ -304,10 +307,10 @@ class Alarm(Event):
 class Checkpoint(Event):
     """The training state was written to disk.
 
-    round: completed outer steps
+    round: number of completed outer steps
     path: folder of the checkpoint
     size_bytes: size of the checkpoint's tensors in bytes
-    seconds: wall time of the write
+    seconds: wall time taken to write the checkpoint
     """
 
     kind = "checkpoint"
@@ -338,11 +341,11 @@ class StateDownload(Event):
 class StateDecision(Event):
     """The peer decided whether to replace its training state.
 
-    round: completed outer steps, after the decision
+    round: number of completed outer steps, after the decision
     source: origin of the candidate state: a donor's peer id, "anchor" or "checkpoint"
     replaced: whether the peer adopted the candidate state's weights
     reason: one of the reason codes listed in docs/protocol.md
-    detail: explanation, with the measured losses
+    detail: explanation of the decision, including the measured losses
     """
 
     kind = "state-decision"
@@ -355,7 +358,7 @@ class StateDecision(Event):
 
 @dataclass(frozen=True)
 class Amended(Event):
-    """The peer applied an amendment from the run's organizer. In an amended run, this event also precedes `start`.
+    """The peer applied an organizer's amendment. In an amended run, this event is also logged before `start`.
 
     version: version of the amendment
     rounds: new total number of outer steps
@@ -372,9 +375,10 @@ class Amended(Event):
 class Pause(Event):
     """The peer saved its state and left the swarm temporarily.
 
-    round: completed outer steps
-    reason: "paused" (peer pause), "hours", "quota", "gpu" (another program uses the GPU), "blocked" or "uninvited"
-        (not admitted by the run's organizer)
+    round: number of completed outer steps
+    reason: "paused" (requested with `peer pause`), "hours" (outside the allowed hours), "quota" (the monthly traffic
+        limit was reached), "gpu" (another program uses the GPU), "blocked" or "uninvited" (not admitted by the run's
+        organizer)
     detail: explanation, including when or how the peer will resume
     """
 
@@ -388,7 +392,7 @@ class Pause(Event):
 class Resume(Event):
     """The peer rejoined the swarm after a pause.
 
-    round: completed outer steps
+    round: number of completed outer steps
     seconds: wall time of the pause
     """
 
@@ -401,8 +405,8 @@ class Resume(Event):
 class Stop(Event):
     """The daemon is exiting. This event is not logged if the daemon is killed.
 
-    round: completed outer steps
-    reason: "finished" (all rounds done), "signal" (asked to stop) or "error"
+    round: number of completed outer steps
+    reason: "finished" (all rounds were completed), "signal" (a shutdown was requested) or "error"
     detail: explanation
     """
 

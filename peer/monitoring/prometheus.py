@@ -107,7 +107,7 @@ class StatusCollector(Collector):
 
 @contextmanager
 def serve_metrics(collector: StatusCollector, host: str, port: int) -> Iterator[str]:
-    """Serve metrics over HTTP and yield their URL. If `port` is 0, a free port is selected.
+    """Serve metrics over HTTP and yield the URL of the endpoint. If `port` is 0, a free port is selected.
 
     Raises:
         ConfigError: If the server cannot listen on the given address.

@@ -19,7 +19,10 @@ from peer.storage.home import Holder, Home, MonthlyTraffic
 from peer.system import files
 
 RECENT_EXCHANGES = 8
-"""Number of recent exchanges over which the median divergence is computed, since single estimates are noisy."""
+"""Number of recent exchanges over which the median divergence is computed.
+
+The median is used because individual estimates are noisy.
+"""
 
 
 @dataclass(frozen=True)
@@ -42,10 +45,11 @@ class Status:
         running: Whether a daemon holds the lock on the home directory.
         pid: Process ID of the daemon, or None if it is not running.
         uptime_s: Seconds since the daemon started, or None if it is not running.
-        is_library: Whether the peer is a custom training script. `peer join` and `peer export` do not apply to scripts.
+        is_library: Whether the peer is a custom training script. The `peer join` and `peer export` commands cannot be
+            used with such a peer.
         is_bootstrap: Whether the process is a bootstrap node. If True, `bootstraps` contains the node's address.
         round_s: Duration of the last round in seconds.
-        tokens_per_s: Training throughput in the last round.
+        tokens_per_s: Training throughput in the last round, in tokens per second.
         total_tokens: Number of training tokens processed.
         loss: Training loss of the last round, or None if no round has completed or the loss was not finite.
         validation: The latest `validation` event, or None before the first evaluation and after a rollback.
@@ -166,7 +170,7 @@ def update(status: Status, record: Record) -> Status:
         )
     if kind in _COPIED_EVENTS:
         for name in (record.keys() & vars(status).keys()) - set(_COUNTS):
-            if name != "rounds" or record[name]:  # 0 stands for an unknown length
+            if name != "rounds" or record[name]:  # A value of 0 means that the number of rounds is unknown.
                 setattr(status, name, record[name])
     match kind:
         case "round":
@@ -211,13 +215,14 @@ def _add_round(status: Status, record: Record) -> None:
     seconds = status.round_s = record["seconds"]
     status.tokens_per_s = record["tokens"] / seconds if seconds else None
     status.total_tokens += record["tokens"]
-    for name in _COUNTS:  # the round's counts include exchanges whose events are no longer in the log
+    # The counters in a `round` event also include exchanges whose events are no longer in the log.
+    for name in _COUNTS:
         setattr(status, name, max(getattr(status, name), record[name]))
 
 
 def _add_exchange(status: Status, record: Record) -> None:
     status.exchanges += 1
-    status.peers = max(status.peers, 1)  # counted at the end of each round
+    status.peers = max(status.peers, 1)  # The peer count is otherwise only updated at the end of a round.
     _add_bytes(status, record)
     for name in ("up_bits_per_s", "rtt_s", "delta_norm"):
         if record[name] is not None:
@@ -228,7 +233,8 @@ def _add_exchange(status: Status, record: Record) -> None:
 
 
 def _add_skip(status: Status, record: Record) -> None:
-    reason = record["reason"] if record["reason"] in REASONS else "other"  # a partner may send arbitrary reasons
+    # A partner can send an arbitrary string as the reason, so unknown reasons are grouped together.
+    reason = record["reason"] if record["reason"] in REASONS else "other"
     status.skipped[reason] = status.skipped.get(reason, 0) + 1
     _add_bytes(status, record)
     if record["outcome"] == "failed":
@@ -256,7 +262,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
         logged: Status derived from the event log, if already available. If None, the log is read.
 
     Raises:
-        ConfigError: If no peer has ever run in this home.
+        ConfigError: If no peer has ever run in this home directory.
     """
     holder = home.holder()
     status = fold(event_log.read(home.events)) if logged is None else replace(logged)
@@ -266,7 +272,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
             f"no daemon has run in home '{home.path}' yet; start one with: peer join, or use another --home"
         )
     if holder is not None and holder.live:
-        # The lock's start time distinguishes daemons in containers, where each one has the same process id.
+        # Daemons in containers can have the same process id, so the start time in the lock is also compared.
         if status.pid != holder.pid or _is_before(status.started, holder):
             is_paused = status.paused and not _is_before(status.paused.time, holder)
             status = Status(paused=status.paused if is_paused else None)
@@ -275,7 +281,8 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
         if status.paused is None and (asked_s := home.paused_s) is not None:
             asked = datetime.fromtimestamp(asked_s).astimezone().isoformat(timespec="seconds")
             status.paused = Incident("paused", "a pause was requested, and the peer is leaving the swarm", asked)
-        if error := files.disk_error(home.path):  # the daemon may be unable to log this alarm
+        # Check the disk directly, because a disk error may prevent the daemon from logging the alarm.
+        if error := files.disk_error(home.path):
             status.alarms = {"saving": f"cannot save checkpoints: {error}", **status.alarms}
     else:
         status.pid = None
@@ -291,8 +298,9 @@ def _is_before(time: str, holder: Holder) -> bool:
 
 
 def known_bootstraps(home: Home, given: Sequence[str]) -> list[str]:
-    """Return bootstrap multiaddrs from the arguments, the running daemon and the home's saved nodes."""
-    from peer.net.dht import KNOWN_FILE, read_known  # deferred: `peer status` needs no network library
+    """Return the bootstrap multiaddrs from `given`, from the running daemon, and from the home directory."""
+    # Imported lazily so that `peer status` does not load the networking libraries.
+    from peer.net.dht import KNOWN_FILE, read_known
 
     running = read_status(home).bootstraps if home.is_running else []
     return list(dict.fromkeys([*given, *running, *read_known(home.path / KNOWN_FILE)]))

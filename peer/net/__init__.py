@@ -6,4 +6,5 @@ This is the only package that imports gRPC, so the environment variables that co
 import os
 
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # otherwise gRPC prints errors in addition to raising them
-os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # gRPC would restart its threads in every data loader worker
+# With fork support enabled, gRPC would restart its threads in every data loader worker.
+os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -2,9 +2,11 @@
 
 An address includes the public key of the peer or node that it refers to. There are three kinds of addresses:
 
-peer       "KEY@host:port", with the key in hexadecimal and an IPv6 host in brackets. DHT records omit the key.
-relayed    "KEY@host:port/RELAY KEY": the peer is only reachable through the relay at host:port.
-DHT node   a multiaddr such as /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW… (https://multiformats.io/multiaddr).
+- A peer address has the form "KEY@host:port", with the key in hexadecimal and an IPv6 host in brackets. DHT records
+  omit the key.
+- A relayed address has the form "KEY@host:port/RELAY KEY". The peer is only reachable through the relay at host:port.
+- The address of a DHT node is a multiaddr such as /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW…
+  (https://multiformats.io/multiaddr).
 
 A join link encodes everything needed to join a run:
 
@@ -220,7 +222,7 @@ def _split(text: str) -> tuple[str | None, str | None]:
 def _is_host(host: str) -> bool:
     if ip_version(host) is not None:
         return True
-    # a name whose last label is a number would be a mistyped IPv4 address
+    # A name whose last label is a number is rejected because it is probably a mistyped IPv4 address.
     last = host.rstrip(".").rpartition(".")[2]
     return len(host) <= 253 and bool(_NAME.fullmatch(host)) and not last.isdigit()
 

@@ -26,7 +26,7 @@ REFUSAL_TIMEOUT_S = 15.0
 DIAL_S = 10.0
 """Timeout for connecting to a peer, in seconds.
 
-The timeout allows for a saturated uplink, on which the first packets are lost and retransmitted after 3 s.
+The timeout is long enough for a saturated uplink, where the first packets may be lost and retransmitted after 3 s.
 """
 
 
@@ -133,12 +133,12 @@ class Stream(Protocol):
     async def close(self) -> None:
         """Close the stream. This method is idempotent and never raises.
 
-        The side that opened the stream waits for its sent messages to be delivered before closing.
+        On an outgoing stream, this method waits for all sent messages to be delivered before closing the stream.
         """
 
 
 class IncomingStream(Stream, Protocol):
-    """A stream that another peer opened."""
+    """An incoming stream, opened by another peer."""
 
     @property
     def peer_id(self) -> str:
@@ -146,7 +146,7 @@ class IncomingStream(Stream, Protocol):
 
 
 Serve = Callable[[IncomingStream], Awaitable[None]]
-"""Handler of a stream that another peer opened. The stream is closed when the handler returns."""
+"""Callback that handles an incoming stream. The stream is closed when the handler returns."""
 
 
 class Network(Protocol):

@@ -9,7 +9,7 @@ The node recovers from failures automatically. If p2pd exits, it is restarted wi
 unreachable bootstrap nodes are retried. The addresses of other nodes are saved, so that a swarm survives the loss of
 its bootstrap nodes.
 
-Records are defined by SignedRecord and Record in proto/peer.proto. Any node can store a record, but not modify it.
+Records are defined by SignedRecord and Record in proto/peer.proto. Any node can store a record but cannot modify it.
 All fields have size or range limits, and are validated before use.
 """
 
@@ -135,11 +135,11 @@ def open_record(data: bytes, envelope_only: bool = False) -> Member:
 
 
 def _is_plausible(name: str, value: float | None) -> bool:
-    return value is not None and 0 <= value <= _MEASURES[name]  # False for NaN
+    return value is not None and 0 <= value <= _MEASURES[name]  # returns False for NaN
 
 
 def _check(record: Record) -> None:
-    checks = {  # the comparisons also refuse NaN
+    checks = {  # NaN values also fail these comparisons
         "envelope": record.envelope == ENVELOPE,
         "run_id": _RECORD_RUN_ID.fullmatch(record.run_id),
         "expires_s": 0 < record.expires_s < math.inf,
@@ -180,7 +180,8 @@ TICK_S = 1.0
 RETRY_S = 5.0
 MAX_RETRY_S = 60.0
 
-_open_record = functools.lru_cache(maxsize=4096)(open_record)  # several nodes return the same record
+# The result is cached because several nodes return the same record.
+_open_record = functools.lru_cache(maxsize=4096)(open_record)
 
 
 def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | None:
@@ -202,7 +203,7 @@ def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | 
 
 
 def _record_key(member: Member) -> str:
-    """Return the DHT key of a record. Within this key, the record is stored under its peer id."""
+    """Return the DHT key of a record. The record's peer id is used as the sub-key."""
     return f"{member.run_id}/{key_of(member.peer_id, member.swarm_size)}"
 
 
@@ -278,13 +279,14 @@ class Dht:
         return self._sizes[run_id]
 
     async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
-        """Return the valid records at a few random keys of a run, or at all keys if `everyone` is set.
+        """Return a run's valid records from a few randomly chosen DHT keys, or from all keys if `everyone` is set.
 
         If the lookup times out, an empty list is returned instead of raising an exception.
         """
         swarm, found, is_done = self._sizes[run_id], list[Member](), False
         while not is_done:
-            thorough = swarm.is_counted  # in a small swarm every record matters, and a single node may miss some
+            # In a small swarm, all replicas are read because a single node may be missing some records.
+            thorough = swarm.is_counted
             if not (read := await self._read(run_id, swarm.next_keys(self._random), thorough)):
                 break
             swarm.record_read([record for records in read for record in records], len(read), self.now())
@@ -293,7 +295,8 @@ class Dht:
             ]
             is_done = thorough if swarm.is_counted else bool(found)
         if everyone and found:
-            keys, found = range(number_of_keys(2 * swarm.size)), []  # some peers may have a larger size estimate
+            # Read additional keys, because some peers may have a larger estimate of the swarm size.
+            keys, found = range(number_of_keys(2 * swarm.size)), []
             for at in keys[::KEYS_AT_ONCE]:
                 read = await self._read(run_id, keys[at : at + KEYS_AT_ONCE], thorough=swarm.is_counted)
                 found += [record for records in read for record in records]
@@ -304,7 +307,7 @@ class Dht:
         return found
 
     async def _read(self, run_id: str, keys: Sequence[int], thorough: bool = False) -> list[list[Member]]:
-        """Return the valid records at each key that was read before the timeout.
+        """Return the valid records stored under each key, omitting keys whose lookup timed out.
 
         If `thorough` is set, the records of all replicas are merged.
         """
@@ -312,7 +315,7 @@ class Dht:
             return []
         names, now_s = [f"{run_id}/{key}" for key in keys], self.now()
         found = await self._node.get(names, READ_TIMEOUT_S, math.inf if thorough else now_s + LIFE_S / 2)
-        # If others cannot reach this node, it stores nothing but its own record.
+        # If this node is not reachable by other nodes, it stores only its own record.
         own_only = [name for name, entries in found.items() if set(entries) == {self._own_id}]
         found |= await self._node.get(own_only, READ_TIMEOUT_S)
         opened = [map(verified_record, entries.values()) for entries in found.values()]
@@ -341,7 +344,8 @@ class Dht:
             return dht_key(signed, expires_s, self.now())
 
         try:
-            async with asyncio.timeout(STARTUP_TIMEOUT_S):  # hivemind's own timeout covers only part of the start
+            # This timeout is needed because hivemind's timeout covers only part of the startup sequence.
+            async with asyncio.timeout(STARTUP_TIMEOUT_S):
                 node = await HivemindNode.start(
                     self._key, self.port, self._announce, value_key, self._clock, self._listen
                 )
@@ -379,15 +383,17 @@ class Dht:
                     await node.stop()
                 try:
                     await self._start_node()
-                except (ConfigError, Unreachable, OSError):  # OSError: such as too many open files
+                # An OSError is raised if, for example, there are too many open files.
+                except (ConfigError, Unreachable, OSError):
                     await asyncio.sleep(pause_s)
             else:
                 await self._join(node, self._bootstraps)
-                # after a network partition has healed, one side has to reconnect to the other
+                # Contact known nodes that are not connected, in order to recover from network partitions.
                 unconnected = self._unconnected(node)
                 await _connect(node, self._random.sample(unconnected, min(MERGE_PEERS, len(unconnected))))
                 await self._save_known(node)
-            # a missing bootstrap may be part of a separate swarm
+            # Keep retrying while any bootstrap node is disconnected, because it may belong to a separate partition of
+            # the swarm.
             settled = self._node is not None and {each.key for each in self._bootstraps} <= self._node.neighbours
             tries = 0 if settled else tries + 1
             pause_s = MAX_RETRY_S if settled else min(2**tries * self._retry_s, MAX_RETRY_S)
@@ -404,7 +410,9 @@ class Dht:
                 continue
             await node.sync_clock()
             if node.neighbours - seen and len(self._known) < MAX_KNOWN:
-                await self._save_known(node)  # the node that introduced them may leave at any moment
+                # Save new neighbours immediately, because the node through which they were discovered may disconnect at
+                # any time.
+                await self._save_known(node)
             seen = node.neighbours
 
     async def publish(self, signed: bytes) -> bool:

@@ -1,9 +1,9 @@
 """A shared clock that keeps DHT nodes synchronized even if their system clocks differ.
 
 Records expire at a Unix time, so every node that stores or reads records has to agree on the time. A node reads its
-machine's clock once, at startup. It then adopts the time of the first node that it connects to. Afterwards it follows
-the median of its neighbours' times, which is robust to a minority of incorrect clocks. If a node has only one
-neighbour, it chooses at random between its own time and the neighbour's time.
+machine's clock once, at startup. The node then adopts the time of its first neighbour. After that, the node tracks the
+median time of its neighbours, which is robust to a minority of incorrect clocks. If a node has only one neighbour, it
+chooses at random between its own time and the neighbour's time.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ from statistics import median_low
 TOLERANCE_S = 2.0
 """Largest clock difference that is left uncorrected, in seconds.
 
-The tolerance is small relative to the one-minute lifetime of a record, but covers the latency of a busy neighbour.
+The tolerance is small relative to the one-minute lifetime of a record, but large enough to account for the response
+latency of a busy neighbour.
 """
 
 WARNING_OFFSET_S = 30.0
-"""Difference between the system clock and the DHT's time above which the user is warned, in seconds."""
+"""Warning threshold for the difference between the system clock and the DHT's time, in seconds."""
 
 REFRESH_S = 20.0
 """Seconds between time queries to all neighbours.
@@ -39,7 +40,7 @@ class DhtClock:
     """One node's estimate of the DHT's time.
 
     Args:
-        wall: Function that returns the current Unix time. It is called only once, at construction.
+        wall: Function that returns the current Unix time. The function is called only once, at construction.
         monotonic: Function that returns the time of a monotonic clock, in seconds.
         chance: Function that returns a uniform random number in [0, 1).
     """
@@ -90,7 +91,8 @@ class DhtClock:
         if len(others) == 1 and self._chance() < 0.5:
             return self._set_offset(others[0])
         if len(others) == 1 and abs(others[0] - self._offset_s) > TOLERANCE_S:
-            self._fresh = set()  # the other node may have adopted this node's time
+            # Query the neighbour again, because it may have adopted this node's time in the meantime.
+            self._fresh = set()
             return False
         return self._set_offset(median_low([self._offset_s, *others]))
 

@@ -65,7 +65,8 @@ STOP_S = 1.0
 
 _OPTIONS = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
-    ("grpc.keepalive_time_ms", 20_000),  # detects a peer that disappeared silently, as behind a rebooted router
+    # Keepalive pings detect connections that were dropped silently, for example by a router reboot.
+    ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),
@@ -81,18 +82,19 @@ _CHANNEL_OPTIONS = [
     *_OPTIONS,
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.ssl_target_name_override", NAME),
-    ("grpc.use_local_subchannel_pool", 1),  # one connection per stream, so that no failure is shared
+    # Use a separate connection for each stream, so that a connection failure affects only one stream.
+    ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
 ]
 _SMALL_WINDOW = [("grpc.http2.bdp_probe", 0)]
 """gRPC options that are used when a download limit is set.
 
-They restrict read-ahead to one message plus 64 KB. By default, gRPC buffers several megabytes.
+These options restrict read-ahead to one message plus 64 KB. By default, gRPC buffers several megabytes.
 """
 
 _FAILURES = (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
-_EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in its stubs
+_EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing from the type stubs
 _CLOSED = "the stream is closed"
 
 
@@ -116,7 +118,7 @@ class _GrpcStream:
         data = message.SerializeToString()
         if len(data) > MAX_MESSAGE_BYTES:
             raise ValueError(f"message size ({len(data)} bytes) exceeds the limit of {MAX_MESSAGE_BYTES} bytes")
-        if self._writing is not None:  # left by a send that timed out
+        if self._writing is not None:  # a write is still pending if the previous send timed out
             await self._result(self._writing, timeout_s, "accepted")
         await self._wait_for_limit(self._limits.wait_to_send(len(data), self._lost))
         self._writing = asyncio.create_task(self._call.write(data))
@@ -232,7 +234,8 @@ class OutboundStream(_GrpcStream):
             self._call.cancel()
         await self.cancel_pending()
         await self._channel.close()
-        self._call = self._reading = self._writing = None  # grpc closes the connection when nothing refers to the call
+        # gRPC closes the connection once all references to the call have been released.
+        self._call = self._reading = self._writing = None
 
 
 class InboundStream(_GrpcStream):
@@ -247,14 +250,16 @@ class InboundStream(_GrpcStream):
         self._closed = True
 
     async def _check_end(self) -> None:
-        # When a client disappears, grpc first reports a normal end of stream, and the failure shortly afterwards.
+        # When a client disconnects abruptly, gRPC first reports a normal end of stream and reports the failure shortly
+        # afterwards.
         if (await asyncio.wait({self._lost}, timeout=DRAIN_TIMEOUT_S))[0]:
             raise Unreachable(self._lost.result())
 
     async def drain(self) -> None:
-        """Discard the client's remaining messages until the client finishes or pauses.
+        """Discard incoming messages until the client closes the stream or stops sending.
 
-        Otherwise a client that is sending when the call ends would not receive the server's last messages.
+        Without this step, a client that is still sending when the call ends would not receive the server's last
+        messages.
         """
         loop = asyncio.get_running_loop()
         end_s = loop.time() + LINGER_S
@@ -323,7 +328,7 @@ class GrpcTransport:
         try:
             await asyncio.shield(starting)
         finally:
-            await asyncio.wait({starting})  # grpc cannot stop a server that is still starting
+            await asyncio.wait({starting})  # gRPC cannot stop a server that is still starting
 
     def address(self, host: str = LOOPBACK, port: int | None = None) -> str:
         """Return this peer's address as "KEY@host:port", using the server's port if `port` is not given."""
@@ -428,7 +433,8 @@ async def _connect(channel: Any, place: str) -> None:
 async def _connection_error(channel: Any, place: str) -> str:
     """Return the reason for a connection failure.
 
-    A call is made on the failed channel, because gRPC reports the reason only in the status of a call.
+    This function makes a call on the failed channel, because gRPC reports the cause of a failure only in the status of
+    a call.
     """
     details = await channel.stream_stream(f"/{SERVICE}/{METHOD}")().details() or ""
     if "CERTIFICATE_VERIFY_FAILED" in details:

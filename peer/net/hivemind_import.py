@@ -21,7 +21,7 @@ from peer.net.dht_time import dht_time
 
 PACKAGE = "_peer_hivemind"
 
-# Detached from the logger hierarchy: hivemind logs a traceback for every node that has left.
+# This logger is detached from the logger hierarchy because hivemind logs a traceback whenever a node leaves.
 _SILENT = logging.Logger(PACKAGE, logging.CRITICAL + 1)
 _LOGGING = {
     "get_logger": lambda _: _SILENT,
@@ -55,8 +55,9 @@ class _Importer(SourceFileLoader):
         namespace["__builtins__"] = {**vars(builtins), "__import__": _redirect_import}
         match self.name.removeprefix(PACKAGE):
             case "" | ".dht":
-                pass  # the __init__ of these packages imports torch
-            case ".utils":  # also imports torch, but the DHT needs some of its exports
+                pass  # skip __init__.py of these packages because it imports torch
+            # This package also imports torch, so only the exports that the DHT needs are defined.
+            case ".utils":
                 serializer = import_hivemind("utils.serializer")
                 namespace.update(_LOGGING, get_dht_time=dht_time)
                 namespace.update({name: getattr(serializer, name) for name in ("MSGPackSerializer", "SerializerBase")})
@@ -64,7 +65,8 @@ class _Importer(SourceFileLoader):
                 namespace.update(_LOGGING)
             case ".utils.timed_storage":
                 super().exec_module(module)
-                namespace["get_dht_time"] = dht_time  # so that nodes with different clocks can find each other
+                # Use the shared DHT clock so that nodes with different system clocks can find each other.
+                namespace["get_dht_time"] = dht_time
             case _:
                 super().exec_module(module)
 

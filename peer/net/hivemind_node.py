@@ -77,10 +77,10 @@ Each value is at most 2 kB in size, so the values of four keys fit in a 4 MiB re
 """
 
 MAX_REQUESTED_KEYS = 64
-"""Maximum number of keys per request. Lookups by `peer.net.dht` stay within this limit."""
+"""Maximum number of keys per request. Lookups made by `peer.net.dht` never exceed this limit."""
 
 HANDOVER_SHARE, HANDOVER_S = 0.05, 0.5
-"""Time budget for replicating values to new nodes.
+"""Time budget for replicating stored values to newly discovered nodes.
 
 Replication may use the fraction `HANDOVER_SHARE` of the wall-clock time, in bursts of `HANDOVER_S` seconds.
 """
@@ -111,11 +111,12 @@ def _patch_hivemind() -> tuple[Any, Any]:
     node, daemon = import_hivemind("dht.node"), import_hivemind("p2p.p2p_daemon")
     node.DHTProtocol = _limited_protocol(node.DHTProtocol)
     daemon.P2P.DHT_MODE_MAPPING["server"]["connGrace"] = f"{CONNECTION_S}s"
-    # In its own session p2pd does not receive Ctrl-C, so the peer can still withdraw its record.
+    # Run p2pd in a separate session so that it does not receive Ctrl-C. This allows the peer to withdraw its record
+    # during shutdown.
     spawn = functools.partial(asyncio.create_subprocess_exec, start_new_session=True)
     subprocess = types.SimpleNamespace(**vars(asyncio.subprocess) | {"create_subprocess_exec": spawn})
     daemon.asyncio = types.SimpleNamespace(**vars(asyncio) | {"subprocess": subprocess})
-    # importlib.resources.path warns in Python 3.11 and 3.12.
+    # Replace importlib.resources.path, which emits a warning in Python 3.11 and 3.12.
     daemon.path = lambda package, name: nullcontext(Path(package.__path__[0], name))
     return node, import_hivemind("p2p.p2p_daemon_bindings.control")
 
@@ -123,8 +124,8 @@ def _patch_hivemind() -> tuple[Any, Any]:
 def load_ports(home: Path) -> tuple[int, int]:
     """Return the gRPC and DHT ports that were saved when the peer in `home` was last started.
 
-    These ports are reused because other peers already know them. If a port is in use, this function waits up to
-    `PORT_TIMEOUT_S` seconds for it to become free. Any port that remains unavailable is returned as 0.
+    These ports are reused so that the addresses stored by other peers remain valid. If a port is in use, this function
+    waits up to `PORT_TIMEOUT_S` seconds for it to become free. Any port that remains unavailable is returned as 0.
     """
     try:
         port, dht_port = map(int, (home / PORTS_FILE).read_text("ascii").split())
@@ -150,7 +151,8 @@ def reserved_port(port: int) -> Iterator[int]:
     """
     with socket.socket() as holder:
         if port:
-            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore closed connections
+            # Allow binding to a port that still has connections in the TIME_WAIT state.
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             holder.bind(("0.0.0.0", port))
         except OSError as error:
@@ -180,7 +182,7 @@ async def start_p2pd(
     owner_pid = os.getpid()
 
     def finalize(p2p: Any) -> None:
-        if os.getpid() == owner_pid:  # not in a forked worker
+        if os.getpid() == owner_pid:  # forked workers must not terminate p2pd
             p2p._terminate()
 
     private: Any = type("P2P", (hivemind.P2P,), {"_UNIX_SOCKET_PREFIX": f"/unix{folder}/", "__del__": finalize})
@@ -189,11 +191,14 @@ async def start_p2pd(
         creating = asyncio.ensure_future(
             private.create(
                 identity_path=str(folder / "key"),
-                check_if_identity_free=False,  # HOME has one daemon at a time; the check starts a second p2pd
+                # This check would start a second p2pd process. It is unnecessary because only one daemon can run in a
+                # home at a time.
+                check_if_identity_free=False,
                 host_maddrs=hosts,
                 announce_maddrs=[format_transport(announce[0], announce[1] or free)] if announce else None,
                 nat_port_map=False,
-                use_relay=False,  # relays carry gigabytes of other peers' traffic
+                # Disable libp2p relaying, which would forward gigabytes of traffic for other peers.
+                use_relay=False,
                 startup_timeout=STARTUP_TIMEOUT_S,
                 idle_timeout=IDLE_TIMEOUT_S,
             )
@@ -215,12 +220,14 @@ async def stop_p2pd(p2p: Any) -> None:
     """Cancel the tasks that wait for p2pd, terminate the process, and then clean up its sockets."""
     control, child = p2p._client.control, p2p._child
     tasks = {task for task in (control._read_task, control._write_task, *control._handler_tasks.values()) if task}
-    await asyncio.sleep(0)  # a task that never ran would leave its connection open
+    # Let the tasks start first, because a task that is cancelled before it starts would leave its connection open.
+    await asyncio.sleep(0)
     await cancel_tasks(tasks, 1.0)
     ended = asyncio.ensure_future(child.wait())
     for number in (signal.SIGTERM, signal.SIGKILL):
         if child.returncode is None:
-            # child.terminate() may reap a child that has just ended, and asyncio then logs a warning
+            # Use os.kill, because child.terminate() may reap a process that has just exited, which causes asyncio to
+            # log a warning.
             with suppress(ProcessLookupError):
                 os.kill(child.pid, number)
             await asyncio.wait({ended}, timeout=STOP_TIMEOUT_S)
@@ -228,7 +235,7 @@ async def stop_p2pd(p2p: Any) -> None:
 
 
 class HivemindNode:
-    """A running DHT node, created by `start`. It cannot be used after `stop`, or once p2pd has exited."""
+    """A running DHT node, created by `start`. The node cannot be used after `stop` is called or p2pd exits."""
 
     def __init__(self, p2p: Any, dht: Any, port: int, clock: DhtClock, cleanup: AsyncExitStack) -> None:
         hivemind, control = load_hivemind()
@@ -262,7 +269,7 @@ class HivemindNode:
             port: TCP port to listen on. If 0, a free port is selected.
             announce: Host and port to advertise instead of this machine's addresses.
             value_key: Validation function. A value is accepted only under the key that this function returns.
-            clock: Clock that determines when values expire. It is synchronized by `sync_clock`.
+            clock: Clock that determines when values expire. The clock is synchronized by `sync_clock`.
             listen: IP address to bind. If None, the node listens on all interfaces.
 
         Raises:
@@ -270,9 +277,10 @@ class HivemindNode:
             Unreachable: If p2pd does not start.
         """
         hivemind, _ = load_hivemind()
-        with clock.use():  # also for the handlers of other nodes' requests
+        with clock.use():  # the handlers of incoming requests also inherit this clock
             async with AsyncExitStack() as undo:
-                # Any process that can write to p2pd's sockets controls the node, so they are in a private folder.
+                # The sockets are placed in a private folder because any process that can write to them can control the
+                # node.
                 fits = len(os.fsencode(tempfile.gettempdir())) <= MAX_TEMP_PATH_BYTES
                 folder = undo.enter_context(files.scratch_folder(None if fits else "/tmp"))
                 p2p, free = await start_p2pd(key, port, announce, listen, folder)
@@ -316,13 +324,13 @@ class HivemindNode:
             return False
 
     async def _connect(self, address: Multiaddr) -> bool:
-        # Test the port first: after a failure libp2p refuses to try again for minutes.
+        # Test the port first, because libp2p waits several minutes before it retries a failed connection.
         _, writer = await asyncio.open_connection(address.host, address.port)
         writer.close()
         peer = self._hivemind.PeerID.from_base58(address.key)
         await self._p2p._client.connect(peer, [self._hivemind.Multiaddr(address.transport)])
         first = not self.neighbours
-        await self._ask_time(address.key)  # before they exchange stored values
+        await self._ask_time(address.key)  # query the time before the nodes exchange stored values
         if first and self._clock.adopt(address.key):
             self._clear_storage()
         node_id = await self._dht.protocol.call_ping(peer)
@@ -347,7 +355,8 @@ class HivemindNode:
     async def _ask_time(self, key: str) -> None:
         """Query a node's time, and remove the node from the routing table if it does not answer."""
         peer, protocol = self._hivemind.PeerID.from_base58(key), self._dht.protocol
-        request = import_hivemind("proto.dht_pb2").PingRequest()  # empty, so the remote node does not add the sender
+        # The request is empty so that the remote node does not add the sender to its routing table.
+        request = import_hivemind("proto.dht_pb2").PingRequest()
         asked_s = time.monotonic()
         try:
             answer = await protocol.get_stub(peer).rpc_ping(request, timeout=RPC_TIMEOUT_S)
@@ -367,13 +376,13 @@ class HivemindNode:
         try:
             async with asyncio.timeout(timeout_s):
                 reader, writer = await self._p2p._client.control.daemon_connector.open_connection()
-                with closing(writer):  # hivemind's `list_peers` leaks it on a timeout
+                with closing(writer):  # hivemind's `list_peers` would leak this connection on a timeout
                     await self._control.write_pbmsg(writer, pb.Request(type=pb.Request.LIST_PEERS))
                     await self._control.read_pbmsg_safe(reader, answer := pb.Response())
         except self._failures:
             return None
         for peer in answer.peers[:MAX_NEIGHBOURS]:
-            with suppress(ConfigError, ValueError, IndexError):  # not a TCP address
+            with suppress(ConfigError, ValueError, IndexError):  # skip non-TCP addresses
                 transport, key = self._hivemind.Multiaddr(peer.addrs[0]), self._hivemind.PeerID(peer.id).to_base58()
                 found.append(parse_multiaddr(f"{transport}/p2p/{key}"))
         return found
@@ -431,9 +440,9 @@ class HivemindNode:
 
 
 def _limited_protocol(base: Any) -> Any:
-    """Return a subclass of hivemind's DHTProtocol that limits the load a single node can cause."""
+    """Return a subclass of hivemind's DHTProtocol that limits the load generated by any single remote node."""
 
-    @functools.wraps(base.rpc_find)  # hivemind reads its annotations
+    @functools.wraps(base.rpc_find)  # hivemind inspects the type annotations of this method
     async def rpc_find(self: Any, request: Any, context: Any) -> Any:
         if len(request.keys) > MAX_REQUESTED_KEYS:
             raise ValueError(f"{len(request.keys)} keys were requested; the limit is {MAX_REQUESTED_KEYS}")
@@ -449,7 +458,8 @@ def _limited_protocol(base: Any) -> Any:
         left_s, counted_s = vars(self).get("handover", (HANDOVER_S, began_s))
         left_s = min(HANDOVER_S, left_s + HANDOVER_SHARE * (began_s - counted_s))
         if is_new and left_s <= 0:
-            self.storage = type(storage)()  # `base` never suspends, so no other task sees the empty storage
+            # The base method never yields to the event loop, so other tasks cannot observe the empty storage.
+            self.storage = type(storage)()
         try:
             await base.update_routing_table(self, node_id, peer, responded)
         finally:
@@ -458,7 +468,8 @@ def _limited_protocol(base: Any) -> Any:
                 self.handover = left_s - (time.monotonic() - began_s), began_s
 
     limits = {"rpc_find": rpc_find, "call_find": call_find, "update_routing_table": update_routing_table}
-    return type(base.__name__, (base,), {**limits, "__module__": base.__module__})  # RPC names use the class name
+    # Keep the name of the base class, because RPC names are derived from it.
+    return type(base.__name__, (base,), {**limits, "__module__": base.__module__})
 
 
 def _checked_expiry(entry: Any) -> Any:
@@ -472,9 +483,10 @@ def _checked_expiry(entry: Any) -> Any:
 
 
 def limit_storage(storage: Any, max_values: int = MAX_STORED_VALUES, max_per_key: int = MAX_VALUES_PER_KEY) -> None:
-    """Make hivemind's unlimited storage refuse new values when it is full.
+    """Add a capacity limit to hivemind's storage, so that new values are rejected once the limit is reached.
 
-    Stored values can always be renewed, so flooding a node with values can only block new entries on that node.
+    Existing values can always be renewed. A flooding attack can therefore only prevent new entries from being stored on
+    the attacked node.
     """
     store, count, counted_s = storage.store_subkey, 0, -math.inf
 
@@ -483,7 +495,9 @@ def limit_storage(storage: Any, max_values: int = MAX_STORED_VALUES, max_per_key
         held = storage.get(key)
         known = None if held is None else held.value.get(subkey)
         if known is not None and end_s <= known.expiration_time:
-            return False  # hivemind refuses it too, but would then change the expiry of the newer value
+            # hivemind would also reject the outdated value, but would modify the expiry time of the stored value as a
+            # side effect.
+            return False
         if known is None:
             if count >= max_values and time.monotonic() > counted_s + RECOUNT_S:
                 count, counted_s = sum(len(each.value) for _, each in storage.items()), time.monotonic()
@@ -507,7 +521,8 @@ class _Validator:
 
     def validate(self, record: Any) -> bool:
         """Return whether a msgpack-encoded hivemind record is valid and is stored under the correct key and sub-key."""
-        # Unpacked manually, because hivemind's unpacking would create objects chosen by the sender.
+        # The value is unpacked manually, because hivemind's deserializer would instantiate objects chosen by the
+        # sender.
         value = record.value[2:] if record.value[:1] == b"\xc4" else record.value[3:]
         if self._pack(value) != record.value:
             return False

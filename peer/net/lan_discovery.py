@@ -88,12 +88,12 @@ def is_own_address(host: str) -> bool:
 class LanDiscovery:
     """Announces this peer on the local network, and discovers other peers on that network.
 
-    Discovery uses the interface of the IPv4 default route. It is disabled unless the address of that interface is
-    private, because a public server should not answer multicast DNS queries.
+    Discovery uses the interface of the IPv4 default route. Discovery is disabled unless this interface has a private
+    address, because a public server should not answer multicast DNS queries.
 
     Args:
         announcement: Function that returns this peer's announcement for a host address.
-        join: Callback that is invoked with each discovered DHT node. It must not raise an exception.
+        join: Callback that is invoked with each discovered DHT node. The callback must not raise an exception.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class LanDiscovery:
         """Event that is set once a DHT node has been found and joined, or if there is no local network to search."""
 
         self._announcement, self._join = announcement, join
-        self._peers: dict[str, str] = {}  # name of the service → "KEY@host:port"
+        self._peers: dict[str, str] = {}  # maps service names to "KEY@host:port" addresses
 
     def local_address(self, address: str) -> str | None:
         """Return a peer's "KEY@host:port" on the local network, or None if the peer has not been discovered.
@@ -126,7 +126,7 @@ class LanDiscovery:
     async def _search(self, host: str) -> None:
         """Announce this peer and search for other peers on one interface, until the interface's address changes."""
         own = self._announcement(host)
-        name = f"{own.peer[:32]}.{SERVICE}"  # a prefix of the key, so the name is unique
+        name = f"{own.peer[:32]}.{SERVICE}"  # a prefix of the public key makes the name unique
         port = parse_peer(own.peer)[2]
         service = AsyncServiceInfo(SERVICE, name, port, properties=own.properties, parsed_addresses=[host])
         changed = asyncio.Queue[str](MAX_LAN_PEERS)
@@ -147,9 +147,9 @@ class LanDiscovery:
                         await self._resolve_service(found, network.zeroconf)
 
     async def _resolve_service(self, name: str, network: zeroconf.Zeroconf) -> None:
-        """Record the peer of a discovered service, and join its DHT node."""
+        """Resolve a discovered service, record the peer's address, and connect to its DHT node."""
         found = None
-        with suppress(zeroconf.Error):  # such as for a malformed name
+        with suppress(zeroconf.Error):  # raised if the service name is malformed, for example
             service = AsyncServiceInfo(SERVICE, name)
             if await service.async_request(network, RESOLVE_TIMEOUT_MS):
                 found = Announcement.parse(service.properties)

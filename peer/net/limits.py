@@ -21,7 +21,7 @@ A per-peer limit alone is not sufficient, because anyone can create any number o
 MAX_STREAMS_PER_PEER = 8
 """Maximum number of open incoming streams per peer.
 
-The limit allows for an exchange, a download, and stale streams from broken connections.
+The limit is high enough to accommodate an exchange, a download, and stale streams left by broken connections.
 """
 
 MAX_STREAMS_PER_MINUTE = 600
@@ -54,7 +54,8 @@ class ConnectionLimiter:
 
     def __init__(self) -> None:
         self._open: Counter[str] = Counter()
-        self._recent: dict[str, tuple[float, float]] = {}  # peer id → (streams in the last minute, timestamp)
+        # Maps each peer id to a tuple of (number of streams in the last minute, timestamp).
+        self._recent: dict[str, tuple[float, float]] = {}
 
     def enter(self, peer_id: str, now_s: float) -> Refusal | None:
         """Try to admit a stream, which then counts as open until `leave` is called.
@@ -64,7 +65,7 @@ class ConnectionLimiter:
             now_s: Current monotonic time, in seconds.
 
         Returns:
-            None if the stream is admitted, or a refusal otherwise. The reason of the refusal is "too-many" for a
+            None if the stream is admitted, or a refusal otherwise. The refusal reason is "too-many" for a
             per-peer limit and "busy" for the global limit.
         """
         recent = self._recent_streams(peer_id, now_s) + 1
@@ -105,16 +106,16 @@ class ConnectionLimiter:
 
 
 class TokenBucket:
-    """Token bucket whose balance may become negative, so that frames larger than the burst size can also pass.
+    """Token bucket that allows a negative balance in order to support frames larger than the burst size.
 
-    For any duration T in seconds, at most `bits_per_s / 8 * T + burst_bytes` bytes pass in the first T seconds. In any
-    later interval of the same length, the traffic may exceed this bound by at most one frame.
+    For any duration T in seconds, at most `bits_per_s / 8 * T + burst_bytes` bytes are transferred in the first T
+    seconds. In any later interval of the same length, the traffic may exceed this bound by at most one frame.
     """
 
     def __init__(self, bits_per_s: float, burst_bytes: float) -> None:
         self._bytes_per_s = bits_per_s / 8
         self._burst_bytes = burst_bytes
-        self._level_bytes = burst_bytes  # negative: debt
+        self._level_bytes = burst_bytes  # the balance may become negative
         self._last_s = -math.inf
         self._lock = Lock()
 
@@ -127,7 +128,7 @@ class TokenBucket:
             return max(0.0, -self._level_bytes / self._bytes_per_s)
 
     def refund(self, size_bytes: int) -> None:
-        """Refund the tokens of a frame that was not sent."""
+        """Refund the tokens that were consumed for an unsent frame."""
         with self._lock:
             self._fill(size_bytes)
 

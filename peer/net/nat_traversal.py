@@ -3,10 +3,10 @@
 A peer that cannot accept connections registers with a few relays (`peer.net.relay`) and lists them in its addresses. To
 connect, another peer sends an invitation through one of these relays. The following routes are then tried in order:
 
-    reversed   if the inviting peer can be dialled, the invited peer connects to it
-    punched    both peers open a TCP connection to each other simultaneously, from ports whose external addresses the
-               relay has observed, so that each router treats the other side's packets as replies
-    relayed    the relay forwards the traffic
+- "reversed": If the inviting peer accepts inbound connections, the invited peer connects to it.
+- "punched": Both peers open a TCP connection to each other simultaneously, so that each router treats the incoming
+  packets as replies. The peers use the ports whose external addresses were observed by the relay.
+- "relayed": The relay forwards all traffic between the peers.
 
 In all three cases gRPC connects to a port on loopback, which forwards the traffic to the other peer's server. TLS
 and the layers above it work as on a direct connection.
@@ -61,7 +61,7 @@ A limit is needed because any host can connect to the port.
 
 
 RELAY_ONLY_S = 600.0
-"""Seconds for which hole punching with a peer is skipped after a failed attempt."""
+"""Time to wait after a failed hole punching attempt before trying again with the same peer, in seconds."""
 
 MAX_ANSWERS = 16
 """Maximum number of invitations handled concurrently."""
@@ -84,7 +84,9 @@ class TcpPipe:
 
     async def close(self) -> None:
         """Flush buffered data for up to `LINGER_S` seconds, then close the connection. This method is idempotent."""
-        with suppress(OSError, RuntimeError):  # closing alone sends nothing while a forked worker holds the socket
+        # Send EOF explicitly, because closing the socket does not notify the other side while a forked worker still has
+        # it open.
+        with suppress(OSError, RuntimeError):
             self._writer.write_eof()
         self._writer.close()
         try:
@@ -99,7 +101,7 @@ class TcpPipe:
 
 
 class RelayConnection:
-    """A connection to a relay. After `connect`, it acts as a `peer.net.relay.Pipe` to the other peer.
+    """A connection to a relay, which acts as a `peer.net.relay.Pipe` to the other peer after `connect` is called.
 
     Args:
         channel: gRPC channel to the relay.
@@ -145,7 +147,7 @@ class RelayConnection:
             raise Unreachable(f"the relay sent the address {host}, which is not a public IP address")
 
     async def has_data(self) -> bool:
-        """Wait for the first bytes from the other peer. Return False if the connection ends before any arrive."""
+        """Wait for data from the other peer. Return False if the connection is closed before any data arrives."""
         self._reading = self._reading or asyncio.create_task(self._call.read())
         await asyncio.wait({self._reading})
         reading = self._reading
@@ -201,7 +203,8 @@ async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, 
 
     The socket is closed if the calling task is cancelled.
     """
-    opening = asyncio.ensure_future(asyncio.open_connection(sock=connected))  # immediate; cancellation would leak it
+    # This operation completes immediately. It is shielded because cancelling it would leak the socket.
+    opening = asyncio.ensure_future(asyncio.open_connection(sock=connected))
     try:
         return await asyncio.shield(opening)
     except asyncio.CancelledError:
@@ -212,8 +215,9 @@ async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, 
 class HolePunch:
     """One attempt at a TCP simultaneous open.
 
-    Each side both dials from and listens on the port that the relay observed, so the attempt also succeeds if only one
-    router accepts inbound connections. If several connections succeed, the inviting peer selects the first one.
+    Each peer uses the port observed by the relay for both dialling and listening. As a result, the attempt also
+    succeeds if only one of the routers accepts inbound connections. If several connections succeed, the inviting peer
+    selects the first one.
 
     Args:
         seen: The other peer's external address.
@@ -226,7 +230,8 @@ class HolePunch:
         self._other, self._port, self._token, self._is_inviter = parse_address(seen), port, token, is_inviter
         self._found: asyncio.Future[TcpPipe] = asyncio.get_running_loop().create_future()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._accepted: set[socket.socket] = set()  # connections whose tasks may never start
+        # Accepted sockets are tracked here because their tasks may be cancelled before they start.
+        self._accepted: set[socket.socket] = set()
 
     async def run(self) -> TcpPipe | None:
         """Return the established connection, or None if no connection succeeds within `PUNCH_TIMEOUT_S` seconds."""
@@ -247,11 +252,13 @@ class HolePunch:
     async def _dial(self) -> None:
         while True:
             own = shared_socket(self._other[0], self._port)
-            own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # the port is needed again
+            # Reset the connection on close so that the port can be reused immediately.
+            own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             with suppress(Unreachable):
                 await connect(own, *self._other, PUNCH_TIMEOUT_S)
                 await self._check(own)
-            await asyncio.sleep(random.SystemRandom().uniform(0.01, 0.2))  # jitter desynchronizes the two sides
+            # Add random jitter so that the two peers do not retry in lockstep.
+            await asyncio.sleep(random.SystemRandom().uniform(0.01, 0.2))
 
     async def _listen(self, listener: socket.socket) -> None:
         while len(self._tasks) < MAX_ATTEMPTS:
@@ -285,7 +292,7 @@ class HolePunch:
 
 
 class NatTraversal:
-    """Opens streams to peers with or without NAT, and answers invitations.
+    """Opens streams to other peers, including peers behind NAT, and responds to their invitations.
 
     Attributes:
         own_addresses: The "KEY@host:port" addresses at which this peer can be dialled directly, if any.
@@ -346,7 +353,7 @@ class NatTraversal:
         connection = await self._open(relay)
         try:
             async for invitation in connection.stub.Register(RegisterRequest()):
-                if not registered.done():  # the first message is the confirmation
+                if not registered.done():  # the first message confirms the registration
                     registered.set_result(None)
                 elif not self._answers.locked():
                     if invitation.address:
@@ -396,7 +403,7 @@ class NatTraversal:
                 await connection.close()
 
     def _own_address(self, relay: str) -> str:
-        """Return this peer's address with the same IP version as the relay, so that the invited peer can dial it."""
+        """Return an address of this peer that matches the relay's IP version, so that the invited peer can dial it."""
         version = ip_version(parse_peer(relay)[1])
         return next((each for each in self.own_addresses if ip_version(parse_peer(each)[1]) == version), "")
 
@@ -426,7 +433,7 @@ class NatTraversal:
         public_key, host, port = parse_peer(relay)
         try:
             own = shared_socket(host)
-        except OSError as error:  # such as a machine without IPv6, or with too many open files
+        except OSError as error:  # for example, IPv6 is unavailable or there are too many open files
             raise Unreachable(f"this machine cannot open a connection to {host}: {error.strerror}") from error
         own_port = own.getsockname()[1]
         await connect(own, host, port, ANSWER_TIMEOUT_S)
@@ -451,7 +458,8 @@ class NatTraversal:
                 await pipe.close()
 
         task = asyncio.create_task(accept())
-        task.add_done_callback(lambda _: listener.close())  # even if the task is cancelled before it starts
+        # A callback ensures that the listener is closed even if the task is cancelled before it starts.
+        task.add_done_callback(lambda _: listener.close())
         self._track_task(task)
         return with_key(public_key, format_address(LOOPBACK, listener.getsockname()[1]))
 
@@ -461,7 +469,7 @@ class NatTraversal:
 
 
 async def _punched_or_relayed(connection: RelayConnection, seen: str, token: bytes) -> Pipe:
-    """Return the pipe that the inviter has selected, either hole-punched or relayed.
+    """Return the hole-punched pipe or the relayed pipe, depending on which one the inviting peer selected.
 
     The inviter closes the relayed pipe once hole punching succeeds, which may happen before the invited peer has
     detected the new connection.

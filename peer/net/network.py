@@ -53,7 +53,7 @@ LOOK_UP_TIMEOUT_S = 2.0
 LAN_SEARCH_S = 5.0
 """Seconds to search the local network for other peers before starting without them.
 
-The timeout allows for three queries, because packets are often lost on Wi-Fi.
+The timeout is long enough to send three queries, because packets are often lost on Wi-Fi.
 """
 
 LAN_DIAL_TIMEOUT_S = 2.0
@@ -199,7 +199,7 @@ class InternetNetwork:
         except ProtocolError:
             return False
         self._last_expiry_s = max(self._last_expiry_s, member.expires_s)
-        with suppress(OSError):  # a full disk does not stop the peer
+        with suppress(OSError):  # ignore write errors, such as a full disk
             await asyncio.to_thread(write_atomically, self._last_file, repr(self._last_expiry_s).encode())
         return await self._dht.publish(signed)
 
@@ -226,8 +226,8 @@ class InternetNetwork:
         """Check whether a record shows that another daemon is using this peer's key.
 
         Raises:
-            ConfigError: If the record is a live record of this peer, and expires later than every record published from
-                this home.
+            ConfigError: If a live record has this peer's id and expires later than every record published from this
+                home.
         """
         is_own = found.peer_id == self.peer_id and not self._is_client
         if found.addresses and is_own and found.expires_s > self._last_expiry_s:
@@ -243,7 +243,7 @@ class InternetNetwork:
         return verified_record(signed)
 
     def swarm_size(self, run_id: str) -> SwarmSize:
-        """Return the number of live peers of a run."""
+        """Return the estimated number of live peers in a run."""
         return self._dht.swarm_size(run_id)
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
@@ -279,13 +279,15 @@ class InternetNetwork:
     async def _advertise(self) -> None:
         """Advertise this peer as a relay for as long as other peers can dial it."""
         while True:
-            if self._announce is None:  # the local address may have changed, or been unknown at startup
+            # Look up the local address again, because it may have changed or may have been unknown at startup.
+            if self._announce is None:
                 found = self._listen or await _own_host(self._bootstraps)
                 self._host = self._host if is_loopback(found) else found  # keep the last address while offline
             route = self.reachability.route
             assumed = route == "unknown" and is_routable(self._host)
             if self._relay.is_open and (route in ("direct", "mapped") or assumed):
-                await self._dht.members(RELAYS)  # the number of relays determines their DHT keys
+                # Update the estimated number of relays, which determines the DHT key of this record.
+                await self._dht.members(RELAYS)
                 end_s, node = self.now() + RELAY_LIFE_S, self.bootstraps[0]
                 size = self._dht.swarm_size(RELAYS).size
                 record = Member(RELAYS, self.peer_id, self.addresses, 0, 0, end_s, node=node, swarm_size=size)
@@ -338,11 +340,12 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class ClientOptions(Endpoint):
-    """Network settings of a client, which publishes no record and can therefore share a running peer's identity.
+    """Network settings for a client. A client does not publish a record, so it can share a running peer's identity.
 
     Attributes:
         limits: Upload and download rate limits.
-        identity: The client's identity. If None, a temporary identity is used, which closed runs do not admit.
+        identity: The client's identity. If None, a temporary identity is used. Temporary identities are not admitted to
+            closed runs.
         known_peers_file: File in which to save the addresses of discovered DHT nodes. An existing file is not
             overwritten.
         ports_of: Home folder from which to load previously used ports if `port` is 0.

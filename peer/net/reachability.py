@@ -1,10 +1,10 @@
-"""Measures how this peer can be reached, by asking a few other peers to dial it.
+"""Determines how this peer can be reached by asking a few other peers to connect to it.
 
 For each IP version, the first working route is used:
 
-    direct    other peers dial the address that they observe, at this peer's own or announced port
-    mapped    other peers dial a port that the router forwards on request (UPnP)
-    relayed   this peer registers with a few relays, which forward invitations to it (`peer.net.nat_traversal`)
+- "direct": Other peers connect to this peer's external address, using its listening port or its announced port.
+- "mapped": Other peers connect to a port that the router forwards to this peer through a UPnP port mapping.
+- "relayed": This peer registers with a few relays, which forward invitations to it (`peer.net.nat_traversal`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CHECK_S, RETRY_S = 600.0, 10.0
 TICK_S = 2.0
 REGISTER_TIMEOUT_S = 10.0
 OBSERVERS = 3
-"""Maximum number of peers that are asked to dial this peer. The check stops after two of them succeed."""
+"""Maximum number of peers that are asked to dial this peer. The check stops after two successful attempts."""
 
 RELAYS = 2
 """Number of simultaneous relay registrations per IP version."""
@@ -131,7 +131,7 @@ class ReachabilityMonitor:
     # ------------------------------------------------------------------
 
     async def _measure(self, hosts: dict[int, str]) -> None:
-        """Find a route for each IP version that this machine has."""
+        """Find a route for each IP version that is available on this machine."""
         relays = await self._find_relays()
         usable = [[relay for relay in relays if ip_version(parse_peer(relay)[1]) == version] for version in hosts]
         found = [await self._measure_with(each) for each in usable if each]
@@ -152,7 +152,8 @@ class ReachabilityMonitor:
         for port in (self._transport.port, announced) if self._mapped else (announced,):
             host, refused = await self._ask(observers, port)
             if not host:
-                return Reachability("unknown", f"no relay is reachable: {refused}"), []  # the relays may have just left
+                # The result is inconclusive because the relays may have just gone offline.
+                return Reachability("unknown", f"no relay is reachable: {refused}"), []
             if not refused:
                 address = self._transport.address(host, port)
                 if self._mapped and port == self._transport.port:
@@ -174,7 +175,8 @@ class ReachabilityMonitor:
         """Ask other peers to dial a port, and return this peer's external host and the failure reason, if any.
 
         A host is accepted once two peers confirm it, or if at least half of the responding peers confirm it and none
-        reports a different host. This prevents a single peer from making this peer announce a wrong address.
+        reports a different host. This rule prevents a single faulty peer from causing an incorrect address to be
+        announced.
         """
         refused, answers = "no peer answered", list[tuple[str, bool]]()
         for observer in observers:

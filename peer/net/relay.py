@@ -7,7 +7,7 @@
                     ◄──── each other's external address ────►
     bytes ◄──────────────────────────────────────────────────► bytes
 
-Once they know each other's external addresses, both peers try to connect without the relay (`peer.net.nat_traversal`).
+After receiving each other's external addresses, both peers try to connect without the relay (`peer.net.nat_traversal`).
 The relayed traffic is a TLS connection between A and B, so the relay can neither read nor modify it, and need not be
 trusted.
 """
@@ -60,11 +60,11 @@ MAX_INVITATIONS_PER_PEER = 8
 PIPE_ERRORS = (OSError, grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 """Exceptions raised by a broken `Pipe`."""
 
-EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing in its stubs
+EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]  # missing from the type stubs
 
 
 class Pipe(Protocol):
-    """A bidirectional byte stream. `read` and `write` raise one of `PIPE_ERRORS` if it is broken."""
+    """A bidirectional byte stream. `read` and `write` raise one of `PIPE_ERRORS` if the connection fails."""
 
     async def read(self) -> bytes:
         """Return the next chunk of data, or an empty bytes object at EOF."""
@@ -87,7 +87,7 @@ async def splice(first: Pipe, second: Pipe, throttle: Callable[[int], Awaitable[
             while data := await source.read():
                 if throttle is not None:
                     await throttle(len(data))
-                async with asyncio.timeout(IDLE_TIMEOUT_S):  # the target may never read
+                async with asyncio.timeout(IDLE_TIMEOUT_S):  # avoid blocking forever if the target stops reading
                     await target.write(data)
 
     async with AsyncExitStack() as undo:
@@ -105,8 +105,8 @@ class IncomingPipe:
 
     Attributes:
         seen: The peer's address as observed by the relay.
-        closed: Future that is resolved when the pipe is closed. The result is the reason for the refusal if the peer
-            was refused, and an empty string otherwise.
+        closed: Future that is resolved when the pipe is closed. Its result is the refusal reason, or an empty string if
+            the connection was not refused.
     """
 
     def __init__(self, context: Any, peer_id: str, seen: str) -> None:
@@ -208,7 +208,7 @@ class RelayServer:
         if len(request.token) != TOKEN_BYTES:
             return InviteResponse(reason="malformed")
         if request.address and not _is_own(request.address, caller, seen_address(context.peer())):
-            return InviteResponse(reason="address")  # never redirect to a third party
+            return InviteResponse(reason="address")  # a caller may only supply its own address
         if invitations.full():
             return InviteResponse(reason="busy")
         invitations.put_nowait(Invitation(peer_id=peer_id_of(caller), token=request.token, address=request.address))
@@ -283,7 +283,7 @@ class RelayServer:
         return ""
 
     async def _throttle(self, size_bytes: int, *peers: str) -> None:
-        """Charge bytes to the peers' quotas, and wait until the rate limit allows them to be forwarded.
+        """Count bytes against the peers' quotas, and wait until the rate limit allows the data to be forwarded.
 
         Raises:
             ConnectionError: If a peer has exceeded `MAX_BYTES_PER_PEER`.

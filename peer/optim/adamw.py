@@ -25,8 +25,8 @@ def is_hidden_matrix(name: str, shape: tuple[int, ...]) -> bool:
 def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Optimizer:
     """Return a `torch.optim.AdamW` optimizer with three parameter groups.
 
-    The groups contain the matrices of the layers, the embeddings and output heads, and the vectors. Weight decay is not
-    applied to the vectors.
+    The first group contains the weight matrices of the layers, the second contains the embeddings and output heads, and
+    the third contains the vectors. Weight decay is not applied to the vectors.
     """
     vectors = [weight for weight in weights.values() if weight.ndim < 2]
     embeddings = [weight for name, weight in weights.items() if weight.ndim >= 2 and not _IN_LAYER.match(name)]
@@ -41,7 +41,8 @@ def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Op
         lr=inner.lr,
         betas=(inner.beta1, inner.beta2),
         eps=inner.epsilon,
-        # On a CPU the fused step reads memory once instead of a dozen times; elsewhere None selects foreach.
+        # On CPU, the fused implementation makes one pass over memory instead of about a dozen. On other devices,
+        # passing None selects the foreach implementation.
         fused=all(weight.device.type == "cpu" for weight in weights.values()) or None,
     )
 
@@ -68,7 +69,8 @@ class MatrixOptimizer(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """Perform a single optimization step on every weight that has a gradient. Closures are not supported."""
-        self._adamw.state, self._adamw.param_groups = self.state, self.param_groups[1:]  # load_state_dict rebinds both
+        # Reassign `state` and `param_groups`, because `load_state_dict` replaces both objects.
+        self._adamw.state, self._adamw.param_groups = self.state, self.param_groups[1:]
         self._adamw.step()
         self.step_matrices(
             [each for each in self._matrices.values() if each.grad is not None], self.param_groups[0]["lr"]

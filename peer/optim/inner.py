@@ -1,4 +1,6 @@
-"""Settings of the inner optimizer, and its learning rate schedule (warm-up followed by cosine, WSD or constant).
+"""Settings of the inner optimizer and its learning rate schedule.
+
+The schedule starts with a warm-up, and its shape is cosine, warmup-stable-decay (WSD) or constant.
 
 The learning rate depends on the fractional round rather than the number of inner steps, so that fast and slow peers
 follow the same schedule. This module does not import torch, so that manifests load quickly.
@@ -121,9 +123,11 @@ def amended_lr_factor(schedule: ScheduleConfig, rounds: int, amendment: Amendmen
     factor, decay = lr_factor(schedule, amendment.rounds or rounds, progress), amendment.decay
     if decay is None:
         return factor
-    if progress < decay.start:  # a lagging peer must not return to the rate from before an earlier decay
+    # Cap the learning rate so that a lagging peer does not undo an earlier decay.
+    if progress < decay.start:
         return min(factor, decay.factor)
-    floor = min(schedule.floor, decay.factor)  # early in the warm-up, the rate is below the floor
+    # Early in the warm-up, the learning rate can be lower than `schedule.floor`.
+    floor = min(schedule.floor, decay.factor)
     if progress >= decay.end:
         return floor
     return floor + (decay.factor - floor) * (decay.end - progress) / (decay.end - decay.start)

@@ -56,7 +56,8 @@ class Lordo(MatrixOptimizer):
         for name, weight in self._matrices.items():
             for slot, shape in low_rank_state(weight.shape, inner.rank).items():
                 initial = initial_basis(shape, seed, name) if slot == "basis" else torch.zeros(shape)
-                self.state[weight][slot] = initial if slot == "step" else initial.to(weight)  # as in torch's optimizers
+                # Keep the step count on the CPU, as PyTorch's optimizers do.
+                self.state[weight][slot] = initial if slot == "step" else initial.to(weight)
 
     def step_matrices(self, matrices: list[Any], lr: float) -> None:
         """Take a low-rank step on each matrix."""
@@ -112,7 +113,8 @@ def _full_rank_scale(gradient: Tensor, low: Tensor, epsilon: float) -> Tensor:
     """Return 1 / (rms(S) + ε) for each of the q columns, or 0 for columns in which S is only rounding error."""
     directions = len(gradient) - len(low)
     whole = torch.linalg.vector_norm(gradient, dim=0) ** 2
-    left = whole - torch.linalg.vector_norm(low, dim=0) ** 2  # ‖S‖², as Q is orthonormal
+    # This equals ‖S‖² because Q is orthonormal.
+    left = whole - torch.linalg.vector_norm(low, dim=0) ** 2
     if not directions:
         return torch.zeros_like(left)
     rms = (left.clamp(min=0) / directions).sqrt()
@@ -129,8 +131,9 @@ def initial_basis(shape: Shape, seed: int, name: str) -> Tensor:
 def next_basis(update: Tensor, old: Tensor) -> Tensor:
     """Return Q' = qr(Δ Δᵀ Q) for a local update Δ (p × q) and the old basis Q (p × r).
 
-    The old basis is added with a weight of √eps, so that it fills the remaining directions if Δ is rank-deficient. If
-    Δ is zero or not finite, a copy of the old basis is returned.
+    Before the QR decomposition, the old basis is added with a weight equal to the square root of the machine epsilon.
+    This term supplies the missing directions if Δ is rank-deficient. If Δ is zero or not finite, a copy of the old
+    basis is returned.
     """
     low = _project(old, update)
     size = float(low.norm())
@@ -163,7 +166,7 @@ def as_wide(matrix: Tensor) -> Tensor:
 
 def _project(basis: Tensor, matrix: Tensor) -> Tensor:
     """Return the projection QᵀM (r × q) of a matrix M onto the basis Q."""
-    # A product with a transposed view of the large matrix can take twice as long.
+    # Avoid multiplying by a transposed view of the large matrix, which can take twice as long.
     return basis.mT @ matrix if matrix.is_contiguous() else (matrix.mT @ basis).mT
 
 

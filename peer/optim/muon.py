@@ -27,8 +27,8 @@ class Muon(MatrixOptimizer):
     This class does not use PyTorch's implementation, which processes one matrix at a time and always computes in
     bfloat16. Most CPUs and older GPUs support bfloat16 only through slow emulation. Updates are scaled to the typical
     magnitude of AdamW updates ("match_rms_adamw"), so both optimizers can use the same learning rate and weight decay.
-    For use by the codec, the state of each matrix also includes `exp_avg_sq`, a one-element tensor that holds the mean
-    of AdamW's second moment.
+    The state of each matrix also includes `exp_avg_sq`, a one-element tensor that holds the mean of AdamW's second
+    moment. This value is used by the codec.
     """
 
     def step_matrices(self, matrices: list[Any], lr: float) -> None:

@@ -58,9 +58,10 @@ class OuterConfig:
     def adapt(self, share: float, steps_per_model: float) -> tuple[OuterConfig, float]:
         """Return the outer settings and the inner learning rate multiplier, adapted to the swarm.
 
-        The swarm's total batch size is 1 / share times this peer's batch size, which allows steps that are 1 / √share
-        times as large. When peers average their weights less often, a larger part of this increase comes from outer
-        momentum and a smaller part from the inner learning rate. A peer that trains alone is unaffected.
+        The swarm's total batch size is 1 / share times this peer's batch size, so the step size can be increased by a
+        factor of 1 / √share. The increase is split between the outer momentum and the inner learning rate. The less
+        often peers average their weights, the more of the increase is assigned to the outer momentum. A peer that
+        trains alone is unaffected.
 
         Args:
             share: This peer's share of the swarm's work, above 0 and at most 1.
@@ -105,7 +106,7 @@ def _step(outer: OuterConfig, weight: Tensor, anchor: Tensor, momentum: Tensor) 
     update = weight - anchor  # g
     norm = l2_norm(update)
     momentum.mul_(outer.gamma).add_(update)
-    # θ + η (g + γ m), written from θ_end = θ + g, so that η = 1 causes no rounding.
+    # Compute θ + η (g + γ m) starting from θ_end = θ + g, so that η = 1 introduces no rounding error.
     _add(weight, update, outer.lr - 1.0)
     _add(weight, momentum, outer.lr * outer.gamma)
     anchor.copy_(weight)

@@ -95,7 +95,7 @@ class Checkpointer:
         schedule: Decides when a checkpoint is due.
 
     Attributes:
-        best: The lowest loss on the most recently used validation set. It persists across restarts.
+        best: The lowest loss on the most recently used validation set. This value persists across restarts.
     """
 
     def __init__(
@@ -124,7 +124,8 @@ class Checkpointer:
             best = self._best_by_series.get(series)
             if (best is None or validation.loss < best.loss) and all_finite(state.weights):
                 best = self._best_by_series[series] = validation
-                self._unsaved_best.pop(series, None)  # freed before the next copy is allocated
+                # Free the previous copy before allocating a new one.
+                self._unsaved_best.pop(series, None)
                 weights, fixed, buffers = map(_copy_to_cpu, (state.weights, state.fixed, state.buffers))
                 copy = replace(state, weights=weights, fixed=fixed, buffers=buffers, anchor={}, outer={}, inner={})
                 self._unsaved_best[series] = copy, Label("best", measured=True, time=time.time())
@@ -173,7 +174,9 @@ class Checkpointer:
         if same is not None:
             if saved:
                 del self._unsaved_best[same]
-            else:  # the weights alone may still fit, or be finite
+            else:
+                # Saving only the weights may still succeed, because they need less disk space and may be finite even if
+                # the optimizer state is not.
                 self._write_best(same)
         return saved
 

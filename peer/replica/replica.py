@@ -30,7 +30,10 @@ MAX_REPLAYED_ROUNDS = 64
 """Maximum number of missed rounds to replay. After 64 rounds, only 0.9^64 = 0.1 % of the momentum remains."""
 
 MIN_SENT_MODELS = 1e-3
-"""A peer that uploads less than this fraction of the model per round uses single-peer hyperparameters."""
+"""Minimum upload per round, as a fraction of the model size, for adapting the hyperparameters to the swarm.
+
+A peer that uploads less uses the same hyperparameters as a peer that trains alone.
+"""
 
 MIN_MEAN_SQUARE = 1e-30
 """Lower bound on the mean of Adam's second moment estimate.
@@ -71,8 +74,9 @@ class Replica:
     Attributes:
         guard: The loss guard, which reverts deltas that increase the validation loss.
         weights_status: Whether the weights are initial, trained or missing (see `StateSummary.weights`).
-        revision: Number of times that the state was replaced.
-        sensitivity: Estimated curvature of the loss, keyed by parameter name. Updated at each outer step.
+        revision: Number of times the state has been replaced.
+        sensitivity: Estimated curvature of the loss, keyed by parameter name. The estimate is updated at each outer
+            step.
         shared_slots: Shapes of the inner optimizer's tensors that joining peers download, keyed by (slot, parameter
             name).
         is_active: Whether the peer takes part in the swarm.
@@ -105,7 +109,8 @@ class Replica:
         self._sent_models, self._mixing = 0.0, 1.0
         self._other_weights, self._other_peers = list[float](), 0
         self._last_round: RoundStats | None = None
-        self._min_tokens = (0, 0)  # a count that a majority has reached, and the revision that it applies to
+        # A token count that a majority of peers have reached, and the state revision for which it was computed.
+        self._min_tokens = (0, 0)
         self._initial_inner = {
             slot: {
                 name: each.cpu().clone() if isinstance(each, Tensor) else deepcopy(each) for name, each in named.items()
@@ -119,7 +124,8 @@ class Replica:
 
     def step(self, closure: Callable[[], Any] | None = None, loss: Tensor | float | None = None, work: int = 1) -> Any:
         """Take an inner step with the current gradients. See `peer.Optimizer.step` for the arguments."""
-        factors = {"lr": self.lr_factor, "weight_decay": 1 / self._lr_scale}  # the decay per step ignores the swarm
+        # Rescale the weight decay so that the decay per step does not depend on the size of the swarm.
+        factors = {"lr": self.lr_factor, "weight_decay": 1 / self._lr_scale}
         groups = self.optimizer.param_groups
         scaled = [
             (each, key, each[key])
@@ -132,7 +138,8 @@ class Replica:
                 for group, key, value in scaled:
                     group[key] = value * factors[key]
                 result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
-            finally:  # a torch scheduler computes the next rate from the unscaled one
+            finally:
+                # Restore the unscaled values, because PyTorch schedulers use them to compute the next learning rate.
                 for group, key, value in scaled:
                     group[key] = value
             self.count_step(result if loss is None else loss, work)
@@ -189,7 +196,8 @@ class Replica:
         parts = (self.state.weights, self.state.anchor)
         floors = [(each, each / 4) for part in parts for name, each in part.items() if name.endswith("running_var")]
         delta.add_(factor, *parts)
-        for variance, floor in floors:  # a late or lossy delta could make it negative
+        # A delayed or lossily compressed delta could make a running variance negative.
+        for variance, floor in floors:
             variance.clamp_(min=floor)
 
     def _round_losses(self) -> Tensor:
@@ -253,8 +261,8 @@ class Replica:
 
         Args:
             sent_models: Amount of data uploaded in the last round's exchanges, relative to the size of the model.
-            mixing: Multiplier of the work weight. It is below 1 if the peer exchanges too little data to stay close to
-                the other peers.
+            mixing: Multiplier of the work weight. The multiplier is less than 1 if the peer exchanges too little data
+                to stay close to the other peers.
         """
         self._sent_models, self._mixing = (sent_models + (self._sent_models or sent_models)) / 2, mixing
         clock, limit = self.clock, self.max_plausible_weight
@@ -331,7 +339,9 @@ class Replica:
         own = self.state
         self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=own.extra))
         for _ in range(min(MAX_REPLAYED_ROUNDS, missed_rounds)):
-            outer_step(self._outer, replace(own))  # same tensors, but other threads never see a later round
+            # Use a shallow copy so that the tensors are updated but other threads never observe an intermediate round
+            # number.
+            outer_step(self._outer, replace(own))
         self.set_round(state.round, state.tokens)
 
     def set_round(self, round: int, tokens: int) -> None:
@@ -357,7 +367,8 @@ class Replica:
             return [self._place_inner(name, each) for each in value]
         if not isinstance(value, Tensor):
             return deepcopy(value)
-        # Like torch, keep scalars such as the step count on the CPU unless the optimizer runs entirely on the device.
+        # As in PyTorch, keep scalars such as the step count on the CPU unless the optimizer runs entirely on the
+        # device.
         is_fused = self.optimizer.defaults.get("fused") or self.optimizer.defaults.get("capturable")
         is_counter = not value.ndim and self.state.weights[name].ndim and not is_fused
         return value.clone() if is_counter else self._place("inner", name, value)

@@ -77,7 +77,8 @@ class RoundClock:
         self.begin_round()
         self._resumed_s, self._round_s = resumed_s, self._last_round_s
         if round_s := self._run.round_seconds:
-            if self._began_s >= due_s:  # otherwise the token budget has ended the round
+            # A round ends before its deadline only if the token budget is exhausted.
+            if self._began_s >= due_s:
                 self._round_s = max(round_s, self.step_s)
             if self.others_per_s and self.step_s > round_s:
                 missed = max(0, int(min(self._began_s - due_s, 2 * self.step_s) / round_s))
@@ -89,7 +90,8 @@ class RoundClock:
     def set_round(self, round: int, tokens: int) -> None:
         """Set the round and the token count."""
         self._state.round, self._state.tokens, self._began_tokens = round, tokens, tokens
-        if (round_s := self._run.round_seconds) and self._due_s < self.now():  # the new round includes the delay
+        # Move an expired deadline forward, because the new round number already accounts for the delay.
+        if (round_s := self._run.round_seconds) and self._due_s < self.now():
             self._due_s += math.ceil((self.now() - self._due_s) / round_s) * round_s
 
     def count_step(self, work: int, min_tokens: int = 0) -> None:
@@ -101,7 +103,8 @@ class RoundClock:
         if self.is_stalled:
             self._resumed_s = now_s
         seconds, self._stepped_s = now_s - self._stepped_s, now_s
-        self._others_work += min(seconds, 2 * self.step_s) * self.others_per_s  # the process may have been suspended
+        # Cap the elapsed time, because the process may have been suspended.
+        self._others_work += min(seconds, 2 * self.step_s) * self.others_per_s
         others, self._others_work = divmod(self._others_work, 1)
         state.tokens = max(state.tokens + work + int(others), min_tokens)
         state.step, state.work = state.step + 1, state.work + work
@@ -137,7 +140,8 @@ class RoundClock:
     @property
     def age_s(self) -> float:
         """Time since the training of this model began, in seconds."""
-        return max(self.unix_time() - self._state.started_s, self.limits.min_age_s(self.round))  # clocks can jump back
+        # Apply a lower bound, because the system clock can jump backward.
+        return max(self.unix_time() - self._state.started_s, self.limits.min_age_s(self.round))
 
     @property
     def work_per_s(self) -> float:
@@ -148,7 +152,8 @@ class RoundClock:
     def recent_work_per_s(self) -> float:
         """Recent throughput including idle time, in `Run.unit` per second.
 
-        The value ramps up from 0 over one round after a start, download, pause or stall.
+        The value ramps up from 0 over the course of one round when training starts, and when it resumes after a
+        download, a pause or a stall.
         """
         if not self._recent_s or self.is_stalled:
             return 0.0
@@ -163,7 +168,10 @@ class RoundClock:
 
     @property
     def round_s(self) -> float:
-        """Expected duration of a round in seconds, or 0 if unknown. Temporary delays of timed rounds are ignored."""
+        """Expected duration of a round in seconds, or 0 if unknown.
+
+        If rounds have a fixed duration, temporary delays do not affect this value.
+        """
         return self._round_s or self._run.round_seconds or self.step_s * (self._run.inner_steps or 0)
 
     @property

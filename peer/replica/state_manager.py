@@ -18,7 +18,10 @@ from peer.replica.checkpointer import Checkpointer
 from peer.replica.validator import Validator
 
 MIN_PATIENCE_S = 20.0
-"""Lower bound on `ReplacementPolicy.patience_s`, which gives other peers time to read and act on a new record."""
+"""Lower bound on `ReplacementPolicy.patience_s`, in seconds.
+
+The bound gives other peers enough time to read a new record and respond to it.
+"""
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +43,7 @@ class StateManager:
         self._capture = capture or (lambda: replace(self.replica.state, inner=self.replica.inner_state))
 
     def validate(self, training_loss: float = math.nan, cancelled: Callable[[], bool] = bool) -> None:
-        """Measure and log the validation loss. If it is not finite, mark the weights as missing."""
+        """Measure and log the validation loss. If the loss is not finite, the weights are marked as missing."""
         with suppress(Cancelled):
             if self.validator.dataset and (validation := self.validator.measure({}, cancelled)):
                 if math.isfinite(validation.loss):
@@ -116,11 +119,13 @@ class StateManager:
             if measured is not None:
                 own = None if view.needs_state else view.own.validation
                 self._check_momentum(state, own.loss if own else with_margin(measured.loss, CLEAR_MARGIN), cancelled)
-                if measured.dataset:  # after a slow download, that is an earlier round's loss
+                # After a slow download, the measured loss belongs to an earlier round than the current round.
+                if measured.dataset:
                     state.validation = replace(measured, round=min(state.round, decision.round))
             state.started_s = clock.unix_time() - decision.age_s
             missed_rounds, state.round = max(0, claimed.round - state.round), decision.round
-            is_trusted = decision.reason == "ahead" and not clock.budget  # a single claim must not exhaust the budget
+            # A token count reported by a single peer must not be able to exhaust the token budget.
+            is_trusted = decision.reason == "ahead" and not clock.budget
             state.tokens = claimed.tokens if is_trusted else vote_on_tokens(view, decision.round)
             self.replace_state(state, missed_rounds)
         elif decision.action == "rejoin":
@@ -149,5 +154,6 @@ class StateManager:
         ahead = self.validator.measure(
             state.model_tensors | extrapolate_anchor(self.replica.run.outer, state), cancelled
         )
-        if ahead is None or not ahead.loss <= max_loss:  # also for NaN
+        # The negated comparison is also true if the loss is NaN.
+        if ahead is None or not ahead.loss <= max_loss:
             state.outer = initial_momentum(state.anchor)

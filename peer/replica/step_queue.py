@@ -8,8 +8,8 @@ ordering.
 `StepQueue` holds the jobs that have to change the state from outside the training thread. The training thread runs
 these jobs between two inner steps, so no copy of the model is needed.
 
-`WeightsView` gives exchanges read access to the live weights. The weights may change between two reads, which is
-harmless because both peers apply the same resulting delta.
+`WeightsView` gives exchanges read access to the live weights. The weights may change between two reads. Such changes
+are harmless because both peers still apply the same delta.
 """
 
 from __future__ import annotations
@@ -93,9 +93,9 @@ class SideStream:
                                      read ─┘          └─ read ──────────────┘
 
     Each read waits for the last queued update, and each update waits for the last queued read. The synchronization uses
-    CUDA events, so it does not block the host. No tensor needs `record_stream`, because the weights outlive every read,
-    and temporary tensors are used and freed only on the side stream. Both methods must be called with `WeightsLock`
-    held.
+    CUDA events, so it does not block the host. Calling `record_stream` is unnecessary because the weights outlive every
+    read, and temporary tensors are used and freed only on the side stream. Both methods must be called with
+    `WeightsLock` held.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -103,7 +103,8 @@ class SideStream:
         if device.type == "cuda":
             self.stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
             self._read = self.stream.record_event()
-            self._update = torch.cuda.current_stream(device).record_event()  # after the weights' initialization
+            # Record an event so that the first read waits until the weights have been initialized.
+            self._update = torch.cuda.current_stream(device).record_event()
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -162,7 +163,9 @@ class WeightsLock:
     @contextmanager
     def for_read(self) -> Iterator[None]:
         """Hold the lock to read the weights, or to modify state that training only reads between steps."""
-        if self._holder == get_ident():  # it must not wait: training waits for it, or has queued its own update
+        # The thread that already holds the lock must not wait. Either the training thread is waiting for this thread,
+        # or this is the training thread and it has already queued its update.
+        if self._holder == get_ident():
             yield
             return
         while self._wanted > 0:
@@ -220,7 +223,8 @@ class WeightsView:
         with self._lock.for_read():
             found = function(self._state.weights[name].detach())
         with torch.cuda.stream(self._lock.side.stream):
-            return found.float().cpu()  # waits for a GPU, but no longer holds the lock
+            # This copy synchronizes with the GPU, so it is made after the lock is released.
+            return found.float().cpu()
 
     @_busy_if_out_of_memory()
     def read_momentum(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:

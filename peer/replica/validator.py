@@ -33,8 +33,8 @@ EvalFn = Callable[[], float | Tensor | Iterable[float | Tensor]]
 The function yields nothing while the data is unavailable.
 
 An optional attribute ``dataset`` identifies the data, since only losses on the same data are compared between peers.
-The attribute is empty while the function falls back to training data. Such losses are only used to compare two models
-locally.
+The attribute is an empty string while the function uses training data as a fallback. Losses on training data are only
+used to compare two models locally.
 """
 
 _ADVICE = {
@@ -88,10 +88,12 @@ class Validator:
             Cancelled: If `cancelled` returns True.
         """
         losses = []
-        torch.clear_autocast_cache()  # it would hide a change of the weights
+        # The autocast cache may hold outdated copies of the weights.
+        torch.clear_autocast_cache()
         with self._eval_mode(), torch.no_grad():
             result: Any = [] if self.eval_fn is None else self.eval_fn()
-            if not isinstance(result, Real | Tensor | np.ndarray | list | Iterator):  # such as (loss, accuracy)
+            # Reject other return types, such as a (loss, accuracy) tuple.
+            if not isinstance(result, Real | Tensor | np.ndarray | list | Iterator):
                 raise ConfigError(f"eval_fn returned a {type(result).__name__}; return only the loss")
             batches: Iterable[Any] = result if isinstance(result, list | Iterator) else [result]
             for loss in islice(batches, max_batches):
@@ -146,7 +148,8 @@ def in_eval_mode(model: nn.Module) -> Iterator[None]:
         model.eval()
         yield
     finally:
-        for module, training in modes.items():  # parents come first
+        # Parent modules are restored before their children, because `train` is recursive.
+        for module, training in modes.items():
             if module.training != training:
                 module.train(training)
 
@@ -175,7 +178,10 @@ A tolerance is needed because a delta from an honest partner that is a few round
 """
 
 LOSS_JUMP = 0.2
-"""All deltas are checked once a round's training loss is 20 % above the lowest of the recent rounds."""
+"""Relative increase in the training loss that counts as a spike.
+
+All deltas are checked once a round's training loss exceeds the lowest loss of the recent rounds by 20 %.
+"""
 
 ROUNDS = 16
 """Number of recent rounds used to detect a loss spike. After a spike, all deltas are checked for this many rounds."""
@@ -209,7 +215,8 @@ class LossGuard:
         self._losses.append(loss if math.isfinite(loss) else math.inf)
         if self._always:
             return
-        if not loss <= with_margin(lowest, LOSS_JUMP):  # also for NaN
+        # The negated comparison is also true if the loss is NaN.
+        if not loss <= with_margin(lowest, LOSS_JUMP):
             if not self._rounds_left:
                 logger.info(
                     "the loss rose from %.3f to %.3f; checking all deltas if validation is available", lowest, loss

@@ -1,10 +1,11 @@
-"""Runs the daemon's averaging and catch-up rules on a virtual clock.
+"""Simulation of the daemon's averaging and state synchronization logic on a virtual clock.
 
-This module delivers messages and advances time. It makes the following simplifying assumptions:
+This module delivers messages between the peers and advances the virtual clock. It makes the following simplifying
+assumptions:
 
 - The weights of both peers are read at the start of an exchange.
 - Exchanges and validation take no compute time.
-- Every peer knows all other peers and its own upload bandwidth.
+- Every peer has a complete list of the other peers and an exact value for its own upload bandwidth.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ VALIDATION_TOKENS = 1024
 POLLS = 4
 """Number of times per round that the peer records are refreshed.
 
-Each peer also checks whether an offer is due `POLLS` times in the interval between two planned exchanges.
+In the interval between two planned exchanges, each peer also checks `POLLS` times whether an offer is due.
 """
 
 
@@ -77,7 +78,7 @@ class AsyncGossip:
         heapq.heappush(self._events, (self.world.now_s + delay_s, next(self._order), callback))
 
     def simulate_round(self, number: int) -> float | None:
-        """Simulate until the first peer has finished round `number` (zero-based).
+        """Run the simulation until at least one peer has finished round `number` (zero-based).
 
         Returns:
             The mean training loss, or None if no inner step was taken.
@@ -136,8 +137,8 @@ class VirtualNode(BaseAverager):
 
     Attributes:
         step_end_s: Virtual time at which the current inner step ends, or infinity if no step is in progress.
-        shown_weights: Maps a partner's index to the weights that this peer presents to that partner. Override it to
-            simulate attacks.
+        shown_weights: Function that takes a partner's index and returns the weights to use in exchanges with that
+            partner. Override this attribute to simulate attacks.
     """
 
     def __init__(self, swarm: AsyncGossip, index: int) -> None:
@@ -168,7 +169,7 @@ class VirtualNode(BaseAverager):
 
     @property
     def record(self) -> Member:
-        """The record that this peer would publish now."""
+        """The member record that describes this peer's current state."""
         claims = replace(self._replica.claims, up_bits_per_s=self.link.seen_bits_per_s)
         return Member(self._run.run_id, self.peer_id, ("virtual",), self.peer.state.round, self.index, math.inf, claims)
 
@@ -209,10 +210,10 @@ class VirtualNode(BaseAverager):
         return loss
 
     def run_jobs(self) -> None:
-        """Apply any received deltas and downloaded state. Must be called between steps."""
+        """Apply any received deltas and downloaded state. This method must be called between inner steps."""
         self._replica.queue.serve()
         while self._jobs:
-            self._jobs.pop().result()  # raises the job's error
+            self._jobs.pop().result()  # Re-raise the exception if the job failed.
 
     def _activate(self) -> None:
         self._replica.is_active, self._swarm.records[self.peer_id] = True, self.record

@@ -14,7 +14,7 @@ A grid file is a TOML file that describes a set of simulations:
     vary = { "outer.momentum" = [0.5, 0.7] }          # one run for each combination, named after the values
 
 See `Settings` for the other keys of a run. Paths are relative to the grid file. The settings are resolved into an
-`Experiment`, which specifies the manifest, the algorithm, and the network and churn to simulate.
+`Experiment`, which specifies the manifest, the algorithm, the network model and the churn model.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ class Experiment:
     """Settings of a simulation.
 
     Attributes:
-        links: File or table of bandwidths and speeds (`Links.load`). If None, each inner step takes 1 s and
-            transfers are instantaneous.
+        links: Path of a TOML file, or a parsed table, that specifies the bandwidth and speed of each peer (see
+            `Links.load`). If None, each inner step takes 1 s and transfers are instantaneous.
         churn: Probability that a peer leaves in each round, or the path of a churn trace file.
         non_iid: Whether each peer trains on its own contiguous part of the corpus.
         evaluations: Number of times that the validation loss is measured during training.
@@ -96,8 +96,9 @@ class Settings:
 
     Settings that are None default to the values in the manifest or preset.
 
-    `run` is a manifest file to use instead of `model`, and `config` overrides the model's configuration. The other
-    tables override the manifest's sections of the same name. See `Experiment` for the remaining keys.
+    `run` is the path of a manifest file, which can be given instead of `model`. `config` overrides the model's
+    configuration. Each of the other tables overrides the manifest section of the same name. See `Experiment` for the
+    remaining keys.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -151,8 +152,9 @@ def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Pat
 def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
     """Return the manifest that the settings describe.
 
-    Warm-up and decay scale with `rounds`. The outer optimizer's hyperparameters default to the algorithm's published
-    values. The "peerloom" algorithm uses the values in the manifest instead, and "ddp" has no outer step.
+    The warm-up and decay phases of the learning rate schedule are scaled in proportion to `rounds`. The outer
+    optimizer's hyperparameters default to the algorithm's published values. The "peerloom" algorithm uses the values in
+    the manifest instead. The "ddp" algorithm has no outer step.
     """
     if settings.run is not None and settings.model is not None:
         raise ConfigError("model and run are mutually exclusive; remove one of them")
@@ -204,7 +206,7 @@ _Seeds = Annotated[tuple[Annotated[int, Field(ge=0, lt=2**32)], ...], Field(min_
 
 @dataclass(frozen=True)
 class _File:
-    """Top level of a grid file."""
+    """Top-level keys of a grid file."""
 
     __pydantic_config__ = toml.CHECKED
 
@@ -275,12 +277,12 @@ class Grid:
 
     @property
     def labels(self) -> tuple[str, ...]:
-        """Labels of the runs, in the order of the file."""
+        """Labels of the runs, in the order in which they appear in the file."""
         return tuple(self.references)
 
     @property
     def seeds(self) -> tuple[int, ...]:
-        """Seeds of all runs, in order."""
+        """Seeds of all runs, in ascending order."""
         return tuple(sorted({each.run.seed for each in self.experiments}))
 
     def chosen(self, only: Collection[str] = (), seeds: Collection[int] = ()) -> tuple[Experiment, ...]:

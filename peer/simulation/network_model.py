@@ -49,7 +49,7 @@ class _File:
 
 @dataclass(frozen=True)
 class Link:
-    """A peer's bandwidths in Mbit/s, its one-way latency, and the duration of its inner steps."""
+    """The upload and download bandwidth (in Mbit/s), one-way latency and inner step duration of a peer."""
 
     up_mbit: float = math.inf
     down_mbit: float = math.inf
@@ -98,13 +98,13 @@ class Links:
         return self._latency_s(source, target) + self._sending_s(source, target, size_bytes)
 
     def bits_per_s(self, source: int, target: int) -> float:
-        """Return the bandwidth from one peer to another."""
+        """Return the bandwidth from one peer to another, in bit/s."""
         return 1e6 * min(self.peers[source].up_mbit, self.peers[target].down_mbit)
 
     def exchange_s(self, a: int, b: int, a_to_b_bytes: float, b_to_a_bytes: float, turns: int) -> float:
         """Return the duration of an exchange that consists of `turns` one-way trips.
 
-        Both directions are assumed to overlap, so the slower direction determines the duration.
+        Data is assumed to be sent in both directions simultaneously, so the slower direction determines the duration.
         """
         sending_s = max(self._sending_s(a, b, a_to_b_bytes), self._sending_s(b, a, b_to_a_bytes))
         return turns * self._latency_s(a, b) + sending_s
@@ -177,7 +177,8 @@ def churn_by_rate(rate: float, peers: int, round_s: float, rounds: int, seed: in
     changes = []
     while due[0][0] <= round_s * rounds:
         at_s, peer = due[0]
-        # The last peer stays online. Resampling is unbiased because the exponential distribution is memoryless.
+        # If this is the only online peer, it stays online and its departure time is resampled. Resampling is unbiased
+        # because the exponential distribution is memoryless.
         if present != {peer}:
             present ^= {peer}
             changes.append(Change(at_s, peer, peer in present))
@@ -204,7 +205,7 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
         place = f"churn trace '{path}', line {number}"
         if change.at_s < now_s:
             raise ConfigError(f"{place}: {change.at_s:g} s is listed after {now_s:g} s; sort the lines by time")
-        # Changes at the same time count as one, so one peer may replace another.
+        # Events with the same timestamp are treated as simultaneous, so one peer can replace another.
         if change.at_s > now_s and not present:
             raise ConfigError(f"{place}: no peer is online before {change.at_s:g} s; keep at least one peer online")
         if change.present == (change.peer in present):
@@ -229,11 +230,11 @@ class Presence:
             self._of[change.peer].append(change)
 
     def at(self, time_s: float) -> frozenset[int]:
-        """Return the peers that are online after all changes up to and including `time_s`."""
+        """Return the peers that are online at `time_s`. Events that occur exactly at `time_s` are included."""
         return frozenset(peer for peer, changes in enumerate(self._of) if _present(changes, time_s))
 
     def between(self, start_s: float, end_s: float) -> tuple[Change, ...]:
-        """Return the changes after `start_s`, up to and including `end_s`."""
+        """Return the join and leave events that occur after `start_s` and no later than `end_s`."""
         return tuple(self._changes[bisect_right(self._times, start_s) : bisect_right(self._times, end_s)])
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Chart:
-    """A plot of two fields of `Point`. `log` names the logarithmic axis, if any."""
+    """A plot of one field of `Point` against another. `log` specifies which axis, if any, uses a logarithmic scale."""
 
     file: str
     x: Literal["round", "bytes", "seconds"]
@@ -105,7 +105,7 @@ def figure(chart: Chart, series: Mapping[str, Sequence[Point]]) -> Figure:
         axes.xaxis.set_major_formatter(EngFormatter(unit="B"))
     finite = [ys for ys in ([y for y in ys if math.isfinite(y)] for ys in shown) if ys]
     if chart.y == "heldout_average" and finite:
-        # Exclude the initial drop, which all series share, and runs that diverge.
+        # Limit the y-axis so that the initial drop in loss and any diverging runs do not dominate the plot.
         axes.set_ylim(0.98 * min(map(min, finite)), 1.1 * median(ys[0] for ys in finite))
     axes.grid(alpha=0.3)
     picture.legend(loc="outside right upper")

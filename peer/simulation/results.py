@@ -48,7 +48,8 @@ class Point:
 class Outcome:
     """Summary of a simulation.
 
-    `optimizer_bytes` is the size of one peer's inner optimizer state. See `Point` for the losses and the divergence.
+    `optimizer_bytes` is the size of one peer's inner optimizer state. The loss and divergence fields are described in
+    `Point`.
     """
 
     algorithm: str
@@ -100,15 +101,16 @@ def read(path: Path) -> Result:
 
 @dataclass(frozen=True)
 class Row:
-    """One run of a grid, averaged over seeds. See `Outcome` for the other fields.
+    """The results of one run of a grid, averaged over seeds. See `Outcome` for the other fields.
 
     Attributes:
         deviation: Standard deviation of the loss, or None for a single seed.
-        difference_percent: Percentage difference in loss from the reference run, computed over their common seeds.
+        difference_percent: Percentage difference in loss from the reference run, computed over the seeds that both runs
+            have in common.
         worst_peer: Highest validation loss across all peers and seeds.
-        model_share: Bytes sent per peer and round, as a fraction of the model size.
-        seconds_to_reference: Simulated seconds to reach the reference run's final loss, or None if any seed did not
-            reach that loss.
+        model_share: Bytes sent per peer per round, as a fraction of the model size.
+        seconds_to_reference: Simulated time in seconds needed to reach the reference run's final loss, or None if that
+            loss was not reached with every seed.
         speedup: Speed-up over a single peer, as computed by `speedup`.
     """
 
@@ -159,13 +161,13 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
 
     The speed-up is the time that a single peer needs to reach the run's final loss, divided by the run's duration.
 
-    The baselines are the grid's complete runs of plain training ("ddp" on one peer) with the same model and seeds. If
-    several baselines have the same duration, only the one with the lowest loss is used. Between baselines, the
-    logarithm of the training time is interpolated linearly as a function of the loss.
+    The baselines are the completed single-device runs in the grid ("ddp" with one peer) that use the same model and
+    seeds. If several baselines have the same duration, only the one with the lowest loss is used. Between baselines,
+    the logarithm of the training time is interpolated linearly as a function of the loss.
 
     Args:
         results: The run's results, keyed by seed.
-        grid: The results of every run in the grid, each keyed by seed.
+        grid: The results of all runs in the grid. The results of each run are keyed by seed.
 
     Returns:
         The speed-up, or None if the run is itself a baseline or its loss is outside the range of the baselines.
@@ -180,7 +182,7 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
         outcomes = [run[seed].outcome for seed in results]
         return fmean(each.seconds_simulated for each in outcomes), fmean(each.heldout_average for each in outcomes)
 
-    curve: dict[float, float] = {}  # loss → log of the time
+    curve: dict[float, float] = {}  # Maps each loss to the logarithm of the training time.
     ends = (end_of(run) for run in grid if run.keys() >= results.keys() and is_baseline(run))
     for seconds, loss in sorted(end for end in ends if math.isfinite(end[1])):
         if loss < min(curve, default=math.inf):
@@ -240,7 +242,7 @@ def measurements(result: Result) -> str:
 
 
 def _markdown(lines: Sequence[Sequence[str]]) -> str:
-    """Return a table with aligned columns. The first line contains the headings."""
+    """Return a table with aligned columns. The first element of `lines` contains the column headings."""
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
     text = ""

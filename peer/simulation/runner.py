@@ -1,4 +1,4 @@
-"""Runs a single simulation in this process, or a grid of simulations in a process pool."""
+"""Utilities for running a single simulation in the current process, or a grid of simulations in a process pool."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Simulation:
 
     @property
     def over(self) -> bool:
-        """Whether all rounds are done."""
+        """Whether all rounds have been simulated."""
         return self.round >= self.experiment.run.rounds
 
     def run(
@@ -71,7 +71,7 @@ class Simulation:
         Args:
             save: Called with the intermediate result after each measurement.
             progress: Called after each round with the number of completed rounds and the mean training loss.
-            stop: Checked after each round; the simulation ends early if it returns True.
+            stop: Called after each round. If it returns True, the simulation ends early.
         """
         points: list[Point] = []
         while True:
@@ -95,7 +95,7 @@ class Simulation:
         return self._train_loss
 
     def measure(self) -> Point:
-        """Measure the divergence and the validation losses of the online peers and of their averaged model."""
+        """Measure the validation loss of each online peer and of the averaged model, as well as the divergence."""
         world, model = self.world, self.world.model
         survey = HeldOutComparison(model, self._heldout, world.device)
         replicas = [world.peers[peer].replica for peer in world.present]
@@ -168,8 +168,8 @@ class Job:
 def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) -> list[Job]:
     """Return one job per experiment.
 
-    The name of a results file contains a hash of the settings, the input files and the device, so an experiment is
-    repeated if any of these inputs changes.
+    The name of each results file contains a hash of the settings, the input files and the device. An experiment is
+    therefore rerun if any of them changes.
     """
     corpora = {token_files.BUILT_IN: token_files.BUILT_IN}
     jobs = []
@@ -210,7 +210,8 @@ def simulate(
     """
     corpora = {(job.experiment.run.data.text, job.experiment.run.tokenizer): job.experiment for job in jobs}
     for experiment in corpora.values():
-        load_corpus(experiment, tokens)  # once, rather than in each process at the same time
+        # Tokenize each corpus in advance, so that the workers do not all tokenize it at the same time.
+        load_corpus(experiment, tokens)
     failures = []
     with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare_worker) as pool:
         futures = {pool.submit(_simulate, job, tokens, device): job.experiment for job in jobs}
@@ -234,7 +235,7 @@ def _simulate(job: Job, tokens: Path, device: torch.device) -> None:
 
 
 def _prepare_worker() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and terminates the workers
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C and terminates the workers.
     torch.set_num_threads(1)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
 

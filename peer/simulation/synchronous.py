@@ -1,15 +1,16 @@
 """Synchronous methods: GASLoC as published, DiLoCo, local DAdam, NoLoCo, and data-parallel training.
 
-At the end of a round, each peer i averages over a neighbourhood N of peers j that includes i itself. In the following
-update rules, x denotes the weights at the start of the round, and y denotes the weights after the inner steps:
+At the end of a round, each peer i computes an average over the peers j in its neighbourhood N. The neighbourhood
+includes peer i itself. In the following update rules, x denotes the weights at the start of the round, and y denotes
+the weights after the inner steps:
 
     GASLoC   G_i = mean(x_i − y_j) ;   x_i ← Out(x_i, G_i)       Nesterov momentum; arXiv 2606.11081, algorithm 1
     DiLoCo   the same, where N is all peers
     DAdam    x_i ← mean(x_j) + (y_i − x_i)                       decentralized Adam; no momentum between rounds
     NoLoCo   m_i ← μ m_i + η mean(y_j − x_j) + η (mean(x_j) − x_i) ;   x_i ← x_i + m_i       Kolehmainen et al. 2025
 
-Out is the outer step implemented in `peer.optim.outer`, called with g = −G_i. The NoLoCo implementation is based on a
-description of the method.
+`Out` denotes the outer step implemented in `peer.optim.outer`, which is called with the local update g = −G_i. The
+NoLoCo implementation is based on a description of the method.
 """
 
 from __future__ import annotations
@@ -27,17 +28,17 @@ from peer.simulation.network_model import allreduce_bytes
 from peer.simulation.virtual_peers import World
 
 Neighbourhood = tuple[int, ...]
-"""Sorted indices of the peers that a peer averages over, including itself."""
+"""Sorted indices of the peers in a neighbourhood. A peer's neighbourhood includes the peer itself."""
 
 
 class Synchronous:
     """Runs the rounds of all peers in lockstep.
 
-    With GASLoC and DAdam, a slow peer takes as many inner steps as fit into the round after sending its weights. With
-    the other methods, all peers take the same number of steps and wait for the slowest.
+    With GASLoC and DAdam, a slow peer takes fewer inner steps, so that it can also send its weights before the round
+    ends. With the other methods, all peers take the same number of steps and wait for the slowest peer.
 
-    The only cost of churn that is modeled is the traffic caused when a joining peer downloads the state. In practice,
-    an all-reduce must also be repeated if a peer leaves while it is in progress.
+    Under churn, the simulator only accounts for the traffic of state downloads by joining peers. In practice, an
+    all-reduce must also be repeated if a peer leaves before the all-reduce has completed.
     """
 
     def __init__(self, world: World) -> None:
@@ -119,7 +120,7 @@ class Synchronous:
             world.peers[peer].sent_bytes += (len(group) - 1) * self._sent_models * world.model_bytes
 
     def _sending_s(self, peer: int, group: Neighbourhood) -> float:
-        """Return how long a peer needs to send its weights to its neighbours, one after another."""
+        """Return the time in seconds that a peer needs to send its weights to each of its neighbours sequentially."""
         size = self._sent_models * self._world.model_bytes
         return sum(self._world.links.transfer_s(peer, other, size) for other in group if other != peer)
 

@@ -29,11 +29,12 @@ from peer.statesync.transfer import pack_state, state_layout, unpack_state
 MIN_SHARDS = 16
 """Minimum number of data shards.
 
-With up to this many peers, the batches that each peer reads do not depend on the size of the swarm.
+As long as the number of peers does not exceed this value, each peer reads the same batches regardless of the swarm
+size.
 """
 
 CHUNK_TOKENS = 4096
-"""Target number of tokens per batched forward pass, summed over peers. Larger batches exceed the CPU cache."""
+"""Target number of tokens per batched forward pass, summed over peers. Larger batches do not fit in the CPU cache."""
 
 
 class VirtualPeer:
@@ -78,10 +79,12 @@ class World:
 
     Attributes:
         now_s: Virtual time since the start, in seconds.
-        round_s: Duration of a round in seconds. A length in steps is converted using the median peer speed.
+        round_s: Duration of a round in seconds. If the round length is specified in steps, it is converted to seconds
+            using the median peer speed.
         run: The experiment's manifest. For synchronous algorithms, the round length is always converted to steps.
-        model: A spare model for batched forward passes and for measurements.
-        random: The source of all randomness except for data order and initial weights.
+        model: An additional copy of the model, used for batched forward passes and for evaluation.
+        random: Random number generator for the simulation. The data order and the initial weights are seeded
+            separately.
     """
 
     def __init__(
@@ -118,7 +121,8 @@ class World:
                 losses = causal_lm.loss(chunk[0].model, windows[0, :, :-1], windows[0, :, 1:])[None]
             else:
                 stacked = {name: torch.stack([peer.parameters[name] for peer in chunk]) for name in chunk[0].parameters}
-                with sdpa_kernel(SDPBackend.MATH):  # the fused kernels lack batching rules on some devices
+                # The fused attention kernels have no `vmap` batching rules on some devices.
+                with sdpa_kernel(SDPBackend.MATH):
                     losses = vmap(self._loss)(stacked, windows)
             for peer, loss in zip(chunk, losses.tolist(), strict=True):
                 peer.loss = loss

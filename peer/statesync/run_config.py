@@ -52,7 +52,8 @@ class RunConfigServer:
     def __init__(self, run: Run) -> None:
         self._run_id, self._attachments = run.run_id, run.attachments()
         self._definition = {RUN: run.canonical().encode(), SIGNATURE: bytes.fromhex(run.signature)}
-        self._readers = list[str]()  # peer ids, one for each open stream
+        # Peer ids of the readers, with one entry per open stream.
+        self._readers = list[str]()
 
     async def serve(self, stream: IncomingStream, request: RunRequest) -> None:
         """Stream the requested file to the caller. Nothing is sent if the file does not exist.
@@ -66,7 +67,8 @@ class RunConfigServer:
             return
         self._readers.append(stream.peer_id)
         try:
-            with suppress(OSError, ValueError, OverflowError), self._open(request.file) as file:  # it may be optional
+            # Errors are ignored because the requested file may be optional.
+            with suppress(OSError, ValueError, OverflowError), self._open(request.file) as file:
                 file.seek(request.offset)
                 while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
                     await stream.send(Message(piece=Piece(payload=piece)), IDLE_TIMEOUT_S)
@@ -123,12 +125,14 @@ async def _ask_peers(
     while time.monotonic() < end_s:
         members, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
         if members and not any(each.version.is_compatible for each in members):
-            if not network.swarm_size(run_id).is_counted:  # a sample may miss compatible ones
+            # Fetch the full member list, because a sample may not include any of the compatible peers.
+            if not network.swarm_size(run_id).is_counted:
                 members = await network.members(run_id, everyone=True)
             require_compatible(members)
         members = [each for each in members if each.addresses and each.version.is_compatible]
         random.Random().shuffle(members)
-        for member in sorted(members, key=lambda each: not is_fresh(each, now_s)):  # probably dead peers come last
+        # Peers with stale records are probably offline, so they are tried last.
+        for member in sorted(members, key=lambda each: not is_fresh(each, now_s)):
             try:
                 return await ask(member)
             except (ProtocolError, Unreachable) as error:

@@ -52,7 +52,10 @@ SEARCHES, SEARCH_PAUSE_S = 10, 3.0
 """A peer without initial weights searches for a donor up to `SEARCHES` times, `SEARCH_PAUSE_S` seconds apart."""
 
 MAX_BUSY_S = 3600.0
-"""Maximum time that an untrained peer waits for busy donors. Trained peers retry in the background instead."""
+"""Maximum time that an untrained peer waits for busy donors, in seconds.
+
+Trained peers retry in the background instead.
+"""
 
 DOWNLOAD_TIMEOUT_S, MIN_BITS_PER_S = 300.0, 1e6
 """A download times out after `DOWNLOAD_TIMEOUT_S` plus its transfer time at `MIN_BITS_PER_S`.
@@ -78,8 +81,8 @@ class StateSync:
     """Finds the initial state, and replaces it according to `peer.core.replacement`.
 
     Args:
-        suspend_exchanges: Function that returns a context manager that suspends exchanges. It is used while the state
-            is replaced, because open exchanges refer to the old weights.
+        suspend_exchanges: Function that returns a context manager that suspends exchanges. Exchanges are suspended
+            while the state is being replaced, because open exchanges refer to the old weights.
     """
 
     def __init__(
@@ -95,8 +98,10 @@ class StateSync:
         self._download, self._recovery = Download(self._run, state_layout(manager.replica)), RecoveryPolicy()
         self._generation = self._timeouts = 0
         self._pause_s, self._next_s, self._progress_s, self._download_s = FIRST_PAUSE_S, 0.0, 0.0, 0.0
-        self._random = random.Random()  # the global generator belongs to the training script
-        self._mismatches: dict[str, str] = {}  # peer id → how its model differs
+        # Use a separate generator so that the training script's global random state is not affected.
+        self._random = random.Random()
+        # Maps each peer id to a description of how that peer's model differs from the local model.
+        self._mismatches: dict[str, str] = {}
         self.busy_donors = 0
         """Number of donors in the last search that declined because they were busy serving other peers."""
 
@@ -165,8 +170,8 @@ class StateSync:
     def _checked_state(self, loaded: checkpoint.LoadedCheckpoint) -> State:
         """Check that a checkpoint matches the model, and return its state.
 
-        The round number is capped at a value that is plausible for the training time, even if the system clock has
-        changed.
+        The round number is capped at the highest value that is plausible given the elapsed training time. This check
+        also works if the system clock has changed.
 
         Raises:
             ConfigError: If the checkpoint belongs to a different model.
@@ -252,7 +257,8 @@ class StateSync:
         pause_s, end_s = FIRST_PAUSE_S, time.monotonic() + (MAX_BUSY_S if self._manager.view().needs_state else 0.0)
         while (candidate := await self.fetch()) is None and self.busy_donors and time.monotonic() < end_s:
             logger.info("all %d donors are serving other peers; retrying shortly", self.busy_donors)
-            await asyncio.sleep(pause_s * self._random.uniform(0.5, 1.5))  # waiting joiners do not return all at once
+            # Add jitter so that waiting peers do not all retry at the same time.
+            await asyncio.sleep(pause_s * self._random.uniform(0.5, 1.5))
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
         return candidate is not None and await self._consider(candidate)
 
@@ -272,7 +278,8 @@ class StateSync:
         """
         await self._follow_rollback()
         own, live = self._replica.summary, self._extrapolate_members()
-        # Between models with different initial weights, only current summaries show which one is ahead.
+        # If two models have different initial weights, up-to-date summaries are needed to determine which model is
+        # ahead.
         if not (self._choose_donors(live) or any(have_different_inits(own, each.summary) for each in live)):
             self._pause_s = FIRST_PAUSE_S
             if live:
@@ -300,8 +307,8 @@ class StateSync:
     def _extrapolate_members(self) -> list[Member]:
         """Return the live members, with their round numbers extrapolated to the current time.
 
-        Extrapolation is needed because records can be stale. Without it, this peer might not notice that it has fallen
-        behind, even though its partners already reject its offers.
+        Extrapolation is needed because records can be stale. Without extrapolation, this peer might fail to detect that
+        it has fallen behind, even though its partners are already rejecting its offers.
         """
 
         def advance(member: Member) -> Member:
@@ -314,7 +321,8 @@ class StateSync:
     def _round_after(self, start: int, seconds: float, member: Member) -> int:
         """Estimate which round a member will have reached `seconds` after round `start`.
 
-        If the member's rounds have no fixed duration, `start` is returned unchanged.
+        If the member is not training, or if the run's rounds have no fixed duration, the round is not advanced and
+        `start` is returned unchanged.
         """
         round_s = member.claims.tokens_per_s and self._run.round_seconds
         return max(start, min(start + round(seconds / round_s), self._replica.clock.rounds)) if round_s else start
@@ -341,10 +349,12 @@ class StateSync:
         """
         live, now_s = self._extrapolate_members(), self._members.now()
         members = list({member.peer_id: member for member in (*first, *self._random.sample(live, len(live)))}.values())
-        members.sort(key=lambda member: not is_fresh(member, now_s))  # dead peers must not crowd out a live one
+        # Query peers with fresh records first, so that offline peers do not use up the limited number of requests.
+        members.sort(key=lambda member: not is_fresh(member, now_s))
         began_s = time.monotonic()
         answers = await self._request_summaries(members[:MAX_DONORS])
-        if time.monotonic() - began_s > max(1.0, self._replica.clock.round_s):  # the first answers are outdated by now
+        # If the requests took a long time, the earliest responses are outdated and must be requested again.
+        if time.monotonic() - began_s > max(1.0, self._replica.clock.round_s):
             answers = await self._request_summaries(answers)
         return answers + members[MAX_DONORS:]
 
@@ -395,7 +405,8 @@ class StateSync:
 
     def _check_download(self, state: State) -> None:
         own_hash = self._replica.state.init_hash
-        # Partners would refuse this hash, and since summaries carry only its prefix, nothing would replace it.
+        # Partners would refuse exchanges with a peer that adopted this hash. The state would also never be replaced,
+        # because summaries contain only a prefix of the hash.
         if state.init_hash != own_hash and state.init_hash[:16] in ("", own_hash[:16]):
             raise ProtocolError("init-hash", "the donor's hash of the initial weights is invalid")
         if state.inner and (flaw := self._replica.optimizer.check_state(state.inner)):  # type: ignore[attr-defined]
@@ -422,7 +433,7 @@ class StateSync:
 
         def consider(cancelled: Callable[[], bool]) -> bool:
             decision = self._manager.consider(candidate.state, donor, view, cancelled)
-            # On a slow device, the swarm completes rounds while the models are measured and saved.
+            # On a slow device, the swarm may complete further rounds while this peer evaluates and saves the models.
             round = self._round_after(decision.round, replica.clock.now() - viewed_s, candidate.donor)
             if decision.action != "keep" and round > decision.round:
                 replica.set_round(round, replica.state.tokens)

@@ -4,8 +4,8 @@ A snapshot is a single float32 buffer that is copied under the weights lock. It 
 momentum, and the low-rank part of the inner optimizer's state. The model comes first, so a client that only needs
 weights reads a prefix of the snapshot.
 
-The anchor is not sent. In the middle of a round, the anchor equals the swarm's model minus a noisy local update, so its
-loss is much higher.
+The anchor is not sent. In the middle of a round, the anchor equals the swarm's model minus a noisy local update, so the
+anchor has a much higher loss than the weights.
 
 TLS protects the bytes in transit. The joiner uses a state only after all of it has arrived and passed its checks.
 """
@@ -227,7 +227,8 @@ class StateServer:
 
     def drop_unused(self) -> None:
         """Free idle snapshots."""
-        if self._snapshot_lock.locked():  # one of them may be about to get a reader
+        # A new reader may be about to use one of the snapshots.
+        if self._snapshot_lock.locked():
             return
         now_s = time.monotonic()
         self.snapshots = [each for each in self.snapshots if each.in_use or now_s - each.last_read_s < SNAPSHOT_S]
@@ -263,7 +264,8 @@ class StateServer:
             return None
         newest = self.snapshots[-1] if self.snapshots else None
         if newest is None or self._is_outdated(newest):
-            self.snapshots = [each for each in self.snapshots if each.in_use]  # before copying a new one
+            # Free unused snapshots before creating a new snapshot.
+            self.snapshots = [each for each in self.snapshots if each.in_use]
             if len(self.snapshots) == MAX_SNAPSHOTS or any(reader in each.readers for each in self.snapshots):
                 return None
             newest = await asyncio.to_thread(self._take_snapshot)
@@ -274,7 +276,7 @@ class StateServer:
     def _is_outdated(self, snapshot: Snapshot) -> bool:
         """Return whether a snapshot is too old for a new download.
 
-        To save memory, a snapshot that is already in use is allowed to be older.
+        To save memory, a higher age limit applies to snapshots that are already in use.
         """
         lag = self._run.exchange.max_lag // 2 if snapshot.in_use else 0
         return snapshot.revision != self._replica.revision or self._replica.clock.round - snapshot.header.round > lag
@@ -359,7 +361,8 @@ class Download:
             try:
                 return await self._resume(members, donor, progress)
             except Unreachable:
-                if len(self._content) > max_bytes:  # a restart does not count as progress
+                # Downloading the same bytes again after a restart does not count as progress.
+                if len(self._content) > max_bytes:
                     tries, max_bytes, progress_s = 0, len(self._content), time.monotonic()
                 tries, idle_s = tries + 1, time.monotonic() - progress_s
                 if idle_s >= IDLE_TIMEOUT_S or (tries >= MAX_TRIES and idle_s >= RETRY_SHARE * (progress_s - began_s)):

@@ -308,7 +308,8 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
             raise ConfigError(
                 f"home '{home}' belongs to run {other_run}, not to run {run_id}; select a separate folder with --home"
             )
-        if paths == checkpoint_paths(home / "checkpoints"):  # otherwise a daemon has replaced them meanwhile
+        # If the paths have changed, a daemon has replaced the checkpoints in the meantime.
+        if paths == checkpoint_paths(home / "checkpoints"):
             raise ConfigError(
                 f"none of the checkpoints in '{home / 'checkpoints'}' can be read: {'; '.join(warnings)}; "
                 "restore a backup, or rename that folder to start over"
@@ -354,7 +355,8 @@ def _read_tensors(file: Path, metadata: dict[str, Any], parts: Collection[str], 
     try:
         with safe_open(file, framework="pt") as tensors:
             for part, tree in metadata["files"][file.name]["parts"].items():
-                if part in parts:  # copies instead of views of the file
+                # Clone the tensors so that they are not views of the memory-mapped file.
+                if part in parts:
                     setattr(state, part, _decode_tree(tree, lambda key: tensors.get_tensor(key).clone()))
     except (OSError, SafetensorError) as error:
         raise DamagedCheckpoint(file.parent, f"{file.name}: {error}") from error
@@ -403,7 +405,8 @@ def save(
     except OSError:
         shutil.rmtree(unfinished, ignore_errors=True)
         raise
-    with suppress(OSError):  # the next save tries again
+    # If pruning fails, it is retried at the next save.
+    with suppress(OSError):
         found = managed_entries(home, run_id)
         default = max((retention.default_budget(each.weights_bytes, each.optimizer_bytes) for each in found), default=0)
         _prune(found, retention.plan_retention(found, max_bytes or default))
@@ -450,7 +453,8 @@ def _prune(found: Sequence[CheckpointEntry], plan: list[list[retention.Reason]])
     for entry, reasons in zip(found, plan, strict=True):
         path = entry.path
         if not reasons:
-            path.rename(path.with_name(f"{OLD}{path.name}"))  # so that a partially deleted checkpoint is never listed
+            # Rename the folder first so that a partially deleted checkpoint is never listed.
+            path.rename(path.with_name(f"{OLD}{path.name}"))
             _remove_leftovers(path.parent)
         elif not retention.keeps_optimizer(reasons):
             (path / OPTIMIZER).unlink(missing_ok=True)

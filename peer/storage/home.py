@@ -132,7 +132,7 @@ class Home:
         return self.path / f"amendment-{run_id}"
 
     def create(self) -> None:
-        """Create the directory with permissions that restrict access to its owner.
+        """Create the directory and make it accessible only to its owner.
 
         Raises:
             ConfigError: If the directory cannot be created or is not writable.
@@ -188,7 +188,8 @@ class Home:
             self._lock = None
             if file in _held_locks:
                 _held_locks.remove(file)
-                with suppress(OSError):  # a file system without locks
+                # The file system may not support locks.
+                with suppress(OSError):
                     fcntl.flock(file, fcntl.LOCK_UN)
                 os.close(file)
 
@@ -201,7 +202,8 @@ class Home:
             return not os.path.samestat(self._lock, os.stat(self.lock_file))
         except (FileNotFoundError, NotADirectoryError):
             return True
-        except OSError:  # possibly a transient disk error
+        except OSError:
+            # This may be a transient disk error.
             return False
 
     def holder(self) -> Holder | None:
@@ -289,7 +291,8 @@ class MonthlyTraffic:
 
     def __init__(self, path: Path) -> None:
         self._path, self._flushing = path, Lock()
-        self._counted = self._saved = "", 0  # month and bytes
+        # Each value is a (month, byte count) pair.
+        self._counted = self._saved = "", 0
         with suppress(OSError, ValueError, LookupError, TypeError):
             content = json.loads(path.read_bytes())
             self._counted = self._saved = str(content["month"]), int(content["bytes"])

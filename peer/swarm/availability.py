@@ -24,7 +24,10 @@ from peer.system.progress import activity
 from peer.units import exact_size
 
 BUSY_CHECKS = 3
-"""Number of consecutive checks that must find the GPU busy before training pauses. Brief GPU use is ignored."""
+"""Number of consecutive checks that must find the GPU busy before training pauses.
+
+Brief bursts of GPU activity are therefore ignored.
+"""
 
 IDLE_S = 30.0
 CHECK_S = 1.0
@@ -92,7 +95,8 @@ class GpuYieldPolicy:
                 self._program = gpu_usage.process_name(other)
         else:
             self._checks = 0
-            if not 0.0 <= now_s - self._busy_s < IDLE_S:  # also when the clock was set back
+            # The elapsed time is negative if the system clock was set back.
+            if not 0.0 <= now_s - self._busy_s < IDLE_S:
                 self._program = None
         if self._program is None:
             return None
@@ -104,7 +108,7 @@ class Gate:
 
     Args:
         check: Function that returns the reason why the peer is unavailable, or None if it is available.
-        on_wait: Callback that is called whenever the reason for waiting changes.
+        on_wait: Function that is called whenever the reason for waiting changes.
 
     Attributes:
         refusal: The result of the last check.

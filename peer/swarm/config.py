@@ -34,27 +34,28 @@ class SwarmConfig:
     Attributes:
         link: A join link, whose addresses are added to `bootstrap`.
         bootstrap: Multiaddrs of DHT nodes through which to find the other peers.
-        rounds: Leave after this many rounds, even if the run is longer.
+        rounds: Number of rounds after which the peer leaves the swarm, even if the run has not finished.
         peers: Number of peers to wait for before training starts, overriding `Run.peers`. Once any peer starts
             training, the others also stop waiting.
         port: TCP port on which to accept connections from other peers. The DHT uses the next higher port. If 0, free
             ports are selected automatically.
-        announce: HOST or HOST:PORT that other peers connect to. By default, the address is detected automatically.
+        announce: Address that other peers connect to, given as HOST or HOST:PORT. By default, the address is detected
+            automatically.
         listen: IP address of this machine to listen on. Defaults to all interfaces.
-        port_mapping: Ask the router to forward a port (UPnP) if other peers cannot connect.
-        lan: Find peers of the same run on the local network.
+        port_mapping: Whether to request port forwarding from the router via UPnP if other peers cannot connect.
+        lan: Whether to discover peers of the same run on the local network.
         max_upload: Upload limit in bit/s.
         max_download: Download limit in bit/s.
-        quota: Traffic limit in bytes per month, in both directions together.
+        quota: Monthly limit on the combined upload and download traffic, in bytes.
         max_disk: Disk budget for checkpoints in bytes. The default depends on the model size.
         hours: Hours during which to train, in local time.
         share: Fraction of the measured bandwidth that exchanges may use.
-        guard: Check every delta on the validation set, instead of checking only suspicious deltas.
-        relay: Relay traffic for peers behind NAT.
-        serve: Keep serving the model when the run is over.
-        checkpoint: Continue from this checkpoint, such as "best", instead of the latest.
-        yield_gpu: Pause while another program uses the model's GPU.
-        download_final: When joining a run that is over, download its model.
+        guard: Whether to check every delta on the validation set, instead of checking only suspicious deltas.
+        relay: Whether to relay traffic for peers behind NAT.
+        serve: Whether to keep serving the model after the run has ended.
+        checkpoint: Checkpoint to resume from, such as "best". Defaults to the latest checkpoint.
+        yield_gpu: Whether to pause training while another program uses the model's GPU.
+        download_final: Whether to download the final model when joining a run that has already ended.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -102,7 +103,7 @@ class SwarmConfig:
     @property
     def endpoint(self) -> Endpoint:
         """The listening address and the discovery settings."""
-        from peer.net.network import Endpoint  # slow to import
+        from peer.net.network import Endpoint  # Imported lazily because this module is slow to load.
 
         return Endpoint(
             self.bootstrap,
@@ -116,7 +117,7 @@ class SwarmConfig:
     @cached_property
     def rate_limits(self) -> RateLimits:
         """The rate limiter for the peer's traffic. Other downloads, such as training data, can share it."""
-        from peer.net.limits import RateLimits  # slow to import
+        from peer.net.limits import RateLimits  # Imported lazily because this module is slow to load.
 
         return RateLimits(self.max_upload, self.max_download, self.relay)
 
@@ -132,7 +133,7 @@ _WINDOW = re.compile(r"([01]?\d|2[0-4]):([0-5]\d)\s*-\s*([01]?\d|2[0-4]):([0-5]\
 class DailyHours:
     """Daily time windows, each given by its start (inclusive) and end (exclusive) in minutes after midnight.
 
-    A window whose end is before its start continues past midnight.
+    If the end time is earlier than the start time, the window extends past midnight.
     """
 
     windows: tuple[tuple[int, int], ...]
@@ -150,12 +151,12 @@ class DailyHours:
         return ",".join(f"{clock(start)}-{clock(end)}" for start, end in self.windows)
 
     def open_at(self, minute: int) -> bool:
-        """Return whether a minute of the day is in a window."""
+        """Return whether the given minute of the day falls within one of the time windows."""
         return any((minute - start) % DAY_MINUTES < (end - start) % DAY_MINUTES for start, end in self.windows)
 
 
 def clock(minute: int) -> str:
-    """Format a minute of the day as "07:00"."""
+    """Format a number of minutes after midnight as a time, such as "07:00"."""
     return f"{minute // 60:02}:{minute % 60:02}"
 
 

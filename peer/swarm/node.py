@@ -2,10 +2,10 @@
 
     wait until available ─► connect ─► find a state ─► [ train ∥ average ∥ follow the swarm ∥ publish ] ─► leave ─► …
 
-An active period, the part in brackets, ends when the run is over, when the peer is asked to stop, or when the user's
-settings or the access list exclude the peer. The node never changes the model itself. It posts jobs to the replica's
-queue, and the training thread runs them in `Node.wait_for_turn`. That method also blocks the training thread outside of
-active periods.
+The stages in brackets form an active period. An active period ends when the run is over, when the peer is asked to
+stop, or when the user's settings or the access list exclude the peer. The node never changes the model itself. It posts
+jobs to the replica's queue, and the training thread runs them in `Node.wait_for_turn`. That method also blocks the
+training thread outside of active periods.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ FLUSH_S, MAX_STRAGGLER_S = 10.0, 300.0
 BOOTSTRAP_TIMEOUT_S = 30.0
 """Timeout for reaching a bootstrap node, in seconds.
 
-After the timeout, a new peer starts training alone. It discards that work if it finds the swarm later.
+After the timeout, a new peer starts training alone. This progress is discarded if the peer later connects to the swarm.
 """
 
 EXCHANGE_GRACE_S = 1.5
@@ -77,8 +77,8 @@ class Node:
         stopping: Event that is set once the peer is shutting down.
         is_online: Whether the network has started.
         is_run_over: Whether the peer has left, or will not join, because the run has ended.
-        end: The `Stop` event that records why the peer left, or None if it is still running. After a failure, it is not
-            set until `close` is called.
+        end: The `Stop` event that records why the peer left, or None if it is still running. After a failure, this
+            attribute is not set until `close` is called.
     """
 
     replica: Replica
@@ -105,7 +105,7 @@ class Node:
     # ------------------------------------------------------------------ called by the training thread
 
     def attach(self, validator: Validator, capture: Callable[[], State]) -> None:
-        """Attach the validator's replica and block until it has a state.
+        """Attach the validator's replica and block until its initial state is available.
 
         Args:
             validator: Validator of the replica to attach.
@@ -138,7 +138,8 @@ class Node:
         self.wait_for_turn()
         was_stopped_early = self._main.done() and not (self._is_closing or self.replica.revision)
         if was_stopped_early and (loaded := checkpoint.load(home.path, run.run_id)):
-            self.replica.load_state(loaded.state)  # the caller may export its model afterwards
+            # Load the checkpoint, because the caller may export the model afterwards.
+            self.replica.load_state(loaded.state)
 
     def wait_for_turn(self) -> None:
         """Run the queued jobs, and block until this peer may train or has left the swarm.
@@ -162,7 +163,7 @@ class Node:
             time.sleep(POLL_S)
 
     def end_round(self) -> None:
-        """Perform the outer step and log the round. Then run validation and save a checkpoint if they are due."""
+        """Perform the outer step and log the round. Validation and checkpointing are also performed if they are due."""
         replica, info = self.replica, self._info
         stats = replica.end_round()
         losses = [member.claims.loss for member in self.members.live if member.claims.loss is not None]
@@ -203,8 +204,9 @@ class Node:
         self.stop()
         self.wait_until(bool)
         if self._has_replica:
-            with self.replica.queue.owner:  # another thread may still be saving
-                self.replica.queue.serve()  # jobs of cancelled callers must not run after the home is unlocked
+            with self.replica.queue.owner:  # Another thread may still be saving a checkpoint.
+                # Drain the queue so that no job from a cancelled caller runs after the home directory is unlocked.
+                self.replica.queue.serve()
         if (failure := self._main.exception() or (error if isinstance(error, Exception) else None)) is not None:
             self.end = Stop(self._round, "error", str(failure) if isinstance(failure, PeerError) else repr(failure))
         assert self.end is not None
@@ -214,7 +216,7 @@ class Node:
 
     @property
     def has_left(self) -> bool:
-        """Whether the peer has left, so that further steps are ignored."""
+        """Whether the peer has left the swarm, in which case further steps are ignored."""
         return self._is_closing or self._main.done()
 
     @property
@@ -235,7 +237,7 @@ class Node:
         return 0 if has_begun else max(0, (self._config.peers or self.run.peers or 1) - 1 - self.members.count)
 
     def _call_soon(self, function: Callable[[], None]) -> None:
-        with suppress(RuntimeError):  # the loop has ended
+        with suppress(RuntimeError):  # The event loop may already be closed.
             self._loop.call_soon_threadsafe(function)
 
     @property
@@ -265,7 +267,7 @@ class Node:
         self.end = end
 
     async def _join(self) -> Stop | None:
-        """Connect and find the initial state.
+        """Connect to the swarm and obtain the initial state.
 
         Returns:
             A `Stop` event with the reason if training does not start, otherwise None.
@@ -420,7 +422,7 @@ class Node:
         await asyncio.gather(replica.queue.run(lambda _: self._save_and_release()), self.members.withdraw())
         for task in tasks:
             if task.done() and not task.cancelled():
-                task.result()  # raises the error that ended it
+                task.result()  # Re-raise the task's exception, if any.
 
     async def _supervise(self, has_trained: bool) -> None:
         """Wait until this peer has finished training and serving the model, or until its weights become non-finite."""
@@ -436,21 +438,24 @@ class Node:
             elif not clock.run_is_over:
                 has_trained = True
                 await asyncio.sleep(5 * POLL_S)
-            elif self._config.serve or not self.sync.has_finished:  # the latter waits for the weights of a rollback
+            elif self._config.serve or not self.sync.has_finished:
+                # `has_finished` is False while the peer is waiting to download the weights for a rollback.
                 await self._serve_final_model()
                 has_trained = True
             else:
                 return
 
     async def _wait_for_peers(self, missing: int) -> None:
-        """Wait until the number of peers that are still needed to start training changes."""
+        """Wait for a change in the number of additional peers required to start training."""
         detail = f"waiting for {counted(missing, 'more peer')}; to start immediately, restart with --peers 1"
         self.events.write(Alarm("waiting", True, detail))
         exchanges = 0
         with activity(detail):
             while self._awaited_peers() == missing:
                 await asyncio.sleep(POLL_S)
-                if exchanges < self.averager.counts.exchanges:  # possibly with the last joiner, which is training now
+                # Refresh the member list after each exchange, because the partner may be the last peer to join and may
+                # already be training.
+                if exchanges < self.averager.counts.exchanges:
                     exchanges = self.averager.counts.exchanges
                     await self.members.refresh()
         if not self._awaited_peers():
@@ -504,13 +509,16 @@ class Node:
         while True:
             await asyncio.sleep(TICK_S)
             shard = self.replica.state.shard
-            can_move = self.members.knows_all or 2 * self.members.count < self.run.shards  # most shards are free
+            # Change shards only if all peers are known or if most shards are free.
+            can_move = self.members.knows_all or 2 * self.members.count < self.run.shards
             others = self.members.live if can_move else []
             if any(each.shard == shard and each.peer_id < self.members.peer_id for each in others):
                 free = self._free_shard()
                 if free not in {member.shard for member in self.members.live}:
                     self.replica.state.shard = free
-            if not self.replica.clock.is_stalled:  # the download would be outdated before the loop gets to it
+            # Skip state sync while training is stalled, because a downloaded state would be outdated before the
+            # training loop could load it.
+            if not self.replica.clock.is_stalled:
                 await self.sync.poll()
 
     def _free_shard(self) -> int:

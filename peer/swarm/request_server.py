@@ -49,15 +49,18 @@ class RequestServer:
         inactive = self._check_active()
         is_public = message.HasField("run_request") and not message.run_request.file.startswith(RESTRICTED)
         if is_public and (inactive is None or inactive.reason == "starting"):
-            await self._run_config.serve(stream, message.run_request)  # public: a joiner is not listed yet
-        elif message.HasField("amendment_request"):  # for any caller: it may not know yet that it is invited
+            # The run definition is public, because a joining peer is not on the access list yet.
+            await self._run_config.serve(stream, message.run_request)
+        elif message.HasField("amendment_request"):
+            # Amendments are served to all callers, because an invited peer may not have received its invitation yet.
             await self._members.amendments.serve(stream, message.amendment_request)
         elif (refusal := self._members.check_access(stream.peer_id)) is not None:
             await refuse(stream, refusal)
         elif message.HasField("offer") and message.offer.peer_id != stream.peer_id:
             detail = f"the caller's peer id does not match its key, which belongs to {stream.peer_id}"
             await refuse(stream, Refusal("identity", detail))
-        elif message.HasField("inquiry"):  # also while inactive: the partner waits for the outcome of an exchange
+        elif message.HasField("inquiry"):
+            # Answer inquiries even while inactive, because the partner is waiting for the outcome of an exchange.
             await self._averager.answer_inquiry(stream, message.inquiry)
         elif inactive is not None:
             await refuse(stream, inactive)

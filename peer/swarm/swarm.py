@@ -110,7 +110,7 @@ class Swarm:
 
     @property
     def is_run_over(self) -> bool:
-        """Whether the run is known to have ended, so that this peer will not train."""
+        """Whether the run is known to have ended, in which case this peer does not train."""
         return self.node.is_run_over
 
     @property
@@ -148,7 +148,7 @@ class Swarm:
         self.node.pause_hooks.append(hook)
 
     async def wait_stopping(self) -> None:
-        """Wait until the peer starts shutting down. For use with ``async with``."""
+        """Wait until the peer starts shutting down. Use this method inside an ``async with`` block."""
         await self.node.stopping.wait()
 
     def __enter__(self) -> Self:
@@ -200,7 +200,8 @@ class Swarm:
         link, home = self._run, self._home
         if isinstance(link, Run):
             return link
-        with suppress(ConfigError):  # resuming needs no other peer
+        # Try the stored manifest first, so that a run can be resumed without contacting other peers.
+        with suppress(ConfigError):
             if (run := Run.load(home.manifest)).run_id == link.run_id:
                 return run
         logger.info("fetching the definition of run %s from its peers", link.run_id)
@@ -230,7 +231,8 @@ def _background_loop() -> Iterator[asyncio.AbstractEventLoop]:
     finally:
         loop.call_soon_threadsafe(done.set)
         thread.join(CLOSE_TIMEOUT_S)
-        torch.set_num_threads(threads)  # the loop's workers have changed the default of new threads
+        # Restore the default torch thread count, which was changed by the event loop's worker threads.
+        torch.set_num_threads(threads)
 
 
 @contextmanager

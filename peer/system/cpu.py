@@ -4,9 +4,9 @@ Torch keeps a thread count for each Python thread. Training uses all cores, and 
 Otherwise, multiple thread pools would compete for the same cores and run many times slower.
 
 A training step on a CPU allocates and frees gigabytes of memory. By default, glibc returns large allocations to the
-kernel, which must zero the pages again in the next step. Zeroing takes a third of the step time. To avoid this
-overhead, freed memory is kept in a single arena until `release_freed_memory` is called. These settings apply only to
-glibc.
+kernel, which must zero the pages again in the next step. Zeroing these pages accounts for a third of the step time. To
+avoid this overhead, freed memory is kept in a single arena until `release_freed_memory` is called. These settings apply
+only to glibc.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
 
     The thread does not block the shutdown of the event loop.
     """
-    import torch  # deferred: `use_one_arena` must run first
+    import torch  # Imported lazily because `use_one_arena` must be called first.
 
     executor = ThreadPoolExecutor(1, name, initializer=torch.set_num_threads, initargs=(torch.get_num_threads(),))
     future = asyncio.get_running_loop().run_in_executor(executor, work)
@@ -103,6 +103,6 @@ def _glibc() -> Any:
     """Return a handle to the C library, or None if the library is not glibc."""
     try:
         library = ctypes.CDLL(None)
-    except (OSError, TypeError):  # TypeError: Windows
+    except (OSError, TypeError):  # `TypeError` is raised on Windows.
         return None
     return library if hasattr(library, "gnu_get_libc_version") else None

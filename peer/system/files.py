@@ -75,7 +75,8 @@ def write_atomically(path: Path, data: bytes, lasting: bool = True, private: boo
 @contextmanager
 def system_errors(path: Path) -> Iterator[None]:
     """Context manager that converts a safetensors write error to an `OSError` with the original error code."""
-    from safetensors import SafetensorError  # imports numpy, which a bootstrap node does not need
+    # Imported lazily because safetensors loads NumPy, which a bootstrap node does not need.
+    from safetensors import SafetensorError
 
     try:
         yield
@@ -155,9 +156,10 @@ def scratch_folder(parent: str | None = None) -> Iterator[Path]:
     new = Path(tempfile.mkdtemp(dir=parent))
     folder = new.with_name(SCRATCH_PREFIX + new.name[-8:])
     with _open_folder(new) as lock:
-        with suppress(OSError):  # on a file system without locks nothing is removed below
+        # If the file system does not support locks, the loop below does not remove any folders.
+        with suppress(OSError):
             fcntl.flock(lock, fcntl.LOCK_SH)
-        new.rename(folder)  # other processes see the folder only after it is locked
+        new.rename(folder)  # Rename the folder after locking it, so that other processes never find it unlocked.
         try:
             for other in folder.parent.glob(SCRATCH_PREFIX + 8 * "?"):
                 with suppress(OSError), _open_folder(other) as probe:

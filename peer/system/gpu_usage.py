@@ -30,7 +30,7 @@ def is_foreign(pid: int) -> bool:
         process = psutil.Process(pid)
         is_peer = any(os.path.basename(word) in ("peer", "peer.cli") for word in process.cmdline()[:4])
         return not is_peer and psutil.Process() not in (process, *process.parents())
-    except psutil.Error:  # the process has exited or is outside this container
+    except psutil.Error:  # The process has exited or is running outside this container.
         return False
 
 
@@ -53,7 +53,7 @@ class GpuUsage:
         """Return the PID of another program that is using the GPU at Unix time `now_s`, or None if there is none."""
         try:
             return next(filter(is_foreign, self._busy(since_us=int((now_s - WINDOW_S) * 1e6))), None)
-        except self._nvml.NVMLError:  # no samples: the GPU is idle
+        except self._nvml.NVMLError:  # NVML raises an error if there are no samples, which means that the GPU is idle.
             return None
 
     def _busy(self, since_us: int) -> list[int]:
@@ -63,7 +63,8 @@ class GpuUsage:
             return [process.pid for process in self._nvml.nvmlDeviceGetComputeRunningProcesses(self._handle)]
         percents: dict[int, list[int]] = {}
         for sample in samples:
-            if sample.timeStamp > since_us and sample.smUtil <= 100:  # drivers also return outdated and invalid samples
+            # Drivers can return outdated or invalid samples, which must be skipped.
+            if sample.timeStamp > since_us and sample.smUtil <= 100:
                 percents.setdefault(sample.pid, []).append(sample.smUtil)
         return [pid for pid, values in percents.items() if fmean(values) >= BUSY_PERCENT]
 
@@ -82,7 +83,8 @@ def open_gpu(device: str) -> GpuUsage | None:
     try:
         uuid = str(torch.cuda.get_device_properties(device).uuid)
         return GpuUsage(pynvml, uuid)
-    except (pynvml.NVMLError, AttributeError):  # no driver, or no such GPU; torch for AMD has no uuid
+    except (pynvml.NVMLError, AttributeError):
+        # The driver or the GPU may be missing, and AMD builds of torch do not provide the `uuid` attribute.
         return None
 
 

@@ -36,8 +36,8 @@ class Interrupts:
     shell send it when the terminal is closed. Under nohup, SIGHUP is ignored.
 
     Args:
-        on_interrupt: Callback that receives the signal count whenever the count increases. The callback may raise
-            exceptions.
+        on_interrupt: Callback that is invoked with the number of signals received whenever this number increases.
+            The callback may raise exceptions.
         signals: The signals to handle.
     """
 
@@ -85,7 +85,7 @@ def on_shutdown_signal(leave: Callable[[], object]) -> Iterator[None]:
 
     A second signal terminates the process immediately.
     """
-    import asyncio  # deferred, because every command imports this file
+    import asyncio  # Imported lazily to keep the startup of every command fast.
 
     loop, first_s = asyncio.get_running_loop(), time.monotonic()
 

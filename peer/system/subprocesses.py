@@ -55,7 +55,7 @@ class ChildProcesses:
 
     def __init__(self, folder: Path, threads: int) -> None:
         self._folder = folder
-        # With more torch threads than cores in total, every step is 10 to 100 times slower.
+        # If the total number of torch threads exceeds the number of cores, each step is 10 to 100 times slower.
         self._environment = {**os.environ, "OMP_NUM_THREADS": str(threads)}
         self._children: list[ChildProcess] = []
 
@@ -105,7 +105,8 @@ def _reap(process: subprocess.Popen[bytes], timeout_s: float) -> None:
         process.wait(timeout_s)
     except subprocess.TimeoutExpired:
         process.kill()
-        with suppress(subprocess.TimeoutExpired):  # a process that is stuck in a driver survives SIGKILL
+        # SIGKILL cannot terminate a process that is blocked in a driver call.
+        with suppress(subprocess.TimeoutExpired):
             process.wait(GRACE_S)
     if process.stdin is not None:
         process.stdin.close()
@@ -132,8 +133,8 @@ def start_peer(*arguments: str, **options: Any) -> subprocess.Popen[bytes]:
     """
     return subprocess.Popen(
         [sys.executable, *_COMMAND, *arguments],
-        stdin=subprocess.PIPE,  # EOF tells the child that this process has exited
-        process_group=0,  # otherwise Ctrl-C would signal the child twice
+        stdin=subprocess.PIPE,  # The child receives EOF when this process exits.
+        process_group=0,  # Use a separate process group so that Ctrl-C does not signal the child twice.
         **options,
     )
 
@@ -154,6 +155,7 @@ def exit_with_parent() -> None:
 
 
 def _terminate_at_eof() -> None:
-    while os.read(STDIN, 4096):  # not sys.stdin, whose lock a thread must not hold when Python ends
+    # Bypass `sys.stdin`, because a thread must not hold its lock during interpreter shutdown.
+    while os.read(STDIN, 4096):
         pass
     os.kill(os.getpid(), signal.SIGTERM)

@@ -95,7 +95,8 @@ def validate(kind: type[T], values: object) -> T:
     Raises:
         ConfigError: If a value is invalid. Only the first invalid value is reported.
     """
-    from pydantic import ValidationError  # slow to import, and not every command needs it
+    # Imported lazily because pydantic is slow to load and is not needed by every command.
+    from pydantic import ValidationError
 
     try:
         found: T = _adapter(kind).validate_python(values)  # type: ignore[arg-type]
@@ -156,13 +157,15 @@ def _adapter(kind: type) -> TypeAdapter[Any]:
 
 def _explain(kind: type, error: ErrorDetails) -> str:
     """Format a pydantic validation error as a one-line message that includes the key."""
-    location = [part for part in error["loc"] if part != "constrained-float"]  # pydantic's name for a union's member
+    # Drop "constrained-float", which is the label that pydantic adds for a member of a union type.
+    location = [part for part in error["loc"] if part != "constrained-float"]
     *tables, key = location
     name = ".".join(map(str, tables if tables and isinstance(key, int) else location))
     if error["type"] == "unexpected_keyword_argument":
         for table in tables:
             kind = get_args(kind)[0] if isinstance(table, int) else get_type_hints(kind)[table]
-            kind = get_args(kind)[0] if type(None) in get_args(kind) else kind  # an optional section
+            # Unwrap the type of an optional section.
+            kind = get_args(kind)[0] if type(None) in get_args(kind) else kind
         valid = [field.name for field in fields(kind)]
         near = difflib.get_close_matches(str(key), valid, n=1)
         return f"unknown key '{name}'; " + (f"did you mean '{near[0]}'?" if near else f"valid keys: {', '.join(valid)}")

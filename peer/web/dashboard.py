@@ -160,7 +160,7 @@ def columns(unit: str) -> tuple[str, ...]:
 
 
 def peer_rows(known: PeerList, own: Status | None = None) -> list[tuple[str, ...]]:
-    """Return one row per peer, matching `columns`.
+    """Return one table row per peer, with the cells in the same order as `columns`.
 
     The local peer is listed first, followed by the other peers, sorted by round number in descending order.
     The statistics of the other peers are self-reported.
@@ -222,7 +222,7 @@ class Curve:
         self.points = [point for point in self.points if point[1] <= round]
 
     def add(self, time_s: float, round: float, value: float) -> None:
-        """Append a value, discarding existing points in the same or a later interval."""
+        """Append a value, and discard any existing points that belong to the same interval or a later one."""
         while self.points and self.points[-1][1] // self._interval >= round // self._interval:
             self.points.pop()
         if len(self.points) == MAX_POINTS:

@@ -21,7 +21,7 @@ from peer.units import describe_epoch, percent, throughput
 from peer.web.dashboard import Curve, HomeReader, columns, describe_activity, lines, peer_rows, tokens_per_s, traffic
 from peer.web.texts import SAMPLE_PROMPT, Samples
 
-if TYPE_CHECKING:  # peer.run imports torch, which the page of a home does not need
+if TYPE_CHECKING:  # peer.run imports torch, which the dashboard of a local peer does not need
     from peer.run import Run
 
 Figures = dict[str, Any]
@@ -86,7 +86,7 @@ class HomePage:
     async def run(self) -> None:
         """Generate samples periodically until cancelled."""
         while True:
-            with suppress(ConfigError):  # no peer has trained here yet
+            with suppress(ConfigError):  # raised if no peer has trained in this home yet
                 if not self.home.is_library:
                     await self._samples.update(self._reader.read().checkpoint_round)
             await asyncio.sleep(REFRESH_S)
@@ -109,7 +109,7 @@ def _describe_sample(known: PeerList) -> str:
 
 
 class RunPage:
-    """The dashboard page of a whole run.
+    """Dashboard page that shows an entire run.
 
     The page is built from the records that the run's peers publish, so it does not require a local peer.
     """

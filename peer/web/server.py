@@ -45,7 +45,7 @@ def application(page: HomePage | RunPage, token: str = "") -> web.Application:
 
     Args:
         page: The page to serve.
-        token: Secret prefix of all URL paths. If empty, the Host header must name the loopback interface.
+        token: Secret prefix of all URL paths. If empty, the Host header must contain a loopback address.
     """
 
     async def index(_: web.Request) -> web.FileResponse:
@@ -57,7 +57,8 @@ def application(page: HomePage | RunPage, token: str = "") -> web.Application:
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         if not token and not is_loopback(request.url.host or ""):
-            raise web.HTTPForbidden(text="This page is only available locally, at 127.0.0.1.")  # DNS rebinding
+            # This check prevents DNS rebinding attacks.
+            raise web.HTTPForbidden(text="This page is only available locally, at 127.0.0.1.")
         if request.method != "GET" and urlsplit(request.headers.get("Origin", "")).netloc != request.host:
             raise web.HTTPForbidden(text="Cross-origin requests are not allowed.")
         try:
@@ -98,7 +99,9 @@ def _add_actions(app: web.Application, root: str, page: HomePage) -> None:
         response = web.StreamResponse(headers={"Content-Type": "text/plain; charset=utf-8"})
         with suppress(ClientConnectionResetError):  # the client has disconnected
             async with one_at_a_time, aclosing(generate(page.home, prompt)) as output:
-                first = await anext(output, b"")  # errors up to here can still set the HTTP status
+                # Wait for the first output before sending the headers, so that early errors can be reported with an
+                # HTTP status code.
+                first = await anext(output, b"")
                 await response.prepare(request)
                 await response.write(first)
                 try:
@@ -118,7 +121,7 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
 
     Args:
         page: The page to serve.
-        host: Address to listen on. Unless it is a loopback address, a secret token is added to the URL.
+        host: Address to listen on. A secret token is added to the URL unless the address is a loopback address.
         port: Port to listen on. If None, `PORT` is tried first, followed by any free port.
 
     Raises:
@@ -146,7 +149,7 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
 
 
 def serve_home(home: Home, host: str, port: int | None) -> None:
-    """Serve the dashboard of a home until a shutdown signal is received.
+    """Serve the dashboard for a local peer until a shutdown signal is received.
 
     Raises:
         ConfigError: If the address cannot be bound.
@@ -156,7 +159,7 @@ def serve_home(home: Home, host: str, port: int | None) -> None:
 
 
 def serve_run(link: JoinLink, host: str, port: int | None) -> None:
-    """Serve the dashboard of a whole run until a shutdown signal is received.
+    """Serve the dashboard for an entire run until a shutdown signal is received.
 
     Raises:
         ConfigError: If the address cannot be bound.

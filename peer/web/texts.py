@@ -1,6 +1,6 @@
 """Text generation for the dashboard, including the periodic samples that are saved in the home.
 
-Each prompt runs in a separate `peer generate` process, which keeps torch and the model out of the web server.
+Each prompt runs in a separate `peer generate` process, so the web server does not need to load torch or the model.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ async def generate(home: Home, prompt: str, *options: str, nice: int = TEXT_NICE
     process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env=environment)
     assert process.stdin is not None and process.stdout is not None
     try:
-        with suppress(OSError):  # the priority may already be lower
+        with suppress(OSError):  # this call can fail if the process already has a lower priority
             os.setpriority(os.PRIO_PROCESS, process.pid, nice)
         process.stdin.write(prompt.encode() + b"\n")
         process.stdin.close()
@@ -93,7 +93,7 @@ class Samples:
         if round is None or (self.all and self.all[-1]["round"] == round) or time.monotonic() < self._next_s:
             return
         before_s = _children_cpu_s()
-        with suppress(Unreachable, OSError):  # retried later
+        with suppress(Unreachable, OSError):  # a failed attempt is retried later
             output = [part async for part in generate(self._home, SAMPLE_PROMPT, *SAMPLE_OPTIONS, nice=SAMPLE_NICE)]
             text = b"".join(output).decode().removeprefix(SAMPLE_PROMPT).removesuffix("\n")
             self.all = [*(each for each in self.all if each["round"] < round), {"round": round, "text": text}]

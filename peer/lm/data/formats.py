@@ -93,8 +93,8 @@ class RowFilter:
     """Filters out the invalid and empty rows of a source.
 
     Attributes:
-        skipped: Number of skipped items by category ("rows" or "parts of files"). In each category, only the 1st, 10th,
-            100th, ... item is logged.
+        skipped: Number of skipped items by category ("rows" or "parts of files"). To limit log output, only the 1st,
+            10th, 100th, etc. item in each category is logged.
     """
 
     def __init__(self, source: str) -> None:
@@ -259,7 +259,7 @@ def _parse_line(field: TextField, line: bytes) -> Row:
 
 
 def _text_chunks(file: File, start: int, end: int | None) -> Iterator[str]:
-    """Yield the text of the lines that start in a byte range, in chunks.
+    """Yield chunks of text from the lines that start within a byte range.
 
     Chunks end at a line or word boundary if possible.
     """
@@ -281,7 +281,10 @@ def _array_items(file: File, start: int) -> Iterator[object]:
 
 
 def _csv_records(file: File) -> Iterator[object]:
-    """Yield the rows after the header. A row with extra cells yields None, because its columns are ambiguous."""
+    """Yield the rows after the header.
+
+    None is yielded for a row with extra cells, because the cells cannot be matched to columns.
+    """
     csv.field_size_limit(MAX_ROW_BYTES)
     with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="replace", newline="") as text:
         header = text.readline()
@@ -291,7 +294,9 @@ def _csv_records(file: File) -> Iterator[object]:
 
 
 def _table_records(file: File, field: TextField, footer: Any, part: int, parts: int) -> Iterator[pyarrow.StructScalar]:
-    """Yield the records in one part of a Parquet file whose row groups are divided into ``parts`` equal ranges.
+    """Yield the records in one part of a Parquet file.
+
+    The row groups of the file are divided into ``parts`` equal ranges.
 
     If ``footer`` is None, it is read from the file.
     """
@@ -315,9 +320,9 @@ This number is fixed so that the validation set does not depend on the number of
 """
 
 TABLES_OPENED, TABLE_BYTES_OPENED = 64, 8 << 30
-"""Maximum file count and total size in bytes of a Parquet source whose footers are all read at startup.
+"""Limits on the number of files and the total size in bytes of a Parquet source.
 
-Within these limits, each row group becomes one unit.
+If a source is within these limits, all of its footers are read at startup and each row group becomes one unit.
 """
 
 TABLE_UNIT_BYTES = 32 << 20

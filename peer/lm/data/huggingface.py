@@ -136,7 +136,8 @@ class HubClient:
         self._check_rate_limit()
         url, headers, body = f"{constants.ENDPOINT}/{path}", {"user-agent": "peerloom"}, bytearray()
         if not constants.HF_HUB_DISABLE_IMPLICIT_TOKEN and (token := get_token()):
-            headers["authorization"] = f"Bearer {token}"  # the client drops it on a redirect to another host
+            # The HTTP client removes this header when it is redirected to another host.
+            headers["authorization"] = f"Bearer {token}"
         if span:
             headers |= {"range": f"bytes={span[0]}-{span[-1]}", "accept-encoding": "identity"}
         try:
@@ -206,7 +207,7 @@ def hub_files(dataset: HubDataset) -> list[File]:
     The first file is probed to verify that the dataset can be downloaded.
 
     Raises:
-        ConfigError: If the dataset or subset does not exist, needs a login, or has no readable files.
+        ConfigError: If the dataset or subset does not exist, requires authentication, or has no readable files.
         SourceUnavailable: If the Hub or its file servers are unreachable.
     """
     listing = client.listing(dataset)

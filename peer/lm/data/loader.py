@@ -50,14 +50,14 @@ class Part:
 class Mixture:
     """Interleaves sources by smooth weighted round-robin.
 
-    For every sequence, each source's credit in `Cursor.owed` increases by its normalized weight. The source with the
-    most credit is read, and its credit decreases by 1. The share of an unavailable source is redistributed to the other
-    sources, and is not compensated for later.
+    For every sequence, each source's credit in `Cursor.owed` increases by its normalized weight. The sequence is then
+    read from the source with the highest credit, and that source's credit decreases by 1. The share of an unavailable
+    source is redistributed to the other sources. The source does not catch up when it becomes available again.
     """
 
     def __init__(self, parts: Iterable[Part]) -> None:
         self._parts = {part.name: part for part in parts}
-        self._outages: dict[str, str] = {}  # outages that have been logged, by source
+        self._outages: dict[str, str] = {}  # Outages that have already been logged, keyed by source name.
 
     @property
     def bad_rows(self) -> int:
@@ -84,7 +84,7 @@ class Mixture:
                 found, places[name] = self._parts[name].stream.read(cursor.shard, places[name], len(numbers), given_up)
                 for number, window in zip(numbers, found, strict=False):
                     windows[number] = window
-                if len(found) < len(numbers):  # unavailable: refund at most one sequence
+                if len(found) < len(numbers):  # The source is unavailable. Restore its credit, capped at one sequence.
                     owed[name] = min(1.0, owed[name] + len(numbers) - len(found))
             self._log_outages()
         return np.array(windows, np.int64), Cursor(cursor.shard, places, owed)
@@ -100,7 +100,8 @@ class Mixture:
         if len(rows) == 1:
             return rows[0]
         rows = [row[:max_tokens] for row, max_tokens in zip(rows, wanted.values(), strict=True)]
-        if any(map(has_conversations, rows)):  # keep windows aligned, and predict nothing across sources
+        # Keep the windows aligned, and exclude predictions across source boundaries from the loss.
+        if any(map(has_conversations, rows)):
             length = min_tokens - 1
             rows = [*(row[: len(row) // length * length].astype(np.uint32) for row in rows), PADDING.copy()]
             for row in rows:
@@ -295,7 +296,7 @@ def pin_commit(source: Source) -> str:
 def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | None, sequence_length: int) -> int:
     """Return the total number of training tokens in all sources.
 
-    The result is deterministic for the same data.
+    The same data always produces the same result.
 
     The count is exact for token files and for text up to `SMALL_BYTES`, and otherwise estimated from the file sizes.
 

@@ -43,7 +43,7 @@ class Cursor:
     Attributes:
         shard: Index of the data shard that this peer reads.
         places: Read position of each source, by name. Sources without an entry start at the beginning.
-        owed: Number of sequences by which each source is behind its share of the mixture.
+        owed: Sampling deficit of each source, in sequences, relative to its target share of the mixture.
     """
 
     shard: int = 0
@@ -56,7 +56,7 @@ class Cursor:
 
 
 class ShardSampler:
-    """Splits the indices below ``count`` into one group per shard, with a seeded permutation.
+    """Partitions ``range(count)`` into one group per shard, using a seeded permutation.
 
     In each epoch, a permutation assigns one group to each shard, so the shards are disjoint within an epoch. A group is
     read in a random order that depends on the seed, the epoch and the group. The assignment rotates so that each shard
@@ -68,12 +68,14 @@ class ShardSampler:
         self.count, self.shards = count, shards
         self.groups = max(1, min(count, shards))
         self._seed = seed
-        self._shuffle = lru_cache(maxsize=4)(_permutation)  # an epoch of a small group may be a single window
+        # Permutations are cached because an epoch may be as short as one window if the groups are small.
+        self._shuffle = lru_cache(maxsize=4)(_permutation)
         self._cached: tuple[tuple[int, int], Ints] | None = None
 
     def group(self, shard: int, epoch: int) -> int:
         """Return the index of the group that is assigned to a shard in the given epoch."""
-        # A Latin square for every `groups` epochs: the rows are cyclic shifts, with offsets and groups shuffled.
+        # Each block of `groups` epochs uses one Latin square. Its rows are cyclic shifts, and both the offsets and the
+        # groups are shuffled.
         block, row = divmod(epoch, self.groups)
         assignment = self._shuffle(self.groups, self._seed, _ASSIGNMENT, block)
         offsets = self._shuffle(self.groups, self._seed, _OFFSETS, block, shard // self.groups)
@@ -97,8 +99,8 @@ class ShardSampler:
 
 
 def _permutation(size: int, *seed: int) -> Ints:
-    # Peers with different NumPy versions must agree. NumPy guarantees that the generator's raw output is stable across
-    # versions, but makes no such guarantee for Generator.permutation.
+    # The permutation must not depend on the NumPy version. The generator's raw output is guaranteed to be stable
+    # across versions, whereas the output of Generator.permutation is not.
     keys: NDArray[np.uint64] = np.random.PCG64(np.random.SeedSequence(seed)).random_raw(size)
     return np.argsort(keys, kind="stable")
 
@@ -188,7 +190,8 @@ def heldout_batches(tokens: Tokens, sequence_length: int, batch: int, limit: int
     """Yield at most `limit` evenly spaced validation windows, in batches of shape (≤ batch, sequence_length + 1).
 
     Raises:
-        ConfigError: If there is no complete window. The error is raised by the call itself, before iteration.
+        ConfigError: If there is no complete window. The error is raised when the function is called, before iteration
+            starts.
     """
     windows = (len(tokens) - 1) // sequence_length
     if windows < 1:

@@ -125,7 +125,10 @@ class Source:
         return f"{self.moved(self.pin.name)} ({size(self.pin.size_bytes)})" if self.pin else self.written
 
     def moved(self, where: str) -> str:
-        """Return this source's specification with the location replaced by ``where``, keeping column and weight."""
+        """Return this source's specification with the location replaced by ``where``.
+
+        The column and the weight are preserved.
+        """
         return where + self.written.removeprefix(self.where)
 
     @property
@@ -229,7 +232,9 @@ class File:
         """Open the file's decompressed content."""
         if not self.content.compression:
             return self.open()
-        import pyarrow  # unlike zstandard, it detects truncated files; imported late because the CLI parses sources
+        # Unlike zstandard, pyarrow detects truncated files. It is imported lazily because the CLI uses this module to
+        # parse sources.
+        import pyarrow
 
         stream = pyarrow.CompressedInputStream(pyarrow.PythonFile(self.open(), mode="r"), self.content.compression)
         return io.BufferedReader(stream, 1 << 18)
@@ -269,7 +274,7 @@ def _check_head(name: str, format: Format, head: bytes) -> None:
     if head.startswith(b"version https://git-lfs"):
         raise ConfigError(f"data '{name}' is a Git LFS pointer; download the file with: git lfs pull")
     text = codecs.getincrementaldecoder("utf-8")("replace").decode(head)
-    # A few corrupt bytes are tolerated. In another encoding, most non-ASCII characters fail to decode.
+    # A few corrupt bytes are tolerated. If the file is not UTF-8, most non-ASCII characters fail to decode.
     is_text = head.count(0) <= len(head) / 100 and 2 * text.count("\ufffd") <= len(re.findall("[^\0-\x7f]", text))
     if format is Format.TOKENS and (head.startswith(b"PK\x03\x04") or (head and is_text)):
         raise ConfigError(f"data '{name}' is not a raw token file; save tokens with numpy's tofile, or text as .txt")
@@ -306,7 +311,8 @@ def find_files(source: str) -> list[Path]:
         raise ConfigError(f"'{source}' is a pipe or a device, which cannot be reread; save the data to a file")
     if path.exists():
         return [path]
-    folder = next(each for each in path.parents if each.is_dir())  # its name may contain brackets
+    # Use the nearest existing folder as the root, because its name may contain brackets that glob would interpret.
+    folder = next(each for each in path.parents if each.is_dir())
     matches = glob.glob(str(path.relative_to(folder)), root_dir=folder, recursive=True)
     found = sorted(folder / each for each in matches if (folder / each).is_file())
     if not found:
@@ -328,7 +334,7 @@ def _list_folder(folder: Path) -> list[Path]:
             continue
         visited.add(os.path.realpath(parent))
         paths += [Path(parent, name) for name in names if not name.startswith(".") and Path(parent, name).is_file()]
-    # Arrow files are listed so that a folder from save_to_disk is refused with advice.
+    # Arrow files are included so that a folder written by save_to_disk is rejected with a helpful error message.
     known = [path for path in paths if content_by_name(path.name) or path.suffix == ".arrow"]
     data = [path for path in known if path.suffix != ".json" and path.name.lower() not in _DOCUMENTATION]
     data = data or [path for path in known if path.suffix == ".json"]

@@ -57,7 +57,8 @@ class Documents:
         self.name, self.length, self.filter = name, length, RowFilter(name)
         self._find_units, self._tokenizer, self._shards, self._seed = find_units, tokenizer, shards, seed
         self._units: list[Unit] = []
-        self._lock = threading.Lock()  # training and validation start at the same time
+        # The training and validation readers start concurrently, so the lookup of the units is guarded by a lock.
+        self._lock = threading.Lock()
 
     def units(self) -> list[Unit]:
         """Return the units of the source.
@@ -91,7 +92,8 @@ class Documents:
         sampler = ShardSampler(len(units) * parts, self._shards, self._seed)
         epoch, done, row = place.epoch, place.unit, place.row
         last_nonempty = epoch
-        while epoch <= last_nonempty + 2 * sampler.groups:  # long enough to visit every part
+        # This number of epochs is sufficient to visit every part of the source.
+        while epoch <= last_nonempty + 2 * sampler.groups:
             for number in range(done, len(order := sampler.order(shard, epoch))):
                 unit, part = divmod(int(order[number]), parts)
                 for at, text in self._read(units[unit], row + (part - row) % parts, parts):
@@ -222,7 +224,7 @@ class Prefetcher:
         self._closed.set()
         self._next, self._outage = None, ""
         with suppress(Empty):
-            self._queue.get_nowait()  # unblocks the thread
+            self._queue.get_nowait()  # Free a slot in the queue to unblock the background thread.
 
     def _take(self, given_up: Callable[[], bool]) -> Window | BaseException | None:
         deadline_s = time.monotonic() + self._timeout_s

@@ -77,7 +77,8 @@ def load_corpus(
         logger.warning(f"data '{source}' has conversations longer than {length} tokens: {counts} (of {len(starts)})")
     tokens = pack_array(tokens, length)
     windows = len(tokens) // length
-    cut = (windows - max(2, int(windows * HELDOUT_SHARE))) * length  # the loss guard needs two windows
+    # The loss guard requires at least two validation windows.
+    cut = (windows - max(2, int(windows * HELDOUT_SHARE))) * length
     if cut <= 0:
         raise ConfigError(f"data '{source}' fills fewer than 3 sequences of {length} tokens; add more conversations")
     return Corpus(tokens[: cut + 1], tokens[cut:])
@@ -115,7 +116,7 @@ def _tokenize(file: File, tokenizer: Tokenizer, field: TextField, row_filter: Ro
         for unit in units([file], field):
             for _, document in row_filter.documents(unit):
                 yield from tokenizer.encode_documents([document])
-    elif file.head():  # a text file is one document
+    elif file.head():  # A plain text file is treated as a single document.
         row_filter.check_kind(str)
         with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="replace") as stream:
             text = ""
@@ -206,7 +207,7 @@ def load_token_file(paths: list[Path], vocabulary_size: int) -> tuple[list[Token
 
 
 def first_tokens(paths: list[Path], vocabulary_size: int, max_tokens: int) -> Tokens:
-    """Return about ``max_tokens`` tokens by reading an equal number from the start of each .bin file."""
+    """Return about ``max_tokens`` tokens, taken in equal parts from the beginning of each .bin file."""
     share = -(-max_tokens // len(paths))
     tokens = np.concatenate([_map_bin(path, vocabulary_size)[:share] for path in paths])
     check_ids(tokens, f"data '{paths[0]}'", vocabulary_size)

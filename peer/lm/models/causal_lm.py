@@ -97,7 +97,7 @@ def build_model(config: dict[str, Any], seed: int) -> torch.nn.Module:
         with torch.random.fork_rng(devices=[]), torch.device("cpu"):
             return _initialize_by_fan_in(_instantiate(config), seed)
     with torch.random.fork_rng(devices=[]), torch.device("cpu"), PortableRandomInit(seed):
-        # Not torch.manual_seed: it would seed the accelerators' generators too, which fork_rng does not restore.
+        # Avoid torch.manual_seed, because it also seeds the accelerator generators, which fork_rng does not restore.
         torch.default_generator.manual_seed(seed)
         return _instantiate(config)
 
@@ -144,7 +144,8 @@ def trained_parameters(model: torch.nn.Module) -> dict[str, Tensor]:
 def fixed_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
     """Return a model's frozen parameters and persistent buffers, without copying."""
     frozen = {name: weight.detach() for name, weight in model.named_parameters() if not weight.requires_grad}
-    kept = model.state_dict(keep_vars=True)  # other buffers are derived from the config
+    # Non-persistent buffers are omitted because they are derived from the config.
+    kept = model.state_dict(keep_vars=True)
     return frozen | {name: buffer for name, buffer in model.named_buffers() if name in kept}
 
 
@@ -174,7 +175,7 @@ def _transformers() -> Any:
     with _IMPORTING:
         import transformers
 
-        _ = transformers.AutoModelForCausalLM  # triggers most of the lazy imports
+        _ = transformers.AutoModelForCausalLM  # Accessing this attribute triggers most of the lazy imports.
     return transformers
 
 
@@ -212,7 +213,7 @@ def _unusable(config: dict[str, Any], error: Exception) -> ConfigError:
 
 def _without_dropout(settings: PretrainedConfig) -> None:
     # Edit the config rather than the modules, because attention reads its dropout rate from the config.
-    # Every dropout rate has "drop" in its name.
+    # Dropout rates are identified by the substring "drop" in their config keys.
     for key, value in list(vars(settings).items()):
         if isinstance(value, _transformers().PretrainedConfig):
             _without_dropout(value)
@@ -279,10 +280,12 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
     if problems:
         raise ConfigError(f"the weights in '{folder}' do not match config.json: {min(problems)}; use the original file")
     for name, weight in expected.items():
-        model.get_parameter(name).requires_grad_(weight.requires_grad)  # loading resets requires_grad
+        # Restore requires_grad, which is reset when the model is loaded.
+        model.get_parameter(name).requires_grad_(weight.requires_grad)
     tensors: list[Tensor] = [*model.parameters(), *model.buffers()]
     for tensor in tensors:
-        tensor.data = tensor.data.clone()  # memory-mapped files may be modified or deleted
+        # Copy the data, because the memory-mapped files may later be modified or deleted.
+        tensor.data = tensor.data.clone()
     for name, value in trained_parameters(model).items():
         if not bool(torch.isfinite(value).all()):
             raise ConfigError(f"'{name}' in '{folder}' contains NaN or infinity; use another checkpoint")
@@ -306,7 +309,7 @@ def _check_index(index: Path) -> None:
     try:
         named = set(json.loads(index.read_bytes())["weight_map"].values())
     except (OSError, ValueError, LookupError, AttributeError, TypeError):
-        return  # there is no index, or transformers reports that it is invalid
+        return  # The index is missing or invalid. An invalid index is reported later by transformers.
     for name in sorted(map(str, named)):
         if Path(name).name != name or not name.endswith(".safetensors"):
             raise ConfigError(f"'{index}' lists '{name}', which is not a safetensors file in its folder; fix the index")

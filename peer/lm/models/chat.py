@@ -1,7 +1,7 @@
 """Declarative chat formats, and utilities for packing conversations into training windows.
 
-A chat template is a Jinja program, which is executed only by the creator of a run, in `extract_format`. All other peers
-only concatenate the resulting strings.
+A chat template is a Jinja program, which is executed only by the creator of a run, in `extract_format`. The other peers
+only concatenate the strings that were extracted from the template.
 
 The token ids of a conversation carry two flags in their high bits, so a batch remains one integer array in which rows
 of conversations and of plain text can be mixed. `split_windows` converts such a batch into the model's inputs.
@@ -35,7 +35,8 @@ IGNORE_INDEX = -100
 PADDING = np.array([UNLABELED], np.uint32)
 
 _MAX_DROPPED = 1000
-_TEMPLATE_DATE = "26 Jul 2024"  # replaces today's date in Llama's templates, so that the run id does not change daily
+# Llama's chat templates insert the current date. A fixed date is used instead so that the run id does not change daily.
+_TEMPLATE_DATE = "26 Jul 2024"
 
 Ids = NDArray[Any]
 Messages = Sequence[Mapping[str, str]]
@@ -45,7 +46,10 @@ _Separator = Annotated[str, Field(max_length=256)]
 
 
 class Conversation(str):
-    """A rendered conversation, with the character ranges to train on and the approximate size of its record."""
+    """A conversation rendered as text.
+
+    It also stores the character ranges to train on and the approximate size of the source record.
+    """
 
     spans: list[tuple[int, int]]
     record_bytes: int
@@ -60,11 +64,11 @@ class ChatFormat:
         start: Text before the first user message if there is no system prompt.
         system: Text before and after a system prompt, or None if the template does not support system prompts.
         before_answer: Text between a user message and its answer.
-        before_last_answer: Replaces ``before_answer`` in the last turn.
+        before_last_answer: Text used instead of ``before_answer`` in the last turn.
         after_answer: Text between an answer and the next user message.
         end: Text after the last answer.
-        end_of_turn: The common prefix of ``after_answer`` and ``end`` that the model generates. This prefix ends with a
-            special token.
+        end_of_turn: Text that the model generates to end its turn. It is a common prefix of ``after_answer`` and
+            ``end``, and it ends with a special token.
         generation_prompt: Text appended to the user's message during inference.
         strip: Roles whose messages are stripped of surrounding whitespace. The special value "last" strips the leading
             newlines of the last answer.
@@ -126,7 +130,7 @@ def extract_format(path: Path, make_encoder: Callable[[ChatFormat], Callable[[st
 
     Args:
         path: The tokenizer.json of a model that the local user has chosen. This file must never come from another peer.
-        make_encoder: Function that returns the run's encoding function for a given chat format.
+        make_encoder: Factory that takes a chat format and returns the run's encoding function.
 
     Returns:
         The chat format, or None if the template fails or cannot be represented. In that case, a warning is logged and
@@ -183,7 +187,7 @@ def _probe(apply: Callable[..., str], special_tokens: Iterable[str]) -> ChatForm
         end_of_turn=closing[: min(ends)],
         generation_prompt=separators(1)[1],
     )
-    with suppress(Exception):  # templates without a system role raise
+    with suppress(Exception):  # Templates that do not support the system role raise an exception.
         before, after, *_ = separators(4, system=True)
         found = replace(found, system=(before, after))
     padded, reasoning = _sample(4, bool(found.system), "\n\n\n @@{}@@ \n"), _sample(4, content="<think>a</think>{}")
@@ -223,7 +227,7 @@ def split_windows(windows: Ids) -> tuple[Ids, ...]:
 def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tuple[Ids, Key | None]]:
     """Pack conversations into padded windows of ``length`` + 1 tokens.
 
-    Each window is yielded with the key of the next conversation, or with None if it is the last window.
+    Each window is yielded together with the key of the next conversation. For the last window, the key is None.
 
     Conversations are never split. A conversation longer than ``length`` is truncated, or dropped if no labeled token
     would remain.

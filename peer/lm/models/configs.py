@@ -1,4 +1,7 @@
-"""Model configurations, from presets or config.json files. Presets need neither torch nor transformers."""
+"""Model configurations, from presets or config.json files.
+
+Presets can be resolved without importing torch or transformers.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,7 @@ def _qwen3(layers: int, width: int, heads: int, mlp_width: int, positions: int) 
         "num_key_value_heads": heads,
         "head_dim": width // heads,
         "max_position_embeddings": positions,
-        "vocab_size": 50304,  # GPT-2's, padded to a multiple of 128 for tensor cores
+        "vocab_size": 50304,  # GPT-2's vocabulary size, padded to a multiple of 128 for tensor cores.
         "hidden_act": "silu",
         "rms_norm_eps": 1e-6,
         "rope_theta": 10000.0,
@@ -79,17 +82,17 @@ def _qwen3(layers: int, width: int, heads: int, mlp_width: int, positions: int) 
 
 
 _PRESETS = {
-    "gpt-nano": _gpt2(5, 128, 4, 256, 257),  # 1.1 M, reads bytes
-    "gpt-10m": _qwen3(6, 160, 5, 448, 512),  # 10.0 M, 8.0 M of them embeddings
-    "gpt-125m": _qwen3(12, 768, 12, 2048, 1024),  # 123.6 M
-    "gpt-350m": _qwen3(24, 1024, 16, 2688, 1024),  # 350.4 M
-    "gpt-720m": _qwen3(30, 1344, 21, 3584, 1024),  # 718.0 M
-    BASELINE: _gpt2(12, 768, 12, 1024, GPT2_TOKENS),  # GPT-2 small as released, 124.4 M
+    "gpt-nano": _gpt2(5, 128, 4, 256, 257),  # 1.1 M parameters, with a byte-level vocabulary
+    "gpt-10m": _qwen3(6, 160, 5, 448, 512),  # 10.0 M parameters, including 8.0 M embedding parameters
+    "gpt-125m": _qwen3(12, 768, 12, 2048, 1024),  # 123.6 M parameters
+    "gpt-350m": _qwen3(24, 1024, 16, 2688, 1024),  # 350.4 M parameters
+    "gpt-720m": _qwen3(30, 1344, 21, 3584, 1024),  # 718.0 M parameters
+    BASELINE: _gpt2(12, 768, 12, 1024, GPT2_TOKENS),  # The original GPT-2 small, with 124.4 M parameters
 }
 
 
 def preset_names() -> tuple[str, ...]:
-    """Return the presets' names."""
+    """Return the names of all presets."""
     return tuple(_PRESETS)
 
 
@@ -123,7 +126,8 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
         where, config = "{…}", _parsed(model, "{…}")
     else:
         path = (base or Path()) / model
-        if os.path.exists(path / "config.json"):  # unlike Path.exists, this accepts any string
+        # Unlike Path.exists, os.path.exists does not raise an error for strings that are not valid paths.
+        if os.path.exists(path / "config.json"):
             path = path / "config.json"
         if not os.path.isfile(path):
             raise ConfigError(
@@ -148,7 +152,8 @@ def preset_of_text(model: str) -> str | None:
 
 
 def _is_same_json(one: object, other: object) -> bool:
-    return json.dumps(one, sort_keys=True) == json.dumps(other, sort_keys=True)  # 0 and 0.0 hash differently
+    # Compare the serialized values, because 0 and 0.0 are equal in Python but produce different run ids.
+    return json.dumps(one, sort_keys=True) == json.dumps(other, sort_keys=True)
 
 
 def _is_text(model: str) -> bool:
@@ -167,13 +172,14 @@ def _read(path: Path) -> dict[str, Any]:
             raw = file.read(CONFIG_SIZE_BYTES + 1)
     except OSError as error:
         raise ConfigError(f"cannot read model config '{path}': {error.strerror}") from error
-    return _parsed(raw if len(raw) <= CONFIG_SIZE_BYTES else b"[]", str(path))  # an oversized file is invalid
+    # An oversized file is replaced by a placeholder that `_parsed` rejects.
+    return _parsed(raw if len(raw) <= CONFIG_SIZE_BYTES else b"[]", str(path))
 
 
 def _parsed(raw: str | bytes, where: str) -> dict[str, Any]:
     try:
         config = json.loads(raw)
-    except (ValueError, RecursionError) as error:  # invalid JSON or UTF-8, or nested too deeply
+    except (ValueError, RecursionError) as error:  # The input is not valid JSON or UTF-8, or is nested too deeply.
         raise ConfigError(f"model config '{where}' is not JSON ({error}); use a transformers config.json") from error
     if not isinstance(config, dict):
         raise ConfigError(f"model config '{where}' is too large or not a JSON object; use a transformers config.json")

@@ -52,7 +52,7 @@ def local_folder(folder: Path) -> Path:
     wanted = ["config.json", "*.safetensors", "*.safetensors.index.json", FILE, *COMPANIONS, *OLD_FILES]
     logger.info("looking up %s on the Hugging Face Hub and downloading any missing files", name[1])
     try:
-        # Skip pickled files, code, and subfolders, which hold the same model in other formats.
+        # Skip pickled files and code. Subfolders are also skipped, because they hold the same model in other formats.
         found = huggingface_hub.snapshot_download(
             name[1], revision=name[2], allow_patterns=wanted, ignore_patterns=["*/*"]
         )
@@ -90,7 +90,7 @@ def network_errors() -> tuple[type[BaseException], ...]:
     """Return the exception types that huggingface_hub raises for network failures."""
     from huggingface_hub.errors import HfHubHTTPError
 
-    # The HTTP library depends on the version, and its errors do not derive from OSError.
+    # Different versions of huggingface_hub use different HTTP libraries, whose errors do not derive from OSError.
     http = tuple(each for each in HfHubHTTPError.__mro__ if each.__module__.partition(".")[0] in ("httpx", "httpx2"))
     return (OSError, *http)
 

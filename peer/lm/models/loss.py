@@ -1,11 +1,13 @@
 """A faster and more memory-efficient version of `peer.lm.models.causal_lm.loss` for supported architectures.
 
-Causal attention: transformers checks every batch for packed sequences. In eager mode, this check forces a host
-synchronization. Under ``torch.compile``, it results in an explicit mask, which prevents the use of FlashAttention.
-Plain text has neither padding nor position ids, so attention is called with ``is_causal=True`` instead.
+The first optimization concerns causal attention. By default, transformers checks every batch for packed sequences. In
+eager mode, this check forces a host synchronization. Under ``torch.compile``, the check results in an explicit mask,
+which prevents the use of FlashAttention. Plain text has neither padding nor position ids, so attention is called with
+``is_causal=True`` instead.
 
-Chunked cross-entropy: the logits of a batch take more memory than all other activations of a small model. They are
-computed for a chunk of tokens at a time, together with their gradients, so they are neither stored nor recomputed.
+The second optimization is a chunked cross-entropy. In a small model, the logits of a batch take more memory than all
+other activations combined. The logits and their gradients are therefore computed for one chunk of tokens at a time,
+which avoids both storing and recomputing the logits.
 """
 
 from __future__ import annotations
@@ -59,7 +61,8 @@ class NextTokenLoss:
             inputs: Token ids of shape (batch, length).
             targets: The token id that follows each input. If ``positions`` is given, targets equal to `IGNORE_INDEX`
                 are ignored.
-            positions: Position ids of packed sequences, each of which starts at 0 and attends only to itself.
+            positions: Position ids of packed sequences. The ids restart at 0 for each sequence, and tokens attend only
+                to tokens of the same sequence.
         """
         if not _is_plain(self._model):
             if positions is not None:
@@ -84,9 +87,10 @@ class NextTokenLoss:
 
 @contextmanager
 def _causal_attention(config: Any, length: int) -> Iterator[None]:
-    """Temporarily use SDPA, registered under a custom name so that transformers does not build an attention mask.
+    """Temporarily switch to scaled dot product attention (SDPA) without an attention mask.
 
-    The change is temporary, because generation needs the mask.
+    SDPA is registered under a custom name so that transformers does not build a mask. The original implementation is
+    restored afterwards, because generation requires the mask.
     """
     from transformers import AttentionInterface
     from transformers.integrations.sdpa_attention import sdpa_attention_forward
@@ -127,7 +131,8 @@ def _chunk_gradients(hidden: Tensor, head: Tensor, targets: Tensor, is_frozen: b
     log_probabilities = torch.log_softmax(hidden @ head.T, dim=1, dtype=torch.float32)
     loss = functional.nll_loss(log_probabilities, targets, reduction="sum")
     grad_logits = log_probabilities.exp_()
-    if torch.compiler.is_compiling():  # a comparison is fused with the softmax, a scatter is not
+    # The compiler can fuse a comparison with the softmax, but it cannot fuse a scatter operation.
+    if torch.compiler.is_compiling():
         grad_logits = grad_logits - (torch.arange(len(head), device=head.device) == targets[:, None]).float()
     else:
         grad_logits.scatter_add_(1, targets[:, None], grad_logits.new_full((len(targets), 1), -1))
@@ -152,7 +157,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
             loss, grad_hidden[chunk], grad_chunk = chunk_gradients(hidden[chunk], head, targets[chunk], is_frozen)
             total += loss
             grad_head += grad_chunk
-            del grad_chunk  # free it before the next chunk's gradient is allocated
+            del grad_chunk  # Free this gradient before the next chunk's gradient is allocated.
         ctx.save_for_backward(grad_hidden, grad_head)
         return total / len(hidden)
 

@@ -122,7 +122,8 @@ class Tokenizer:
                 yield np.asarray(encoding.ids, self.dtype)
 
     def _encode_conversation(self, text: Conversation) -> Ids:
-        (encoding,) = self._backend.encode_batch([text], add_special_tokens=False)  # unlike encode, releases the GIL
+        # Unlike encode, encode_batch releases the GIL.
+        (encoding,) = self._backend.encode_batch([text], add_special_tokens=False)
         ids = np.array(encoding.ids, np.uint32) | np.uint32(UNLABELED)
         starts, ends = np.array(encoding.offsets).reshape(-1, 2).T
         for first, end in text.spans:
@@ -154,12 +155,12 @@ class Tokenizer:
         byte_level = "ByteLevel" in json.dumps(json.loads(self._backend.to_str())["decoder"])
         added = self._backend.get_added_tokens_decoder()
         plain = self._backend.get_vocab(with_added_tokens=False)
-        # some decoders treat the first token differently
+        # Some decoders treat the first token differently, so each token is decoded after a fixed prefix token.
         before = min(set(plain.values()) - added.keys(), default=0)
 
         def size(text: str, each: int) -> int:
             if byte_level:
-                return len(text)  # one character per byte
+                return len(text)  # Byte-level tokens use one character per byte.
             if _BYTE.fullmatch(text):
                 return 1
             return len(self.decode([before, each]).encode()) - len(self.decode([before]).encode())
@@ -178,13 +179,14 @@ class Tokenizer:
         """
         folder.mkdir(parents=True, exist_ok=True)
         if self._files:
-            for name in COMPANIONS:  # saving the model may have created some of these files
+            for name in COMPANIONS:  # Remove any of these files that were created when the model was saved.
                 (folder / name).unlink(missing_ok=True)
             for name, content in self._files.items():
                 (folder / name).write_bytes(content)
         else:
             self._backend.save(str(folder / FILE))
-            (folder / SETTINGS).write_bytes(_settings(self._end, bos_token=self._end))  # as in GPT-2's tokenizer
+            # As in GPT-2's tokenizer, the end-of-text token also serves as the BOS token.
+            (folder / SETTINGS).write_bytes(_settings(self._end, bos_token=self._end))
 
 
 def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | None = None) -> Tokenizer:
@@ -201,12 +203,13 @@ def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | 
     if name == "bytes":
         return Tokenizer(_byte_level(_bytes(), use_regex=False), END_OF_TEXT, name)
     if name == "gpt2":
-        # Built manually, since GPT2TokenizerFast silently creates an empty tokenizer from these two files.
+        # Build the tokenizer manually, because GPT2TokenizerFast silently creates an empty one from these two files.
         model = models.BPE.from_file(str(_ASSETS / "encoder.json"), str(_ASSETS / "vocab.bpe"))
         return Tokenizer(_byte_level(model, use_regex=True), END_OF_TEXT, name)
     path = Path(name)
     path = path / FILE if os.path.isdir(path) else path
-    if not os.path.isfile(path):  # unlike Path.is_file, this accepts any string
+    # Unlike Path.is_file, os.path.isfile does not raise an error for strings that are not valid paths.
+    if not os.path.isfile(path):
         if Path(name).name != FILE:
             raise ConfigError(f"unknown tokenizer '{name}'; use bytes, gpt2, or the path of a tokenizer.json")
         raise ConfigError(
@@ -242,7 +245,7 @@ def last_gap(text: str) -> int:
 
 
 def _bytes() -> models.BPE:
-    # ByteLevel writes each byte as one printable character; a byte's id is its value.
+    # ByteLevel represents each byte as one printable character. The token id of a byte equals its value.
     printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
     others = [byte for byte in range(256) if byte not in printable]
     characters = {byte: chr(byte) for byte in printable} | {byte: chr(256 + i) for i, byte in enumerate(others)}
@@ -276,7 +279,7 @@ def _from_file(path: Path, embeddings: int | None, chat: ChatFormat | None) -> T
         added = settings.get("added_tokens", [])
         used = [token for token in added if not (embeddings and token["special"] and token["id"] >= embeddings)]
         backend = tokenizers.Tokenizer.from_str(json.dumps(settings | {"added_tokens": used}))
-    except Exception as error:  # tokenizers raises plain Exception
+    except Exception as error:  # The tokenizers library does not raise a more specific exception type.
         raise ConfigError(f"'{path}' is not a tokenizer ({error}); use a tokenizer.json") from error
     backend.no_truncation()
     backend.no_padding()
@@ -298,7 +301,8 @@ def _settings(end_of_text: str, **more: str) -> bytes:
     settings = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "eos_token": end_of_text,
-        "clean_up_tokenization_spaces": False,  # in transformers 4 it joins "a ." to "a."
+        # In transformers 4, enabling this option changes "a ." to "a." during decoding.
+        "clean_up_tokenization_spaces": False,
         **more,
     }
     return f"{json.dumps(settings, indent=2)}\n".encode()

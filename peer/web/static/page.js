@@ -6,7 +6,7 @@ const find = (selector) => document.querySelector(selector);
 let shown = {};
 let last = "";
 
-/** Set an element's text if it has changed. It is never parsed as HTML, since it may come from other peers. */
+/** Set an element's text if it has changed. The text is never parsed as HTML, since it may come from other peers. */
 function write(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
@@ -25,7 +25,7 @@ async function refresh() {
     const response = await fetch("figures", { signal: AbortSignal.timeout(DEADLINE_MS) });
     if (!response.ok) throw new Error(response.statusText);
     const text = await response.text();
-    if (text !== last) show(JSON.parse(text)); // drawing takes most of the page's time
+    if (text !== last) show(JSON.parse(text)); // redraw only on change, because drawing is expensive
     last = text;
   } catch {
     last = "";
@@ -116,7 +116,7 @@ function ticks(low, high, count) {
   return Array.from({ length: Math.floor(high / step) - first + 1 }, (_, index) => (first + index) * step);
 }
 
-/** Draw curves, each a name and its points [Unix time, round, value]; the first one is the most important. */
+/** Draw curves given as [name, points], where each point is [Unix time, round, value]. The main curve comes first. */
 function plot(svg, curves, axis, key) {
   const all = curves.flatMap(([, points]) => points);
   if (!all.length) return svg.replaceChildren();
@@ -173,7 +173,7 @@ function plot(svg, curves, axis, key) {
   svg.setAttribute("aria-label", curves.filter(([, points]) => points.length).map(describe).join("; "));
   if (!key) return;
 
-  /** Show the values at a position in the legend; by default the latest ones. */
+  /** Update the legend with the values at the given position, or with the latest values if no position is given. */
   const read = (at) => {
     const near = (points) => points.reduce((best, point) =>
       Math.abs(position(point) - at) <= Math.abs(position(best) - at) ? point : best);
@@ -198,7 +198,7 @@ function plot(svg, curves, axis, key) {
 
 let follows = true;
 
-/** An untrained byte-level model generates arbitrary bytes. */
+/** Replace unprintable characters, because an untrained byte-level model generates arbitrary bytes. */
 const printable = (text) => text.replace(/[\0-\x08\x0b-\x1f\x7f-\x9f\ufffd]/g, "·");
 
 function showSample() {
@@ -214,7 +214,7 @@ function showSample() {
   slider.disabled = shown.samples.length < 2;
 }
 
-/** Complete the prompt in the box, or stop generating. */
+/** Complete the prompt in the text box, or stop the generation if one is in progress. */
 let writing = null;
 
 async function generate(event) {
