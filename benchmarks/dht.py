@@ -36,7 +36,7 @@ REPLACED = 0.1
 """Fraction of nodes that are killed and replaced."""
 
 RENEW_S, LOOK_UP_S, SYNC_S = 25.0, 8.0, 5.0
-"""Intervals at which a node stores its record, looks up another one, and checks its neighbours."""
+"""Intervals at which a node stores its record, looks up another one, and checks its neighbors."""
 
 STARTS = 3
 """Number of nodes started concurrently; p2pd times out when it is starved of CPU."""

@@ -248,7 +248,7 @@ class ExchangingPeer:
         self._meter = ResourceMeter()
 
     def exchange(self, address: str) -> Cost:
-        """Exchange with the peer at an address, timed from dialling until the delta is fully applied."""
+        """Exchange with the peer at an address, timed from dialing until the delta is fully applied."""
         return self._run(self._call(address))
 
     def exchanged(self) -> Cost:

@@ -18,7 +18,7 @@ from .help import (
     settings,
 )
 
-_COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
+_COLORS = {"ok": "green", "warning": "yellow", "error": "red"}
 
 
 @click.command(name="doctor", cls=Command)
@@ -42,7 +42,7 @@ def command(**flags: Any) -> None:
 
     def report(finding: Finding) -> None:
         levels.add(finding.level)
-        level = click.style(f"{finding.level:<8}", fg=_COLOURS[finding.level])
+        level = click.style(f"{finding.level:<8}", fg=_COLORS[finding.level])
         click.echo(f"{level} {finding.check:<14} {printable(finding.detail, None)}")
 
     diagnose(config, report)

@@ -144,8 +144,8 @@ def describe(record: Record) -> str | None:
         case "start":
             parameters = f"{quantity(record['parameters'])} parameters"
             return (
-                f"peer {record['peer_id'][:8]} is training run {record['run_id'][:8]} ({record['name']}, {parameters}) "
-                f"from round {record['round']} ({record['how']}) on {record['device']} in {record['dtype']}"
+                f"peer {record['peer_id'][:8]} joined run {record['run_id'][:8]} ({record['name']}, {parameters}) "
+                f"at round {record['round']} ({record['how']}); training on {record['device']} in {record['dtype']}"
             )
         case "round":
             return _round(record)

@@ -80,13 +80,13 @@ def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequenc
     peers = Table(*columns(status.unit), box=None, pad_edge=False)
     for cells in peer_rows(known, status):
         peers.add_row(*(Text(cell, no_wrap=True) for cell in cells))
-    colour = "yellow" if status.paused else "green" if status.running else "red"
+    color = "yellow" if status.paused else "green" if status.running else "red"
     title = f"{other_peers(known.count)}, self-reported {duration(max(0.0, now_s - known.time_s))} ago (q quits)"
-    return Group(Text(headline(status), style=f"bold {colour}"), own, Rule(Text(title), style="dim"), peers)
+    return Group(Text(headline(status), style=f"bold {color}"), own, Rule(Text(title), style="dim"), peers)
 
 
 def chart(points: Sequence[Point], rows: int = CHART_ROWS) -> list[str]:
-    """Render a curve as a text bar chart, labelled with its minimum and maximum values."""
+    """Render a curve as a text bar chart, labeled with its minimum and maximum values."""
     values = [value for _, _, value in points[:: math.ceil(len(points) / CHART_COLUMNS)]]
     low, high = min(values), max(values)
     scale = (len(BARS) - 1) * rows - 1

@@ -43,7 +43,7 @@ class DeltaQueue:
         """
         assert exchange.protocol is not None and exchange.terms is not None
         norms = DeltaNorms(exchange.protocol.norms, exchange.protocol.size_bytes)
-        offended = self._stats.scores.backoff(exchange.partner).offences > 0
+        offended = self._stats.scores.backoff(exchange.partner).offenses > 0
         is_foreign = exchange.has_other_data and (exchange.protocol.divergence or 0.0) > ALARM_ON
         exchange.suspicious = offended or is_foreign or self._clipper.is_outlier(norms, exchange.model_norm)
         # The weights of a much faster peer can legitimately differ from those of a slow majority. Its deltas are

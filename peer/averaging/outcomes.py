@@ -23,7 +23,7 @@ from peer.wire.peer_pb2 import Inquiry, Message, Outcome
 PASSING = ("busy", "collision", "starting", "stopping", "budget")
 """Transient refusal reasons, for which the partner is not penalized."""
 
-OFFENCES = ("harmful", "malformed", "non-finite", "oversized", "proportion", "replayed")
+OFFENSES = ("harmful", "malformed", "non-finite", "oversized", "proportion", "replayed")
 """Refusal reasons for which the partner is penalized more heavily than for a lost connection."""
 
 NOTICEABLE = 1.25
@@ -137,8 +137,8 @@ class ExchangeStats:
     def _score(self, partner: str, refusal: Refusal, retry_after_s: float = 0.0, record_expires_s: float = 0.0) -> None:
         if refusal.reason in PASSING:
             self.scores.record_busy(partner, self.now(), retry_after_s)
-        elif refusal.reason in OFFENCES:
-            self.scores.record_offence(partner, self.now())
+        elif refusal.reason in OFFENSES:
+            self.scores.record_offense(partner, self.now())
         else:
             self.scores.record_failure(partner, self.now(), record_expires_s)
 

@@ -203,7 +203,7 @@ class Planner:
         self._idle_s = _mean(self._idle_s, seconds)
 
     def note_cpu(self, codec: str, seconds: float, size_bytes: int) -> None:
-        """Record the CPU time of an exchange that transferred `size_bytes` in both directions combined."""
+        """Record the CPU time of an exchange that transferred a total of `size_bytes` bytes (sent and received)."""
         if size_bytes:
             known = self._cpu_s_per_byte.pop(codec, 0.0)
             # Reinsert the entry so that the most recently used codec is last in the dictionary.

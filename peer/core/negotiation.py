@@ -84,7 +84,7 @@ class LocalState:
     Attributes:
         run_id: Id of the run, which must be the same on both peers.
         init_hash: Hash of the initial model, which must be the same on both peers.
-        max_lag: Maximum difference between the partners' rounds.
+        max_lag: Maximum number of rounds by which two partners may differ.
         codecs: Codecs that the run allows.
     """
 

@@ -25,8 +25,8 @@ FIRST_REST_S = 2.0
 LONGEST_REST_S = 300.0
 MAX_SCORES = 1024
 
-OFFENCES_UNTIL_BAN = 3
-"""Number of consecutive offences after which a peer is banned."""
+OFFENSES_UNTIL_BAN = 3
+"""Number of consecutive offenses after which a peer is banned."""
 
 FIRST_BAN_S, LONGEST_BAN_S = 30.0, 86_400.0
 """Duration of the first ban and maximum duration of a ban, in seconds.
@@ -98,8 +98,8 @@ class Member:
     version: Version = field(default_factory=Version)
 
     @property
-    def is_dialled(self) -> bool:
-        """Whether the record has an address that can be dialled directly."""
+    def is_dialed(self) -> bool:
+        """Whether the record has an address that can be dialed directly."""
         return any("/" not in address for address in self.addresses)
 
     @property
@@ -161,7 +161,7 @@ def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Me
     def rank(member: Member) -> tuple[bool, int]:
         rate = member.claims.up_bits_per_s
         is_slow = rate is not None and rate < slow
-        return member.round <= max_round, member.round - max_lag * (is_slow + (not member.is_dialled))
+        return member.round <= max_round, member.round - max_lag * (is_slow + (not member.is_dialed))
 
     return sorted(_most_advanced_first(donors, own_id), key=rank, reverse=True)
 
@@ -189,13 +189,13 @@ class Backoff:
         until_s: Monotonic time at which the backoff ends.
         record_s: Expiration time of the record that was used for the last failed connection attempt. No further offers
             are sent until the peer publishes a newer record.
-        offences: Number of consecutive failures that suggest misbehavior, such as sending invalid data.
+        offenses: Number of consecutive failures that suggest misbehavior, such as sending invalid data.
     """
 
     failures: int = 0
     until_s: float = 0.0
     record_s: float = 0.0
-    offences: int = 0
+    offenses: int = 0
 
 
 class PeerScores:
@@ -244,14 +244,14 @@ class PeerScores:
         return self._exchanges - self.last_exchange(peer_id)
 
     def reset_failures(self, peer_id: str) -> None:
-        """Reset the failure and offence counts of a peer after one of its deltas has been applied and kept."""
+        """Reset the failure and offense counts of a peer after one of its deltas has been applied and kept."""
         self._backoffs.pop(peer_id, None)
 
     def record_busy(self, peer_id: str, now_s: float, rest_s: float = 0.0) -> None:
         """Back off from a busy peer for 0.5 s or the requested time, without counting a failure."""
         known, rest_s = self.backoff(peer_id), min(max(rest_s, BUSY_REST_S), LONGEST_REST_S)
         until_s = max(known.until_s, now_s + rest_s)
-        self._set(peer_id, Backoff(known.failures, until_s, offences=known.offences))
+        self._set(peer_id, Backoff(known.failures, until_s, offenses=known.offenses))
 
     def record_failure(self, peer_id: str, now_s: float, record_s: float = 0.0) -> None:
         """Back off exponentially, from 2 s to 5 min, after a failed connection or a permanent refusal.
@@ -262,26 +262,26 @@ class PeerScores:
         failures = known.failures + 1
         rest_s = min(FIRST_REST_S * 2.0 ** min(failures - 1, 30), LONGEST_REST_S)
         until_s = max(known.until_s, now_s + rest_s)
-        self._set(peer_id, Backoff(failures, until_s, record_s, known.offences))
+        self._set(peer_id, Backoff(failures, until_s, record_s, known.offenses))
 
-    def record_offence(self, peer_id: str, now_s: float) -> None:
+    def record_offense(self, peer_id: str, now_s: float) -> None:
         """Record that a peer sent invalid data, which also counts as a failure.
 
-        A peer is banned for 30 s after its third consecutive offence. Each further offence doubles the duration of the
+        A peer is banned for 30 s after its third consecutive offense. Each further offense doubles the duration of the
         ban, up to a maximum of one day.
         """
         self.record_failure(peer_id, now_s)
         known = self.backoff(peer_id)
-        offences, until_s = known.offences + 1, known.until_s
-        if offences >= OFFENCES_UNTIL_BAN:
-            ban_s = min(FIRST_BAN_S * 2.0 ** min(offences - OFFENCES_UNTIL_BAN, 30), LONGEST_BAN_S)
+        offenses, until_s = known.offenses + 1, known.until_s
+        if offenses >= OFFENSES_UNTIL_BAN:
+            ban_s = min(FIRST_BAN_S * 2.0 ** min(offenses - OFFENSES_UNTIL_BAN, 30), LONGEST_BAN_S)
             until_s = max(until_s, now_s + ban_s)
-        self._set(peer_id, replace(known, until_s=until_s, offences=offences))
+        self._set(peer_id, replace(known, until_s=until_s, offenses=offenses))
 
     def is_banned(self, peer_id: str, now_s: float) -> bool:
         """Return whether offers from this peer are refused."""
         known = self.backoff(peer_id)
-        return known.offences >= OFFENCES_UNTIL_BAN and now_s < known.until_s
+        return known.offenses >= OFFENSES_UNTIL_BAN and now_s < known.until_s
 
     def is_resting(self, member: Member, now_s: float) -> bool:
         """Return whether a peer is in backoff."""

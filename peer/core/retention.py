@@ -30,7 +30,7 @@ MAX_REPLACED = 3
 
 DEFAULT_WEIGHT_COPIES = 10
 AGE_RATIO = 2.0
-"""A historical checkpoint is redundant if the ages of its two neighbours differ by at most this factor."""
+"""A historical checkpoint is redundant if the ages of its two neighbors differ by at most this factor."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,7 +145,7 @@ def _select_history(checkpoints: Sequence[CheckpointInfo], plan: list[list[Reaso
     """Return the indices of additional checkpoints to keep, such that their ages are logarithmically spaced.
 
     The function repeatedly drops the checkpoint whose removal leaves the smallest gap. The gap is defined as the ratio
-    between the ages of the two neighbouring checkpoints. Because this ratio decreases over time, a dropped checkpoint
+    between the ages of the two neighboring checkpoints. Because this ratio decreases over time, a dropped checkpoint
     is never needed by a later call.
     """
     now = max((each.time for each, reasons in zip(checkpoints, plan, strict=True) if reasons), default=0.0)

@@ -6,5 +6,5 @@ This is the only package that imports gRPC, so the environment variables that co
 import os
 
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # otherwise gRPC prints errors in addition to raising them
-# With fork support enabled, gRPC would restart its threads in every data loader worker.
+# By default, gRPC restarts its threads in every forked process, such as a data loader worker.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

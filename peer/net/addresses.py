@@ -49,7 +49,7 @@ _KEY = re.compile(rf"12D3KooW{_BASE58}{{44}}|Qm{_BASE58}{{44}}")
 
 
 class InvalidAddress(Unreachable, ValueError):
-    """Raised when a peer cannot be dialled because its address is malformed."""
+    """Raised when a peer cannot be dialed because its address is malformed."""
 
 
 @dataclass(frozen=True)

@@ -272,7 +272,7 @@ class Dht:
     @property
     def is_isolated(self) -> bool:
         """Whether bootstrap nodes are configured but no node is reachable."""
-        return bool(self._bootstraps) and (self._node is None or not self._node.neighbours)
+        return bool(self._bootstraps) and (self._node is None or not self._node.neighbors)
 
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of live peers of a run, as estimated by `members`."""
@@ -358,15 +358,15 @@ class Dht:
 
     async def _join(self, node: HivemindNode, addresses: Sequence[Multiaddr]) -> None:
         """Connect to the given nodes, and fall back to known nodes if the routing table stays empty."""
-        missing = [address for address in addresses if address.key not in node.neighbours]
-        if not await _connect(node, missing) and not node.neighbours:
+        missing = [address for address in addresses if address.key not in node.neighbors]
+        if not await _connect(node, missing) and not node.neighbors:
             await _connect(node, self._unconnected(node))
         await node.sync_clock()
 
     def _unconnected(self, node: HivemindNode) -> list[Multiaddr]:
         """Return the known nodes that are missing from the routing table."""
         remembered = [parse_multiaddr(text) for text in dict.fromkeys([*self._record_nodes, *self._known])]
-        return [address for address in remembered if address.key not in {node.key, *node.neighbours}]
+        return [address for address in remembered if address.key not in {node.key, *node.neighbors}]
 
     async def _watch(self) -> None:
         """Monitor the node until cancelled, restarting it after a failure and restoring lost connections."""
@@ -376,7 +376,7 @@ class Dht:
             if (
                 node is None
                 or await node.wait_for_exit(pause_s)
-                or await node.neighbour_addresses(ANSWER_TIMEOUT_S) is None
+                or await node.neighbor_addresses(ANSWER_TIMEOUT_S) is None
             ):
                 self._node = None
                 if node is not None:
@@ -394,12 +394,12 @@ class Dht:
                 await self._save_known(node)
             # Keep retrying while any bootstrap node is disconnected, because it may belong to a separate partition of
             # the swarm.
-            settled = self._node is not None and {each.key for each in self._bootstraps} <= self._node.neighbours
+            settled = self._node is not None and {each.key for each in self._bootstraps} <= self._node.neighbors
             tries = 0 if settled else tries + 1
             pause_s = MAX_RETRY_S if settled else min(2**tries * self._retry_s, MAX_RETRY_S)
 
     async def _sync_clock_forever(self) -> None:
-        """Synchronize the clock with neighbouring nodes and save the addresses of new neighbours, until cancelled.
+        """Synchronize the clock with neighboring nodes and save the addresses of new neighbors, until cancelled.
 
         Nodes can find each other's records only after they agree on the time.
         """
@@ -409,11 +409,11 @@ class Dht:
             if (node := self._node) is None:
                 continue
             await node.sync_clock()
-            if node.neighbours - seen and len(self._known) < MAX_KNOWN:
-                # Save new neighbours immediately, because the node through which they were discovered may disconnect at
+            if node.neighbors - seen and len(self._known) < MAX_KNOWN:
+                # Save new neighbors immediately, because the node through which they were discovered may disconnect at
                 # any time.
                 await self._save_known(node)
-            seen = node.neighbours
+            seen = node.neighbors
 
     async def publish(self, signed: bytes) -> bool:
         """Store a signed record in the DHT.
@@ -430,7 +430,7 @@ class Dht:
         return await self._node.store(_record_key(member), member.peer_id, signed, member.expires_s)
 
     async def _save_known(self, node: HivemindNode) -> None:
-        fresh = [str(address) for address in await node.neighbour_addresses(1.0) or ()]
+        fresh = [str(address) for address in await node.neighbor_addresses(1.0) or ()]
         known = list(dict.fromkeys([*fresh, *self._record_nodes, *self._known]))[:MAX_KNOWN]
         if known != self._known:
             self._known = known

@@ -1,9 +1,9 @@
 """A shared clock that keeps DHT nodes synchronized even if their system clocks differ.
 
 Records expire at a Unix time, so every node that stores or reads records has to agree on the time. A node reads its
-machine's clock once, at startup. The node then adopts the time of its first neighbour. After that, the node tracks the
-median time of its neighbours, which is robust to a minority of incorrect clocks. If a node has only one neighbour, it
-chooses at random between its own time and the neighbour's time.
+machine's clock once, at startup. The node then adopts the time of its first neighbor. After that, the node tracks the
+median time of its neighbors, which is robust to a minority of incorrect clocks. If a node has only one neighbor, it
+chooses at random between its own time and the neighbor's time.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ TOLERANCE_S = 2.0
 """Largest clock difference that is left uncorrected, in seconds.
 
 The tolerance is small relative to the one-minute lifetime of a record, but large enough to account for the response
-latency of a busy neighbour.
+latency of a busy neighbor.
 """
 
 WARNING_OFFSET_S = 30.0
 """Warning threshold for the difference between the system clock and the DHT's time, in seconds."""
 
 REFRESH_S = 20.0
-"""Seconds between time queries to all neighbours.
+"""Seconds between time queries to all neighbors.
 
-Neighbours that do not respond are removed from the routing table.
+Neighbors that do not respond are removed from the routing table.
 """
 
 MAX_TIME_SOURCES = 16
@@ -53,7 +53,7 @@ class DhtClock:
     ) -> None:
         self._monotonic, self._chance = monotonic, chance or random.Random().random
         self._offset_s = wall() - monotonic()
-        self._neighbour_offsets_s: dict[str, float] = {}
+        self._neighbor_offsets_s: dict[str, float] = {}
         self._fresh: set[str] = set()
         self._refresh_s = monotonic() + REFRESH_S
 
@@ -61,37 +61,37 @@ class DhtClock:
         """Return the DHT's current time as a Unix timestamp."""
         return self._monotonic() + self._offset_s
 
-    def due_neighbours(self, neighbours: Collection[str]) -> list[str]:
-        """Return the neighbours whose time should be queried.
+    def due_neighbors(self, neighbors: Collection[str]) -> list[str]:
+        """Return the neighbors whose time should be queried.
 
-        New neighbours are queried immediately. All neighbours are queried again every `REFRESH_S` seconds, and after
+        New neighbors are queried immediately. All neighbors are queried again every `REFRESH_S` seconds, and after
         the clock has been adjusted.
         """
         if self._monotonic() > self._refresh_s:
             self._fresh, self._refresh_s = set(), self._monotonic() + REFRESH_S
-        self._fresh &= set(neighbours)
-        self._neighbour_offsets_s = {
-            key: offset_s for key, offset_s in self._neighbour_offsets_s.items() if key in neighbours
+        self._fresh &= set(neighbors)
+        self._neighbor_offsets_s = {
+            key: offset_s for key, offset_s in self._neighbor_offsets_s.items() if key in neighbors
         }
-        return [key for key in neighbours if key not in self._fresh][: MAX_TIME_SOURCES - len(self._fresh)]
+        return [key for key in neighbors if key not in self._fresh][: MAX_TIME_SOURCES - len(self._fresh)]
 
-    def record_time(self, neighbour: str, time_s: float) -> None:
-        """Record the current time of a neighbour, given as a Unix timestamp."""
-        self._fresh.add(neighbour)
+    def record_time(self, neighbor: str, time_s: float) -> None:
+        """Record the current time of a neighbor, given as a Unix timestamp."""
+        self._fresh.add(neighbor)
         if math.isfinite(time_s):
-            self._neighbour_offsets_s[neighbour] = time_s - self._monotonic()
+            self._neighbor_offsets_s[neighbor] = time_s - self._monotonic()
 
-    def adopt(self, neighbour: str) -> bool:
-        """Adopt the time of the first neighbour, and return whether this clock has changed."""
-        return self._set_offset(self._neighbour_offsets_s.get(neighbour, self._offset_s))
+    def adopt(self, neighbor: str) -> bool:
+        """Adopt the time of the first neighbor, and return whether this clock has changed."""
+        return self._set_offset(self._neighbor_offsets_s.get(neighbor, self._offset_s))
 
     def update(self) -> bool:
-        """Adopt the median time of this node and its neighbours, and return whether this clock has changed."""
-        others = list(self._neighbour_offsets_s.values())
+        """Adopt the median time of this node and its neighbors, and return whether this clock has changed."""
+        others = list(self._neighbor_offsets_s.values())
         if len(others) == 1 and self._chance() < 0.5:
             return self._set_offset(others[0])
         if len(others) == 1 and abs(others[0] - self._offset_s) > TOLERANCE_S:
-            # Query the neighbour again, because it may have adopted this node's time in the meantime.
+            # Query the neighbor again, because it may have adopted this node's time in the meantime.
             self._fresh = set()
             return False
         return self._set_offset(median_low([self._offset_s, *others]))

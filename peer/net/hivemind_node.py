@@ -67,7 +67,7 @@ CONNECTION_S = 20
 By default, p2pd keeps new connections open for two minutes, regardless of load.
 """
 
-MAX_NEIGHBOURS = 16
+MAX_NEIGHBORS = 16
 
 MAX_STORED_VALUES = 16_384
 MAX_VALUES_PER_KEY = 480
@@ -305,12 +305,12 @@ class HivemindNode:
         return bool(done)
 
     @property
-    def neighbours(self) -> frozenset[str]:
+    def neighbors(self) -> frozenset[str]:
         """Key hashes of the nodes in the routing table."""
         return frozenset(peer.to_base58() for peer in self._dht.protocol.routing_table.peer_id_to_uid)
 
     async def connect(self, address: Multiaddr, timeout_s: float) -> bool:
-        """Connect to the node at an address, and then to its neighbours.
+        """Connect to the node at an address, and then to its neighbors.
 
         Returns:
             True if the node answered, or False if the connection failed for any reason.
@@ -329,7 +329,7 @@ class HivemindNode:
         writer.close()
         peer = self._hivemind.PeerID.from_base58(address.key)
         await self._p2p._client.connect(peer, [self._hivemind.Multiaddr(address.transport)])
-        first = not self.neighbours
+        first = not self.neighbors
         await self._ask_time(address.key)  # query the time before the nodes exchange stored values
         if first and self._clock.adopt(address.key):
             self._clear_storage()
@@ -341,13 +341,13 @@ class HivemindNode:
         return True
 
     async def sync_clock(self) -> None:
-        """Refresh outdated clock readings from neighbouring nodes, and adopt the median time.
+        """Refresh outdated clock readings from neighboring nodes, and adopt the median time.
 
         This method never raises.
         """
         with self._clock.use():
             async with asyncio.TaskGroup() as group:
-                for key in self._clock.due_neighbours(self.neighbours):
+                for key in self._clock.due_neighbors(self.neighbors):
                     group.create_task(self._ask_time(key))
             if self._clock.update():
                 self._clear_storage()
@@ -370,8 +370,8 @@ class HivemindNode:
         for timed in (self._dht.protocol.storage, self._dht.protocol.cache, self._dht.blacklist):
             timed.clear()
 
-    async def neighbour_addresses(self, timeout_s: float) -> list[Multiaddr] | None:
-        """Return the addresses of up to `MAX_NEIGHBOURS` connected nodes, or None if p2pd does not respond."""
+    async def neighbor_addresses(self, timeout_s: float) -> list[Multiaddr] | None:
+        """Return the addresses of up to `MAX_NEIGHBORS` connected nodes, or None if p2pd does not respond."""
         pb, found = self._control.p2pd_pb, []
         try:
             async with asyncio.timeout(timeout_s):
@@ -381,7 +381,7 @@ class HivemindNode:
                     await self._control.read_pbmsg_safe(reader, answer := pb.Response())
         except self._failures:
             return None
-        for peer in answer.peers[:MAX_NEIGHBOURS]:
+        for peer in answer.peers[:MAX_NEIGHBORS]:
             with suppress(ConfigError, ValueError, IndexError):  # skip non-TCP addresses
                 transport, key = self._hivemind.Multiaddr(peer.addrs[0]), self._hivemind.PeerID(peer.id).to_base58()
                 found.append(parse_multiaddr(f"{transport}/p2p/{key}"))

@@ -215,7 +215,7 @@ async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, 
 class HolePunch:
     """One attempt at a TCP simultaneous open.
 
-    Each peer uses the port observed by the relay for both dialling and listening. As a result, the attempt also
+    Each peer uses the port observed by the relay for both dialing and listening. As a result, the attempt also
     succeeds if only one of the routers accepts inbound connections. If several connections succeed, the inviting peer
     selects the first one.
 
@@ -295,7 +295,7 @@ class NatTraversal:
     """Opens streams to other peers, including peers behind NAT, and responds to their invitations.
 
     Attributes:
-        own_addresses: The "KEY@host:port" addresses at which this peer can be dialled directly, if any.
+        own_addresses: The "KEY@host:port" addresses at which this peer can be dialed directly, if any.
     """
 
     def __init__(self, transport: GrpcTransport, relay: RelayServer) -> None:
@@ -328,7 +328,7 @@ class NatTraversal:
         return stream
 
     async def dial_back(self, observer: str, port: int) -> DialBackResponse:
-        """Ask the peer at `observer` to test whether this peer can be dialled at a port.
+        """Ask the peer at `observer` to test whether this peer can be dialed at a port.
 
         Raises:
             Unreachable: If the observer does not answer.

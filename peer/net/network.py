@@ -72,7 +72,7 @@ class Endpoint:
         lan: Whether to discover peers on the local network. This has no effect if all bootstrap nodes are on this
             machine.
         listen: IP address to which both ports are bound. If None, the peer listens on all interfaces.
-        port_mapping: Whether to request a port mapping (UPnP) if this peer cannot be dialled directly.
+        port_mapping: Whether to request a port mapping (UPnP) if this peer cannot be dialed directly.
     """
 
     bootstraps: Sequence[str] = ()
@@ -359,7 +359,7 @@ class ClientOptions(Endpoint):
 
 
 def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
-    """Run `work` on a temporary network connection, and return its result.
+    """Open a temporary network connection, run `work`, and return the result.
 
     Raises:
         ConfigError: If no bootstrap address is given.

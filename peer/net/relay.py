@@ -154,7 +154,7 @@ class RelayServer:
         self._forget_bytes_s = 0.0
         self._calls: Counter[str] = Counter()
         self._bucket = TokenBucket(bits_per_s, BURST_BYTES)
-        self._dialling = asyncio.Semaphore(MAX_DIAL_BACKS)
+        self._dialing = asyncio.Semaphore(MAX_DIAL_BACKS)
 
     @property
     def connections(self) -> int:
@@ -169,9 +169,9 @@ class RelayServer:
         The relay dials only the IP address from which the request was received.
         """
         public_key, seen = await self._caller(context), seen_address(context.peer())
-        if self._dialling.locked():
+        if self._dialing.locked():
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many reachability checks are in progress")
-        async with self._dialling:
+        async with self._dialing:
             host, _ = parse_address(seen)
             address = f"{public_key.hex()}@{format_address(host, request.port)}"
             try:

@@ -39,7 +39,7 @@ MAX_PEERS = 1024
 EVALUATIONS = 10
 
 Graph = Literal["one-peer", "two-peer", "ring", "complete"]
-"""Communication topology for GASLoC and DAdam. See `peer.simulation.synchronous.neighbourhoods`."""
+"""Communication topology for GASLoC and DAdam. See `peer.simulation.synchronous.neighborhoods`."""
 
 ALGORITHMS = {
     "peerloom": OuterConfig(),

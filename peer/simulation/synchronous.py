@@ -1,6 +1,6 @@
 """Synchronous methods: GASLoC as published, DiLoCo, local DAdam, NoLoCo, and data-parallel training.
 
-At the end of a round, each peer i computes an average over the peers j in its neighbourhood N. The neighbourhood
+At the end of a round, each peer i computes an average over the peers j in its neighborhood N. The neighborhood
 includes peer i itself. In the following update rules, x denotes the weights at the start of the round, and y denotes
 the weights after the inner steps:
 
@@ -27,8 +27,8 @@ from peer.simulation.config import Graph
 from peer.simulation.network_model import allreduce_bytes
 from peer.simulation.virtual_peers import World
 
-Neighbourhood = tuple[int, ...]
-"""Sorted indices of the peers in a neighbourhood. A peer's neighbourhood includes the peer itself."""
+Neighborhood = tuple[int, ...]
+"""Sorted indices of the peers in a neighborhood. A peer's neighborhood includes the peer itself."""
 
 
 class Synchronous:
@@ -55,7 +55,7 @@ class Synchronous:
         for peer in set(present) - self._joined:
             world.peers[peer].replica.catch_up(world.peers[min(self._joined)].serve_state()[0])
         self._joined = set(present)
-        near = neighbourhoods(self._graph, present, world.random)
+        near = neighborhoods(self._graph, present, world.random)
         steps = self._steps(near)
         losses = self._train(steps)
         if self._algorithm != "ddp":
@@ -95,7 +95,7 @@ class Synchronous:
             losses += [peer.step() for peer in stepping]
         return losses
 
-    def _steps(self, near: Mapping[int, Neighbourhood]) -> dict[int, int]:
+    def _steps(self, near: Mapping[int, Neighborhood]) -> dict[int, int]:
         """Return how many inner steps each peer takes."""
         world, steps = self._world, self._world.run.inner_steps or 1
         if self._algorithm not in ("gasloc", "dadam") or self._graph == "complete":
@@ -107,7 +107,7 @@ class Synchronous:
 
     # ---------------------------------------------------------------- the network
 
-    def _send(self, near: Mapping[int, Neighbourhood], steps: Mapping[int, int]) -> None:
+    def _send(self, near: Mapping[int, Neighborhood], steps: Mapping[int, int]) -> None:
         """Update the clock and the traffic counters to account for the inner steps and the exchange of one round."""
         world = self._world
         training_s = {peer: count * world.links.peers[peer].step_s for peer, count in steps.items()}
@@ -119,8 +119,8 @@ class Synchronous:
         for peer, group in near.items():
             world.peers[peer].sent_bytes += (len(group) - 1) * self._sent_models * world.model_bytes
 
-    def _sending_s(self, peer: int, group: Neighbourhood) -> float:
-        """Return the time in seconds that a peer needs to send its weights to each of its neighbours sequentially."""
+    def _sending_s(self, peer: int, group: Neighborhood) -> float:
+        """Return the time in seconds that a peer needs to send its weights to each of its neighbors sequentially."""
         size = self._sent_models * self._world.model_bytes
         return sum(self._world.links.transfer_s(peer, other, size) for other in group if other != peer)
 
@@ -132,15 +132,15 @@ class Synchronous:
             world.peers[peer].sent_bytes += allreduce_bytes(len(peers), world.model_bytes)
 
 
-def neighbourhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> dict[int, Neighbourhood]:
-    """Return each peer's neighbourhood in a round.
+def neighborhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> dict[int, Neighborhood]:
+    """Return each peer's neighborhood in a round.
 
     Args:
         graph: The communication topology, which is one of the following:
 
             - "one-peer": Peers are paired at random. If the number of peers is odd, one peer remains unpaired.
-            - "two-peer": Each peer averages with its two neighbours on a random ring.
-            - "ring": Each peer averages with its two neighbours on a fixed ring.
+            - "two-peer": Each peer averages with its two neighbors on a random ring.
+            - "ring": Each peer averages with its two neighbors on a fixed ring.
             - "complete": Each peer averages with all other peers.
         peers: Indices of the online peers.
         draw: Random number generator for the random topologies.
@@ -156,8 +156,8 @@ def neighbourhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> d
 
 
 @torch.no_grad()
-def average_results(states: Sequence[State], near: Mapping[int, Neighbourhood], of_anchors: bool = False) -> None:
-    """Replace each peer's weights with the mean over its neighbourhood, in place.
+def average_results(states: Sequence[State], near: Mapping[int, Neighborhood], of_anchors: bool = False) -> None:
+    """Replace each peer's weights with the mean over its neighborhood, in place.
 
     If `of_anchors` is True, the weights from the start of the round are averaged instead, and each peer's own local
     update is added to the result.

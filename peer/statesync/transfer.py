@@ -301,7 +301,7 @@ class StateServer:
 
 
 async def receive_pieces(stream: Stream, write: Callable[[bytes], object], max_bytes: int, piece_bytes: int) -> None:
-    """Call `write` on each received piece of data until the stream ends or `max_bytes` bytes have arrived.
+    """Call `write` on each incoming piece until the stream ends or `max_bytes` bytes have been received.
 
     Raises:
         ProtocolError: If the sender refuses the request, exceeds `max_bytes`, or sends a short piece before the last

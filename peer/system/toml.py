@@ -175,4 +175,4 @@ def _explain(kind: type, error: ErrorDetails) -> str:
         return f"{name}: {error['ctx']['error']}"
     text = json.dumps(error["input"], ensure_ascii=False, default=str)
     given = text if len(text) <= 60 else f"{text:.57}..."
-    return f"{name} has the invalid value {given}; {error['msg'].replace('Input should', 'the value must', 1)}"
+    return f"{name} is {given}; {error['msg'].replace('Input should', 'the value must', 1)}"

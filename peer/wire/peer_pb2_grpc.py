@@ -45,7 +45,7 @@ class PeerServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Talk(self, request_iterator, context):
-        """One stream for one purpose; see above.
+        """Each stream carries one of the conversations described above.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -99,8 +99,8 @@ class Peer(object):
 
 
 class RelayStub(object):
-    """Connections between peers that cannot dial each other (docs/protocol.md, "Connections"). Served by every peer that can
-    be dialled, and by bootstrap nodes, for peers of any run.
+    """Connections between peers that cannot dial each other (docs/protocol.md, "Connections"). Bootstrap nodes and
+    all reachable peers provide this service to peers of any run.
     """
 
     def __init__(self, channel):
@@ -132,19 +132,19 @@ class RelayStub(object):
 
 
 class RelayServicer(object):
-    """Connections between peers that cannot dial each other (docs/protocol.md, "Connections"). Served by every peer that can
-    be dialled, and by bootstrap nodes, for peers of any run.
+    """Connections between peers that cannot dial each other (docs/protocol.md, "Connections"). Bootstrap nodes and
+    all reachable peers provide this service to peers of any run.
     """
 
     def DialBack(self, request, context):
-        """Tells the caller its observed address, and whether it can be dialled there.
+        """Tells the caller its observed address, and whether it can be dialed there.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Register(self, request, context):
-        """Held open by a peer that cannot be dialled, to receive invitations.
+        """Held open by a peer that cannot be dialed, to receive invitations.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -196,8 +196,8 @@ def add_RelayServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Relay(object):
-    """Connections between peers that cannot dial each other (docs/protocol.md, "Connections"). Served by every peer that can
-    be dialled, and by bootstrap nodes, for peers of any run.
+    """Connections between peers that cannot dial each other (docs/protocol.md, "Connections"). Bootstrap nodes and
+    all reachable peers provide this service to peers of any run.
     """
 
     @staticmethod

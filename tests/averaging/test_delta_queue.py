@@ -57,7 +57,7 @@ async def test_partner_with_a_different_model_is_refused_and_banned(tmp_path: Pa
                 weight.copy_(torch.randn(weight.shape, generator=torch.Generator().manual_seed(seed)))
             await exchange(ann, "eve")
         assert [event["reason"] for event in ann.events("skip")] == ["proportion"] * 3
-        assert "times the limit" in ann.events("skip")[0]["detail"]
+        assert "times the outlier threshold" in ann.events("skip")[0]["detail"]
         assert ann.averager.counts.failed == 3
 
         await eve.offer_to("ann")

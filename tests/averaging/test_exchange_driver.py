@@ -133,10 +133,10 @@ async def pair(
 
     await ann.start(serve)
     await ben.start(serve)
-    dialled = await ann.dial("ben:1", DEADLINE_S)
+    dialed = await ann.dial("ben:1", DEADLINE_S)
     initiator = Side(
         ann,
-        dialled,
+        dialed,
         Initiator(parsed, ranks, slices, bases, lambda norm: None, sample),
         shapes,
         idle_timeout_s=idle_timeout_s,

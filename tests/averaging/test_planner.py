@@ -67,7 +67,7 @@ def test_explicit_limit_is_fully_used_regardless_of_the_share() -> None:
         ours = planner(share=share, max_bits_per_s=MBIT_PER_S)
         note_exchange(ours, 100 * MBIT_PER_S)
         assert ours.plan.round_bytes == pytest.approx(2 * MBIT_PER_S * 10.0 / 8)
-        assert ours.plan.why.startswith("the limit of 1 Mbit/s for a round of 10 s is 1.2 MB each way: ")
+        assert ours.plan.why.startswith("the limit of 1 Mbit/s allows 1.2 MB each way per round of 10 s: ")
 
 
 def test_a_limit_above_the_share_of_the_bandwidth_has_no_effect() -> None:

@@ -126,7 +126,7 @@ MISTAKES: list[tuple[Sequence[str], int, str]] = [
     (["simulate", "--peers", "4", "compare", "g.toml"], 2, "'--peers' does not apply to 'compare'; omit it"),
     (["simulate", "--links", "none.toml"], 1, "cannot read '.*none.toml'"),
     (["simulate", "--churn", "1.5"], 1, "churn must be a probability"),
-    (["simulate", "--data", "nowhere.txt"], 1, "there is no data at '.*nowhere.txt'"),
+    (["simulate", "--data", "nowhere.txt"], 1, "data '.*nowhere.txt' does not exist"),
     (["simulate", "compare", "none.toml"], 1, "cannot read 'none.toml'"),
 ]
 

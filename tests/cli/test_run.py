@@ -104,7 +104,7 @@ def test_every_run_of_an_organizer_has_its_own_access_list() -> None:
 
 def test_the_organizers_own_peer_cannot_be_blocked() -> None:
     run("new", "a.toml", "--model", "gpt-nano")
-    with pytest.raises(ConfigError, match="cannot block this home's own peer"):
+    with pytest.raises(ConfigError, match="the local peer cannot be blocked"):
         run("block", Identity.load(Path("home")).peer_id, "--run", "a.toml")
 
 
@@ -176,12 +176,12 @@ def test_file_error_leaves_no_home_behind(folder: Path) -> None:
             "one of --rounds, --tokens and --finish-in",
         ),
         (["amend", "--lr", "nan", "--run", "a.toml"], "expected a number from"),
-        (["amend", "--rounds", "1", "--run", "a.toml"], "too few for the run's warm-up"),
-        (["amend", "--finish-in", "2", "--run", "a.toml"], "no finished round is known"),
+        (["amend", "--rounds", "1", "--run", "a.toml"], "too few for warm-up"),
+        (["amend", "--finish-in", "2", "--run", "a.toml"], "the current round is unknown"),
         (["rollback", "best", "--run", "a.toml"], "there is no checkpoint"),
         (["invite", BEN], "home 'home' has no run; specify a manifest with --run"),
         (["block", BEN, "--run", "plain.toml"], "has no organizer; create a signed run: peer run new FILE"),
-        (["block", BEN, "--run", "foreign.toml"], "only its organizer can do this: set --home"),
+        (["block", BEN, "--run", "foreign.toml"], "only the organizer of run .* set --home"),
     ],
 )
 def test_invalid_arguments_are_refused_with_advice(folder: Path, arguments: list[str], sentence: str) -> None:
@@ -212,7 +212,7 @@ def test_home_with_a_run_cannot_create_another(folder: Path) -> None:
 
 
 def test_no_manifest_is_written_for_missing_data() -> None:
-    with pytest.raises(ConfigError, match=r"missing\.txt'; specify a text file"):
+    with pytest.raises(ConfigError, match=r"missing\.txt' does not exist; specify a text file"):
         run("new", "a.toml", "--model", "gpt-nano", "--data", "missing.txt", "--data", "moby-dick")
     assert not Path("a.toml").exists()
 

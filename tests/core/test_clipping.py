@@ -54,7 +54,7 @@ def test_a_much_larger_delta_is_refused_with_the_partners_distance() -> None:
     refusal = clipper_after_exchanges().clip("new", delta(9 * TYPICAL), MODEL_NORM)
     assert isinstance(refusal, Refusal)
     assert refusal.reason == "proportion"
-    assert f"{9 / MAX_RATIO:.0f} times the limit" in refusal.detail
+    assert f"{9 / MAX_RATIO:.0f} times the outlier threshold" in refusal.detail
 
 
 def test_a_delta_concentrated_in_one_small_tensor_is_refused() -> None:

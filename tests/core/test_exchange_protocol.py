@@ -362,7 +362,7 @@ def test_out_of_range_acknowledgement_is_refused(received_bytes: int) -> None:
     exchange = exchange_in(Phase.RESPONDING)
     exchange.sent_bytes = exchange.acked_bytes = 100
     exchange.receive(Message(ack=Ack(received_bytes=100)))
-    with pytest.raises(ProtocolError, match="acknowledged"):
+    with pytest.raises(ProtocolError, match="invalid ack"):
         exchange.receive(Message(ack=Ack(received_bytes=received_bytes)))
 
 

@@ -127,7 +127,7 @@ def test_exchanges_take_no_more_than_their_share_of_the_bandwidth(
     if planned_bytes(planned, costs) > allowed * (1 + 1e-9):
         assert planned.exchanges == MIN_FREQUENCY
         assert planned.budget_bytes == costs["rank-int4"].min_bytes
-        assert reason(planned) == "the minimum at any bandwidth"
+        assert reason(planned) == "the minimum frequency"
 
 
 @given(any_limits, any_costs())
@@ -194,24 +194,24 @@ def test_the_plan_for_gpt_125m_at_each_bandwidth(
 @pytest.mark.parametrize(
     ("limits", "s_per_byte", "why"),
     [
-        (LIMITS, 0.0, "the run's target, at most one per step"),
-        (replace(LIMITS, waiting_s=12.0), 0.0, "more would not fit into a round"),
-        (replace(LIMITS, stall_s=0.4), 0.0, "more would slow training down"),
-        (LIMITS, 1e-3, "more would take too much CPU time"),
-        (replace(LIMITS, bits_per_s=10 * KBIT_PER_S), 0.0, "more would exceed the bandwidth"),
-        (replace(LIMITS, bits_per_s=100.0), 0.0, "the minimum at any bandwidth"),
+        (LIMITS, 0.0, "limited by the run's target or the step count"),
+        (replace(LIMITS, waiting_s=12.0), 0.0, "limited by latency"),
+        (replace(LIMITS, stall_s=0.4), 0.0, "limited by the training overhead"),
+        (LIMITS, 1e-3, "limited by CPU time"),
+        (replace(LIMITS, bits_per_s=10 * KBIT_PER_S), 0.0, "limited by bandwidth"),
+        (replace(LIMITS, bits_per_s=100.0), 0.0, "the minimum frequency"),
     ],
 )
 def test_plan_reports_its_limiting_factor(limits: ResourceLimits, s_per_byte: float, why: str) -> None:
     planned = plan_for(limits, costs=with_cpu_cost(s_per_byte))
     assert reason(planned) == why
-    assert (planned.exchanges < limits.max_exchanges) == (why != "the run's target, at most one per step")
+    assert (planned.exchanges < limits.max_exchanges) == (why != "limited by the run's target or the step count")
 
 
 def test_plan_reports_its_inputs() -> None:
     assert plan_for(LIMITS).why == (
-        "50% of 20 Mbit/s for a round of 120 s is 150.0 MB each way: "
-        "8 exchanges (the run's target, at most one per step), each with 37.5 MB of the model "
+        "50% of 20 Mbit/s allows 150.0 MB each way per round of 120 s: "
+        "8 exchanges (limited by the run's target or the step count), each with 37.5 MB of the model "
         "(size limited by bandwidth)"
     )
     assert plan_for(replace(LIMITS, bits_per_s=10 * GBIT_PER_S)).why.endswith("the whole model in codec none")
@@ -341,27 +341,27 @@ def test_valid_offer_is_accepted(changes: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("changes", "reason", "quoted"),
     [
-        ({"protocol": 2}, "protocol", "the calling peer must upgrade"),
-        ({"protocol": PROTOCOL + 1, "weight": -1.0, "run_id": ""}, "protocol", "the called peer must upgrade"),
-        ({"run_id": ""}, "malformed", "run_id has 0 characters"),
-        ({"init_hash": ""}, "malformed", "init_hash has 0 characters"),
-        ({"peer_id": "x" * 129}, "malformed", "peer_id has 129 characters"),
-        ({"peer_id": "a\x1b[2J"}, "malformed", "peer_id has 5 characters; expected 1 to 128 printable"),
+        ({"protocol": 2}, "protocol", "the client must upgrade"),
+        ({"protocol": PROTOCOL + 1, "weight": -1.0, "run_id": ""}, "protocol", "the server must upgrade"),
+        ({"run_id": ""}, "malformed", "run_id must have 1 to 128"),
+        ({"init_hash": ""}, "malformed", "init_hash must have 1 to 128"),
+        ({"peer_id": "x" * 129}, "malformed", "characters, but got 129"),
+        ({"peer_id": "a\x1b[2J"}, "malformed", "peer_id must have 1 to 128 printable"),
         ({"peer_id": "ä"}, "malformed", "peer_id"),
-        ({"codec": ""}, "malformed", "codec has 0 characters"),
-        ({"exchange_id": bytes(15)}, "malformed", "exchange_id has 15 bytes, not 16"),
-        ({"exchange_id": bytes(17)}, "malformed", "exchange_id has 17 bytes"),
-        ({"weight": 0.0}, "malformed", "weight 0 "),
-        ({"weight": 0.51}, "malformed", "weight 0.51"),
-        ({"weight": math.nan}, "malformed", "weight nan"),
-        ({"compute_ms": 60_001}, "malformed", "compute_ms 60001"),
-        ({"budget_bytes": 0}, "malformed", "budget_bytes is 0"),
+        ({"codec": ""}, "malformed", "codec must have 1 to 128"),
+        ({"exchange_id": bytes(15)}, "malformed", "16 bytes, but got 15"),
+        ({"exchange_id": bytes(17)}, "malformed", "16 bytes, but got 17"),
+        ({"weight": 0.0}, "malformed", "0.5], but got 0;"),
+        ({"weight": 0.51}, "malformed", "0.5], but got 0.51"),
+        ({"weight": math.nan}, "malformed", "0.5], but got nan"),
+        ({"compute_ms": 60_001}, "malformed", "compute_ms must be at most"),
+        ({"budget_bytes": 0}, "malformed", "budget_bytes must be positive"),
         ({"peer_id": "mmm"}, "self", "own id"),
         ({"run_id": "other"}, "run", "join with the same manifest"),
         ({"run_id": "other", "init_hash": "other", "codec": "none", "round": 99}, "run", "the offer is for run other"),
         ({"init_hash": "other"}, "init-hash", "restart from"),
-        ({"codec": "none"}, "codec", "has codec none, but the run uses rank4-int8"),
-        ({"codec": "x" * 100}, "codec", "has codec " + "x" * 32 + ","),
+        ({"codec": "none"}, "codec", "uses codec none, but the run requires rank4-int8"),
+        ({"codec": "x" * 100}, "codec", "uses codec " + "x" * 32 + ","),
         ({"round": 14}, "lag", "round 14 and this peer at round 10 (max_lag is 3); this peer has to catch up"),
         ({"round": 6}, "lag", "round 6 and this peer at round 10 (max_lag is 3); the initiator has to catch up"),
     ],
@@ -399,8 +399,8 @@ def test_an_offer_is_declined_because_of_other_exchanges(
         ({"accepted": False, "reason": "x" * 1000}, "malformed", ""),
         ({"accepted": False}, "malformed", ""),
         ({"codec": "none"}, "malformed", "codec 'none' is not allowed"),
-        ({"weight": 0.75}, "malformed", "weight 0.75"),
-        ({"budget_bytes": 0}, "malformed", "budget_bytes is 0"),
+        ({"weight": 0.75}, "malformed", "0.5], but got 0.75"),
+        ({"budget_bytes": 0}, "malformed", "budget_bytes must be positive"),
     ],
 )
 def test_an_answer_is_accepted_or_gives_a_reason(changes: dict[str, Any], reason: str, quoted: str) -> None:

@@ -98,7 +98,7 @@ def test_peers_that_need_a_relay_are_chosen_rarely_unless_there_are_no_others() 
     assert {chosen([ANNA, BEN], scores, seed=seed) for seed in range(20)} == {ANNA, BEN}
 
 
-def test_donors_that_cannot_be_dialled_come_last() -> None:
+def test_donors_that_cannot_be_dialed_come_last() -> None:
     relayed = replace(ANNA, round=9, addresses=(f"{ANNA.addresses[0]}/relay",))
     ranked = [member.peer_id for member in rank_donors([relayed, replace(BEN, round=8)], "me", 3)]
     assert ranked == ["ben", "anna"]
@@ -153,16 +153,16 @@ def test_earliest_expiring_backoff_is_evicted_at_capacity() -> None:
         (
             [replace(ANNA, addresses=()), replace(BEN, addresses=())],
             "address",
-            "none of 2 live peers has an address",
+            "none of the 2 peers is reachable",
         ),
         (
             [replace(ANNA, round=9), replace(BEN, round=20)],
             "lag",
-            "nearest of 2 live peers is at round 9, this peer at 5",
+            "at round 5, and the closest of 2 peers at 9",
         ),
         ([replace(ANNA, round=9)], "lag", "this peer has to catch up"),
         ([replace(ANNA, round=1)], "lag", "the other peers have to catch up"),
-        ([replace(ANNA, round=9), replace(BEN, addresses=())], "lag", "nearest of 1 live peers"),
+        ([replace(ANNA, round=9), replace(BEN, addresses=())], "lag", "closest of 1 peers"),
     ],
 )
 def test_without_an_eligible_peer_the_reason_is_given(members: list[Member], reason: str, quoted: str) -> None:
@@ -180,7 +180,7 @@ def test_next_offer_time_is_returned_when_all_peers_are_in_backoff() -> None:
     refusal = chosen([ANNA, BEN, replace(ANNA, peer_id="far", round=99)], scores, NOW_S + 0.5)
     assert isinstance(refusal, Refusal)
     assert refusal.reason == "backoff"
-    assert "all 2 peers" in refusal.detail
+    assert "all 2 eligible peers" in refusal.detail
     assert "in 1.5 s" in refusal.detail
     assert chosen([ANNA, BEN], scores, NOW_S + 2) == BEN
 
@@ -280,11 +280,11 @@ def test_oldest_exchange_is_evicted_at_capacity() -> None:
     assert [scores.last_exchange(name) for name in ("ann", "ben", "cat", "dan", "eve")] == [3, 0, 4, 5, 0]
 
 
-def test_repeated_offences_cause_increasing_bans() -> None:
+def test_repeated_offenses_cause_increasing_bans() -> None:
     scores, rests = PeerScores(), list[float]()
     for _ in range(15):
         assert scores.is_banned("eve", NOW_S) is (len(rests) >= 3)
-        scores.record_offence("eve", NOW_S)
+        scores.record_offense("eve", NOW_S)
         rests.append(scores.backoff("eve").until_s - NOW_S)
     assert rests == [2, 4, *(30 * 2**times for times in range(12)), 86_400]
     assert not scores.is_banned("eve", NOW_S + 86_400)

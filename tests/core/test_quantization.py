@@ -83,7 +83,7 @@ def test_non_finite_values_are_never_decoded(format: Format) -> None:
 def test_overflowing_scale_is_never_decoded(format: Format, sign: int) -> None:
     raw = bytearray(encode(torch.ones(64), format))
     raw[0:2] = bytes((0x7F, 0x7F | sign))  # 3.4e38
-    with pytest.raises(ProtocolError, match="the partner sent numbers that are not finite"):
+    with pytest.raises(ProtocolError, match="the received values contain NaN or infinity"):
         decode(raw, format, (64,))
 
 

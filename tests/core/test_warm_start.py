@@ -196,7 +196,7 @@ def test_long_skipped_tensor_is_exchanged_again() -> None:
         ("rank4-int4", [0, 0, 0], "need 0 bytes"),
         ("rank4-int4", [9, 9, 1], "between 1 and"),
         ("rank4-int4", [2**32 - 1, 0, 0], "between 1 and"),
-        ("none", [1, 1, 1], "which has none"),
+        ("none", [1, 1, 1], "not a low-rank codec"),
     ],
 )
 def test_ranks_that_do_not_fit_the_model_or_the_budget_are_refused(spec: str, ranks: list[int], why: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -21,6 +20,7 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.small_cnn import batch_loss, small_cnn
+from tests.support.waiting import wait_until
 
 RUN = peer.Run("plain", rounds=4, inner_steps=3, outer=peer.OuterConfig(lr=1.0, momentum=0.0))
 STEPS = 12
@@ -142,8 +142,7 @@ def test_a_peer_that_leaves_at_the_end_of_a_round_changes_nothing_after_saving(t
         opt = peer.Optimizer(swarm, model := small_cnn(), optim.AdamW(model.parameters()))
         train(model, opt, range(2))
         swarm.stop()
-        while swarm.node.replica.queue._jobs.empty():  # until saving awaits the round's last step
-            time.sleep(0.01)
+        wait_until(lambda: not swarm.node.replica.queue._jobs.empty())  # saving awaits the round's last step
         train(model, opt, range(2, 3))
     saved = checkpoint.select(tmp_path, "latest")
     assert (saved.step, saved.round) == (3, opt.progress.round)

@@ -122,7 +122,10 @@ def test_mismatched_or_non_finite_weights_are_refused_by_name(tmp_path: Path) ->
         ({name: weight for name, weight in complete.items() if name != norm}, f"'{norm}' is missing"),
         (complete | {"surplus": torch.zeros(1)}, "'surplus' .*unexpected"),
         (complete | {norm: torch.zeros(1)}, rf"'{norm}' .*wrong shape"),
-        (complete | {norm: torch.full((128,), torch.inf)}, f"'{norm}' is not finite: training has diverged"),
+        (
+            complete | {norm: torch.full((128,), torch.inf)},
+            f"'{norm}' contains NaN or infinity because training diverged",
+        ),
     ]:
         with pytest.raises(ConfigError, match=reason):
             write(tmp_path / "out", weights)

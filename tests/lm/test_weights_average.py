@@ -229,7 +229,7 @@ async def test_tie_between_models_selects_the_first_with_a_warning() -> None:
     messages = collect_messages()
     found = await average(hub, 2)
     assert names(found) == ["eve"]
-    assert messages[-1].startswith("an equal number of peers sent a different model")
+    assert "split evenly between two models" in messages[-1]
 
 
 async def test_one_model_is_selected_if_all_peers_differ() -> None:
@@ -248,7 +248,7 @@ async def test_manifest_initial_weights_select_the_model() -> None:
     messages = collect_messages()
     found = await average(hub, 3, run)
     assert names(found) == ["ann"]
-    assert any("init-hash: the donor started from weights 'same'" in message for message in messages)
+    assert any("init-hash: the donor has the wrong initial weights ('same')" in message for message in messages)
 
 
 async def test_peer_with_negligible_weight_is_not_downloaded() -> None:

@@ -85,7 +85,7 @@ async def test_a_blocked_peer_pauses_with_the_reason_until_it_is_invited_again(t
     await swarm.until(lambda: bool(swarm.events(BEN, "pause")))
     assert swarm.events(BEN, "pause")[0]["reason"] == "blocked"
     paused = read_status(Home(tmp_path / BEN)).paused
-    assert paused is not None and "organizer has blocked" in paused.detail
+    assert paused is not None and "is blocked" in paused.detail
     await swarm.until(lambda: not swarm.daemons[ANN].swarm.node.members.live)
     exchanges, rounds = len(swarm.events(ANN, "exchange")), len(swarm.events(ANN, "round"))
     await swarm.until(lambda: len(swarm.events(ANN, "round")) > rounds + 5)

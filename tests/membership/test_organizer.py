@@ -40,7 +40,7 @@ def test_no_single_member_determines_the_current_round(tmp_path: Path) -> None:
 
     for lie in (0, 10**9):
         assert present(5000, 5001, lie) in (5000, 5001)
-        with pytest.raises(ConfigError, match="unclear"):
+        with pytest.raises(ConfigError, match="ambiguous"):
             present(5000, lie)
 
 

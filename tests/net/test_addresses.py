@@ -44,7 +44,7 @@ def test_a_peers_address_has_its_key_and_location(key: bytes, host: str, port: i
 
 @pytest.mark.parametrize("text", ["a.org:1", f"{'0' * 62}@a.org:1", f"{'0' * 64}@a.org", f"{'G' * 64}@a:1"])
 def test_a_peers_address_without_key_or_location_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="is not"):
+    with pytest.raises(ValueError, match="must have the form"):
         parse_peer(text)
 
 
@@ -126,7 +126,7 @@ def test_malformed_announcement_error_shows_the_expected_format(text: str) -> No
 
 @pytest.mark.parametrize("text", ["0.0.0.0", "[::]:7700"])
 def test_an_unspecified_address_cannot_be_announced(text: str) -> None:
-    with pytest.raises(ConfigError, match="cannot dial"):
+    with pytest.raises(ConfigError, match="cannot connect to"):
         parse_announce(text)
 
 

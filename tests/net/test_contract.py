@@ -209,7 +209,7 @@ async def test_idle_receiver_applies_backpressure(swarm: Swarm, pair: Pair) -> N
                 await outbound.send(frame(number, 1 << 20), 0.5)
                 sent.append(frame(number, 1 << 20))
 
-        with pytest.raises(Unreachable, match="accepted nothing"):
+        with pytest.raises(Unreachable, match="accepted no data"):
             await fill()
         assert [await incoming.receive(S) for _ in sent] == sent
 
@@ -304,7 +304,7 @@ async def test_network_close_ends_its_streams_and_is_idempotent(swarm: Swarm, pa
 async def test_a_timeout_leaves_the_stream_usable(swarm: Swarm, pair: Pair) -> None:
     async with swarm.connect(*pair) as (outbound, incoming):
         for stream in (outbound, incoming, outbound, incoming):
-            with pytest.raises(Unreachable, match=r"sent nothing for 0\.05 s"):
+            with pytest.raises(Unreachable, match=r"sent no data for 0\.05 s"):
                 await stream.receive(0.05)
         await outbound.send(frame(1), S)
         await incoming.send(frame(2), S)
@@ -339,7 +339,7 @@ async def test_closed_stream_refuses_use_and_close_is_idempotent(swarm: Swarm, p
 
 async def test_oversized_message_is_refused_before_sending(swarm: Swarm, pair: Pair) -> None:
     async with swarm.dial(*pair) as stream:
-        with pytest.raises(ValueError, match="larger than"):
+        with pytest.raises(ValueError, match="exceeds the limit"):
             await stream.send(frame(1, 4 << 20), S)
         assert await ask(stream) == HELLO
 

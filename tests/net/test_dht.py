@@ -41,8 +41,8 @@ def sockets_of(dht: Dht) -> list[Path]:
     return [Path(p2p._daemon_listen_maddr["unix"]), Path(p2p._client_listen_maddr["unix"])]
 
 
-def count_neighbours(dht: Dht) -> int:
-    return 0 if dht._node is None else len(dht._node.neighbours)
+def count_neighbors(dht: Dht) -> int:
+    return 0 if dht._node is None else len(dht._node.neighbors)
 
 
 def is_replaced(dht: Dht, pid: int) -> bool:
@@ -323,7 +323,7 @@ async def test_two_halves_without_a_bootstrap_find_each_other_after_a_partition(
 
     async def is_forgotten() -> bool:
         await find_each_other([a, b])
-        return count_neighbours(a) == count_neighbours(b) == 1
+        return count_neighbors(a) == count_neighbors(b) == 1
 
     await wait_until(is_forgotten)
     (tmp_path / "c" / KNOWN_FILE).unlink()  # so the others have to find it
@@ -382,7 +382,7 @@ async def test_a_hung_p2pd_is_replaced(start: StartNode, monkeypatch: pytest.Mon
 
 
 @pytest.mark.slow
-async def test_hung_neighbours_are_forgotten_and_not_advertised(
+async def test_hung_neighbors_are_forgotten_and_not_advertised(
     start: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peer.net.dht_time.REFRESH_S", 1.0)
@@ -392,9 +392,9 @@ async def test_hung_neighbours_are_forgotten_and_not_advertised(
     alive = await start("alive", bootstraps=local(first))
     for dht in hung:
         os.kill(node_of(dht).pid, signal.SIGSTOP)
-    await wait_until(lambda: count_neighbours(first) == count_neighbours(alive) == 1)
+    await wait_until(lambda: count_neighbors(first) == count_neighbors(alive) == 1)
     late = await start("late", bootstraps=local(first))
-    assert count_neighbours(late) == 2
+    assert count_neighbors(late) == 2
     await wait_until(lambda: find_each_other([first, alive, late]))
 
 

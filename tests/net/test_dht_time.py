@@ -21,16 +21,16 @@ class NodeClock:
         self.passed_s = 0.0
         self.clock = DhtClock(lambda: TRUE_S + ahead_s, lambda: 50.0 + self.passed_s, lambda: draw)
 
-    def update(self, *neighbours_s: float) -> float:
-        """Record the neighbours' clock offsets, and return this clock's resulting offset."""
-        for number, ahead_s in enumerate(neighbours_s):
+    def update(self, *neighbors_s: float) -> float:
+        """Record the neighbors' clock offsets, and return this clock's resulting offset."""
+        for number, ahead_s in enumerate(neighbors_s):
             self.clock.record_time(str(number), TRUE_S + self.passed_s + ahead_s)
         self.clock.update()
         return self.clock.now() - TRUE_S - self.passed_s
 
 
 @pytest.mark.parametrize(
-    ("own_s", "neighbours_s", "agreed_s"),
+    ("own_s", "neighbors_s", "agreed_s"),
     [
         (DAY_S, [], DAY_S),
         (DAY_S, [0, 0], 0),
@@ -40,15 +40,15 @@ class NodeClock:
         (-1.5, [0, 0], -1.5),  # below the adjustment threshold
     ],
 )
-def test_the_time_is_the_median_of_all_clocks(own_s: float, neighbours_s: list[float], agreed_s: float) -> None:
-    assert NodeClock(own_s).update(*neighbours_s) == pytest.approx(agreed_s, abs=1e-3)
+def test_the_time_is_the_median_of_all_clocks(own_s: float, neighbors_s: list[float], agreed_s: float) -> None:
+    assert NodeClock(own_s).update(*neighbors_s) == pytest.approx(agreed_s, abs=1e-3)
 
 
 def test_one_of_two_skewed_nodes_adopts_the_other_time_at_random() -> None:
     assert NodeClock(draw=0.4).update(DAY_S) == DAY_S
     node = NodeClock(draw=0.6)
     assert node.update(DAY_S) == 0.0
-    assert node.clock.due_neighbours(["0"]) == ["0"], "the other one may have adopted this one's"
+    assert node.clock.due_neighbors(["0"]) == ["0"], "the other one may have adopted this one's"
     assert node.clock.adopt("0")
     assert node.clock.now() == TRUE_S + DAY_S
 
@@ -60,16 +60,16 @@ def test_setting_the_system_clock_does_not_change_the_time(step_s: float) -> Non
     assert [clock.now(), clock.now()] == [TRUE_S, TRUE_S]
 
 
-def test_some_neighbours_are_asked_for_their_time_at_intervals() -> None:
+def test_some_neighbors_are_asked_for_their_time_at_intervals() -> None:
     node, many = NodeClock(), [str(number) for number in range(100)]
-    first = node.clock.due_neighbours(many)
+    first = node.clock.due_neighbors(many)
     assert len(first) == MAX_TIME_SOURCES
-    for neighbour in first:
-        node.clock.record_time(neighbour, TRUE_S)
-    assert node.clock.due_neighbours(many) == []
-    assert node.clock.due_neighbours([*many[1:], "new"]) == [many[MAX_TIME_SOURCES]], "in place of one that is gone"
+    for neighbor in first:
+        node.clock.record_time(neighbor, TRUE_S)
+    assert node.clock.due_neighbors(many) == []
+    assert node.clock.due_neighbors([*many[1:], "new"]) == [many[MAX_TIME_SOURCES]], "in place of one that is gone"
     node.passed_s = REFRESH_S + 1
-    assert len(node.clock.due_neighbours(many)) == MAX_TIME_SOURCES
+    assert len(node.clock.due_neighbors(many)) == MAX_TIME_SOURCES
 
 
 def test_clock_overrides_the_system_clock_only_where_it_is_used() -> None:
@@ -80,8 +80,8 @@ def test_clock_overrides_the_system_clock_only_where_it_is_used() -> None:
 
 def test_warning_reports_the_clock_skew() -> None:
     assert clock_warning(TRUE_S + 2, TRUE_S) is None
-    assert "behind the other peers' by 0:01:00;" in str(clock_warning(TRUE_S - 60, TRUE_S))
-    assert "ahead of the other peers' by 1 day, 0:00:00;" in str(clock_warning(TRUE_S + DAY_S, TRUE_S))
+    assert "behind the other peers' clocks by 0:01:00," in str(clock_warning(TRUE_S - 60, TRUE_S))
+    assert "ahead of the other peers' clocks by 1 day, 0:00:00," in str(clock_warning(TRUE_S + DAY_S, TRUE_S))
 
 
 # ---------------------------------------------------------------- real nodes

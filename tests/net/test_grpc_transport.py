@@ -98,7 +98,7 @@ async def test_client_disconnect_is_distinguished_from_a_clean_close() -> None:
                 await call.write(HELLO.SerializeToString())
                 assert await received.get() == HELLO
                 call.cancel()
-                assert await received.get() == "the other side disconnected"
+                assert await received.get() == "the remote peer disconnected"
 
 
 async def test_unresponsive_server_times_out() -> None:
@@ -228,7 +228,7 @@ async def test_grpc_prints_nothing_for_a_port_in_use() -> None:
     async with transport() as rpc:
         command = [sys.executable, "-c", SECOND, str(rpc.port)]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
-    assert done.stdout == f"Port {rpc.port} is already in use. Choose another one with --port.\n"
+    assert done.stdout == f"cannot listen on port {rpc.port}, which may be in use; choose another --port\n"
     assert done.stderr == ""
 
 

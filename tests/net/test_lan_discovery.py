@@ -208,7 +208,7 @@ def test_nothing_is_announced_outside_private_networks(namespaces: None, address
     on_a_host(address, work)
 
 
-async def test_a_peer_on_the_local_network_is_dialled_there(tmp_path: Path) -> None:
+async def test_a_peer_on_the_local_network_is_dialed_there(tmp_path: Path) -> None:
     one, other = (InternetNetwork(Identity.load(tmp_path / name), tmp_path / name) for name in ("one", "other"))
     key = Identity.load(tmp_path / "other").public_key.hex()
 
@@ -311,5 +311,5 @@ def test_two_machines_on_a_lan_train_together_without_any_address(lan: Lan) -> N
     lan.until(lambda: bool(lan.events(0, "round")))
     lan.start(1, sys.executable, "-c", PATIENT_PEER, *join, lan.folder / "1")
     lan.until(lambda: all(lan.events(host, "exchange") for host in range(2)))
-    before_training, _, _ = lan.log(1).partition(" trains run ")
+    before_training, _, _ = lan.log(1).partition(" joined run ")
     assert f"found a peer on the local network, at {HOSTS[0]}:" in before_training

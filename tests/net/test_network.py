@@ -108,7 +108,7 @@ async def test_port_in_use_is_reported_and_the_other_is_released(tmp_path: Path,
         taken.bind(("", port + offset))
         taken.listen()
         network = make(tmp_path, port=port)
-        with pytest.raises(ConfigError, match=rf"Port {port + offset} .*--port"):
+        with pytest.raises(ConfigError, match=rf"port {port + offset}\b.*--port"):
             await network.start(end_at_once)
     await network.close()
     with socket.socket() as again:

@@ -21,7 +21,7 @@ class Observers:
 
     async def dial_back(self, observer: str, port: int) -> DialBackResponse:
         if (answer := self.answers[int(observer)]) is None:
-            raise Unreachable("did not dial back")
+            raise Unreachable("did not connect back")
         seen, reachable = answer
         return DialBackResponse(seen=f"{seen}:7", reachable=reachable, detail="" if reachable else "no\x1b[2Jway")
 
@@ -49,4 +49,4 @@ async def test_no_single_observer_determines_the_dialable_address(
     found, refused = await monitor._ask([str(number) for number in range(len(answers))], 7)
     assert (found, not refused) == (host, is_reachable)
     assert refused.isprintable()
-    assert (refused == "did not dial back") == (not any(answers))
+    assert (refused == "did not connect back") == (not any(answers))

@@ -93,7 +93,7 @@ def test_modified_byte_is_detected(position: int, change: int) -> None:
         (signed_record(run_id="run/1"), "run_id"),
         (signed_record(run_id="r" * 129), "run_id"),
         (signed_record(addresses=["a:1"] * 7), "addresses"),
-        (signed_record(addresses=["unix:/var/run/docker.sock"]), "not host:port"),
+        (signed_record(addresses=["unix:/var/run/docker.sock"]), "form HOST:PORT"),
         (signed_record(expires_s=math.inf), "expires_s"),
         (signed_record(expires_s=-1.0), "expires_s"),
         (signed_record(loss=math.nan), "loss"),

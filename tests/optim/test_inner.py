@@ -67,8 +67,8 @@ def test_factor_rises_to_1_then_decays_continuously_to_the_floor(
 @pytest.mark.parametrize(
     ("schedule", "rounds", "reason", "quoted"),
     [
-        (ScheduleConfig("cosine", 10, 0, 0), 10, "warmup", "must be less than 10 rounds"),
-        (ScheduleConfig("wsd", 6, 5, 0), 10, "decay", "warmup_rounds 6 and decay_rounds 5 exceed 10 rounds"),
+        (ScheduleConfig("cosine", 10, 0, 0), 10, "warmup", "must be less than rounds (10)"),
+        (ScheduleConfig("wsd", 6, 5, 0), 10, "decay", "(5) in [schedule] must not exceed rounds (10)"),
     ],
 )
 def test_a_schedule_that_does_not_fit_its_run_is_refused(

@@ -162,7 +162,7 @@ def test_one_inner_step_without_momentum_matches_decentralized_sgd() -> None:
         assert_close(weights_of(states), expected)
 
 
-# ---------------------------------------------------------------- memory behaviour
+# ---------------------------------------------------------------- memory behavior
 
 
 def test_eta_1_and_gamma_0_preserve_even_negative_zero() -> None:

@@ -13,7 +13,7 @@ from peer.core.state import Tensors
 from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import Experiment, Graph
 from peer.simulation.network_model import Change, Link, Links
-from peer.simulation.synchronous import Synchronous, neighbourhoods
+from peer.simulation.synchronous import Synchronous, neighborhoods
 from peer.simulation.virtual_peers import World
 from tests.support.virtual_swarm import (
     CORPUS,
@@ -84,7 +84,7 @@ def test_gasloc_is_nesterov_sgd_on_the_published_pseudo_gradient(graph: Graph) -
         for name, point in middle.items():
             point.grad = torch.stack([x[name] - y[name] for x, y in zip(oracles, ends, strict=True)]).mean(0)
         diloco.step()
-        for peer, group in neighbourhoods(graph, range(PEERS), draw).items():
+        for peer, group in neighborhoods(graph, range(PEERS), draw).items():
             for name, point in oracles[peer].items():  # G_i = mean over j of (x_i − y_j)
                 point.grad = sum((point - ends[other][name] for other in group), torch.zeros(())) / len(group)
         for optimizer, trainer, oracle in zip(optimizers, trainers, oracles, strict=True):
@@ -137,11 +137,11 @@ def test_slow_gasloc_peer_takes_fewer_steps_and_no_peer_waits() -> None:
 
 
 @pytest.mark.parametrize("peers", [1, 2, 3, 8, 9])
-def test_neighbourhoods_are_symmetric_and_resampled_every_round_unless_fixed(peers: int) -> None:
+def test_neighborhoods_are_symmetric_and_resampled_every_round_unless_fixed(peers: int) -> None:
     draw, everyone = random.Random(0), list(range(10, 10 + peers))
     sizes: dict[Graph, int] = {"one-peer": 2, "two-peer": 3, "ring": 3, "complete": peers}
     for graph, size in sizes.items():
-        rounds = [neighbourhoods(graph, everyone, draw) for _ in range(8)]
+        rounds = [neighborhoods(graph, everyone, draw) for _ in range(8)]
         for near in rounds:
             assert near.keys() == set(everyone)
             assert all(peer in near[other] for peer, group in near.items() for other in group)

@@ -83,7 +83,7 @@ def test_single_peer_all_reduce_is_free() -> None:
 def test_the_ring_follows_the_order_of_its_members() -> None:
     far, near = Link(latency_s=1.0), Link()
     links = Links((far, far, near, near))
-    assert links.allreduce_s([0, 1, 2, 3], MB) == pytest.approx(6 * 2.0)  # the two distant peers are neighbours
+    assert links.allreduce_s([0, 1, 2, 3], MB) == pytest.approx(6 * 2.0)  # the two distant peers are neighbors
     assert links.allreduce_s([0, 2, 1, 3], MB) == pytest.approx(6 * 1.0)
 
 
@@ -238,8 +238,8 @@ def test_peer_may_join_at_the_same_time_as_the_last_one_leaves(tmp_path: Path) -
         ("1 1 leave\n2 1 leave", 2, "peer 1 is already offline; remove the line"),
         ("1 1 leave\n2 1 join\n3 1 join", 3, "peer 1 is already online; remove the line"),
         ("5 1 leave\n4 2 leave", 2, "4 s is listed after 5 s; sort the lines by time"),
-        ("1 1 leave\n1 2 leave\n1 3 leave\n2 1 join", 4, "no peer is present before 2 s; keep at least one"),
-        ("1 1 join\n1 2 join\n1 3 join", 1, "no peer is present before 1 s"),
+        ("1 1 leave\n1 2 leave\n1 3 leave\n2 1 join", 4, "no peer is online before 2 s; keep at least one"),
+        ("1 1 join\n1 2 join\n1 3 join", 1, "no peer is online before 1 s"),
     ],
 )
 def test_invalid_trace_is_refused_with_the_line_number(text: str, number: int, reason: str, tmp_path: Path) -> None:
@@ -249,7 +249,7 @@ def test_invalid_trace_is_refused_with_the_line_number(text: str, number: int, r
 
 
 def test_a_trace_after_which_no_peer_is_present_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="no peer is present after the last line; keep at least one"):
+    with pytest.raises(ConfigError, match="ends with no peer online; keep at least one"):
         trace(tmp_path, "1 1 leave\n2 2 leave\n3 3 leave")
 
 

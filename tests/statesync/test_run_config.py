@@ -144,5 +144,5 @@ async def test_peer_that_trickles_bytes_is_skipped(tmp_path: Path) -> None:
 
     hub = MemoryHub()
     await start_peer(hub, "eve", PRESET.run_id, trickle)
-    with pytest.raises(Unreachable, match="short piece"):
+    with pytest.raises(Unreachable, match="incomplete piece"):
         await fetch(hub, PRESET.run_id, tmp_path, search_s=0.1)

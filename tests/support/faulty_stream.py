@@ -71,7 +71,7 @@ class FaultyStream(ForwardingStream):
             if not self.deaf:
                 return message
         await asyncio.sleep(timeout_s)
-        raise Unreachable(f"the other side sent nothing for {timeout_s:g} s")
+        raise Unreachable(f"the remote peer sent no data for {timeout_s:g} s")
 
     async def close(self) -> None:
         if not self.muted:

@@ -65,7 +65,7 @@ class MemoryHub:
 
     def _break(self, is_broken: Callable[[_Link], bool]) -> None:
         for link in [link for link in self.links if is_broken(link)]:
-            link.cut("the other side disconnected")
+            link.cut("the remote peer disconnected")
 
 
 class MemoryNetwork:
@@ -100,7 +100,7 @@ class MemoryNetwork:
 
     @property
     def reachability(self) -> Reachability:
-        """Every peer on the hub can be dialled."""
+        """Every peer on the hub can be dialed."""
         return Reachability("direct", "other peers can dial this one")
 
     @property
@@ -160,7 +160,7 @@ class MemoryNetwork:
             raise Unreachable(f"{address} cannot be reached")
         link = _Link(self._hub, self._peer_id, peer_id)
         other._accept(link.accepted)
-        return link.dialled
+        return link.dialed
 
     async def close(self) -> None:
         """Leave the hub and break all streams."""
@@ -203,7 +203,7 @@ class _Link:
 
     def __init__(self, hub: MemoryHub, caller: str, callee: str) -> None:
         self.peers = (caller, callee)
-        self.dialled = _End(self, callee)
+        self.dialed = _End(self, callee)
         self.accepted = _End(self, caller)
         self.broken: str | None = None
         self.changed = asyncio.Event()
@@ -219,11 +219,11 @@ class _Link:
 
     def other(self, end: _End) -> _End:
         """Return the opposite end."""
-        return self.dialled if end is self.accepted else self.accepted
+        return self.dialed if end is self.accepted else self.accepted
 
     def ended(self) -> None:
         """Wake the other end, and discard the stream once both ends are closed."""
-        if self.dialled.over and self.accepted.over:
+        if self.dialed.over and self.accepted.over:
             self._hub.links.discard(self)
         self.changed.set()
 
@@ -246,11 +246,11 @@ class _End:
         """Send a message as soon as the other side's inbox has room."""
         data = message.SerializeToString()
         if len(data) > MAX_MESSAGE_BYTES:
-            raise ValueError(f"a message of {len(data)} bytes is larger than {MAX_MESSAGE_BYTES}")
+            raise ValueError(f"message size ({len(data)} bytes) exceeds the limit")
         other = self.link.other(self)
         await self._until(lambda: other.over or other._waiting_bytes < PIPE_BYTES, timeout_s, "accepted")
         if other.over:
-            raise Unreachable("the other side has ended the stream")
+            raise Unreachable("the remote peer closed the stream")
         other._inbox.append(data)
         other._waiting_bytes += len(data)
         self.sent_bytes += len(data)
@@ -270,7 +270,7 @@ class _End:
     async def close(self) -> None:
         """Close the stream if this side opened it; otherwise it closes when its handler returns."""
         self._closed = True
-        if self is self.link.dialled:
+        if self is self.link.dialed:
             self.end()
 
     def end(self) -> None:
@@ -285,7 +285,7 @@ class _End:
                     self.link.changed.clear()
                     await self.link.changed.wait()
         except TimeoutError:
-            raise Unreachable(f"the other side {verb} nothing for {timeout_s:g} s") from None
+            raise Unreachable(f"the remote peer {verb} no data for {timeout_s:g} s") from None
         if self._closed:
             raise Unreachable("the stream is closed")
         if self.link.broken:

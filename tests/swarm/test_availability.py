@@ -72,9 +72,13 @@ def test_resume_hint_names_the_home_only_if_it_is_not_the_default(
     ("hours", "time", "detail"),
     [
         ("22:00-07:00", "06:59", ""),
-        ("22:00-07:00", "07:00", "outside the hours 22:00-07:00; training resumes at 22:00"),
-        ("22:00-07:00,12:00-13:00", "08:00", "outside the hours 22:00-07:00,12:00-13:00; training resumes at 12:00"),
-        ("1:00-7:00", "23:59", "outside the hours 01:00-07:00; training resumes at 01:00"),
+        ("22:00-07:00", "07:00", "paused outside the training hours (22:00-07:00); resuming at 22:00"),
+        (
+            "22:00-07:00,12:00-13:00",
+            "08:00",
+            "paused outside the training hours (22:00-07:00,12:00-13:00); resuming at 12:00",
+        ),
+        ("1:00-7:00", "23:59", "paused outside the training hours (01:00-07:00); resuming at 01:00"),
     ],
 )
 def test_hours_use_local_time(home: Home, hours: str, time: str, detail: str) -> None:
@@ -112,7 +116,7 @@ def test_a_peer_waits_for_a_program_that_keeps_using_the_gpu(home: Home) -> None
     other = os.getpid()
     assert check_each_second(one, watch, [None, *[other] * BUSY_CHECKS]) == [True, True, True, False]
     name = Path("/proc/self/comm").read_text().strip()
-    detail = f"{name} (process {other}) uses the GPU; resuming once the GPU is idle for 30 s"
+    detail = f"{name} (process {other}) is using the GPU; resuming once the GPU is idle for 30 s"
     assert one.check(NOON) == Refusal("gpu", detail)
 
 

@@ -66,14 +66,14 @@ class BreakingStream(ForwardingStream):
 
 
 class BreakingNetwork(GrpcNetwork):
-    """Every second dialled stream breaks, after 0 to 5 messages."""
+    """Every second dialed stream breaks, after 0 to 5 messages."""
 
-    dialled = 0
+    dialed = 0
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         stream = await super().dial(address, timeout_s)
-        self.dialled += 1
-        return BreakingStream(stream, self.dialled // 2 % 6) if self.dialled % 2 else stream
+        self.dialed += 1
+        return BreakingStream(stream, self.dialed // 2 % 6) if self.dialed % 2 else stream
 
 
 @pytest.mark.slow

@@ -78,7 +78,7 @@ def test_peer_saves_and_exits_when_a_worker_is_killed(swarm: ProcessSwarm, is_pa
     (worker,) = workers(swarm, "several")
     os.kill(worker, signal.SIGKILL)
     assert several.wait(DEADLINE_S) == 75
-    assert "a process of this peer ended with status -9" in swarm.log("several")
+    assert "a worker process exited with status -9" in swarm.log("several")
     assert "Traceback" not in swarm.log("several")
     assert saved_round(swarm, "several") >= 1
     assert [event["reason"] for event in swarm.events("several", "stop")] == ["error"]

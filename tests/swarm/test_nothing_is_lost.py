@@ -145,7 +145,7 @@ async def test_repeatedly_diverging_peer_exits_with_an_error_and_an_intact_check
     assert trainer
     layer = trainer.model.get_submodule("transformer.ln_f")
     await swarm.between_steps("ann", lambda _: layer.register_forward_hook(lambda *call: call[2] * math.nan))
-    with pytest.raises(ConfigError, match="keeps diverging"):
+    with pytest.raises(ConfigError, match="diverged again"):
         await swarm.lives.pop("ann")
     assert swarm.events("ann", "stop")[0]["reason"] == "error"
     assert all_finite(saved_state(swarm, "ann").weights)
@@ -276,5 +276,5 @@ def test_a_real_peer_with_an_edited_checkpoint_returns_to_the_round_of_the_other
         )
         real.join("eve")
         real.wait_for_exchanges("eve", count=10)
-    assert "claims round 4965" in real.log("eve")
+    assert "is labeled round 4965" in real.log("eve")
     assert max(event["round"] for name in honest for event in real.events(name, "round")) < 1000

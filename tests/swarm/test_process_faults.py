@@ -63,7 +63,7 @@ def test_suspended_peer_times_out_in_seconds_and_rejoins_later(swarm: ProcessSwa
     stop_during_an_exchange(swarm, "ben")
     before, failed = len(exchanges(*others)), {name: failures(name) for name in others}
     swarm.until(lambda: len(exchanges(*others)) >= before + 3)
-    swarm.until(lambda: any(failures(name) > failed[name] for name in others))  # only one may have dialled it
+    swarm.until(lambda: any(failures(name) > failed[name] for name in others))  # only one may have dialed it
     with_ben = {name: exchanges(name, "ben") for name in others}
     swarm.processes["ben"].send_signal(signal.SIGCONT)
     swarm.until(lambda: all(exchanges(name, "ben") > with_ben[name] for name in others))

@@ -39,7 +39,7 @@ def test_swarm_survives_clock_skew_a_dead_bootstrap_and_a_killed_p2pd(swarm: Pro
     swarm.command = [sys.executable, "-c", A_DAY_BEHIND]
     swarm.join("ben")
     swarm.wait_for_exchanges("ann", "ben")
-    swarm.until(lambda: "this machine's clock is behind the other peers' by 1 day, 0:00:0" in swarm.log("ben"))
+    swarm.until(lambda: "the system clock is behind the other peers' clocks by 1 day, 0:00:0" in swarm.log("ben"))
     swarm.kill("bootstrap")
     (p2pd,) = children(ann.pid)
     os.kill(p2pd, signal.SIGKILL)
@@ -52,7 +52,7 @@ def test_swarm_survives_clock_skew_a_dead_bootstrap_and_a_killed_p2pd(swarm: Pro
 
     swarm.until(ben_reads_newer_records)
     swarm.wait_for_exchanges("ben")
-    assert swarm.log("ben").count("this machine's clock") == 1
+    assert swarm.log("ben").count("the system clock") == 1
 
 
 def test_a_daemon_without_a_reachable_bootstrap_starts_a_swarm_that_others_join_with_the_printed_command(

@@ -94,7 +94,7 @@ def test_volunteer_is_told_which_data_to_supply_and_may_use_other_data(tmp_path:
 def test_a_changed_or_missing_corpus_is_not_substituted() -> None:
     start("ann", "--run t.toml --data code.txt")
     Path("code.txt").unlink()
-    with pytest.raises(ConfigError, match="no data at"):
+    with pytest.raises(ConfigError, match="does not exist"):
         start("ann")
     Path("code.txt").write_text(CODE.replace("1", "2", 1))
     for arguments in ("", "--run t.toml --data code.txt"):

@@ -73,7 +73,7 @@ async def test_a_joiner_asks_live_peers_before_those_with_old_records(tmp_path: 
 
 
 class BehindRouter(MemoryNetwork):
-    """A network without relays, on which only peers whose names start with "open" can be dialled."""
+    """A network without relays, on which only peers whose names start with "open" can be dialed."""
 
     @property
     def reachability(self) -> Reachability:

@@ -36,7 +36,7 @@ def generate_text(
 
     Args:
         model: A causal language model.
-        tokenizer: The model's tokenizer. If it has a chat format, the prompt is treated as a user's message.
+        tokenizer: The model's tokenizer. For chat models, the prompt is treated as a user message.
         prompt: The text to complete. If empty, a new document is generated.
         context: Context length in tokens, at least 2. When the context is full, its older half is dropped.
         tokens: Maximum number of new tokens.

@@ -236,9 +236,10 @@ def read_files(path: Path) -> dict[str, bytes]:
 
 
 def last_gap(text: str) -> int:
-    """Return the last word boundary, at which the text can be split without changing its tokens.
+    """Return the position of the last word boundary in the text.
 
-    If there is no boundary near the end of the text, its length is returned.
+    Splitting the text at a word boundary does not change its tokenization. If there is no boundary near the end, the
+    length of the text is returned.
     """
     found = _LAST_GAP.match(text, max(0, len(text) - _PIECE))
     return found.end() if found else len(text)

@@ -142,7 +142,7 @@ def test_shards_overlap_when_there_are_fewer_windows_than_shards() -> None:
 
 @pytest.mark.parametrize("shard", [-1, 4])
 def test_a_shard_that_does_not_exist_is_refused(shard: int) -> None:
-    with pytest.raises(ConfigError, match=rf"there is no shard {shard}; this run has shards 0 to 3"):
+    with pytest.raises(ConfigError, match=rf"shard {shard} is out of range; expected 0 to 3"):
         numbered(20, 4).read(shard, DataCursor(), 1)
 
 

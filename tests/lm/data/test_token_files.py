@@ -201,7 +201,7 @@ def test_unfinished_files_are_removed_from_the_cache(tmp_path: Path) -> None:
 def test_missing_data_is_refused(tmp_path: Path, source: str) -> None:
     with pytest.raises(ConfigError) as refusal:
         load(tmp_path / source)
-    assert f"there is no data at '{tmp_path / source}'; specify a text file" in str(refusal.value)
+    assert f"data '{tmp_path / source}' does not exist; specify a text file" in str(refusal.value)
 
 
 def test_a_folder_without_text_is_refused(tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_too_little_text_is_refused_with_the_required_amount(tmp_path: Path, cou
     [
         ("a.jsonl", b'{"body": "a"}', 'the row has no "text", only body'),
         ("a.parquet", b"PAR1 and no more", "a.parquet"),
-        ("a.bin", b"\0" * 5000, "holds tokens"),
+        ("a.bin", b"\0" * 5000, "contains tokens"),
         ("a.txt.gz", gzip.compress(b"a" * 100_000)[:-20], "is damaged"),
         ("a.txt.zst", compress(b"a" * 100_000, ".zst")[:-3], "is damaged"),
     ],
@@ -290,7 +290,7 @@ def test_last_5_percent_is_held_out_without_a_validation_file(tmp_path: Path) ->
             struct.pack("<2H", 5, 50257),
             "contains the token 50257, but the run's tokenizer has ids below 50257",
         ),
-        ("val.bin", bytes(100), 'is held out because its name contains "val"; add training files'),
+        ("val.bin", bytes(100), "is validation data (its name contains 'val'); add training files"),
     ],
 )
 def test_malformed_token_file_is_refused(tmp_path: Path, name: str, raw: bytes, words: str) -> None:

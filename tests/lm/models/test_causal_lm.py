@@ -118,7 +118,7 @@ def test_model_must_fit_the_vocabulary_and_sequence_length(config: dict[str, Any
     causal_lm.check_tokenizer_fits(config, vocabulary_size=40, sequence_length=12)
     with pytest.raises(ConfigError, match="tokenizer has 41 tokens, but the model has only 40"):
         causal_lm.check_tokenizer_fits(config, vocabulary_size=41, sequence_length=12)
-    with pytest.raises(ConfigError, match="sequences of 13 tokens do not fit the model's 12 positions"):
+    with pytest.raises(ConfigError, match=r"sequence_length .13. must not exceed the model's context length .12."):
         causal_lm.check_tokenizer_fits(config, vocabulary_size=40, sequence_length=13)
 
 

@@ -255,7 +255,7 @@ def test_lost_chats_and_a_missing_template_are_reported(tmp_path: Path, caplog: 
     chats = [turns("Q", "A")] * 50 + [turns("Q" * LENGTH, "A")] * 3 + [turns("Q", "A" * LENGTH)] * 2 + [turns("Q")] * 4
     path = write_chats(tmp_path, *chats)
     SourceLoader(chat_run(tmp_path, FAMILIES["chatml"][0]).load_tokenizer(), LENGTH, 1, 0, None).open([path]).close()
-    assert "2 are truncated and 3 dropped" in caplog.text and "4 rows in total" in caplog.text
+    assert "2 were truncated and 3 dropped" in caplog.text and "4 rows in total" in caplog.text
     plain = load_tokenizer("bytes")
     assert [plain.chat_text(turns("Q", "A")) for _ in range(2)] == ["user: Q\n\nassistant: A"] * 2
     assert caplog.text.count("no chat template") == 1

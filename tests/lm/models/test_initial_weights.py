@@ -109,7 +109,7 @@ def test_fixed_tensors_can_be_verified_by_their_part_of_the_hash() -> None:
             rf"'{NORM}' has shape \(8,\), not \(16,\)",
         ),
         (lambda tensors: tensors.update({"extra.weight": torch.ones(8)}), "'extra.weight' is unexpected"),
-        (lambda tensors: tensors[NORM].fill_(torch.nan), f"'{NORM}' in '.*' is not finite"),
+        (lambda tensors: tensors[NORM].fill_(torch.nan), f"'{NORM}' in '.*' contains NaN or infinity"),
     ],
     ids=["missing", "shape", "surplus", "nan"],
 )
