@@ -171,7 +171,7 @@ async def omit_the_init_hash(donor: FakeDonor, message: Message) -> None:
         (send_nan, "non-finite: "),
         (send_one_byte, "malformed: "),
         (end_early, "the donor ended the stream early"),
-        (stall, "the other side sent nothing"),
+        (stall, "the remote peer sent no data"),
         (change_a_shape, "shapes: "),
         (omit_the_init_hash, "init-hash: "),
     ],
