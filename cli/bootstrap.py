@@ -27,8 +27,8 @@ BOOTSTRAP_PORT = 7700
 def command(**flags: Any) -> None:
     """Run a bootstrap node for peer discovery and relaying until interrupted.
 
-    The node does not train, so it needs no GPU and little memory, but it must accept inbound connections. It prints the
-    command that peers use to join, and writes its address to HOME/address. The default port is 7700. One node can serve
+    The node does not train, so it needs no GPU and little memory, but it must accept inbound connections. It writes its
+    address to HOME/address and prints the command that peers use to join. The default port is 7700. One node can serve
     any number of runs.
     """
     config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT})

@@ -78,8 +78,8 @@ def command(
 
     Finished simulations are skipped unless their settings have changed, so you can rerun the command after an
     interruption or after adding runs to the file. Ctrl-C cancels the simulations in progress and keeps the finished
-    results. A table of all finished runs is printed and saved to the output folder as compare.md and compare.json,
-    along with plots.
+    results. A table of all finished runs is printed and saved as compare.md and compare.json in the output folder.
+    Plots are saved in the same folder.
     """
     from peer.lm.device import choose_device
     from peer.simulation import plots, results, runner
@@ -129,7 +129,7 @@ def command(
 class Bar:
     """A progress bar that shows the remaining time.
 
-    If the output is not a terminal, progress is printed as at most `LINES` plain lines instead.
+    If the output is not a terminal, the bar is replaced by up to `LINES` lines of plain text.
     """
 
     def __init__(self, console: Console, total: int) -> None:

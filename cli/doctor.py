@@ -28,9 +28,9 @@ _COLORS = {"ok": "green", "warning": "yellow", "error": "red"}
 def command(**flags: Any) -> None:
     """Diagnose problems with this machine, its network and the swarm.
 
-    The GPU and the disk are always checked. If a swarm is known from LINK, --bootstrap or a previously used home, the
-    command also checks the DHT, the clock, the run, and inbound and outbound connections. LINK and the options have the
-    same meaning as for `peer join`.
+    The GPU and the disk are always checked. If LINK, --bootstrap or a previously used home folder identifies a swarm,
+    the command also checks the DHT, the clock, the run, and both inbound and outbound connections. LINK and the options
+    have the same meaning as for `peer join`.
 
     This command is read-only and is safe to use while a peer is running. The exit status is 1 if a problem would
     prevent a peer from participating.

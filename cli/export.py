@@ -47,11 +47,12 @@ from .help import Command, bootstrap_option, checkpoint_option, examples, home_o
 def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, **flags: Any) -> None:
     """Export a model in transformers format to the new folder OUT.
 
-    By default, a checkpoint of the local peer is exported. If a join link is given as LINK, the model is downloaded
-    from the peers of that run instead.
+    By default, a checkpoint of the local peer is exported. If a join link (LINK) is given, the model is instead
+    downloaded from the peers of the corresponding run.
 
-    The folder contains the weights, configuration and tokenizer for transformers, a model card and the run's manifest.
-    The daemon does not need to be stopped. To download from a closed run, select an invited peer's home with --home.
+    The output folder contains the weights, configuration and tokenizer in transformers format, as well as a model card
+    and the run's manifest. The daemon does not need to be stopped. To download from a closed run, use --home to select
+    the home folder of an invited peer.
     """
     if flags["link"]:
         count = count or 1

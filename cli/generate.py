@@ -70,8 +70,9 @@ def command(
 ) -> None:
     """Generate text from PROMPT with the latest checkpoint of the local peer.
 
-    Output is streamed until the model stops or you press Ctrl-C. If PROMPT is omitted or is -, it is read from standard
-    input. An empty prompt starts a new document. The peer does not need to be stopped.
+    Output is streamed until generation finishes or you press Ctrl-C. If PROMPT is omitted or is "-", the prompt is read
+    from standard input. If the prompt is empty, the model generates a new document from the beginning. The peer does
+    not need to be stopped.
     """
     if math.isnan(temperature) or math.isnan(top_p):
         raise click.UsageError("--temperature and --top-p must be numbers.")

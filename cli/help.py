@@ -1,4 +1,4 @@
-"""Options shared by several commands, and the formatting of `--help`."""
+"""Shared command line options and utilities for formatting the `--help` output."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Option(click.Option):
 
 
 class Command(click.Command):
-    """A command whose --help lists the options by group, in the order of their declaration."""
+    """A command whose --help output lists the options by group, in declaration order."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write each group of options under its heading."""
@@ -64,7 +64,7 @@ def refuse_empty(name: str, values: Sequence[object]) -> None:
 
 
 def option(*names: str, **kwargs: Any) -> Callable[[F], F]:
-    """Declare an option like `click.option`, with an additional `group` argument that sets its heading in --help."""
+    """Wrap `click.option`, adding a `group` argument that sets the option's heading in the --help output."""
     return click.option(*names, cls=Option, **kwargs)
 
 
@@ -157,7 +157,7 @@ def examples(*lines: str) -> str:
 
 
 def _join_link_parts(context: click.Context, parameter: click.Parameter, parts: tuple[str, ...]) -> str | None:
-    """Reassemble a join link that line breaks have split into several arguments."""
+    """Reassemble a join link that was split into several arguments by line breaks."""
     refuse_empty("the link", parts)
     if file := next(filter(os.path.isfile, parts), None):
         raise click.UsageError(f"'{file}' is a file, not a join link; quote glob patterns: --data '*.txt'", context)

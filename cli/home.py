@@ -79,7 +79,7 @@ def id_command(home: str | None) -> None:
     """Print this machine's peer id.
 
     The organizer of a closed run needs this id to invite you.
-    The id is derived from the key stored in the home. If no key exists, a new key is generated.
+    The id is derived from the key stored in the home folder. If no key exists, a new key is generated.
     """
     from peer.identity import Identity
 
@@ -93,7 +93,8 @@ def id_command(home: str | None) -> None:
 def checkpoints_command(home: str | None) -> None:
     """List the checkpoints of this machine's peer, most recently written first.
 
-    The --checkpoint option of other commands accepts latest, best, replaced, or a round or folder from this list.
+    The --checkpoint option of other commands accepts "latest", "best", "replaced", or any round number or folder from
+    this list.
     """
     owner = _used_home(home)
     from peer.storage import checkpoint  # Imported lazily because torch is slow to load.
@@ -125,9 +126,9 @@ def checkpoints_command(home: str | None) -> None:
 def web_command(link: str | None, home: str | None, host: str, port: int | None) -> None:
     """Serve a live dashboard of this machine's peer, or of a whole run.
 
-    With a join link, the dashboard shows the run as reported by its peers, and no home is required. Ctrl-C stops the
-    dashboard, not the peer.
-    With --host 0.0.0.0, other machines can access the dashboard at the printed URL, which contains a secret token.
+    With a join link, the dashboard shows the run as reported by its peers, and no home folder is required. Ctrl-C stops
+    the dashboard, not the peer. With --host 0.0.0.0, other machines can access the dashboard at the printed URL, which
+    contains a secret token.
     """
     if link and home:
         raise click.UsageError("Specify either LINK or --home, but not both.")
@@ -154,7 +155,7 @@ def _used_home(path: str | None) -> Home:
     """Open the home directory of an existing peer.
 
     Raises:
-        ConfigError: If no peer has ever been started in the home.
+        ConfigError: If no peer has ever been started with this home directory.
     """
     home = Home(path or HOME).or_demo()
     home.check_trained()

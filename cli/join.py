@@ -1,4 +1,4 @@
-"""peer join: start the daemon, and print its events."""
+"""peer join: start the daemon and print its events."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
     """Load the daemon's settings after removing the options named by --forget.
 
     Returns:
-        The settings, and a message that lists the options reused from earlier starts. The message is empty if no
+        The settings, and a message that lists the options reused from previous invocations. The message is empty if no
         options are reused.
     """
     flags, home = dict(flags), Home(flags["home"] or HOME)
@@ -77,13 +77,13 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
 def command(**flags: Any) -> None:
     """Join a swarm and train until the run ends or you press Ctrl-C.
 
-    LINK is the join link that every peer of a run prints. It identifies the run and lists peers from which the run's
-    definition can be downloaded. Without a link, specify the run with the options below.
+    LINK is the run's join link, which is printed by every peer. It identifies the run and lists peers from which the
+    run's definition can be downloaded. Without a link, specify the run with the options below.
 
     A new peer first downloads the current state from another peer. Training continues even if no other peer is
-    reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`. The run
-    and the options for data, limits, network and device are saved in the home directory. Options can also be set in
-    HOME/config.toml. Each daemon needs its own home.
+    reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`. The home
+    directory stores the run's definition along with the data, limit, network and device options. Options can also be
+    set in HOME/config.toml. Each daemon needs its own home directory.
     """
     config, reused = load_config(flags)
     printer = Printer(sys.stdout)
@@ -103,9 +103,9 @@ def command(**flags: Any) -> None:
 
 
 class Printer:
-    """Prints messages and events without buffering.
+    """An unbuffered printer for messages and events.
 
-    Write errors are ignored, so that training continues if the terminal is closed.
+    Errors that occur while writing are ignored so that training continues if the terminal is closed.
     """
 
     def __init__(self, out: TextIO) -> None:
@@ -125,7 +125,8 @@ class Printer:
     def event(self, record: Record) -> None:
         """Print an event in human-readable form.
 
-        Repeated exchange failures with the same partner are suppressed until an exchange succeeds.
+        After a failed exchange, further failures with the same partner are not printed until an exchange with that
+        partner succeeds.
         """
         partner = record.get("partner")
         if record["event"] == "exchange":

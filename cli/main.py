@@ -76,7 +76,7 @@ def group() -> None:
 def main(arguments: list[str] | None = None) -> None:
     """Run the `peer` command and exit.
 
-    The exit status is 0 on success and 2 for a usage error. Other failures exit with `USER_ERROR`, `INTERNAL_ERROR`,
+    The exit status is 0 on success and 2 for a usage error. For other failures, it is `USER_ERROR`, `INTERNAL_ERROR`,
     `TEMPORARY_ERROR` or `INTERRUPTED`.
     """
     limit_openmp_spinning(os.environ)
@@ -106,7 +106,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def limit_openmp_spinning(environment: MutableMapping[str, str]) -> None:
-    """Set OpenMP's spin count unless the user has configured it. Call this before importing torch."""
+    """Set OpenMP's spin count unless the user has configured it. Must be called before torch is imported."""
     if not {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"} & environment.keys():
         environment["GOMP_SPINCOUNT"] = str(OPENMP_SPIN_COUNT)
 

@@ -42,7 +42,7 @@ _options = settings("run", "bootstrap", "home")
 def command() -> None:
     """Create and manage a run as its organizer.
 
-    Without --run, the commands apply to the run that is stored in the home.
+    Without --run, the commands apply to the run stored in the home folder.
     """
 
 
@@ -95,7 +95,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
 
 @contextmanager
 def _new_file(path: Path) -> Iterator[TextIO]:
-    """Create a new file, and remove it if the block raises an exception."""
+    """Create a new file that is removed if the `with` block raises an exception."""
     try:
         with path.open("x", encoding="utf-8") as file, ExitStack() as undo:
             undo.callback(path.unlink)
@@ -265,7 +265,7 @@ def _publish(
 ) -> None:
     """Revise the latest amendment, then sign and publish the result.
 
-    The function also reports when the change will take effect.
+    This function also prints a message that states when the change will take effect.
     """
     run, home, bootstraps = _resolve_run(flags)
     from peer.membership import organizer

@@ -39,7 +39,7 @@ class Simulate(Command, click.Group):
     """A command group that can also be invoked without a subcommand."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the options, the algorithms and the subcommands to the help text."""
+        """Add the lists of options, algorithms and subcommands to the help text."""
         super().format_options(ctx, formatter)
         with formatter.section("Algorithms"):
             formatter.write_dl(list(ALGORITHMS.items()))
@@ -136,9 +136,9 @@ class Simulate(Command, click.Group):
 def command(ctx: click.Context, /, **flags: Any) -> None:
     """Simulate a swarm in one process by running the daemon's code on a virtual clock.
 
-    Prints a table of measurements and writes results.json and plots to the output folder. Results are reproducible for
-    a given seed. Ctrl-C stops the simulation after the current round and keeps the results. Press Ctrl-C again to stop
-    immediately.
+    The command prints a table of measurements and writes results.json and plots to the output folder. Results are
+    reproducible for a given seed. Ctrl-C stops the simulation after the current round and keeps the results. Press
+    Ctrl-C again to stop immediately.
     """
     if ctx.invoked_subcommand is None:
         _simulate(**flags)
@@ -197,10 +197,10 @@ def _folder(out: Path | None, name: str) -> Path:
     """Choose the output folder of a simulation.
 
     Returns:
-        The path `out` if it is given, or else the first unused path among `name`, `name-2`, `name-3` and so on.
+        `out` if it is given. Otherwise, the first unused path in the sequence `name`, `name-2`, `name-3` and so on.
 
     Raises:
-        ConfigError: If `out` is not empty.
+        ConfigError: If `out` is an existing folder that is not empty.
     """
     if out is None:
         number = 1

@@ -45,9 +45,9 @@ The tutorial is in docs/tutorial.md."""
 def command(peers: int, model: str | None, home: str | None, json: bool, **flags: Any) -> None:
     """Train one model with several daemons on this machine, and print the results.
 
-    A bootstrap node and the peers run as separate processes, and use the same protocol as over the internet. Presets
-    train on the bundled text. Progress is printed to standard error, and Ctrl-C stops training early. The exit status
-    is 0 if every daemon completed all rounds.
+    A bootstrap node and the peers run as separate processes and use the same protocol as they would over the internet.
+    Preset models are trained on the text corpus bundled with peerloom. Progress is printed to standard error, and
+    Ctrl-C stops training early. The exit status is 0 if every daemon completed all rounds.
     """
     config = Config.of(flags)
     from peer.daemon.local_swarm import run_swarm, swarm_manifest

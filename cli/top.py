@@ -41,8 +41,8 @@ WIDTH = 120
 def command(home: str | None) -> None:
     """Show a live view of this machine's peer and its swarm.
 
-    This command only reads the peer's home, so it also works for a stopped peer. Press q or Ctrl-C to quit without
-    stopping the peer. If the output is not a terminal, the view is printed once.
+    This command only reads files in the peer's home folder, so it also works for a stopped peer. Press q or Ctrl-C to
+    quit without stopping the peer. If the output is not a terminal, the view is printed once.
     """
     folder = Home(home or HOME).or_demo()
     reader = HomeReader(folder)
@@ -66,7 +66,7 @@ def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequenc
         status: Status of the local peer.
         known: The other peers in the swarm, or None if the peer list is unavailable.
         now_s: Current Unix time, in seconds.
-        losses: Points of the training loss curve.
+        losses: Training loss values to plot.
     """
     known = known or PeerList(now_s, 0, ())
     own = Table.grid(Column(style="cyan", no_wrap=True), Column(overflow="fold"), padding=(0, 1))

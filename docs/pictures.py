@@ -1,6 +1,6 @@
 """Regenerate the screenshots in docs/pictures/: `python docs/pictures.py`. This takes a few minutes.
 
-Three peers train a small model on Moby Dick. The screenshots show the dashboard and `peer top` of one of them.
+Three peers train a small model on Moby Dick. The screenshots show one peer's dashboard and `peer top` output.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MODEL = {"n_layer": 2, "n_embd": 64, "n_head": 4}
 
 
 def main() -> None:
-    """Train, wait, and take the pictures."""
+    """Start three peers, wait for training to progress, and take the screenshots."""
     os.environ |= {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT / "tests" / "support" / "same_priority")}
     with tempfile.TemporaryDirectory() as folder, closing(ProcessSwarm(Path(folder))) as swarm:
         run = Manifest.preset("gpt-nano")
@@ -52,7 +52,7 @@ def main() -> None:
 
 
 def photograph_page(address: str) -> None:
-    """Write the upper part of the dashboard."""
+    """Save a screenshot of the upper part of the dashboard."""
     with open_browser() as browser:
         set_screen(browser, SCREEN, False, scale=1.5)
         browser.get(address)
@@ -61,7 +61,7 @@ def photograph_page(address: str) -> None:
 
 
 def photograph_top(home: Home, reader: HomeReader) -> None:
-    """Write what `peer top` shows as SVG, without the font that it would load from elsewhere."""
+    """Save the output of `peer top` as an SVG file that does not reference external fonts."""
     with open(os.devnull, "w") as nowhere:
         console = Console(record=True, width=110, file=nowhere, force_terminal=True, highlight=False)
         console.print(screen(reader.read(), member_list.read(home.swarm), time.time(), reader.loss.points))

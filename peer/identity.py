@@ -3,8 +3,9 @@
 Each peer is identified by an Ed25519 key. The peer id is a hash of the public key, and TLS certificates prove that the
 peer owns the private key.
 
-gRPC channels do not support Ed25519 keys. At startup, a peer therefore generates an in-memory ECDSA key and signs a
-leaf certificate for that key with its identity key. The issuer name of the leaf certificate is the public identity key.
+gRPC channels do not support Ed25519 keys. Each peer therefore generates an in-memory ECDSA key at startup and uses its
+identity key to sign a leaf certificate for the ECDSA key. The issuer name in the leaf certificate is set to the peer's
+public identity key.
 
 side      sends                                               the other side trusts
 server    leaf                                                the server's identity key, known from its address

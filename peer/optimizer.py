@@ -51,7 +51,7 @@ class Progress:
         budget: Total work after which the run ends, or None if there is no such limit.
         work_per_s: Throughput of this peer, in units of work per second.
         others_per_s: Combined throughput of the other peers, in units of work per second.
-        revision: A counter that changes whenever the weights are replaced from a checkpoint or from another peer.
+        revision: A counter that changes whenever the weights are replaced by those of a checkpoint or another peer.
     """
 
     round: int
@@ -75,15 +75,15 @@ class Optimizer(torch.optim.Optimizer):
     calls to `step` and `poll`, and when the swarm is closed.
 
     Args:
-        swarm: An open swarm that has no optimizer yet.
+        swarm: An open swarm that is not yet attached to an optimizer.
         model: The model to train, which must already be on its target device. Trainable parameters must be contiguous
             float32 tensors. Use autocast for mixed precision. The trainable parameters and the running statistics of
             normalization layers are averaged across peers.
-        optimizer: The optimizer to wrap. Its parameter groups and state are shared, not copied.
+        optimizer: The optimizer to wrap. The wrapper shares its parameter groups and state instead of copying them.
         eval_fn: A function that returns the model's validation loss, or yields one loss per batch. It is called in eval
             mode with gradients disabled. If provided, it is used to select the best checkpoint, to check suspicious
-            deltas, and to ensure that trained weights are never replaced by worse weights. If omitted, the progress
-            that other peers report is trusted. If all peers use the same validation set, set ``eval_fn.dataset`` to
+            deltas, and to ensure that trained weights are never replaced by worse weights. If omitted, this peer trusts
+            the progress reported by other peers. If all peers use the same validation set, set ``eval_fn.dataset`` to
             the name of that dataset so that peers can compare their losses.
         offload: Whether to offload the outer optimizer's state (two copies of the parameters) to the CPU.
         share_frozen: Whether to include frozen parameters in checkpoints and downloads. Set to False if every peer
@@ -142,12 +142,12 @@ class Optimizer(torch.optim.Optimizer):
 
         At the end of a round, this method also performs the outer step and saves a checkpoint if one is due.
 
-        This method never waits for another peer during training. It blocks while this peer is paused and during the
-        final averaging after the last round. Once `finished` is True, this method is a no-op.
+        This method never waits for another peer during training. However, it does block while this peer is paused and
+        during the final averaging after the last round. Once `finished` is True, this method is a no-op.
 
         Args:
             closure: An optional closure that is passed to the wrapped optimizer.
-            loss: Training loss of the batch. It is shown by `peer status` and used to detect divergence.
+            loss: Training loss of the batch. The loss is shown by `peer status` and used to detect divergence.
             work: Batch size, in the unit given by `Run.unit`. Required if peers use different batch sizes.
 
         Returns:
@@ -182,8 +182,8 @@ class Optimizer(torch.optim.Optimizer):
     def poll(self) -> None:
         """Apply the deltas received from other peers without performing a step.
 
-        This method blocks while this peer is paused. You can optionally call this method during a long wait between
-        steps. Do not call this method between a forward and a backward pass.
+        This method blocks while this peer is paused. Calling it is optional, but can be useful during a long wait
+        between steps. Do not call it between a forward and a backward pass.
 
         Raises:
             PeerError: If the peer has failed.
@@ -263,7 +263,7 @@ class Optimizer(torch.optim.Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the wrapped optimizer.
 
-        The outer optimizer's state is not included. It is saved in the checkpoints in the home directory.
+        The result does not include the outer optimizer's state, which is saved in this peer's checkpoints instead.
         """
         return self._inner.state_dict()
 

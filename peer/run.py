@@ -1,4 +1,4 @@
-"""Run definitions, which contain all settings that the peers of a run must agree on.
+"""Definitions of training runs. A definition contains all settings that the peers of a run must agree on.
 
 The run id is the hash of the definition. A definition that peerloom writes or sends is treated as *complete*, which
 means that omitted fields are excluded from the hash. Adding a field in a later version therefore does not change the id
@@ -33,20 +33,20 @@ from peer.units import parse_count
 MIN_ROUNDS = 20
 """Approximate minimum number of rounds in a run with a token budget or a duration.
 
-If a run would have fewer rounds, its rounds are shortened.
+If a run would otherwise have fewer rounds, the rounds are shortened to reach this minimum.
 """
 
 SIGNED_PREFIX = b"peerloom run v1\0"
-"""Domain separation prefix, which ensures that a signature over any other message is never valid for a run."""
+"""Domain separation prefix that prevents a signature on another kind of message from being accepted for a run."""
 
 OMITTED: dict[str, Any] = {"init_hash": "", "organizer": "", "signature": "", "closed": False, "task": {}}
 """Default values that are omitted when writing a file."""
 
 RESTRICTED = "restricted/"
-"""Name prefix of attachments that are served only to peers admitted by the access list."""
+"""Attachments whose names start with this prefix are served only to peers admitted by the access list."""
 
 FetchFile = Callable[[str, int], Awaitable[bytes]]
-"""A function that downloads an attachment from a peer, given its name and maximum size in bytes."""
+"""A function that takes an attachment's name and maximum size in bytes and downloads the attachment from a peer."""
 
 _NAME = toml.match("[A-Za-z0-9][A-Za-z0-9._-]{0,63}", "1 to 64 letters, digits, dots, dashes or underscores")
 
@@ -62,9 +62,11 @@ class ExchangeConfig:
         equal_weights: Whether to weight all peers equally when averaging, instead of by their throughput. Enable this
             option if slow peers have data that fast peers do not have.
         max_speed: Cap on the self-reported speed (work per second) that determines a peer's averaging weight. In an
-            open run, set it to the speed of the fastest expected device to limit the effect of false reports.
-        non_iid: Whether peers train and validate on different data, so that honest deltas may raise a peer's own loss.
-            Deltas are still clipped, but they are checked on the validation set only by peers that enable ``guard``.
+            open run, set this cap to the speed of the fastest device that you expect, in order to limit the effect of
+            false reports.
+        non_iid: Whether each peer trains and validates on different data, in which case even a delta from an honest
+            partner may increase a peer's loss. Deltas are still clipped, but they are checked on the validation set
+            only by peers that enable ``guard``.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 8
@@ -75,7 +77,7 @@ class ExchangeConfig:
     non_iid: bool = False
 
     def work_weight(self, work_per_s: float) -> float:
-        """Return the averaging weight of a peer that reports this speed."""
+        """Return the averaging weight of a peer that reports the given speed."""
         return 1.0 if self.equal_weights else min(bound_weight(work_per_s), self.max_speed or math.inf)
 
 
@@ -91,8 +93,10 @@ class Run:
         inner_steps: Fixed number of inner steps per round, as an alternative to `round_seconds`. Use this option only
             if all peers have the same speed.
         unit: Display name of the unit for the ``work`` argument of `Optimizer.step`, such as "images".
-        tokens: Budget for the total work of all peers. The run ends early once this budget is reached.
-        peers: Number of peers required to start training. Training continues if some of them leave later.
+        tokens: Budget for the total amount of data processed by all peers. The run ends early once this budget is
+            reached.
+        peers: Number of peers required to start training. Once started, training continues even if some of these peers
+            leave.
         shards: Number of data shards. See `Optimizer.shard`.
         task: JSON-serializable values that all peers must agree on, such as hyperparameters. Joining peers receive
             these values as part of the run definition.
@@ -102,9 +106,9 @@ class Run:
         exchange: Settings for pairwise averaging.
         init_hash: Hash of the initial weights. If set, a peer whose initial weights differ downloads the state from
             another peer before training.
-        organizer: Public key of the organizer, who signs the run and its amendments. It is set by `create_run`.
+        organizer: Public key of the organizer, who signs the run and its amendments. This field is set by `create_run`.
         signature: The organizer's signature.
-        closed: Whether only invited peers may take part.
+        closed: Whether participation is restricted to invited peers.
         implied: Default values that do not affect the run id. For internal use.
 
     Example:
@@ -204,7 +208,7 @@ class Run:
         return hashlib.sha256(self.canonical().encode()).hexdigest()[:32]
 
     def canonical(self) -> str:
-        """Return the JSON text that is hashed, signed and sent to joiners."""
+        """Return the JSON text that is hashed, signed and sent to joining peers."""
         return json.dumps(self._definition(), sort_keys=True, separators=(",", ":"), allow_nan=False)
 
     def sign(self, organizer: Identity, closed: bool = False) -> Self:
@@ -237,7 +241,7 @@ class Run:
 
         Args:
             table: The parsed definition.
-            base: Folder against which a subclass resolves relative paths.
+            base: Base folder that subclasses use to resolve relative paths.
 
         Raises:
             ConfigError: If the values are invalid.
@@ -263,13 +267,13 @@ class Run:
 
         Args:
             path: The file to read.
-            base: Folder against which relative paths are resolved. Defaults to the file's folder.
+            base: Base folder for resolving relative paths. Defaults to the folder that contains the file.
 
         Returns:
             The validated run.
 
         Raises:
-            PeerError: If the file is invalid, or does not match its organizer's signature.
+            PeerError: If the file is invalid or the organizer's signature does not match its contents.
         """
         text = toml.read(path)
         try:
@@ -296,7 +300,7 @@ class Run:
         return self._stated_values() | {"task": json.dumps(self.task, indent=2) if self.task else ""}
 
     def attachments(self) -> dict[str, Path]:
-        """Return the files that peers serve along with the run definition, keyed by name.
+        """Return a mapping from name to path for the files that peers serve along with the run definition.
 
         Subclasses are responsible for verifying the attachments that they download.
         """
@@ -315,7 +319,7 @@ class Run:
             )
 
     def store(self, home: Home) -> None:
-        """Save the run in a new home directory, so that the run can be resumed without the original files.
+        """Save the run to a new home directory so that training can be resumed without the original files.
 
         Raises:
             ConfigError: If the home directory belongs to another run or is not writable.

@@ -72,7 +72,7 @@ class Averager(BaseAverager):
             await cancel_tasks(self._tasks)
 
     async def close(self, grace_s: float) -> None:
-        """Stop accepting offers, and abort the exchanges that are still open after half of `grace_s`."""
+        """Stop accepting offers and abort any exchanges that are still open after `grace_s / 2` seconds."""
         self._leaving = True
         self._deltas.check = False
         for _ in range(2):
@@ -85,9 +85,9 @@ class Averager(BaseAverager):
             self.abandon()
 
     def end_round(self, waited_s: float) -> float:
-        """Finish a round, and return the total time in seconds for which exchanges stalled training.
+        """Finish a round and return the total time, in seconds, that training was stalled by exchanges.
 
-        The total is the sum of `waited_s`, the time spent waiting for the weights lock, and the time spent applying
+        The total is the time spent waiting for the lock on the weights (`waited_s`) plus the time spent applying
         deltas.
         """
         self._adapt()
@@ -119,7 +119,7 @@ class Averager(BaseAverager):
     # ------------------------------------------------------------------ as initiator
 
     async def offer(self, partner: Member) -> None:
-        """Offer an exchange to one partner, and run it if the partner accepts."""
+        """Offer an exchange to one partner and run it if the partner accepts."""
         exchange_id = os.urandom(EXCHANGE_ID_BYTES)
         exchange = self._open_exchange(partner, exchange_id)
         try:
@@ -154,7 +154,7 @@ class Averager(BaseAverager):
     # ------------------------------------------------------------------ as responder
 
     async def answer_offer(self, stream: Stream, offer: Offer) -> None:
-        """Answer an offer, and run the exchange if it is accepted."""
+        """Answer an offer and, if the offer is accepted, run the exchange."""
         answer, exchange = self._answer(offer)
         if exchange is None:
             with suppress(Unreachable):
@@ -219,7 +219,7 @@ class Averager(BaseAverager):
         self._spawn(self._update_warm_starts(exchange.protocol.delta, codec, exchange.cpu_s, size_bytes))
 
     async def _update_warm_starts(self, delta: ModelDelta, codec: str, cpu_s: float, size_bytes: int) -> None:
-        """Update the warm-start bases of the low-rank codec from a delta, and record the CPU cost per byte."""
+        """Update the warm-start bases of the low-rank codec from a delta and record the CPU cost per byte."""
 
         def update() -> float:
             began_s = time.thread_time()

@@ -1,10 +1,11 @@
 """Pairwise gossip averaging logic, shared by real and simulated peers. It performs no I/O.
 
-Both sides of an exchange apply the same delta with opposite signs, or neither does (`peer.core.exchange_protocol`).
+Either both sides of an exchange apply the same delta with opposite signs, or neither side applies it (see
+`peer.core.exchange_protocol`).
 
 * `Planner` determines the number and size of exchanges per round.
 * `BaseAverager` selects a partner and negotiates terms, or responds to an offer.
-* Subclasses implement the transport. `Averager` uses the network, and the simulator passes messages in memory.
+* Subclasses implement the transport. `Averager` uses the network, whereas the simulator passes messages in memory.
 * `DeltaQueue` clips the delta and queues it for the training thread to apply between steps.
 """
 
@@ -52,13 +53,13 @@ To prevent overshooting, no new exchange starts while the sum exceeds this limit
 """
 
 ADVISED_UPLOAD_MODELS = 0.25
-"""Recommended upload per round, as a fraction of the model size. Peers that upload less get a lower work weight."""
+"""Recommended upload volume per round, as a fraction of the model size. Uploading less lowers the work weight."""
 
 MIN_RELATIVE_SPEED = MIN_UPLOAD_MODELS = 0.01
 """Alarm thresholds for the training speed and the upload volume.
 
-`MIN_RELATIVE_SPEED` applies to this peer's training speed relative to the median of the other peers.
-`MIN_UPLOAD_MODELS` applies to the upload per round, as a fraction of the model size.
+`MIN_RELATIVE_SPEED` is the minimum ratio of this peer's training speed to the median speed of the other peers.
+`MIN_UPLOAD_MODELS` is the minimum upload volume per round, as a fraction of the model size.
 """
 
 
@@ -75,10 +76,10 @@ class Members(Protocol):
 
     @property
     def record_age_s(self) -> float:
-        """Maximum age of a live peer's record, in seconds."""
+        """Maximum age, in seconds, of the record of a peer that is considered live."""
 
     def now(self) -> float:
-        """Return the current time on the clock used for record expiry."""
+        """Return the current time according to the clock that determines when records expire."""
 
 
 class BaseAverager(ABC):
@@ -123,7 +124,7 @@ class BaseAverager(ABC):
         self._check_contribution()
 
     def _check_contribution(self) -> None:
-        """Raise an alarm if this peer trains too slowly to contribute, or uploads too little for the model size."""
+        """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""
         clock, unit, live = self._replica.clock, self._run.unit, self._members.live
         speeds = [each.claims.tokens_per_s for each in live if each.claims.tokens_per_s]
         if speeds and (own := self._replica.claims.tokens_per_s) and not self._run.exchange.equal_weights:
@@ -150,7 +151,7 @@ class BaseAverager(ABC):
 
     @property
     def _pending(self) -> list[Exchange]:
-        """The exchanges whose delta has not been applied yet."""
+        """The exchanges whose deltas have not been applied yet."""
         return self._active + self._deltas.pending
 
     @property
@@ -244,7 +245,7 @@ class BaseAverager(ABC):
         return exchange.terms
 
     def _initiator(self, exchange: Exchange, terms: Terms) -> Initiator:
-        """Allocate ranks to tensors, and choose their initial bases."""
+        """Allocate a rank to each tensor and choose the initial bases."""
         allocation, began_s = self._planner.allocations[terms.codec], time.thread_time()
         warm_starts = self._planner.warm_starts
         ranks = allocation.ranks(warm_starts, self._replica.sensitivity, terms.budget_bytes)
@@ -258,7 +259,7 @@ class BaseAverager(ABC):
     # ------------------------------------------------------------------ as responder
 
     def _answer(self, offer: Offer) -> tuple[Answer, Exchange | None]:
-        """Return the answer to an offer and, if it is accepted, the new exchange."""
+        """Return the answer to an offer, together with the new exchange if the offer is accepted."""
         terms = self._decide(offer)
         answer = self._negotiator.answer(terms)
         if isinstance(terms, Refusal):
@@ -350,5 +351,6 @@ class BaseAverager(ABC):
     def _on_queued(self, exchange: Exchange, adding: Future[Refusal | None]) -> None:
         """Handle a completed exchange whose delta has been queued.
 
-        Implementations must update the planner, and call `DeltaQueue.record_result` once the future `adding` completes.
+        Implementations must update the planner. They must also call `DeltaQueue.record_result` once the `adding` future
+        completes.
         """

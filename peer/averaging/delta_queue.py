@@ -22,8 +22,8 @@ class DeltaQueue:
     """Deltas that are waiting to be applied.
 
     Attributes:
-        pending: The exchanges whose deltas have not been added yet.
-        fault: The exception raised while adding a delta, if any.
+        pending: The exchanges whose deltas have not been applied yet.
+        fault: The exception raised while applying a delta, if any.
         check: Whether the loss guard checks deltas. The checks are disabled during shutdown to save time.
     """
 
@@ -38,8 +38,8 @@ class DeltaQueue:
     def clip(self, exchange: Exchange) -> Refusal | None:
         """Scale down or refuse a delta that is much larger than recent deltas.
 
-        Each peer clips independently of its partner. Clipping therefore shifts the mean of the swarm's weights, but by
-        less than an unclipped outlier would.
+        Each peer clips the delta independently of its partner. Clipping therefore shifts the mean of the swarm's
+        weights, but by less than an unclipped outlier would.
         """
         assert exchange.protocol is not None and exchange.terms is not None
         norms = DeltaNorms(exchange.protocol.norms, exchange.protocol.size_bytes)
@@ -82,7 +82,7 @@ class DeltaQueue:
         return replica.queue.post(add_delta)
 
     def take_stall_s(self) -> float:
-        """Return the time that the training thread spent applying deltas since the last call, in seconds."""
+        """Return the number of seconds that the training thread has spent applying deltas since the last call."""
         stall_s, self._stall_s = self._stall_s, 0.0
         return stall_s
 

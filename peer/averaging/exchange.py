@@ -30,11 +30,12 @@ class Exchange:
         model_norm: L2 norm of this peer's weights.
         prepared_s: CPU time spent choosing ranks and initial bases, in seconds.
         record_expires_s: Expiry time of the record used to dial the partner, or 0 if this peer is the responder.
-        has_other_data: Whether the partner uses a different validation set, so that its loss is not comparable.
+        has_other_data: Whether the partner uses a different validation set, in which case the losses are not
+            comparable.
         suspicious: Whether the delta has to be checked on the validation set.
         must_improve: Whether the delta is kept only if it lowers the validation loss.
-        pull: Multiplier of the delta, computed from both work weights by `peer.core.token_count.partner_pull`. The
-            multiplier is 1 until the partner has reported its work weight.
+        pull: Multiplier applied to the delta. `peer.core.token_count.partner_pull` computes it from the work weights of
+            both peers. The multiplier is 1 until the partner has reported its work weight.
         bytes: Number of bytes sent and received. Set when the exchange ends.
     """
 
@@ -68,7 +69,7 @@ class Exchange:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether the exchange ended without this peer knowing if the partner applied the delta."""
+        """Whether the exchange ended before this peer could learn whether the partner applied the delta."""
         return self.protocol is not None and self.protocol.phase is Phase.IN_DOUBT
 
     @property
@@ -96,11 +97,11 @@ class Exchange:
 
     @property
     def throughput(self) -> ThroughputEstimator:
-        """The measured throughput to the partner."""
+        """The measured throughput from this peer to the partner."""
         return self.driver.throughput if self.driver else ThroughputEstimator()
 
     def check_norm(self, norm: float) -> Refusal | None:
-        """Return a refusal if a delta of this norm is unacceptable, otherwise None."""
+        """Return a refusal if the given delta norm is unacceptable, or None otherwise."""
         return check_norm(norm, self.model_norm)
 
     def mark_lost(self, reason: str, detail: str) -> None:
@@ -118,7 +119,7 @@ class Exchange:
             self.protocol.connection_lost(why.reason, why.detail)
 
     def refusal(self) -> Refusal:
-        """Return the reason for the exchange's failure."""
+        """Return the reason why the exchange failed."""
         if self.protocol is None:
             return self.declined or self.failed or Refusal("lost", "this peer cancelled the exchange")
         if not math.isfinite(self.model_norm) and not self.in_doubt:
@@ -126,7 +127,7 @@ class Exchange:
         return Refusal("in-doubt" if self.in_doubt else self.protocol.reason or "lost", self.protocol.detail)
 
     def event(self, round: int) -> events.ExchangeDone:
-        """Return the log event for an exchange that was applied at this peer's `round`."""
+        """Return the log event for an applied exchange, where `round` is this peer's round number."""
         assert self.protocol is not None and self.terms is not None
         sent, received = self.bytes
         return events.ExchangeDone(

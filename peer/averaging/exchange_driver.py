@@ -1,8 +1,8 @@
-"""Runs the protocol of one exchange over a stream, concurrently with training.
+"""Runs the protocol for a single exchange over a stream, concurrently with training.
 
-Receiving, computing (in a worker thread) and sending run as three concurrent tasks. To avoid starving other traffic,
-the data in flight is limited to the amount that can be sent in about one second. The partner acknowledges bytes several
-times per second, so that a slow transfer can be distinguished from a lost connection.
+Three concurrent tasks handle receiving, computation (in a worker thread) and sending. To avoid starving other traffic,
+the data in flight is limited to the amount that can be sent in about one second. The partner acknowledges received data
+several times per second so that a slow transfer can be distinguished from a lost connection.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ MAX_MESSAGE_S = 3600.0
 
 MAX_EXCHANGE_S = 1200.0
 MIN_BITS_PER_S = 250e3
-"""An exchange times out after `MAX_EXCHANGE_S` or its transfer time at `MIN_BITS_PER_S`, whichever is longer."""
+"""An exchange times out after `MAX_EXCHANGE_S` or the time it would take at `MIN_BITS_PER_S`, whichever is longer."""
 
 ACK_S = 0.05
 """Interval between acknowledgements, in seconds."""
@@ -39,7 +39,7 @@ MIN_PROGRESS = 1 / 256
 MIN_PROGRESS_BYTES = 16 * 1024
 """Minimum amount of transferred data that counts as progress.
 
-The threshold is `MIN_PROGRESS` times the size of the exchange, or `MIN_PROGRESS_BYTES` if that is smaller. This
+The threshold is `MIN_PROGRESS` times the size of the exchange, capped at `MIN_PROGRESS_BYTES`. This
 threshold prevents a partner from occupying an exchange slot by sending data very slowly.
 """
 
@@ -53,7 +53,7 @@ The upper bound is large enough to saturate a 2.5 Gbit/s link with a round-trip 
 
 
 class ExchangeDriver:
-    """Drives an `ExchangeProtocol` over a stream, until it ends or makes no progress for `idle_timeout_s`.
+    """Runs an `ExchangeProtocol` over a stream until the exchange ends or stalls for `idle_timeout_s` seconds.
 
     Attributes:
         cpu_s: CPU time used so far, in seconds.
@@ -135,7 +135,7 @@ class ExchangeDriver:
         return 0.0 if self._transfer is None else self._transfer[1] - self._transfer[0]
 
     def abandon(self, why: Refusal) -> None:
-        """Abort the exchange and send the partner the reason."""
+        """Abort the exchange and send the reason to the partner."""
         self._abort(why.reason, why.detail)
 
     async def _receive(self) -> None:

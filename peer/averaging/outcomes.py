@@ -1,4 +1,4 @@
-"""Exchange outcomes: counters, events, partner scores, and a cache for answering inquiries."""
+"""Counts and logs exchange outcomes, scores partners, and caches outcomes to answer later inquiries."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from peer.monitoring.events import Alarm, Skip
 from peer.wire.peer_pb2 import Inquiry, Message, Outcome
 
 PASSING = ("busy", "collision", "starting", "stopping", "budget")
-"""Transient refusal reasons, for which the partner is not penalized."""
+"""Refusal reasons that indicate a transient condition. The partner is not penalized for them."""
 
 OFFENSES = ("harmful", "malformed", "non-finite", "oversized", "proportion", "replayed")
 """Refusal reasons for which the partner is penalized more heavily than for a lost connection."""
@@ -33,7 +33,7 @@ MAX_OUTCOMES = 256
 ANSWER_S = 10.0
 QUERY_PAUSE_S, MAX_QUERY_PAUSE_S = 0.2, 5.0
 QUERY_TIMEOUT_S = 60.0
-"""Timeout for querying an exchange's outcome, in seconds. The timeout equals the lifetime of a peer record."""
+"""Timeout, in seconds, for querying an exchange's outcome. The timeout equals the lifetime of a peer record."""
 
 
 @dataclass
@@ -48,11 +48,11 @@ class Counts:
 
 
 class ExchangeStats:
-    """Counts and logs exchanges, and scores their partners.
+    """Counts and logs exchanges and maintains a score for each partner.
 
     Args:
         events: The event log, or None to disable logging (used by simulated peers).
-        now: Function that returns the current time in seconds, used to time the backoff from partners.
+        now: Function that returns the current time in seconds. Used to track each partner's backoff period.
     """
 
     def __init__(self, events: EventLog | None, now: Callable[[], float] = lambda: time.monotonic()) -> None:
@@ -66,7 +66,7 @@ class ExchangeStats:
         self._alarms: set[str] = set()
 
     def done(self, exchange: events.ExchangeDone, is_light: bool = False) -> None:
-        """Record a completed exchange. Low-weight partners are excluded from the divergence alarm."""
+        """Record a completed exchange. The divergence alarm ignores partners with a low work weight."""
         self._count(exchange.bytes_sent, exchange.bytes_received)
         self.counts.exchanges += 1
         self.scores.record_exchange(exchange.partner)
@@ -87,14 +87,14 @@ class ExchangeStats:
     def declined(
         self, partner: str, refusal: Refusal, bytes_sent: int = 0, bytes_received: int = 0, retry_after_s: float = 0.0
     ) -> None:
-        """Record an offer that either side declined, and back off from the partner for `retry_after_s`."""
+        """Record an offer declined by either side and avoid the partner for `retry_after_s` seconds."""
         self._count(bytes_sent, bytes_received)
         self.counts.declined += 1
         self._score(partner, refusal, retry_after_s)
         self._log(Skip(partner, "declined", refusal.reason, refusal.detail, bytes_sent, bytes_received))
 
     def failed(self, exchange: Exchange, refusal: Refusal) -> None:
-        """Record an exchange that failed or is in doubt."""
+        """Record an exchange that failed or whose outcome is unknown."""
         self._fail(exchange, refusal, *exchange.bytes)
 
     def no_partner(self, refusal: Refusal) -> None:
@@ -112,7 +112,7 @@ class ExchangeStats:
         self._log(events.Plan(round, plan.exchanges, plan.codec, plan.budget_bytes, **rates, detail=plan.why))
 
     def check_minimum(self, what: str, value: float, minimum: float, detail: str) -> None:
-        """Raise an alarm if a value is below its minimum, and clear the alarm once it reaches twice the minimum."""
+        """Raise an alarm if a value is below its minimum, and clear it once the value reaches twice the minimum."""
         is_on = value < (2 * minimum if what in self._alarms else minimum)
         if is_on != (what in self._alarms):
             self._alarms ^= {what}
@@ -151,7 +151,7 @@ def _differs(new: ExchangePlan, old: ExchangePlan) -> bool:
 
 
 class OutcomeCache(OrderedDict[bytes, bool]):
-    """Maps the ids of recently answered exchanges to whether their delta was applied."""
+    """Maps the id of each recently answered exchange to a flag indicating whether its delta was applied."""
 
     def add(self, exchange_id: bytes, applied: bool) -> None:
         """Store an outcome, evicting the oldest one if the cache is full."""

@@ -37,7 +37,7 @@ ROUND_S = 10.0
 """Assumed duration of a round in seconds, used until a round has been measured."""
 
 RELAYED_BITS_PER_S = 1e6
-"""Assumed bandwidth of a relayed connection in bit/s. The value is low to limit the load on relays."""
+"""Assumed bandwidth of a relayed connection in bit/s. The value is kept low to limit the load on relays."""
 
 UNEVEN_RATIO = 1.5
 """Ratio of received to sent bytes above which a peer offers its next exchange early.
@@ -51,7 +51,7 @@ NEWEST_WEIGHT = 0.25
 
 
 class ExchangeSchedule:
-    """Spreads the exchanges of a round over its duration, and enforces the round's byte budget."""
+    """Spreads exchanges over the duration of a round and enforces the round's byte budget."""
 
     def __init__(self, clock: RoundClock) -> None:
         self._clock = clock
@@ -81,7 +81,7 @@ class ExchangeSchedule:
         )
 
     def begin(self, terms: Terms) -> None:
-        """Record the start of an exchange, and deduct its byte budget from the current round's budget."""
+        """Record the start of an exchange and deduct its byte budget from the current round's budget."""
         self.codecs.append(terms.codec)
         self.spend(terms.budget_bytes)
 
@@ -120,7 +120,7 @@ class ExchangeSchedule:
 
     @property
     def compute_ms(self) -> int:
-        """Maximum time that this peer may compute without sending a message, in milliseconds.
+        """Maximum time, in milliseconds, that this peer may spend computing without sending a message.
 
         The value is announced to the partner, which extends its timeout accordingly.
         """
@@ -135,12 +135,12 @@ class ExchangeSchedule:
 
 
 class Planner:
-    """Plans a replica's exchanges from the measured bandwidth and CPU cost.
+    """Plans a replica's exchanges based on the measured bandwidth and CPU cost.
 
     Args:
         replica: The replica whose exchanges are planned.
         budget: The bandwidth limits set by the user.
-        link: Bandwidth estimates, which the caller updates.
+        link: Bandwidth estimates. The caller is responsible for updating them.
     """
 
     def __init__(self, replica: Replica, budget: BandwidthBudget, link: LinkEstimates | None = None) -> None:
@@ -175,7 +175,7 @@ class Planner:
         return plan_exchanges(limits, self._exchange.codec, self._costs)
 
     def codec_and_budget(self, partner: str, is_relayed: bool = False, used: Sequence[str] = ()) -> tuple[str, int]:
-        """Return the codec and byte budget for a partner. A relayed connection is treated as slow.
+        """Return the codec and byte budget to use with a partner. Relayed connections are assumed to be slow.
 
         Args:
             partner: Peer id of the partner.
@@ -210,7 +210,7 @@ class Planner:
             self._cpu_s_per_byte[codec] = _mean(known, seconds / size_bytes)
 
     def note_stall(self, seconds: float, exchanges: int) -> None:
-        """Record how long a round's exchanges stalled training."""
+        """Record how long training was stalled by exchanges during a round."""
         if exchanges:
             self._stall_s = _mean(self._stall_s, seconds / exchanges)
 
@@ -273,7 +273,7 @@ class Negotiator:
         return Terms(codec, budget_bytes, pair_weight(self._run.outer.alpha, active))
 
     def offer(self, exchange_id: bytes, terms: Terms) -> Offer:
-        """Return the message that offers an exchange."""
+        """Build the `Offer` message that proposes an exchange."""
         return Offer(
             protocol=PROTOCOL,
             run_id=self._run.run_id,
@@ -295,7 +295,7 @@ class Negotiator:
         return self._agree(preferred, Terms(answer.codec, answer.budget_bytes, answer.weight))
 
     def decide(self, offer: Offer, busy: bool, offering: bool, active: float) -> Terms | Refusal:
-        """Return the terms for an offered exchange, or a refusal.
+        """Return the terms for an offered exchange, or a refusal if the offer is declined.
 
         Args:
             offer: The initiator's offer.
@@ -321,7 +321,7 @@ class Negotiator:
         return self._agree(self.preferred_terms(offer.peer_id, active), theirs)
 
     def answer(self, terms: Terms | Refusal) -> Answer:
-        """Return the message that answers an offer."""
+        """Build the `Answer` message that accepts or declines an offer."""
         answer = Answer(peer_id=self._peer_id, round=self._state.round, compute_ms=self._schedule.compute_ms)
         if isinstance(terms, Refusal):
             answer.reason, answer.detail = terms.reason, terms.detail

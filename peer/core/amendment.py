@@ -3,7 +3,7 @@
 Amendments are cumulative, so only the newest version is needed. An amendment does not change the run id, so the join
 link remains valid.
 
-An amendment also includes the access list, which determines which peers may join the run.
+An amendment also includes the access list, which controls who may join the run.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from peer.wire.peer_pb2 import AmendmentUpdate
 PEER_ID_BYTES = 20
 
 MAX_LISTED_PEERS = 50_000
-"""Maximum length of the access list, chosen so that it fits into one message."""
+"""Maximum length of the access list, chosen so that the list fits in a single message."""
 
 
 @dataclass(frozen=True)
@@ -79,12 +79,12 @@ class Rollback:
 class Decay:
     """A linear learning rate decay that ends a run early.
 
-    The learning rate decreases to the minimum learning rate of the schedule.
+    The learning rate decreases to the minimum value of the schedule.
 
     Attributes:
         start: Round at which the decay begins.
         end: Round at which the decay is complete and the run ends.
-        factor: Learning rate at `start`, relative to the peak.
+        factor: Learning rate at `start`, as a fraction of the peak learning rate.
     """
 
     start: _Round
@@ -99,10 +99,10 @@ class Amendment:
     Attributes:
         version: Version number, or 0 if no amendment is known. The highest version takes effect.
         access: The access list.
-        rounds: Number of rounds, which overrides both `rounds` and the token budget in the manifest. See also
+        rounds: Total number of rounds. Overrides both `rounds` and the token budget in the manifest. See also
             `last_round`.
         lr: Peak learning rate, which overrides the value in the manifest.
-        decay: Final learning rate decay that ends the run early, if any.
+        decay: Optional final learning rate decay, which ends the run early.
         rollback: The latest rollback.
         tokens: The new token budget. It applies only if `rounds` is set.
     """
@@ -120,7 +120,7 @@ class Amendment:
         return self.tokens if self.rounds else manifest_tokens
 
     def last_round(self, manifest_rounds: int) -> int:
-        """Return the round at which the run ends, unless its token budget is exhausted first."""
+        """Return the round at which the run will end if its token budget is not exhausted first."""
         return self.decay.end if self.decay else self.rounds or manifest_rounds
 
     def to_wire(self) -> AmendmentUpdate:
@@ -167,14 +167,14 @@ _JSON = TypeAdapter(Amendment)
 def signed_content(run_id: str, update: AmendmentUpdate) -> bytes:
     """Return the payload that is covered by the signature of an amendment.
 
-    The payload consists of the run id, the version, the hash of the access list and the terms.
+    The payload consists of the run id, the version, the access list's hash, and the terms.
     """
     ids = hashlib.sha256(update.peers).digest()
     return b"peerloom amendment v1\0" + run_id.encode() + update.version.to_bytes(8, "big") + ids + update.terms
 
 
 def next_version(known: int, now_s: float, confirmed: bool) -> int:
-    """Return the version of a new amendment, normally the Unix time in microseconds.
+    """Return the version number for a new amendment (normally the Unix time in microseconds).
 
     Args:
         known: Version that the new amendment is based on, or 0 if there is none.

@@ -1,11 +1,11 @@
 """Estimates upload bandwidth from the send and acknowledgement times of exchanges.
 
 No probe traffic is sent. While the network path is saturated, the rate at which bytes are acknowledged equals the
-path's bandwidth. This rate is only a lower bound on the bandwidth if the measurement period is short, or if the path
-may have been idle while this peer was computing. The path is considered saturated while the data in flight exceeds a
-small multiple of the bandwidth-delay product. A measurement period begins when its first byte is sent. Acknowledgements
-can be delayed because they are queued behind the partner's frames. This delay can lengthen a measurement period by up
-to one round-trip time. As a result, rates may be underestimated but are never overestimated.
+path's bandwidth. If the measurement period is short, or if the path may have been idle while this peer was computing,
+the rate provides only a lower bound on the bandwidth. The path is considered saturated while the data in flight exceeds
+a small multiple of the bandwidth-delay product. A measurement period begins when its first byte is sent.
+Acknowledgements can be delayed because they are queued behind the partner's frames. This delay can lengthen a
+measurement period by up to one round-trip time. As a result, rates may be underestimated but are never overestimated.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ For smaller transfers, a late acknowledgement indicates a slow partner rather th
 """
 
 QUEUED_ROUND_TRIPS = 2.0
-"""Multiple of the bandwidth-delay product that must be in flight for a path to count as saturated."""
+"""Amount of in-flight data at which a path counts as saturated, as a multiple of the bandwidth-delay product."""
 
 OPTIMISM = 2.0
 """Factor applied to the highest observed rate to estimate the bandwidth of a path that has never been saturated."""
 
 START_BITS_PER_S = 10e6
-"""Bandwidth in bit/s that is assumed before the first measurement."""
+"""Bandwidth assumed before the first measurement, in bit/s."""
 
 MAX_EXCHANGES = 16
 """Number of recent exchanges used for the estimate."""
@@ -44,7 +44,7 @@ class ThroughputEstimator:
         round_trip_s: Round-trip time of the idle connection in seconds.
 
     Attributes:
-        measure: Highest rate in bit/s that was measured while the path was saturated, if any.
+        measure: Highest rate (in bit/s) measured while the path was saturated, or None if there is no such measurement.
         bound: Highest observed lower bound on the bandwidth in bit/s, if any.
     """
 
@@ -65,7 +65,7 @@ class ThroughputEstimator:
     def record_send(self, now_s: float, acked_bytes: int, sent_bytes: int) -> None:
         """Record that data is being sent.
 
-        The byte counts are cumulative, and exclude the data that is being sent.
+        The byte counts are cumulative and do not include the data currently being sent.
         """
         if self._since is None:
             self._since, self._acked_bytes = (now_s, acked_bytes), acked_bytes
@@ -128,7 +128,7 @@ class LinkEstimates:
     def bits_per_s(self) -> float:
         """Estimated upload rate in bit/s.
 
-        The estimate is the highest recent rate, which is scaled up if the path was never saturated.
+        The estimate is the highest recently observed rate. It is scaled up if the path has never been saturated.
         """
         return self._bits_per_s
 
@@ -143,12 +143,12 @@ class LinkEstimates:
 
     @property
     def rtt_s(self) -> float:
-        """Median round-trip time of the known partners, or 0 if there are none."""
+        """Median round-trip time to the known partners, or 0 if there are none."""
         found = sorted(link.rtt_s for link in self._partners.values() if link.rtt_s is not None)
         return found[len(found) // 2] if found else 0.0
 
     def bits_per_s_to(self, partner: str) -> float:
-        """Return the measured rate to a partner, falling back to this peer's upload rate."""
+        """Return the measured upload rate to a partner, or this peer's overall upload rate if none was measured."""
         return self._partners[partner].bits_per_s if partner in self._partners else self._bits_per_s
 
     def add(self, partner: str, throughput: ThroughputEstimator, rtt_s: float | None) -> None:

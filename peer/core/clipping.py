@@ -2,9 +2,9 @@
 
 Honest partners have similar delta norms. In short runs, delta norms stayed below 3.2 times the running median (9.1
 times for single tensors) and rarely exceeded twice the median. Deltas above the limit are scaled down, and deltas far
-above the limit are refused. The median norm is large for a peer that has been offline for a long time, or that was on
-the smaller side of a network partition. The weights of such a peer can therefore move toward those of the majority,
-while clipping limits its effect on the other peers.
+above the limit are refused. A peer observes a large median norm if it has been offline for a long time or was on the
+smaller side of a network partition. The weights of such a peer can therefore move toward those of the majority, while
+clipping limits that peer's effect on the others.
 
 An exchange with a larger byte budget captures more of the difference between two models. Because the dominant
 directions are sent first, the squared norm of a delta grows at most linearly with the budget. Reference norms that were
@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from peer.errors import Refusal
 
 MAX_PARTNERS = 32
-"""Maximum number of partners whose deltas determine the limit. Only the latest delta of each partner is kept."""
+"""Maximum number of partners whose deltas determine the limit. Only the latest delta from each partner is kept."""
 
 MIN_PARTNERS = 4
 """Minimum number of partners required to compute a median.
@@ -34,7 +34,7 @@ FIRST_SHARE = 1 / 4
 """Maximum delta norm as a fraction of the model's norm, used until `MIN_PARTNERS` partners are known."""
 
 NEAR_SHARE = 1 / 64
-"""Deltas up to this fraction of the model's norm are never clipped."""
+"""Deltas whose norm is at most this fraction of the model's norm are never clipped."""
 
 MAX_RATIO = 2.0
 """Maximum ratio of a delta's norm to the typical norm. Larger deltas are scaled down to this limit.
@@ -44,14 +44,14 @@ peers to diverge, which would inflate the typical norm.
 """
 
 MAX_TENSOR_RATIO = 16.0
-"""Maximum ratio of a single tensor's delta norm to its typical norm.
+"""Maximum ratio of a single tensor's delta norm to the typical delta norm for that tensor.
 
 This limit is higher than `MAX_RATIO` because vectors and matrices are exchanged differently. Vectors are sent
 infrequently and in full, whereas matrices are sent frequently as low-rank approximations.
 """
 
 REFUSAL_RATIO = 2.0
-"""A delta that would have to be scaled down by more than this factor is refused."""
+"""Maximum factor by which a delta is scaled down. Deltas that would require a larger factor are refused."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class DeltaNorms:
         return math.hypot(*self.norms.values())
 
     def scale_to(self, other: DeltaNorms) -> float:
-        """Return the factor that adjusts the norm of this delta to the byte budget of another exchange.
+        """Return the factor by which to scale this delta's norm to account for another exchange's byte budget.
 
         The factor is at least 1.
         """
@@ -87,7 +87,7 @@ class DeltaClipper:
     def is_outlier(self, delta: DeltaNorms, model_norm: float) -> bool:
         """Return whether a delta should be checked on the validation set. Call this method before `clip`.
 
-        A delta is an outlier if its norm exceeds `MAX_RATIO` times the median norm. While fewer than `MIN_PARTNERS`
+        A delta is an outlier if its norm exceeds `MAX_RATIO` times the median norm. If fewer than `MIN_PARTNERS`
         partners are known, the minimum norm is used instead of the median. The first delta is always treated as an
         outlier.
         """
@@ -98,7 +98,7 @@ class DeltaClipper:
     def clip(self, partner: str, delta: DeltaNorms, model_norm: float, may_refuse: bool = True) -> float | Refusal:
         """Record the norms of a delta and compute its scale factor.
 
-        The result is a factor in (0, 1], or a refusal if the delta is too large.
+        The result is a factor in (0, 1]. If the delta is too large, a refusal is returned instead.
 
         For an averaging weight w ≤ 1, the L2 norm of the resulting weight change is at most w × `MAX_RATIO` ×
         max(median norm, `NEAR_SHARE` × `model_norm`), regardless of `may_refuse`.
@@ -128,7 +128,7 @@ class DeltaClipper:
         return max(ratios)
 
     def _first_excess(self, delta: DeltaNorms, model_norm: float) -> float:
-        """Return the ratio of a delta's norm to its limit while fewer than `MIN_PARTNERS` partners are known."""
+        """Return the ratio of a delta's norm to the limit that applies until `MIN_PARTNERS` partners are known."""
         limit = min(FIRST_SHARE * model_norm, REFUSAL_RATIO * MAX_RATIO * self._smallest(delta, model_norm))
         return delta.norm / (limit or 1)
 

@@ -1,10 +1,10 @@
 """Compression of the difference between two models.
 
-Each tensor is compressed separately, using up to three messages that are called legs.
+Each tensor is compressed separately and transferred in up to three messages, called legs.
 
-A low-rank codec takes one step of power iteration on the difference D = X_a − X_b, as PowerGossip does (Vogels,
-Karimireddy, Jaggi 2020). Below, a is the initiator, b is the responder, X is a tensor viewed as a matrix (m × n, m ≥
-n), and r is the rank:
+A low-rank codec performs one step of power iteration on the difference D = X_a − X_b, as in PowerGossip (Vogels et al.,
+2020). Below, a is the initiator, b is the responder, X is a tensor viewed as a matrix (m × n, m ≥ n), and r is the
+rank:
 
     leg 1, a → b:   Q (n × r), P_a = X_a Q (m × r)            b computes P = P_a − X_b Q = D Q
     leg 2, b → a:   P̂ = orth(P) (m × r), Z_b = X_bᵀ P̂ (n × r)  a computes Z = X_aᵀ P̂ − Z_b = Dᵀ P̂
@@ -14,9 +14,9 @@ n), and r is the rank:
 Only two legs are needed if the tensor is a vector or if the codec is not low-rank. The first leg carries X_a, and the
 second carries C = X_a − X_b.
 
-Two kinds of quantization are used. Q, P̂, W and C are quantized in blocks. P_a, Z_b and X_a are called *references*,
-and have the same magnitude as the weights. Because D is at most about 1% of that magnitude, it would be lost in the
-rounding error of blockwise quantization. References therefore use modulo quantization instead. They are sent as
+Two kinds of quantization are used. Q, P̂, W and C are quantized in blocks. P_a, Z_b and X_a are called *references* and
+have the same magnitude as the weights. The difference D is at most about 1% as large as the weights, so the rounding
+error of blockwise quantization would obscure it. References therefore use modulo quantization instead. They are sent as
 remainders on a grid whose range matches the magnitude of D, and the receiver decodes them using its own values. Both
 kinds of quantization are implemented in `peer.core.quantization`.
 
@@ -69,7 +69,7 @@ class Rounding:
 
 @dataclass(frozen=True)
 class Codec:
-    """A compression scheme for the difference of two models.
+    """A compression scheme for the difference between two models.
 
     Attributes:
         rank: If set, the byte budget is the size of an exchange in which every matrix has this rank. If None, the peers
@@ -101,7 +101,7 @@ def parse_codec(spec: str) -> Codec:
     """Parse a codec name.
 
     Raises:
-        ConfigError: If the name is not a valid codec.
+        ConfigError: If `spec` is not a valid codec name.
     """
     match = _SPEC.fullmatch(spec)
     if not match:
@@ -121,12 +121,12 @@ A slice can exceed this limit only if it consists of a single row.
 """
 
 _FEW_COLUMNS = 3
-"""Maximum number of columns for which a product is computed in transposed form, which is twice as fast."""
+"""Products with at most this many columns are computed in transposed form, which doubles their speed."""
 
 
 @dataclass(frozen=True)
 class TensorSlice:
-    """The part of one tensor that an exchange sends, as a matrix X (rows × columns).
+    """The part of a tensor that is sent in an exchange, viewed as a matrix X (rows × columns).
 
     Attributes:
         transposed: Whether X is the transpose of the tensor. A low-rank slice is transposed if necessary so that it has
@@ -181,7 +181,7 @@ def _left_product(x: Tensor, thin: Tensor) -> Tensor:
 
 
 def tensor_slices(shapes: Mapping[str, tuple[int, ...]], codec: Codec) -> list[TensorSlice]:
-    """Return the slices of a whole model in the order of `shapes`, using the codec's rank for every matrix."""
+    """Return all slices of a model in the order given by `shapes`, using the codec's rank for every matrix."""
     each = [tensor_slice(name, tuple(shape), codec, codec.rank or 1) for name, shape in shapes.items()]
     return [piece for one in each for piece in split_rows(one, codec)]
 
@@ -230,7 +230,7 @@ def _whole_leg_bytes(codec: Codec, rows: int, columns: int) -> tuple[int, int, i
 # ------------------------------------------------------------------ the three legs
 
 INITIAL_RANGE = 8.0
-"""Largest weight difference that the first exchange can represent, as a multiple of the weights' magnitude."""
+"""Largest weight difference that the first exchange can represent, relative to the magnitude of the weights."""
 
 ReadTensor = Callable[[Callable[[Tensor], Tensor]], Tensor]
 """Callable that applies a function to a parameter and returns the result.
@@ -257,9 +257,10 @@ class InitialBasis:
 
     Attributes:
         basis: Orthonormal matrix Q (columns × rank), or None for a dense slice.
-        std: Expected standard deviation of each column of P, or of each row of D for a dense slice. None or 0 means
-            that the value is unknown.
-        max_ratio: Largest expected difference relative to the weights. Used only where `std` is unknown.
+        std: Expected standard deviation of each column of P, or of each row of D for a dense slice. A value of None or
+            0 indicates that the standard deviation is unknown.
+        max_ratio: Largest expected difference, relative to the magnitude of the weights. Used only where `std` is
+            unknown.
     """
 
     basis: Tensor | None
@@ -273,7 +274,7 @@ class PartialDelta:
 
     Attributes:
         left: P̂ (rows × rank), or the complete delta C for a dense slice.
-        std: Standard deviation of each column of P (rank,), or None for a dense slice.
+        std: Standard deviation of each column of P, as a tensor of shape (rank,), or None for a dense slice.
     """
 
     left: Tensor
@@ -283,7 +284,7 @@ class PartialDelta:
 def encode_leg1(part: TensorSlice, codec: Codec, read: ReadTensor, start: InitialBasis) -> Buffer:
     """Encode leg 1 on the initiator.
 
-    The leg contains Q and P_a = X_a Q. For a dense slice, it contains X_a instead.
+    The leg contains Q and P_a = X_a Q. For a dense slice, the leg contains X_a instead.
     """
     if start.basis is None:
         return encode_reference(read(part.copy), start.std, codec.z_rounding, start.max_ratio)
@@ -297,7 +298,7 @@ def encode_leg2(part: TensorSlice, codec: Codec, read: ReadTensor, leg1: Buffer)
     """Encode leg 2 on the responder.
 
     The responder first computes P = P_a − X_b Q. The leg contains P̂ = orth(P), the standard deviation of each column
-    of P, and Z_b = X_bᵀ P̂. For a dense slice, it contains C instead.
+    of P, and Z_b = X_bᵀ P̂. For a dense slice, the leg contains C instead.
     """
     view = memoryview(leg1)
     if not part.rank:
@@ -317,7 +318,7 @@ def encode_leg2(part: TensorSlice, codec: Codec, read: ReadTensor, leg1: Buffer)
 
 
 def encode_leg3(part: TensorSlice, codec: Codec, read: ReadTensor, leg2: Buffer) -> tuple[Buffer, TensorDelta]:
-    """Encode leg 3 on the initiator, and return it together with the delta C.
+    """Encode leg 3 on the initiator and return the encoded data together with the delta C.
 
     The leg contains W = Z (P̂ᵀ P̂)⁻¹, where Z = X_aᵀ P̂ − Z_b. For a dense slice, the leg is empty.
     """
@@ -364,7 +365,7 @@ class TensorDelta:
     Attributes:
         left: Left factor (rows × rank), or the complete delta for a dense slice.
         right: Right factor (columns × rank), or None for a dense slice.
-        std: Standard deviation of each column of P = D Q (rank,), as measured by the responder.
+        std: Standard deviation of each column of P = D Q, as measured by the responder. The shape is (rank,).
     """
 
     part: TensorSlice
@@ -373,7 +374,7 @@ class TensorDelta:
     std: Tensor | None = None
 
     def add_(self, x: Tensor, weight: float) -> None:
-        """Add weight × C to a tensor in place, on the tensor's own device and in its dtype."""
+        """Add weight × C to a tensor in place, using that tensor's device and dtype."""
         if self.right is None:
             self.part.view(x).add_(upload(self.left, x.device).to(x.dtype), alpha=weight)
             return
@@ -387,7 +388,7 @@ class TensorDelta:
             flat.add_((left @ right.T).mul_(weight).to(x.dtype))
 
     def squared_norm(self) -> float:
-        """Return ‖C‖². For a low-rank delta, it is computed as tr((P̂ᵀP̂)(WᵀW)) without forming C."""
+        """Return ‖C‖², computed as tr((P̂ᵀP̂)(WᵀW)) for a low-rank delta to avoid materializing C."""
         return self._squared_norm
 
     @cached_property
@@ -400,7 +401,7 @@ class TensorDelta:
         return float((self._gram * (right.T @ right)).sum().clamp(min=0))
 
     def reported_norm(self) -> float:
-        """Return the largest norm of a column of P = D Q, as reported by the responder, or 0 for a dense slice."""
+        """Return the largest column norm of P = D Q, as reported by the responder, or 0 for a dense slice."""
         return 0.0 if self.std is None else math.sqrt(self.part.rows) * float(self.std.max())
 
     def gram_root(self) -> Tensor:
@@ -416,7 +417,7 @@ class TensorDelta:
     def _gram(self) -> Tensor:
         """The Gram matrix P̂ᵀP̂, computed in float64.
 
-        In float32, a malicious partner could conceal a large delta by sending factors that nearly cancel.
+        If float32 were used, a malicious partner could conceal a large delta by sending factors that nearly cancel.
         """
         gram = self.left.new_zeros((self.left.shape[1],) * 2, dtype=torch.float64)
         for rows in map(Tensor.double, torch.split(self.left, _GRAM_ROWS)):
@@ -428,18 +429,18 @@ class TensorDelta:
 class ModelDelta:
     """The delta C of a whole model.
 
-    With averaging weight w, the initiator subtracts w C from its weights and the responder adds w C, which preserves
-    the mean of the two models.
+    With averaging weight w, the initiator subtracts w C from its weights and the responder adds w C. This update
+    preserves the mean of the two models.
     """
 
     tensors: tuple[TensorDelta, ...]
 
     @torch.no_grad()
     def add_(self, weight: float, *models: Tensors) -> None:
-        """Add weight × C in place to one or more models of the same shapes, such as the weights and the anchor.
+        """Add weight × C in place to one or more identically shaped models, such as the weights and the anchor.
 
         The computation runs on the device of the first model. An offloaded tensor is copied to that device and back
-        only once, regardless of its number of slices.
+        only once, regardless of how many slices it has.
         """
         for name, group in groupby(self.tensors, lambda delta: delta.part.name):
             deltas = list(group)
@@ -481,7 +482,7 @@ def encode_reference(
 
     The payload contains the step size of each group, followed by the remainders of the values.
 
-    `std` is the expected standard deviation of the difference in each group. If it is None or 0, the grid covers
+    `std` is the expected standard deviation of the difference in each group. If `std` is None or 0, the grid covers
     differences of up to `max_ratio` times the root mean square of the values.
 
     Raises:
@@ -537,7 +538,7 @@ def with_floor(std: Tensor) -> Tensor:
 
 
 def reference_bytes(rounding: Rounding | None, groups: int, size: int) -> int:
-    """Return the encoded size in bytes of a reference of shape (groups, size)."""
+    """Return the number of bytes needed to encode a reference of shape (groups, size)."""
     if rounding is None:
         return encoded_bytes(Format.FP32, groups * size)
     return encoded_bytes(Format.BF16, groups) + packed_bytes(rounding.bits, groups * size)

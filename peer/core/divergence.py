@@ -1,6 +1,6 @@
-"""Estimation of the divergence between two models from a random sample of their weights.
+"""Estimate the divergence between two models from a random sample of their weights.
 
-Both peers of an exchange derive the same positions from the exchange id, and send each other the weights at these
+Both peers in an exchange derive the same sample positions from the exchange id and send each other the weights at these
 positions. The sample contains n_t of the N_t weights of tensor t:
 
     ‖w_a − w_b‖²  ≈  Σ_t (N_t / n_t) Σ_i (a_i − b_i)²            i: positions in tensor t
@@ -10,8 +10,8 @@ The quantity ½ ‖w_a − w_b‖² is the sample variance of two models around 
 square divergence over all pairs is √(n / (n − 1)) times the peers' relative distance from the mean model.
 
 The estimate of the squared distance is unbiased. The divergence has a relative standard error of ½ √((κ − 1) / n),
-where n is the sample size and κ is the kurtosis of the weight differences. This error is 2 % for normally distributed
-differences, and 3 to 10 % for real models (docs/algorithms.md).
+where n is the sample size and κ is the kurtosis of the weight differences. This error is 2% for normally distributed
+differences and 3% to 10% for real models (docs/algorithms.md).
 
 `DivergenceMonitor` raises an alarm when the models are too far apart for their average to be useful.
 """
@@ -77,10 +77,10 @@ class WeightSample:
         return self.checked(torch.cat(found).numpy())
 
     def checked(self, values: Sequence[float] | Floats) -> Floats:
-        """Validate a partner's sampled weights, and return them as an array of shape (n,).
+        """Validate a partner's sampled weights and return them as an array of shape (n,).
 
         Raises:
-            ProtocolError: If the number of values is wrong, or a value is not finite.
+            ProtocolError: If the number of values is incorrect or any value is not finite.
         """
         if len(values) != len(self._represented):
             raise ProtocolError("malformed", f"received {len(values)} sample values, expected {len(self._represented)}")
@@ -89,7 +89,7 @@ class WeightSample:
         return np.asarray(values, np.float32)
 
     def divergence(self, ours: Floats, theirs: Floats) -> float:
-        """Return √½ ‖w_a − w_b‖ divided by the mean of both norms."""
+        """Return √½ ‖w_a − w_b‖ divided by the mean of ‖w_a‖ and ‖w_b‖."""
         norms = self._norm(ours) + self._norm(theirs)
         return math.sqrt(2) * self._norm(ours.astype(np.float64) - theirs) / norms if norms else 0.0
 
@@ -106,7 +106,7 @@ def _positions(seed: bytes, name: str, count: int, size: int) -> torch.Tensor:
 WINDOW = 8
 """Number of recent exchanges over which the median divergence is computed.
 
-A single estimate has an error of up to 10 %, and the divergence varies between partners.
+A single estimate has an error of up to 10%, and the divergence varies between partners.
 """
 
 MIN_EXCHANGES = 4
@@ -125,7 +125,7 @@ class DivergenceMonitor:
     The median is used so that a single outlier cannot trigger the alarm.
 
     Attributes:
-        warning: Advice for the user while the alarm is active, or None otherwise.
+        warning: Advice for the user, or None if the alarm is not active.
     """
 
     def __init__(self) -> None:
@@ -134,7 +134,7 @@ class DivergenceMonitor:
 
     @property
     def median(self) -> float | None:
-        """The median divergence of recent exchanges, or None if there are none."""
+        """The median divergence of recent exchanges, or None if no divergence has been recorded."""
         return median(self._latest) if self._latest else None
 
     def add(self, divergence: float | None) -> bool:

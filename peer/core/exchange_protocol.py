@@ -1,4 +1,4 @@
-"""The protocol of one exchange, as a state machine without I/O.
+"""The exchange protocol, implemented as a state machine that performs no I/O.
 
 Two peers compute the difference between their models (`peer.core.compression`). Either both peers apply the resulting
 delta, with opposite signs, or neither peer applies it. After the responder has accepted the initiator's offer, the
@@ -13,9 +13,9 @@ following messages are sent:
 `TABLE` lists the events that are allowed in each phase. Any other event raises `ProtocolError`, in which case the delta
 is not applied.
 
-The caller performs all I/O: it passes each received message to `receive`, sends what `next_message` and `next_ack`
-return, and calls `compute` in a worker thread while `has_work` is true. Tensors pass through the three legs
-independently of one another, so that both directions of the connection and the CPU are busy at the same time.
+The caller performs all I/O: it passes each received message to `receive`, sends the messages returned by `next_message`
+and `next_ack`, and calls `compute` in a worker thread while `has_work` is true. Tensors pass through the three legs
+independently of one another, so that computation overlaps with data transfer in both directions.
 """
 
 from __future__ import annotations
@@ -95,21 +95,21 @@ BATCH = 2**22
 BACKLOG_BYTES = 4 * 2**20
 """Maximum size of a backlog in bytes.
 
-The limit applies both to encoded data that is waiting to be sent, and to received data that has been acknowledged but
+The limit applies both to encoded data that is waiting to be sent and to received data that has been acknowledged but
 not yet decoded.
 """
 
 MAX_OVERSTATEMENT = 10.0
 """Limit on the norm of the difference that a responder may report.
 
-The limit is a multiple of the largest acceptable delta norm.
+The limit is expressed as a multiple of the largest acceptable delta norm.
 
 An honest responder can overestimate the norm if the quantization grid was too narrow. A grossly inflated value would
 corrupt the warm start of later exchanges.
 """
 
 CheckNorm = Callable[[float], Refusal | None]
-"""Callable that takes the L2 norm of a delta and returns a refusal, or None if the norm is acceptable."""
+"""Callable that checks the L2 norm of a delta and returns None if the norm is acceptable, or a refusal otherwise."""
 
 
 class ExchangeProtocol:
@@ -123,7 +123,7 @@ class ExchangeProtocol:
     """
 
     _active: Phase
-    """The phase in which tensors are computed."""
+    """The phase in which tensors are encoded and decoded."""
 
     def __init__(
         self,
@@ -159,14 +159,14 @@ class ExchangeProtocol:
 
     @property
     def delta(self) -> ModelDelta:
-        """The delta that both sides apply. It is available only in phase `APPLIED`."""
+        """The delta that both sides apply. This property is available only in the `APPLIED` phase."""
         if self.phase is not Phase.APPLIED:
             raise RuntimeError(f"no delta is available in phase {self.phase.value}")
         return ModelDelta(tuple(self._deltas[index] for index in range(len(self._parts))))
 
     @property
     def norm(self) -> float:
-        """L2 norm of the part of the delta computed so far."""
+        """L2 norm of the delta, taken over the slices that have been computed so far."""
         return math.sqrt(math.fsum(self._squared_norms.values()))
 
     @property
@@ -208,7 +208,7 @@ class ExchangeProtocol:
         raise NotImplementedError
 
     def _compute_tensor(self, read: Read) -> int:
-        """Run the next encoding or decoding step for one tensor, and return the number of weights processed."""
+        """Run the next encoding or decoding step for one tensor and return the number of weights processed."""
         raise NotImplementedError
 
     def _store(self, index: int, delta: TensorDelta) -> None:
@@ -229,7 +229,7 @@ class ExchangeProtocol:
     # ------------------------------------------------------------------ sending
 
     def next_message(self, max_bytes: int) -> Message | None:
-        """Return the next message, or None if none is ready. Frame payloads are limited to `max_bytes`.
+        """Return the next message, or None if no message is ready. Frame payloads are limited to `max_bytes`.
 
         Raises:
             ProtocolError: If the completed delta is refused.
@@ -248,7 +248,7 @@ class ExchangeProtocol:
         return not self.ended and self._ackable_bytes > self._last_ack_bytes
 
     def next_ack(self) -> Message | None:
-        """Return an acknowledgement of newly received bytes, or None if there are none."""
+        """Return an acknowledgment of newly received bytes, or None if there is nothing to acknowledge."""
         if not self.has_unacked_bytes:
             return None
         self._last_ack_bytes = self._ackable_bytes
@@ -258,8 +258,8 @@ class ExchangeProtocol:
     def _ackable_bytes(self) -> int:
         """Number of received bytes that may be acknowledged.
 
-        If more than `BACKLOG_BYTES` bytes are waiting to be decoded, the excess is not acknowledged. This applies
-        back-pressure to the partner.
+        If more than `BACKLOG_BYTES` bytes are waiting to be decoded, the excess is not acknowledged. Withholding the
+        acknowledgment applies backpressure to the partner.
         """
         waiting_bytes = sum(reader.ready_bytes for reader in self._readers.values())
         return self.received_bytes - max(0, waiting_bytes - BACKLOG_BYTES)
@@ -270,7 +270,7 @@ class ExchangeProtocol:
         """Process a message from the partner.
 
         Raises:
-            ProtocolError: If the message is invalid. This also ends the exchange.
+            ProtocolError: If the message is invalid. An invalid message also ends the exchange.
         """
         try:
             self._process(message)
@@ -328,7 +328,7 @@ class ExchangeProtocol:
             self._end(Event.LOST, reason, detail)
 
     def abort(self, reason: str, detail: str = "") -> Message:
-        """Abort the exchange locally, and return the message for the partner."""
+        """Abort the exchange locally and return the Abort message to send to the partner."""
         self._fail(reason, detail)
         return Message(abort=Abort(reason=reason, detail=detail))
 
@@ -367,10 +367,10 @@ class ExchangeProtocol:
 class Initiator(ExchangeProtocol):
     """The side that offered the exchange.
 
-    The initiator sends legs 1 and 3, and subtracts the scaled delta from its weights when it receives the Done message.
+    The initiator sends legs 1 and 3. On receiving the Done message, it subtracts the scaled delta from its weights.
 
     Args:
-        ranks: Rank of each tensor, which is sent in the Layout message.
+        ranks: Per-tensor ranks to send in the Layout message.
         parts: Tensor slices that result from these ranks.
         bases: Initial basis of each slice.
     """
@@ -439,7 +439,7 @@ class Initiator(ExchangeProtocol):
 class Responder(ExchangeProtocol):
     """The side that accepted the exchange.
 
-    The responder sends leg 2, and adds the scaled delta to its weights after it has sent the Done message.
+    The responder sends leg 2. After sending the Done message, it adds the scaled delta to its weights.
 
     Args:
         parts_of: Function that maps the ranks in the Layout message to tensor slices. It must raise `ProtocolError` if

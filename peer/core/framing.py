@@ -47,7 +47,7 @@ class FrameReader:
         return self._ready_bytes - self._read_bytes
 
     def next(self) -> tuple[int, Buffer]:
-        """Remove the first part from `ready`, and return its index and data."""
+        """Remove the first part from `ready` and return its index and data."""
         index, part = self.ready.popleft()
         self._read_bytes += len(part)
         return index, part
@@ -56,7 +56,7 @@ class FrameReader:
         """Append the payload of the next frame.
 
         Raises:
-            ProtocolError: If the payload is empty, or exceeds `FRAME_BYTES` or the remaining size of the leg.
+            ProtocolError: If the payload is empty, larger than `FRAME_BYTES`, or larger than the remainder of the leg.
         """
         if not 0 < len(payload) <= min(FRAME_BYTES, self._missing_bytes):
             raise ProtocolError("oversized", f"invalid frame size {len(payload)} ({self._missing_bytes} bytes left)")
@@ -75,7 +75,7 @@ class FrameReader:
 
 
 class FrameWriter:
-    """Splits the parts of an outgoing leg into frames. One thread may call `put` while another one calls `take`."""
+    """Splits the parts of an outgoing leg into frames. One thread may call `put` while another calls `take`."""
 
     def __init__(self) -> None:
         self._put_bytes, self._taken_bytes = 0, 0  # Each counter is written by only one thread.
@@ -87,7 +87,7 @@ class FrameWriter:
         return self._put_bytes - self._taken_bytes
 
     def put(self, part: Buffer) -> None:
-        """Queue a part. Its buffer must not be modified afterwards."""
+        """Queue a part. The caller must not modify the buffer afterward."""
         if len(part):
             self._put_bytes += len(part)
             self._waiting.append(memoryview(part))

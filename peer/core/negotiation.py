@@ -1,10 +1,10 @@
 """Exchange planning, validation of offers, and negotiation of terms.
 
-**Plan.** Each peer aims for the run's target number of exchanges per round, and chooses an exact, quantized or low-rank
+**Plan.** Each peer aims for the run's target number of exchanges per round and chooses an exact, quantized or low-rank
 codec according to its bandwidth. For the same amount of traffic, training converges better with many small exchanges
 than with a few large ones (docs/algorithms.md). The number of exchanges is reduced only if the budget is too small for
-a single tensor, or to limit latency, CPU time and training stalls. If the byte budget falls between the sizes that two
-codecs require, some exchanges of each round are *upgraded* to the more accurate codec.
+a single tensor, or to limit latency, CPU time and training stalls. If the byte budget falls between the exchange sizes
+of two codecs, some of the exchanges in each round are *upgraded* to the more accurate codec.
 
 **Terms.** Each peer proposes a codec, a byte budget and an averaging weight in its offer or answer. Both sides use the
 lossier codec, the smaller budget and the smaller weight.
@@ -30,7 +30,7 @@ MAX_WEIGHT = 0.5
 MAX_COMPUTE_MS = 60_000
 """Maximum compute time that a partner may announce, in milliseconds.
 
-A partner may remain silent for twice the announced time, during which it occupies an exchange slot.
+A partner may remain silent for twice the announced time, and it occupies an exchange slot throughout that period.
 """
 
 AUTO = "auto"
@@ -52,9 +52,9 @@ STALL_SHARE = 0.005
 """Maximum fraction of a round during which exchanges may stall training."""
 
 CPU_SHARE = 0.1
-"""Maximum fraction of a round that one core spends on exchanges.
+"""Maximum fraction of a round that one CPU core may spend on exchanges.
 
-The limit is low because exchanges compete with training for the CPU on a machine without a GPU.
+The limit is low because, on a machine without a GPU, exchanges compete with training for CPU time.
 """
 
 CPU_SHARE_WITH_GPU = 0.5
@@ -82,9 +82,9 @@ class LocalState:
     """The local values against which an offer is validated.
 
     Attributes:
-        run_id: Id of the run, which must be the same on both peers.
-        init_hash: Hash of the initial model, which must be the same on both peers.
-        max_lag: Maximum number of rounds by which two partners may differ.
+        run_id: Run id. Both peers must use the same id.
+        init_hash: Hash of the initial model. Both peers must have the same hash.
+        max_lag: Maximum allowed difference between the round numbers of two partners.
         codecs: Codecs that the run allows.
     """
 
@@ -97,7 +97,7 @@ class LocalState:
 
 
 def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Refusal | None:
-    """Validate an offer, and return a refusal or None.
+    """Validate an offer and return None if it is acceptable, or a refusal otherwise.
 
     The possible refusal reasons are, in order of precedence: "protocol", "malformed", "self", "run", "init-hash",
     "codec", "lag", "busy", "collision". If two peers send each other offers simultaneously, the offer from the peer
@@ -106,7 +106,7 @@ def check_offer(offer: Offer, own: LocalState, busy: bool, offering: bool) -> Re
     Args:
         offer: The initiator's offer.
         own: This peer's state.
-        busy: Whether all exchange slots are taken, or this initiator already occupies a slot.
+        busy: Whether all exchange slots are taken or the initiator already occupies a slot.
         offering: Whether this peer has a pending offer to the initiator.
     """
     if refusal := check_protocol(offer.protocol):
@@ -130,7 +130,7 @@ def _check_format(offer: Offer) -> Refusal | None:
 
 
 def _check_match(offer: Offer, own: LocalState) -> Refusal | None:
-    """Reject an offer for a different run or model, or one that exceeds `max_lag`."""
+    """Reject an offer if it is for a different run or model, or if the peers are over `max_lag` rounds apart."""
     if offer.peer_id == own.peer_id:
         return Refusal("self", "the offer has this peer's own id; use a separate home folder for each daemon")
     if offer.run_id != own.run_id:
@@ -187,11 +187,11 @@ def _invalid_terms(message: Offer | Answer) -> list[str]:
 
 
 def check_norm(norm: float, model_norm: float) -> Refusal | None:
-    """Check the L2 norm of a decoded delta against that of the model, and return a refusal or None.
+    """Check a decoded delta's L2 norm against the model's norm, returning a refusal if the check fails.
 
     The reason is "non-finite" if either norm is NaN or infinite. The reason is "proportion" if `norm` exceeds twice
-    `model_norm`, because two models with that norm cannot be further apart. Neither side applies a refused delta. See
-    also `peer.core.clipping`.
+    `model_norm`, because two models with that norm cannot be farther apart than this bound. Neither side applies a
+    refused delta. See also `peer.core.clipping`.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
         return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")
@@ -228,7 +228,7 @@ def codec_ladder(codec: str) -> tuple[str, ...]:
 
 
 def codecs_of(codec: str) -> dict[str, Codec]:
-    """Return the parsed codecs of `codec_ladder` keyed by name.
+    """Parse the codecs listed by `codec_ladder` and return them in a dictionary keyed by name.
 
     Raises:
         ConfigError: If `codec` is neither "auto" nor a valid codec name.
@@ -247,7 +247,7 @@ def agree_on_terms(one: Terms, other: Terms, ladder: Sequence[str]) -> Terms:
 
 @dataclass(frozen=True)
 class CodecCost:
-    """Cost of exchanges with one codec. Sizes include all legs.
+    """Cost of exchanges that use a given codec. Sizes include all legs.
 
     Attributes:
         min_bytes: Size of the smallest possible exchange in bytes.
@@ -296,7 +296,7 @@ class ExchangePlan:
     """The planned exchanges of one round.
 
     Attributes:
-        exchanges: Number of exchanges per round, which may be less than 1.
+        exchanges: Number of exchanges per round. This value may be less than 1.
         budget_bytes: Size of one exchange in bytes, including all legs.
         round_bytes: Traffic budget per round in bytes, summed over both directions.
         why: Description of the plan's inputs and its limiting factor.
@@ -313,7 +313,10 @@ class ExchangePlan:
 
 
 def plan_exchanges(limits: ResourceLimits, codec: str, costs: Mapping[str, CodecCost]) -> ExchangePlan:
-    """Plan a round's exchanges for the run's `codec`. `costs` lists the allowed codecs, most accurate first."""
+    """Plan the exchanges of one round, given the run's `codec` setting.
+
+    `costs` lists the allowed codecs, most accurate first.
+    """
     # The budget covers both directions, hence the factor of 2.
     allowed = 2 * limits.share * limits.bits_per_s * limits.round_s / 8
     exchanges, reason = float(limits.max_exchanges), "limited by the run's target or the step count"
@@ -403,7 +406,7 @@ def codec_within_budget(
 ) -> tuple[str, int]:
     """Return the codec and byte budget for the next exchange.
 
-    Both are chosen so that the exchange takes at most `EXCHANGE_SHARE` of a round.
+    Both values are chosen so that the exchange takes at most `EXCHANGE_SHARE` of a round.
 
     Args:
         costs: Costs of the allowed codecs, most accurate first.
@@ -430,13 +433,13 @@ def _max_exchange_bytes(bits_per_s: float, round_s: float) -> int:
 
 
 def _richest(costs: Mapping[str, CodecCost], each_bytes: Mapping[str, float]) -> str:
-    """Return the first codec whose minimum exchange size is within budget, or the last codec if there is none."""
+    """Return the first codec whose minimum exchange size fits the budget, falling back to the last codec."""
     *richer, poorest = each_bytes
     return next((spec for spec in richer if costs[spec].min_bytes <= each_bytes[spec]), poorest)
 
 
 def _round_down(exchanges: float) -> float:
-    """Round down to an integer, unless the value is below 1."""
+    """Round down to an integer, leaving values below 1 unchanged."""
     return float(int(exchanges * (1 + 1e-9))) if exchanges >= 1 else exchanges
 
 

@@ -1,4 +1,4 @@
-"""Peer sampling, which maintains a partial view of the swarm at a cost independent of the swarm's size.
+"""Maintain a partial view of the swarm through peer sampling, at a cost that is independent of the swarm's size.
 
 Each peer maintains a random sample of the live peers. It obtains their signed records in two ways:
 
@@ -6,14 +6,15 @@ Each peer maintains a random sample of the live peers. It obtains their signed r
                the swarm, so that every key holds about `RECORDS_PER_KEY` records. A peer reads a few random keys at
                a time. This yields a uniform sample, and the number of records per key indicates the swarm's size.
     exchanges  The responder of an exchange sends the initiator a few random records from its own sample. This is
-               the pull variant of Jelasity et al. (2007). It requires no lookup and puts no load on the DHT.
+               the pull variant of the protocol by Jelasity et al. (2007). It requires no lookup and puts no load
+               on the DHT.
 
 K is derived from the swarm size, and every peer publishes its estimate of this size in its record. Each peer takes the
 median of the published estimates and adjusts it according to the number of records found. As a result, all peers
 converge on the same K without a leader. Because K is a power of two, the keys for a smaller K are a subset of the keys
 for a larger K. Peers can therefore discover each other even before they agree on K. These shared keys also allow a
-partitioned swarm to merge. A joining peer starts with K = 64 and reduces K until it finds records. This distributes the
-load from joining peers over many keys.
+partitioned swarm to merge. A joining peer starts with K = 64 and reduces K until it finds records. Starting with a
+large K spreads the load from joining peers across many keys.
 
 The caller verifies the signatures of records.
 """
@@ -29,7 +30,7 @@ from typing import Protocol, TypeVar
 from peer.core.peer_selection import Member
 
 LIFE_S = 60.0
-"""Lifetime of a record in seconds, after which a dead peer is dropped."""
+"""Lifetime of a record in seconds. A dead peer is dropped when its record expires."""
 
 CLOCK_SLACK_S = 15.0
 """Tolerance for clock skew in seconds, added to `LIFE_S`.
@@ -87,14 +88,14 @@ def key_of(peer_id: str, swarm_size: float) -> int:
 
 
 def refresh_interval_s(size: float) -> float:
-    """Return the interval in seconds between DHT refreshes for a swarm of this size."""
+    """Return the interval in seconds between DHT refreshes for a swarm of the given size."""
     return min(LONGEST_INTERVAL_S, max(SHORTEST_INTERVAL_S, LONGEST_INTERVAL_S * size / SMALL_SWARM))
 
 
 def greatest_age_s(size: float) -> float:
     """Return the maximum age of a record in seconds for a given swarm size.
 
-    A peer is presumed dead if its record is older.
+    A peer is presumed dead if its record exceeds this age.
     """
     return max(3 * SHORTEST_INTERVAL_S, 1.2 * refresh_interval_s(size))
 
@@ -121,8 +122,8 @@ class SwarmSize:
         `records` includes this peer's own record.
 
         If m of K keys were read, each record represents K / m peers. If the peer that published a record assumes a
-        larger number of keys, that number is used in place of K. If all keys are empty, K is too large. In that case,
-        the caller should read again immediately unless the estimate has reached 1.
+        larger number of keys, that number is used in place of K. If all of the keys that were read are empty, K is too
+        large. In that case, the caller should read again immediately unless the estimate has reached 1.
         """
         estimates = [record.swarm_size for record in records if record.addresses and is_fresh(record, now_s)]
         if not estimates:
@@ -136,7 +137,7 @@ class SwarmSize:
 
     @property
     def is_counted(self) -> bool:
-        """Whether the size is an exact count. This is the case if every refresh reads all records."""
+        """Whether the size is an exact count. The count is exact if every refresh reads all records."""
         return number_of_keys(self.size) <= KEYS_PER_READ
 
 
@@ -144,7 +145,7 @@ class PeerSample:
     """The latest known record of each sampled peer.
 
     A record that was not read from the DHT is attributed to the partner that sent it first. Each partner can contribute
-    only a limited number of records, and cannot evict the records of other partners.
+    only a limited number of records and cannot evict records contributed by other partners.
     """
 
     def __init__(self, own_id: str, random: Random) -> None:
@@ -172,7 +173,10 @@ class PeerSample:
         return [known for _, (known, _) in sorted(self._known.items()) if known.addresses and known.expires_s > now_s]
 
     def select(self, now_s: float) -> list[Member]:
-        """Return a random sample of records to send to a partner, including the records of peers that have left."""
+        """Return a random sample of records to send to a partner.
+
+        The sample may include the records of peers that have left.
+        """
         known = [record for record, _ in self._known.values() if record.expires_s > now_s]
         return self._random.sample(known, min(MAX_PER_PARTNER, len(known)))
 

@@ -3,7 +3,7 @@
 All decisions are local and depend only on the records, counters and time that are passed in.
 
 A live peer is a candidate for an exchange if it is within `max_lag` rounds of this peer and has not failed recently.
-The score of a candidate is its work weight multiplied by the number of exchanges since it was last chosen. The
+A candidate's score is its work weight multiplied by the number of exchanges since that candidate was last chosen. The
 candidate with the highest score is selected, with ties broken at random.
 """
 
@@ -31,7 +31,7 @@ OFFENSES_UNTIL_BAN = 3
 FIRST_BAN_S, LONGEST_BAN_S = 30.0, 86_400.0
 """Duration of the first ban and maximum duration of a ban, in seconds.
 
-The first ban is short because an honest peer can also send harmful deltas after a period of training alone.
+The first ban is short because an honest peer can also send harmful deltas after training in isolation for some time.
 """
 
 MIN_PREFERENCE, MAX_PREFERENCE = 1 / 64, 4.0
@@ -58,7 +58,7 @@ class Claims:
     """Unverified training statistics from a peer's record. Unknown values are None.
 
     Attributes:
-        loss: Mean loss of the last round in nats per token.
+        loss: Mean loss over the last round, in nats per token.
         up_bits_per_s: Highest recent upload rate, capped at the user's limit.
         partners: Ids of the peer's current partners.
         state: See `Member.summary`.
@@ -79,7 +79,7 @@ class Member:
         addresses: The peer's addresses in order of preference, or an empty tuple if the peer has left. A direct address
             has the form "KEY@host:port", and a relayed address has the form "KEY@host:port/RELAY KEY".
         expires_s: Unix time at which the record expires.
-        node: Multiaddr of the peer's DHT node, or an empty string if it is unknown.
+        node: Multiaddr of the peer's DHT node, or an empty string if the address is unknown.
         swarm_size: The peer's estimate of the number of live peers.
         signed: The serialized record, which is kept so that it can be forwarded to other peers.
         version: The peer's version. If the version is incompatible, only the envelope of the record is parsed.
@@ -99,7 +99,7 @@ class Member:
 
     @property
     def is_dialed(self) -> bool:
-        """Whether the record has an address that can be dialed directly."""
+        """Whether the record contains a directly reachable address."""
         return any("/" not in address for address in self.addresses)
 
     @property
@@ -116,13 +116,13 @@ class Member:
 
 
 def median_round(members: Sequence[Member], round: int) -> int:
-    """Return the lower median of the rounds of the other live peers, or `round` if there are none."""
+    """Return the lower median of the other live peers' round numbers, or `round` if there are no such peers."""
     rounds = sorted(member.round for member in members)
     return rounds[(len(rounds) - 1) // 2] if rounds else round
 
 
 def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> list[tuple[Member, Refusal | None]]:
-    """Return the reachable peers in descending order of round.
+    """Return the reachable peers, sorted by round number in descending order.
 
     Each peer is paired with the reason for its exclusion, or with None if it is included.
 
@@ -146,13 +146,13 @@ def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> l
 
 
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
-    """Return the reachable donors in descending order of round.
+    """Return the reachable donors, sorted by round number in descending order.
 
     Donors that are far ahead of the median round are ranked last.
 
-    Ties are ordered by a hash of both peer ids, so that joining peers are distributed evenly among the donors. A donor
-    is penalized by `max_lag` rounds if its upload rate is less than half of the median rate. The same penalty is added
-    if the donor has no direct address.
+    Ties are broken by a hash of `own_id` and the donor's id, so that joining peers are distributed evenly among the
+    donors. A donor is penalized by `max_lag` rounds if its upload rate is less than half of the median rate. The same
+    penalty is also applied if the donor has no direct address.
     """
     donors = [member for member in members if member.addresses]
     rates = [member.claims.up_bits_per_s for member in donors if member.claims.up_bits_per_s is not None]
@@ -213,7 +213,7 @@ class PeerScores:
         self._relayed: dict[str, None] = {}  # an ordered set
 
     def record_exchange(self, peer_id: str) -> None:
-        """Record a completed exchange, even if its delta is later reverted."""
+        """Record a completed exchange. The exchange counts even if its delta is later reverted."""
         self._last_exchanges.pop(peer_id, None)
         self._exchanges += 1
         self._last_exchanges[peer_id] = self._exchanges
@@ -221,7 +221,7 @@ class PeerScores:
             del self._last_exchanges[next(iter(self._last_exchanges))]
 
     def record_route(self, peer_id: str, is_relayed: bool) -> None:
-        """Record whether the last connection with a peer needed a relay."""
+        """Record whether the most recent connection to a peer required a relay."""
         self._relayed.pop(peer_id, None)
         if is_relayed:
             self._relayed[peer_id] = None
@@ -229,7 +229,7 @@ class PeerScores:
             del self._relayed[next(iter(self._relayed))]
 
     def is_relayed(self, peer_id: str) -> bool:
-        """Return whether the last connection with a peer needed a relay."""
+        """Return whether the most recent connection to a peer required a relay."""
         return peer_id in self._relayed
 
     def last_exchange(self, peer_id: str) -> int:
@@ -239,7 +239,7 @@ class PeerScores:
     def exchanges_since(self, peer_id: str) -> int:
         """Return the number of exchanges completed since the last exchange with the given peer.
 
-        If there has been no exchange with this peer, the total number of exchanges is returned.
+        If there has been no exchange with that peer, the total number of exchanges is returned.
         """
         return self._exchanges - self.last_exchange(peer_id)
 
@@ -265,7 +265,7 @@ class PeerScores:
         self._set(peer_id, Backoff(failures, until_s, record_s, known.offenses))
 
     def record_offense(self, peer_id: str, now_s: float) -> None:
-        """Record that a peer sent invalid data, which also counts as a failure.
+        """Record that a peer sent invalid data. This offense also counts as a failure.
 
         A peer is banned for 30 s after its third consecutive offense. Each further offense doubles the duration of the
         ban, up to a maximum of one day.
@@ -279,12 +279,12 @@ class PeerScores:
         self._set(peer_id, replace(known, until_s=until_s, offenses=offenses))
 
     def is_banned(self, peer_id: str, now_s: float) -> bool:
-        """Return whether offers from this peer are refused."""
+        """Return whether the given peer is banned, in which case its offers are refused."""
         known = self.backoff(peer_id)
         return known.offenses >= OFFENSES_UNTIL_BAN and now_s < known.until_s
 
     def is_resting(self, member: Member, now_s: float) -> bool:
-        """Return whether a peer is in backoff."""
+        """Return whether a peer's backoff period is still in effect."""
         backoff = self.backoff(member.peer_id)
         return now_s < backoff.until_s or member.expires_s <= backoff.record_s
 
@@ -316,8 +316,8 @@ def choose_partner(
     If direct partners are available, peers that need a relay are considered with probability 1 / `RELAYED_EVERY`.
 
     Args:
-        now_s: Current time, on the same clock as the times in `scores`.
-        relative_weight: Function that returns a member's work weight relative to this peer's work weight.
+        now_s: Current time, measured with the same clock as the times in `scores`.
+        relative_weight: Function that returns the ratio of a member's work weight to that of this peer.
     """
     others = [member for member in members if member.peer_id != own_id]
     if not others:

@@ -5,7 +5,7 @@ of 64 values shares a bfloat16 scale s, which is chosen so that no value is clip
 
     sent: s and k = round(x / s)          decoded: s k
 
-For normally distributed numbers the error is 0.6 % (int8) or 11 % (int4) of a block's root mean square. Decoding is a
+For normally distributed values, the error is 0.6% (int8) or 11% (int4) of a block's root mean square. Decoding is a
 single multiplication that is exact in IEEE arithmetic, so the result is identical on every machine.
 
 **Modulo quantization** (`encode_remainders`, `decode_difference`) follows Moniqua (Lu, De Sa, ICML 2020). It is used
@@ -16,9 +16,9 @@ remainder modulo L = 2^bits is sent:
     c = (k − k') mod L, from −L/2 to L/2 − 1
     d = β s c                             estimate of x − x'
 
-If the difference is smaller than L/2 − 1 grid steps, the error is less than one step. The error is zero when averaged
-over all positions of x relative to the grid. A larger difference wraps around. In that case, d is unrelated to the true
-difference, but its magnitude is at most s L/2.
+If the difference is smaller than L/2 − 1 grid steps, the error is less than one step and averages to zero over all
+positions of x relative to the grid. If the difference is larger, it wraps around. In that case, d is unrelated to the
+true difference, but the magnitude of d is at most s L/2.
 
 If the grid is much coarser than the difference, c consists mostly of rounding noise. This noise is suppressed by the
 shrinkage factor β of the optimal linear (Wiener) estimator. Let q be the mean of c². Normally distributed differences
@@ -54,7 +54,10 @@ class Format(Enum):
 
 
 CHUNK = 2**18
-"""Number of values processed per chunk, chosen to fit in the CPU cache. It must be a multiple of `BLOCK`."""
+"""Number of values processed per chunk.
+
+The chunk size is chosen so that a chunk fits in the CPU cache. It must be a multiple of `BLOCK`.
+"""
 
 _DTYPE = {
     Format.FP32: torch.float32,
@@ -71,7 +74,7 @@ with warnings.catch_warnings():
 
 
 def encoded_bytes(format: Format, count: int) -> int:
-    """Return the encoded size of `count` values in bytes."""
+    """Return the number of bytes needed to encode `count` values."""
     scales = 2 * -(-count // BLOCK) if format in _LEVELS else 0
     return scales + packed_bytes(4 if format is Format.INT4 else 8 * _WIDTH[format], count)
 
@@ -79,7 +82,7 @@ def encoded_bytes(format: Format, count: int) -> int:
 def encode(x: Tensor, format: Format) -> Buffer:
     """Encode a tensor of any shape, dtype and device in row-major order.
 
-    The result may share memory with `x`, which must not be modified afterwards.
+    The result may share memory with `x`, so `x` must not be modified afterward.
 
     Raises:
         ProtocolError: If the tensor contains non-finite values.
@@ -157,7 +160,7 @@ def _pad(flat: Tensor, multiple: int) -> Tensor:
 
 
 def _pack_nibbles(nibbles: Tensor) -> Tensor:
-    """Pack int8 values from 0 to 15 in pairs, low nibble first.
+    """Pack int8 values in the range [0, 15] two to a byte, with the low nibble first.
 
     The implementation uses int16 shifts because they are vectorized, whereas strided access is not.
     """
@@ -191,17 +194,17 @@ With a valid step size, grid indices never exceed this limit.
 
 
 def packed_bytes(bits: int, count: int) -> int:
-    """Return the packed size of `count` remainders in bytes."""
+    """Return the number of bytes needed to pack `count` remainders."""
     return -(-bits * count // 8)
 
 
 def encode_remainders(x: Tensor, steps: Tensor, bits: int) -> bytearray:
-    """Quantize a tensor of shape (groups, size), and return the remainders k mod L, packed group by group.
+    """Quantize a tensor of shape (groups, size) and return the remainders k mod L, packed group by group.
 
     `steps` has shape (groups,) and contains the positive step size s of each group.
 
     Raises:
-        ProtocolError: If x is not finite.
+        ProtocolError: If `x` contains non-finite values.
     """
     remainders = torch.empty(x.shape, dtype=_REMAINDER_DTYPE[bits])
     for first, last in _spans(x):
@@ -216,7 +219,7 @@ def decode_difference(packed: bytearray | memoryview, own: Tensor, steps: Tensor
     The result is a float32 CPU tensor of shape (groups, size).
 
     Raises:
-        ProtocolError: If `packed` has the wrong size or `own` is not finite.
+        ProtocolError: If `packed` has the wrong size or `own` contains non-finite values.
     """
     if len(packed) != packed_bytes(bits, own.numel()):
         raise ProtocolError("malformed", f"expected {packed_bytes(bits, own.numel())} bytes, but got {len(packed)}")

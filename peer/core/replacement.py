@@ -1,4 +1,4 @@
-"""The rule by which a peer replaces its training state with that of another peer.
+"""Rules that determine when a peer replaces its training state with another peer's state.
 
 The weights and the round number are chosen separately, because only the weights can be verified:
 
@@ -10,7 +10,7 @@ The weights and the round number are chosen separately, because only the weights
 Validation losses are not compared if the peer cannot measure a loss, or if both models are new and have different
 initial weights. In these cases, the model with more self-reported progress is chosen (see `_goes_by_claims`).
 
-A published `StateSummary` is unverified. It is used to select the states that are worth downloading
+A published `StateSummary` is unverified. Summaries are used to select the states that are worth downloading
 (`find_donors`) and to prevent models of very different quality from being averaged (`check_partner`).
 `decide_replacement` makes the final decision.
 """
@@ -31,7 +31,8 @@ from peer.wire.peer_pb2 import Summary
 CLEAR_MARGIN = 0.10
 """Relative difference in validation loss above which one model counts as clearly worse than another.
 
-Two such models are not averaged, and the worse model is excluded from the vote on the round.
+Models whose losses differ by more than this margin are not averaged, and the worse model is excluded from the vote on
+the round number.
 """
 
 NOISE_MARGIN = 0.02
@@ -55,10 +56,10 @@ class StateSummary:
     Attributes:
         round: Number of completed outer steps.
         generation: See `peer.core.state.State`.
-        age_s: Seconds since the training of this model began, including pauses.
+        age_s: Time in seconds since this model started training, including pauses.
         validation: The latest validation result, if any.
-        weights: Status of the weights. It is "initial" before any significant training, "missing" if the weights are
-            unavailable or not finite, and "trained" otherwise.
+        weights: Status of the weights. The status is "initial" before any significant training, "missing" if the
+            weights are unavailable or not finite, and "trained" otherwise.
         tokens: See `peer.core.state.State`.
         init_hash: The first 16 digits of `State.init_hash`.
         work_weight: See `Replica.work_weight`.
@@ -104,10 +105,10 @@ class StateSummary:
 
 @dataclass(frozen=True)
 class RoundLimits:
-    """Bounds on the rounds of a run.
+    """Limits on the round numbers and round duration of a run.
 
     Attributes:
-        max_lag: Largest difference between the rounds of two peers that average their weights.
+        max_lag: Maximum number of rounds by which two peers can differ and still average their weights.
         min_round_s: Shortest possible duration of a round in seconds.
     """
 
@@ -135,16 +136,16 @@ class SwarmView:
         own: This peer's state.
         others: State summaries of the other live peers, keyed by peer id.
         generation: Generation of the organizer's latest rollback, or 0 if there is none.
-        limits: Bounds on the rounds of the run.
-        best: This peer's lowest validation loss so far. This value is used instead of the current loss if a donor is at
-            an earlier round and its loss is only slightly lower. The current loss would be misleading, because it rises
-            temporarily whenever the learning rate increases.
-        is_returning: Whether this peer has not yet started or resumed training. If True, a tied vote is decided in
+        limits: Limits on the run's round numbers and round duration.
+        best: This peer's lowest validation loss so far. This value is used instead of the current loss when comparing
+            against a donor that is at an earlier round and has only a slightly lower loss. The current loss would be
+            misleading because it rises temporarily whenever the learning rate increases.
+        is_returning: Whether this peer is still waiting to start or resume training. If True, a tied vote is decided in
             favor of the peers that are already training.
         is_overdue: Whether this peer has been out of sync with the swarm's round for too long. A peer with better
             weights first waits for the other peers to adopt them. Once the peer is overdue, it rejoins the swarm, and
             the models are merged by averaging.
-        can_measure: Whether this peer has a function that measures the loss.
+        can_measure: Whether this peer has a function for measuring the loss.
     """
 
     own: StateSummary
@@ -170,7 +171,7 @@ class SwarmView:
 
     @property
     def needs_state(self) -> bool:
-        """Whether this peer has no usable trained weights."""
+        """Whether this peer lacks usable trained weights."""
         return self.own.weights != "trained" or self.own.generation < self.generation
 
 
@@ -199,7 +200,7 @@ class Decision:
 
 
 def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
-    """Return a refusal if averaging two peers' weights would degrade the better model, otherwise None."""
+    """Return a refusal if averaging two peers' weights would degrade the better model, or None otherwise."""
     if one.generation != other.generation:
         return Refusal("rollback", "only one of the two peers has applied the organizer's rollback")
     if have_different_inits(one, other):
@@ -211,14 +212,15 @@ def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
 
 
 def have_different_inits(one: StateSummary, other: StateSummary) -> bool:
-    """Return whether two models started from different weights, so that one has to replace the other."""
+    """Return whether two models have different initial weights, in which case one must replace the other."""
     return bool(one.init_hash and other.init_hash) and one.init_hash != other.init_hash
 
 
 def validate_on_different_data(one: StateSummary, other: StateSummary) -> bool:
     """Return whether two peers use different validation sets.
 
-    In that case, `check_partner` cannot compare their losses and does not detect a difference in model quality.
+    If the sets differ, `check_partner` cannot compare the peers' losses and therefore cannot detect a difference in
+    model quality.
     """
     return bool(one.validation and other.validation) and not _are_comparable(one.validation, other.validation)
 
@@ -374,8 +376,8 @@ def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bo
 
     The result is False if the two models can be averaged.
 
-    The models are compared by token count if the counts differ by more than a factor of 2. Otherwise they are compared
-    by round or, if their rounds are close, by the hash of their initial weights.
+    The models are compared by token count if the counts differ by more than a factor of 2. Otherwise, they are compared
+    by round number. If the round numbers are close, the hashes of the initial weights are compared instead.
     """
     is_near = limits.are_near(one.round, other.round)
     if is_near and not have_different_inits(one, other):
@@ -388,7 +390,7 @@ def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bo
 def _is_behind(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
     """Return whether the first model has been trained less than the second.
 
-    A model that has been trained less can replace another model only if it is clearly better. This margin is needed
+    A model with less training must be clearly better than another model in order to replace it. This margin is needed
     because a peer reduces its learning rate when it is disconnected from the swarm. The lower learning rate immediately
     improves the loss by a few percent, even though the swarm will eventually produce the better model.
     """
@@ -415,8 +417,8 @@ def _is_better(one: Validation | None, other: Validation | None, margin: float) 
 def _outclasses(one: Validation | None, other: Validation | None) -> bool:
     """Return whether the first model is clearly better than the second model.
 
-    If the loss of the second model was measured in an earlier round, it is assumed to have decayed in proportion to
-    1 / round since then.
+    If the loss of the second model was measured in an earlier round, that loss is assumed to have since decreased in
+    inverse proportion to the round number.
     """
     if one is None or other is None:
         return False
@@ -425,7 +427,7 @@ def _outclasses(one: Validation | None, other: Validation | None) -> bool:
 
 
 class ReplacementPolicy:
-    """Applies the replacement rule, and backs off from donors whose state was rejected.
+    """Applies the replacement rule and backs off from donors whose state was rejected.
 
     The backoff limits the download traffic that a peer can cause by publishing a false summary.
 
@@ -441,7 +443,7 @@ class ReplacementPolicy:
         self._generation, self._apart_since_s = 0, math.inf
 
     def find_donors(self, view: SwarmView, now_s: float) -> dict[str, int]:
-        """Return the donors from `find_donors` that are not in backoff, with their consecutive rejection counts."""
+        """Map each donor from `find_donors` that is not in backoff to its number of consecutive rejections."""
         if view.generation != self._generation:
             self._generation, self._rejected = view.generation, {}
         is_apart = not (view.needs_state or view.limits.are_near(view.own.round, _vote(view, view.own.validation)[0]))
@@ -450,7 +452,7 @@ class ReplacementPolicy:
         return {donor: count for donor, (count, until_s) in history.items() if now_s >= until_s}
 
     def decide(self, view: SwarmView, donor: str, measured: Validation | None, now_s: float) -> Decision:
-        """Return the result of `decide_replacement`, and back off from the donor if it is rejected."""
+        """Return the result of `decide_replacement` and, if the donor is rejected, back off from that donor."""
         decision = decide_replacement(self._at(view, now_s), donor, measured)
         # Also back off from a donor that remains at a different round. Otherwise, the donor would be selected again,
         # and the state of this peer would be replaced repeatedly.
@@ -486,7 +488,7 @@ class RecoveryPolicy:
         self._failures = self._failed_round = 0
 
     def record_failure(self, round: int) -> tuple[str, ...]:
-        """Record a failure at the given round, and return the recovery sources to try, in order.
+        """Record a failure at the given round and return the recovery sources to try, in order.
 
         The result is empty if all sources have been tried.
         """

@@ -35,13 +35,13 @@ AGE_RATIO = 2.0
 
 @dataclass(frozen=True, kw_only=True)
 class CheckpointInfo:
-    """The checkpoint metadata used for retention.
+    """Checkpoint metadata used by the retention policy.
 
     Attributes:
         time: Unix time at which the state was captured.
         weights_bytes: Size of the weights in bytes.
         optimizer_bytes: Size of the anchor and the optimizer state in bytes, or 0 for a weights-only checkpoint.
-        kind: Why the checkpoint was written.
+        kind: The reason the checkpoint was written.
         validation: The last validation result before the state was captured.
         measured: Whether `validation` was measured on these weights. If False, the checkpoint cannot be selected as the
             best checkpoint.
@@ -74,14 +74,14 @@ def default_budget(weights_bytes: int, optimizer_bytes: int) -> int:
 
 
 def plan_retention(checkpoints: Sequence[CheckpointInfo], max_bytes: float) -> list[list[Reason]]:
-    """Decide which checkpoints to keep. Round numbers are ignored, because they can decrease over time.
+    """Decide which checkpoints to keep. Round numbers are ignored because they can decrease over time.
 
     The latest checkpoint, the best checkpoint of each series and the most recent replaced checkpoint are kept even if
     they exceed the budget. The remaining budget is allocated first to the second most recent checkpoint, then to older
     "replaced" checkpoints, and finally to historical checkpoints.
 
     Args:
-        checkpoints: Existing checkpoints, most recently written first.
+        checkpoints: Existing checkpoints, ordered from most to least recently written.
         max_bytes: Disk budget in bytes.
 
     Returns:
@@ -135,7 +135,7 @@ def best_by_series(checkpoints: Sequence[Info]) -> dict[Series, Info]:
 
 
 def current_best(checkpoints: Sequence[Info]) -> Info | None:
-    """Return the best checkpoint of the most recent series. `checkpoints` must be sorted newest first."""
+    """Return the best checkpoint of the most recent series. `checkpoints` must be sorted from newest to oldest."""
     best = best_by_series(checkpoints)
     series = ((each.validation.dataset, each.generation) for each in checkpoints if each.validation)
     return next((best[each] for each in series if each in best), None)

@@ -1,4 +1,4 @@
-"""Training state of a peer, which is stored in checkpoints and sent in part to joining peers."""
+"""A peer's training state, which is stored in checkpoints and partially shared with joining peers."""
 
 from __future__ import annotations
 
@@ -31,15 +31,16 @@ SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation"
 class State:
     """The model and the optimizers of one peer.
 
-    The anchor and the optimizer state may be offloaded to the CPU. Use `on_device` to compute with them.
+    The anchor and the optimizer state may be offloaded to the CPU. Use `on_device` to access these tensors on the
+    compute device.
 
     Attributes:
-        weights: The averaged tensors (trainable parameters and running statistics). They are the model's own float32
+        weights: The averaged tensors (trainable parameters and running statistics). These are the model's own float32
             tensors, not copies.
         anchor: The weights at the start of the round, plus all deltas applied since then.
         outer: State of the outer optimizer, mapping each slot name to tensors shaped like the weights.
-        inner: State of the inner optimizer, indexed by slot name and then by parameter name. It is populated only in
-            checkpoints and downloaded states.
+        inner: State of the inner optimizer, indexed by slot name and then by parameter name. This field is populated
+            only in checkpoints and downloaded states.
         round: Number of completed outer steps.
         step: Number of inner steps that this peer has taken.
         work: Amount of work done in these inner steps, measured in `Run.unit`.
@@ -47,13 +48,13 @@ class State:
         init_hash: Hash of the initial model, as computed by `hash_model`. Only peers with the same hash average their
             weights.
         fixed: The model's frozen parameters.
-        buffers: The model's other persistent buffers. These buffers are included in checkpoints and state downloads,
-            but are not averaged.
-        extra: State of the objects that the training loop has registered. This state is saved in checkpoints, but is
+        buffers: The model's other persistent buffers. These buffers are included in checkpoints and state downloads but
+            are not averaged.
+        extra: State of the objects that the training loop has registered. This state is saved in checkpoints but is
             never sent to other peers.
         validation: The latest validation result, which may predate the current weights.
         generation: Identifier of the latest rollback that was applied to this state, or 0 if there was none.
-        started_s: Unix time at which the training of this model began, according to the local clock.
+        started_s: Unix time at which this model started training, according to the local clock.
         tokens: Estimated total work that all peers have contributed to this model.
     """
 
@@ -105,7 +106,7 @@ class _LiveBuffers(Mapping[str, Tensor]):
 
 
 def state_of(model: nn.Module, with_frozen: bool = True) -> State:
-    """Return a state that refers to a model's tensors. Tied parameters appear once."""
+    """Return a `State` that holds references to a model's tensors. Tied parameters appear once."""
     # Unwrap compiled models so that parameter names are the same with and without torch.compile.
     model = getattr(model, "_orig_mod", model)
     persistent = model.state_dict(keep_vars=True)
@@ -140,7 +141,8 @@ def hash_frozen(state: State) -> str:
 def hash_tensors(weights: Mapping[str, Tensor]) -> str:
     """Return the hexadecimal SHA-256 digest of a set of tensors.
 
-    The digest covers the name, shape and little-endian float32 values of each tensor, sorted by name.
+    The digest covers each tensor's name, shape and values (as little-endian float32). Tensors are hashed in order of
+    name.
     """
     digest = hashlib.sha256()
     for name in sorted(weights):
@@ -153,7 +155,10 @@ def hash_tensors(weights: Mapping[str, Tensor]) -> str:
 
 @torch.no_grad()
 def copy_tensors(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> None:
-    """Copy tensors by name, in place. A target is reallocated if it is an expanded view or its shape differs."""
+    """Copy tensors by name, in place.
+
+    A target tensor is reallocated if it is an expanded view or has a different shape than the source tensor.
+    """
     for name, source in sources.items():
         target = targets[name]
         if target.shape != source.shape or 0 in target.stride():
@@ -172,7 +177,7 @@ def describe_mismatch(own: Mapping[str, tuple[int, ...]], other: Mapping[str, tu
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an exception is an out-of-memory error.
 
-    The error message is also checked, because PyTorch has a dedicated exception class only for GPUs.
+    The error message is also checked because PyTorch has a dedicated exception class only for GPUs.
     """
     return isinstance(error, (torch.OutOfMemoryError, MemoryError)) or any(
         words in str(error) for words in ("out of memory", "not enough memory", "can't allocate memory", "ALLOC_FAILED")
@@ -186,7 +191,7 @@ def offloaded_copy(tensor: Tensor) -> Tensor:
 
 @contextmanager
 def on_device(tensor: Tensor, device: torch.device) -> Iterator[Tensor]:
-    """Yield a tensor on the compute device. An offloaded tensor is copied to the device, and copied back on exit."""
+    """Yield a tensor on the compute device. An offloaded tensor is copied to the device and copied back on exit."""
     if tensor.device == device:
         yield tensor
         return
@@ -206,7 +211,8 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
 def l2_norm(tensor: Tensor) -> float:
     """Return the L2 norm of a tensor.
 
-    The norm is accumulated row by row, because a single float32 sum over an embedding matrix has an error of 1e-3.
+    The norm is accumulated row by row because summing an entire embedding matrix at once in float32 introduces an error
+    of 1e-3.
     """
     rows = torch.linalg.vector_norm(tensor, dim=-1).cpu()  # MPS does not support float64.
     return float(torch.linalg.vector_norm(rows, dtype=torch.float64))

@@ -1,7 +1,7 @@
-"""Accounting of the work done by a swarm.
+"""Track the amount of work done by a swarm.
 
-The total work determines when a run with a token budget ends. The work done by each peer determines the weight that it
-receives when models are averaged.
+The total work determines when a run with a token budget ends. When models are averaged, each peer is weighted by the
+amount of work it has done.
 
 The local token count is exact. The counts of other peers are self-reported, so they are always either capped or
 aggregated with a median.
@@ -18,7 +18,7 @@ MIN_CLAIMS = 3
 LIGHT_PULL = 0.5
 """Value of `partner_pull` below which a partner is considered to have a low work weight.
 
-Such a partner has less than a third of this peer's work weight.
+The work weight of such a partner is less than one third of this peer's work weight.
 """
 
 MIN_WORK_WEIGHT, MAX_WORK_WEIGHT = 1e-12, 1e15
@@ -35,8 +35,8 @@ def combined_speed(own: float, claims: Sequence[float | None], peers: int) -> fl
 
     Args:
         own: This peer's speed in tokens per second.
-        claims: Self-reported speeds of a random sample of the other peers. A peer in its first round reports None,
-            which is replaced with the median.
+        claims: Self-reported speeds of a random sample of the other peers. A peer reports None during its first round,
+            in which case the median speed is used instead.
         peers: Number of other peers.
     """
     typical = median_low([own, *(own if claim is None else claim for claim in claims)])

@@ -11,15 +11,15 @@ TOLERANCE = 0.05
 SPIKE = 0.2
 """Relative increase in validation loss that counts as a spike.
 
-The increase is measured from the lower of the previous two measurements. If the training loss is not below the best
-validation loss, the increase is measured from the best validation loss instead.
+The baseline for the increase is the lower of the previous two measurements. If the training loss is at or above the
+best validation loss, the best validation loss is used as the baseline instead.
 """
 
 
 def with_margin(loss: float, margin: float) -> float:
-    """Return a loss increased by a relative margin.
+    """Add a relative margin to a loss and return the result.
 
-    For losses below 1 the margin is absolute, since small losses have large relative fluctuations.
+    For losses below 1, the margin is absolute because small losses have large relative fluctuations.
     """
     return loss + margin * max(1.0, abs(loss))
 
@@ -41,16 +41,16 @@ class Validation:
 
 
 class ValidationMonitor:
-    """Tracks the best validation loss, and raises alarms when the loss rises significantly above it.
+    """Tracks the best validation loss and raises alarms when the loss rises significantly above it.
 
     Args:
-        best: The best measurement before a restart.
-        latest: The last measurement before a restart.
+        best: The best measurement recorded before a restart.
+        latest: The last measurement recorded before a restart.
 
     Attributes:
         best: The lowest loss so far on the current validation set.
-        alarms: The active alarms: "loss-spike" and "overfitting". Both are cleared once the loss is within
-            `TOLERANCE` of the best loss.
+        alarms: The set of active alarms, which can include "loss-spike" and "overfitting". Both are cleared once the
+            loss is within `TOLERANCE` of the best loss.
     """
 
     def __init__(self, best: Validation | None = None, latest: Validation | None = None) -> None:
@@ -59,7 +59,7 @@ class ValidationMonitor:
         self._recent = deque([] if latest is None else [latest.loss], maxlen=3)
 
     def add(self, validation: Validation, training_loss: float) -> Validation:
-        """Record a measurement, and return the best measurement so far.
+        """Record a measurement and return the best measurement so far.
 
         Args:
             validation: The new measurement.

@@ -1,4 +1,4 @@
-"""The protocol version, and messages about version mismatches (docs/protocol.md, "Versions")."""
+"""Protocol version and version mismatch messages (see "Versions" in docs/protocol.md)."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Version:
 
     @property
     def is_compatible(self) -> bool:
-        """Whether this version is compatible with the local version."""
+        """Whether this version is compatible with the locally installed version."""
         return self.protocol == PROTOCOL
 
     def __str__(self) -> str:

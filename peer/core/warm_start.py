@@ -1,4 +1,4 @@
-"""Warm starts for the power iteration of an exchange, and allocation of ranks to tensors.
+"""Maintain warm starts for the power iteration in each exchange and allocate ranks to tensors.
 
 A tensor's **warm start** stores the directions and magnitudes of the differences measured in recent exchanges. These
 directions initialize the power iteration of the next exchange, regardless of the partner (`peer.core.compression`). A
@@ -6,13 +6,13 @@ peer's weights differ from those of other peers mostly in the directions of its 
 therefore first refines the stored directions Q₀ with one step of power iteration on its outer momentum M (m × n). The
 result is Q = orth(Mᵀ M Q₀ + ε ‖M‖² / n Q₀). The second term preserves directions in which M is zero.
 
-**Choice of ranks.** An exchange with a low-rank codec has a budget in bytes. The initiator allocates this budget
+**Choice of ranks.** An exchange with a low-rank codec is limited by a byte budget. The initiator allocates this budget
 greedily, adding directions in order of expected loss reduction per byte. The *energy* σ² of a direction is the
 corresponding squared singular value of the difference. Averaging along a direction lowers the loss by about h σ², where
 h is the sensitivity of the loss to the tensor (`Replica.sensitivity`). The estimate of σ² is taken from the warm start.
 A new direction is assumed to have the same energy as the weakest known direction. The rank of a tensor therefore grows
-gradually as long as the expected loss reduction per byte remains high enough. A tensor's energy estimates are increased
-after each exchange in which they are not measured.
+gradually as long as the expected loss reduction per byte remains high enough. A tensor's estimated energies are
+increased after each exchange that does not measure them.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ from peer.errors import ProtocolError
 NARROWING = 4.0
 """Factor by which the quantization range is reduced after each exchange.
 
-It has no effect once a difference has been measured.
+This factor has no effect once a difference has been measured.
 """
 
 MIN_RANGE = 1e-3
-"""Threshold on the quantization range.
+"""Quantization range at which an undetected difference is treated as zero.
 
 If no difference has been detected by the time the range falls to this value, the difference is assumed to be zero.
 """
@@ -76,7 +76,7 @@ TINY = 1e-12
 """Small constant added to the `FLOOR` term so that the known directions are preserved if the momentum is zero."""
 
 GROWTH = 1.15
-"""Growth factor applied to an energy estimate after each exchange in which it is not measured."""
+"""Factor by which a direction's estimated energy grows after each exchange that does not measure that direction."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,7 @@ class WarmStart:
     idle: int = 0
 
     def expected_energy(self, rank: int) -> float:
-        """Return the energy of direction `rank` (1-based), falling back to that of the last known direction."""
+        """Return the energy of direction `rank` (1-based), falling back to the last known direction's energy."""
         if self.energy is None:
             return math.inf
         return float(self.energy[min(rank, len(self.energy)) - 1]) * GROWTH**self.idle
@@ -130,7 +130,7 @@ class WarmStart:
         return InitialBasis(torch.cat((known, new), 1), std, self.max_ratio)
 
     def updated(self, deltas: Sequence[TensorDelta]) -> WarmStart:
-        """Return the warm start after an exchange, given the deltas of all the tensor's slices in order."""
+        """Return the updated warm start after an exchange, given one delta per slice of the tensor, in order."""
         first, max_ratio = deltas[0], self.max_ratio / NARROWING
         part, squared_norm = first.part, sum(delta.squared_norm() for delta in deltas)
         if first.right is None:
@@ -165,7 +165,7 @@ class WarmStart:
     def _merged(self, found: WarmStart) -> WarmStart:
         """Merge the newly measured directions with the stored directions that were not part of the exchange.
 
-        The previous magnitudes are decayed.
+        A decay factor is applied to the previous magnitudes.
         """
         assert self.basis is not None and self.energy is not None and self.std is not None
         assert found.basis is not None and found.energy is not None and found.std is not None
@@ -190,7 +190,7 @@ WarmStarts = dict[str, WarmStart]
 
 
 def initial_warm_starts(names: Iterable[str]) -> WarmStarts:
-    """Return the warm starts of a peer before its first exchange."""
+    """Return the initial warm starts for a peer that has not yet completed an exchange."""
     return {name: WarmStart() for name in names}
 
 
@@ -202,7 +202,7 @@ def exchange_seed(exchange_id: bytes) -> int:
 def initial_bases(
     parts: Iterable[TensorSlice], warm_starts: WarmStarts, seed: int, read_momentum: Read | None = None
 ) -> list[InitialBasis]:
-    """Return the initial basis of each slice, rotated towards the outer momentum if `read_momentum` is given."""
+    """Return the initial basis of each slice, rotated toward the outer momentum if `read_momentum` is given."""
     generator = torch.Generator().manual_seed(seed)
     starts = [warm_starts[part.name].initial_basis(part, generator) for part in parts]
     if read_momentum is None:
@@ -224,7 +224,7 @@ def _turn_to_momentum(part: TensorSlice, start: InitialBasis, read_momentum: Rea
 
 
 def updated_warm_starts(delta: ModelDelta, old: WarmStarts) -> WarmStarts:
-    """Return the warm starts after an exchange."""
+    """Return the updated warm starts after an exchange."""
     found: dict[str, list[TensorDelta]] = {}
     for each in delta.tensors:
         found.setdefault(each.part.name, []).append(each)
@@ -250,7 +250,7 @@ In each exchange, a rank can increase by 25% (1 / `MAX_GROWTH`) or by one, which
 """
 
 MAX_QR_WORK = 2**32
-"""Upper bound on rows × rank² for a slice, which corresponds to about one second of CPU time.
+"""Upper bound on a slice's rows × rank², corresponding to about one second of CPU time.
 
 The bound is needed because no data is sent while a slice is being computed.
 """
@@ -299,8 +299,8 @@ class Allocation:
     ) -> list[int]:
         """Return the rank of every tensor (0 if omitted), or an empty list for codecs that send all tensors in full.
 
-        Tensors that are missing from `sensitivity` have a sensitivity of 1. `budget_bytes` covers all three legs, and
-        defaults to the budget implied by the codec's rank.
+        Tensors that are missing from `sensitivity` have a sensitivity of 1. `budget_bytes` covers all three legs of the
+        exchange and defaults to the budget implied by the codec's rank.
         """
         if not self.codec.low_rank:
             return []
@@ -321,7 +321,7 @@ class Allocation:
         """Return the slices to exchange, in transmission order. Both peers call this method with the same ranks.
 
         Raises:
-            ProtocolError: If the ranks exceed the budget, or do not match the codec and the model.
+            ProtocolError: If the ranks exceed the budget or do not match the codec and the model.
         """
         if not self.codec.low_rank:
             if ranks:
@@ -375,9 +375,9 @@ def _max_rank(shape: tuple[int, ...]) -> int:
 def _in_order(parts: list[TensorSlice]) -> list[TensorSlice]:
     """Move the largest slice away from the start of the transmission order.
 
-    The largest slice, usually the embedding, is slow to compute. It is inserted as soon as the total size of the
-    preceding slices reaches half of its own size. If this slice were sent first, the partner would be idle during its
-    computation. If it were sent last, both peers would have to wait for it.
+    The largest slice, usually the embedding, is slow to compute. It is placed at the first position where the preceding
+    slices add up to at least half its size. If this slice were sent first, the partner would be idle while the slice
+    was being computed. If the slice were sent last, both peers would have to wait for it.
     """
     largest = max(parts, key=_bytes)
     others, before = [each for each in parts if each is not largest], 0

@@ -1,6 +1,7 @@
 """Daemon settings.
 
-In order of precedence, values come from the command line, HOME/config.toml, remembered options and the defaults.
+Values are taken from the following sources, from highest to lowest precedence: the command line, HOME/config.toml,
+remembered options and the defaults.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ REMEMBERED = (
     *("data", "bootstrap", "port", "announce", "relay", "lan", "guard", "max_upload", "max_download", "share"),
     *("quota", "max_disk", "hours", "device", "dtype", "compile", "metrics", "log", "listen", "port_mapping"),
 )
-"""Options of `peer join` that are saved in the home and reused on later starts."""
+"""Options of `peer join` that are saved in the home folder and reused the next time the peer starts."""
 
 LocalPath = Annotated[Path, BeforeValidator(toml.from_text(files.expand_user))]
 TokenCount = Annotated[int, Field(ge=1, le=MAX_TOKENS), BeforeValidator(toml.from_text(units.parse_count))]
@@ -44,27 +45,27 @@ _TRACKER = toml.match(r"tensorboard|wandb(:[A-Za-z0-9._-]{1,128})?", "tensorboar
 
 @dataclass(frozen=True)
 class Config(SwarmConfig):
-    """The settings of `peer join`. Command line options and keys of config.toml have the same names.
+    """The settings of `peer join`. The keys in config.toml have the same names as the command line options.
 
     Attributes:
         home: Data directory.
-        run: Path of the run's manifest.
-        model: Name of a preset, or path of a transformers config.json. This string is empty if the model is determined
-            by `run`, `init` or `link`.
-        init: Folder with the initial weights, or hf:OWNER/NAME.
-        lora: Rank of the LoRA adapters of a new run. By default, all weights are trained.
-        inner: Inner optimizer, which overrides the preset's optimizer.
+        run: Path to the run's manifest.
+        model: A preset name or the path to a Transformers config.json file. This string is empty if the model is
+            determined by `run`, `init` or `link`.
+        init: Source of the initial weights, given as a folder or as hf:OWNER/NAME.
+        lora: LoRA adapter rank for a new run. By default, all weights are trained.
+        inner: Inner optimizer to use instead of the preset's optimizer.
         data: Data sources to train on instead of the run's corpus.
         tokens: Length of a new run in tokens.
         epochs: Length of a new run in passes over its corpus.
         duration: Length of a new run in seconds.
-        device: "auto", or torch devices separated by commas.
+        device: Either "auto" or a comma-separated list of torch devices.
         dtype: Precision of forward and backward passes.
         compile: Whether to use torch.compile. By default, compilation is enabled on devices where it speeds up
             training.
         metrics: Host and port of the Prometheus endpoint.
         web: Whether to serve the dashboard.
-        log: Experiment trackers: "tensorboard", "wandb" or "wandb:PROJECT".
+        log: Experiment trackers to log to. Each entry is "tensorboard", "wandb" or "wandb:PROJECT".
         json: Whether to print events as JSON.
     """
 
@@ -101,7 +102,7 @@ class Config(SwarmConfig):
 
     @classmethod
     def load(cls, flags: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> Config:
-        """Combine command line options, HOME/config.toml, remembered options and defaults.
+        """Combine command line options, HOME/config.toml, previously saved options and defaults.
 
         If neither a run nor a model is specified, the run stored in the home directory is resumed.
 
@@ -138,7 +139,7 @@ class SavedSettings:
     """Settings that persist across restarts and are stored in HOME/settings.json.
 
     Attributes:
-        options: Command line options, with absolute paths.
+        options: Command line options, with all paths converted to absolute paths.
         fingerprints: Last known fingerprint of each local source that the user has specified, keyed by absolute path.
         request: Hash of the options that were used to create the stored run.
     """
@@ -180,7 +181,7 @@ def reused_options(home: Home, flags: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def options_to_remember(config: Config, flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options to save for later starts, excluding options that are set in config.toml."""
+    """Return the options to save for the next time the peer starts, excluding those set in config.toml."""
     home = Home(config.home)
     lists = {"data": tuple(map(source.absolute, config.data)), "bootstrap": config.bootstrap}
     values, names = reused_options(home, flags) | _given({**flags, **lists}), {*REMEMBERED} - {*_read(home.config)}

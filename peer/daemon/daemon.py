@@ -31,7 +31,7 @@ from peer.system.signals import on_shutdown_signal
 from peer.system.subprocesses import running_peer
 
 STEP_GRACE_S = 1.0
-"""Seconds to wait for the training thread at shutdown.
+"""Time, in seconds, to wait for the training thread at shutdown.
 
 A step may take minutes, so after this timeout the peer saves its state and exits without finishing the step.
 """
@@ -157,8 +157,8 @@ def main(config: Config, on_event: Callable[[Record], None], options: Mapping[st
 
     Args:
         config: The daemon's settings.
-        on_event: Called with every record of the event log.
-        options: Command line options to save in the home.
+        on_event: Callback that receives each record written to the event log.
+        options: Command line options to save in the home directory.
 
     Raises:
         PeerError: If the peer cannot start or fails while running.

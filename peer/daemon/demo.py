@@ -1,7 +1,7 @@
-"""Fallback for a new peer whose dataset on the Hugging Face Hub is unreachable.
+"""Provides a fallback for when a new peer cannot reach its dataset on the Hugging Face Hub.
 
 The peer either waits until the Hub is reachable or starts a short demo run. The demo is stored in a subfolder of the
-home directory, so the requested run can still be started in that directory later.
+home directory, so the requested run can still be started in the home directory later.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ The batch is small so that training steps complete on a CPU even if the model is
 """
 
 MAX_TOKENS = 1_000_000
-"""Token budget of a demo, which corresponds to about three passes over the bundled text."""
+"""Token budget for a demo run, equivalent to about three passes over the bundled text."""
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
 
     Args:
         config: Settings of the daemon.
-        options: Command line options to remember.
+        options: Command line options to save for later restarts.
 
     Returns:
         The settings of the demo, or `config` unchanged if no fallback is needed.

@@ -1,6 +1,6 @@
 """Diagnostic checks of this machine, its network and the swarm, used by `peer doctor`.
 
-The checks are read-only. They do not write to the home, publish DHT records or download the training state.
+The checks are read-only. They do not write to the home directory, publish DHT records or download the training state.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Finding:
     """Result of one check.
 
     Attributes:
-        level: "ok", "warning" (degraded) or "error" (the peer cannot take part).
+        level: "ok", "warning" (degraded) or "error" (the peer cannot participate in training).
         detail: Description of the result, including a suggested fix if a problem was found.
     """
 
@@ -98,7 +98,7 @@ def check_device(name: str, gpus: Sequence[str]) -> Finding:
 
 
 def check_disk(home: Home, max_disk: int | None = None) -> Finding:
-    """Check that the home is writable and has enough free space.
+    """Check that the home directory is writable and has enough free space.
 
     The required space is the disk budget plus the size of one checkpoint that is being written.
     """

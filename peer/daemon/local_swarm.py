@@ -1,6 +1,6 @@
 """Runs and evaluates a local swarm, in which a bootstrap node and several daemons run as separate processes.
 
-The processes are started with the same commands as in a real deployment, and are monitored only through their event
+The processes are started with the same commands as in a real deployment and are monitored only through their event
 logs and checkpoints.
 """
 
@@ -47,7 +47,7 @@ POLL_S = 0.2
 STARTING_PER_CORE = 4
 """Maximum number of daemons per CPU core that may start concurrently.
 
-With more daemons, DHT nodes time out while waiting for the CPU.
+If more daemons start at once, their DHT nodes time out while waiting for CPU time.
 """
 
 
@@ -116,7 +116,7 @@ class LocalPeer:
         return self.child.process.poll() is None
 
     def poll(self) -> None:
-        """Apply new events to `status`, and log each round."""
+        """Update `status` from new events and log each round."""
         for record in self._log.new():
             status = self.status = update(self.status, record)
             if record["event"] == "round":
@@ -161,10 +161,11 @@ def run_swarm(
     Args:
         run: The run's manifest.
         peers: Number of daemons.
-        folder: Folder for the manifest and the peers' homes. If the folder already exists, it must be empty.
-        on_poll: Callback that is invoked several times per second with the peers that have been started.
-        init: Folder of the run's initial weights, if any.
-        device: Device shared by all daemons and the evaluation.
+        folder: Folder in which to store the manifest and the peers' home directories. If the folder already exists, it
+            must be empty.
+        on_poll: Callback that is invoked several times per second. It receives the peers started so far.
+        init: Folder that contains the run's initial weights, if any.
+        device: Device used by all daemons and for evaluation.
 
     Raises:
         ConfigError: If an argument is invalid. Arguments are checked before any process starts.
@@ -242,7 +243,7 @@ def _bootstrap_address(bootstrap: ChildProcess, interrupts: Interrupts) -> str:
 
 
 def _weights(run: Manifest, peers: Sequence[LocalPeer]) -> Iterator[Tensors | None]:
-    """Yield the weights of each peer's last checkpoint, or None if it cannot be read."""
+    """Yield the weights from each peer's latest checkpoint, or None if the checkpoint cannot be read."""
     for peer in peers:
         try:
             loaded = checkpoint.load(peer.home.path, run.run_id, ("weights",))

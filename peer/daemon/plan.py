@@ -22,7 +22,7 @@ The speed is reported after `SETTLED_STEPS` steps, or earlier if a CPU step take
 """
 
 MIN_ROUND_STEPS = 8
-"""Minimum number of inner steps per round. A machine that completes fewer steps is reported as too slow."""
+"""Minimum expected number of inner steps per round. A machine that completes fewer steps is reported as too slow."""
 
 SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
 """The preset to suggest on a slow machine, and its cost per step (parameter count × tokens per step)."""
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 
 class PlanReporter:
-    """Logs a run's plan at startup, and its estimated duration once the speed has been measured."""
+    """Logs a run's plan at startup, then logs the estimated duration once the training speed is known."""
 
     def __init__(self, config: Config, run: Manifest, swarm: Swarm, optimizer: Optimizer) -> None:
         self._config, self._run, self._info, self._optimizer = config, run, swarm.info, optimizer

@@ -1,7 +1,7 @@
 """Resolves a run's corpus to files on this machine.
 
 A manifest identifies local files by name, size and fingerprint (a *pinned* source), never by path. A peer looks for
-these files only among the paths that its user has specified.
+these files only in the paths specified by the user.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ For up to four epochs, repeated data is almost as useful as new data (Muennighof
 """
 
 BLOCK_BYTES, MAX_BLOCKS = 1 << 18, 1024
-"""Block size in bytes and maximum number of blocks per fingerprint.
+"""Size of a block, in bytes, and the maximum number of blocks used to compute a fingerprint.
 
 For sources larger than 256 MiB, evenly spaced blocks are sampled.
 """
@@ -110,7 +110,7 @@ def pin_corpus(run: Manifest) -> Manifest:
 
 
 def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Path) -> Manifest:
-    """Set the length of a new run from the options, the manifest file or the size of the corpus.
+    """Set the length of a new run based on the options, the manifest file or the size of the corpus.
 
     If no length is specified, a run on a custom corpus is limited to `DEFAULT_EPOCHS` epochs.
 
@@ -162,9 +162,9 @@ def complete_run(config: Config, run: Manifest) -> Manifest:
 def select_data(config: Config, run: Manifest) -> DataSources:
     """Return the sources that a peer trains and validates on.
 
-    If `config.data` names copies of the run's files, the peer trains on the run's corpus, using the run's sampling
-    weights and columns. Otherwise, `config.data` is treated as the peer's own data. The run's Hub datasets are read at
-    the commits that are pinned in its manifest.
+    If `config.data` points to copies of the run's files, the peer trains on the run's corpus with the sampling weights
+    and columns defined by the run. Otherwise, `config.data` is treated as the peer's own data. Hub datasets in the
+    corpus are read at the commits pinned in the manifest.
 
     Raises:
         MissingData: If the peer has no training data.
@@ -201,11 +201,11 @@ def _supplies(given: Sequence[Source], corpus: Sequence[Source]) -> bool:
 def with_validation_data(run: Manifest, home: Path) -> Manifest:
     """Return a copy of the manifest that uses the local peer's validation sources as its corpus.
 
-    The result is intended for evaluation only. If the home directory belongs to a different run, it is used only to
-    locate a copy of this run's corpus.
+    The result is intended for evaluation only. If the home directory belongs to a different run, the directory is
+    used only to locate a copy of this run's corpus.
 
     Raises:
-        ConfigError: If the home's settings are invalid, or the data is not available.
+        ConfigError: If the settings in the home directory are invalid or the data is unavailable.
     """
     config, manifest = Config.load({"home": str(home)}), Home(home).manifest
     if config.data and not (manifest.exists() and Manifest.load(manifest).run_id == run.run_id):

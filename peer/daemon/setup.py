@@ -33,14 +33,14 @@ from peer.system.gpu_usage import installed_gpus
 from peer.system.progress import activity
 
 VALIDATION_TOKENS, MIN_SEQUENCES, MAX_SEQUENCES = 16_384, 8, 32
-"""Target size of the validation set in tokens, and its minimum and maximum number of sequences.
+"""Target number of tokens, and minimum and maximum number of sequences, in the validation set.
 
 The size depends only on the run, so that validation losses are comparable across peers.
 """
 
 CORPUS_SIZE_WAIT_S = 5.0
 NEW_WAIT_S, RESUMED_WAIT_S, GUARD_WAIT_S = 5.0, 30.0, 300.0
-"""Seconds to wait for the validation set at startup.
+"""Time, in seconds, to wait for the validation set at startup.
 
 `GUARD_WAIT_S` applies with --guard, `RESUMED_WAIT_S` when resuming from a checkpoint, and `NEW_WAIT_S` otherwise.
 """

@@ -1,4 +1,4 @@
-"""Startup logic of `peer join`, which selects the run and saves it in the home directory along with the settings."""
+"""Selects the run when `peer join` starts and saves the run and its settings in the home directory."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ def open_run(
     Args:
         config: Settings of the daemon.
         home: The data directory, which must exist.
-        options: Command line options to remember.
+        options: Command line options to save for later restarts.
         has_started: Function that returns whether the daemon has started training. If a `ConfigError` occurs before
             training starts, the previous run and settings are restored, so that a mistyped option or an unusable corpus
             is not saved.
 
     Raises:
-        PeerError: If the run or its data cannot be found, or the home is in use or belongs to another run.
+        PeerError: If the run or its data cannot be found, or if the home directory is in use or belongs to another run.
     """
     saved, is_new = SavedSettings.load(home), not home.manifest.exists()
     with ExitStack() as stack:
@@ -79,7 +79,7 @@ def requested_run(config: Config) -> Manifest:
     If the stored run was created with the same options, it is returned even if its preset has since changed.
 
     Raises:
-        ConfigError: If the options are invalid or conflict with the run that is stored in the home.
+        ConfigError: If the options are invalid or conflict with the run stored in the home directory.
     """
     home = Home(config.home)
     if os.path.exists(home.manifest) and SavedSettings.load(home).request == _hash_request(config):

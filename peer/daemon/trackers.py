@@ -1,6 +1,6 @@
 """Forward events to Prometheus, TensorBoard, and Weights & Biases.
 
-TensorBoard and Weights & Biases run in separate threads, and never delay or stop training.
+TensorBoard and Weights & Biases run in separate threads and never delay or stop training.
 """
 
 from __future__ import annotations
@@ -74,14 +74,14 @@ def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator
 
 @contextmanager
 def tracker_thread(name: str, track: Callable[[Record, Iterator[Record]], None]) -> Iterator[Listener]:
-    """Run a tracker in a thread, and yield its listener.
+    """Run a tracker in a separate thread and yield its listener.
 
     New events are dropped while the tracker's queue holds `QUEUE_EVENTS` events.
 
     Args:
         name: Name of the tracker, used in log messages.
-        track: Called with the `start` event and an iterator over the subsequent `round` and `validation` events. If it
-            raises an exception, the tracker is disabled.
+        track: Function that receives the `start` event and an iterator over the subsequent `round` and `validation`
+            events. If this function raises an exception, the tracker is disabled.
     """
     pending: queue.Queue[Record | None] = queue.Queue()
 
@@ -132,7 +132,7 @@ def _log_to_tensorboard(home: Path, run: Manifest, start: Record, records: Itera
 def _log_to_wandb(project: str, home: Path, run: Manifest, start: Record, records: Iterator[Record]) -> None:
     """Log metrics to Weights & Biases.
 
-    Each start of the daemon creates a new W&B run. The runs of all peers in the swarm share one group.
+    A new W&B run is created each time the daemon starts. The W&B runs of all peers in the swarm belong to one group.
     """
     import wandb
 

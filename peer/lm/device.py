@@ -1,4 +1,4 @@
-"""Selection of the training device and the compute precision."""
+"""Select the training device and the compute precision."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ _CUDA_13_CAPABILITY = (7, 5)
 
 @dataclass(frozen=True)
 class Backend:
-    """Device and precision of forward and backward passes.
+    """The device and precision used for the forward and backward passes.
 
     Attributes:
-        dtype: The dtype for autocast and for a frozen base model. Trainable weights are always float32.
+        dtype: The dtype used for autocast and for the weights of a frozen base model. Trainable weights are always
+            float32.
         compiled: Whether to use torch.compile.
     """
 
@@ -48,7 +49,7 @@ def choose_device(name: str) -> torch.device:
     An Apple GPU must be selected explicitly, because PyTorch may crash when several threads use it.
 
     Raises:
-        ConfigError: If torch cannot run a kernel on the device.
+        ConfigError: If PyTorch cannot run a kernel on the device.
     """
     best = "cuda" if torch.cuda.is_available() else "cpu"
     try:
@@ -95,7 +96,7 @@ def memory_error(device: torch.device, purpose: str) -> ConfigError:
 
 
 def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None) -> Backend:
-    """Select the device, the precision and whether to compile the model.
+    """Select the device and the precision, and decide whether to compile the model.
 
     Args:
         name: Device name.
@@ -115,7 +116,7 @@ def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None)
 
 
 def default_dtype(capability: tuple[int, int] | None) -> torch.dtype:
-    """Return the fastest safe dtype for a CUDA compute capability.
+    """Return the fastest dtype that is safe to use with the given CUDA compute capability.
 
     `capability` is None for non-CUDA devices, which use float32.
 

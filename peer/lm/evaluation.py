@@ -1,8 +1,8 @@
-"""Evaluation of a single model, and comparison of several peers' models by loss and divergence.
+"""Evaluate a single model, or compare the models of several peers by loss and divergence.
 
-The text is split into windows of length + 1 tokens that overlap by one, so every token is predicted once, except for
-the first token and an incomplete last window. Long texts are sampled with evenly spaced windows. In conversations, only
-the labeled tokens are scored.
+The text is split into windows of length + 1 tokens, with an overlap of one token between consecutive windows. Every
+token is therefore predicted once, except for the first token and any tokens after the last complete window. For long
+texts, only an evenly spaced sample of the windows is evaluated. In conversations, only the labeled tokens are scored.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from peer.lm.models.chat import UNLABELED, count_labels
 from peer.lm.models.tokenizer import Tokenizer
 
 COMPARED_TOKENS, MIN_WINDOWS = 16384, 8
-"""Number of tokens and minimum number of windows on which the models of peers are compared."""
+"""Number of tokens and minimum number of windows used to compare the peers' models."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Evaluation:
         loss: Mean loss over the predicted tokens, in nats.
         tokens: Number of predicted tokens.
         of: Total number of labeled tokens in the data.
-        bytes: Size of the predicted tokens in UTF-8 bytes, excluding special tokens.
+        bytes: Total size, in bytes, of the predicted tokens when encoded as UTF-8. Special tokens are excluded.
     """
 
     loss: float
@@ -130,7 +130,7 @@ class WeightSpread:
     """Tracks the mean of several models and their spread around the mean, using Welford's online algorithm.
 
     Attributes:
-        mean: Mean of the models added so far. The mean is empty until the first model is added.
+        mean: Mean of the models added so far. This dictionary is empty until the first model is added.
     """
 
     def __init__(self) -> None:
@@ -139,7 +139,7 @@ class WeightSpread:
         self._squares = 0.0  # sum of ‖w_i − w̄‖² over the models so far
 
     def add(self, weights: Tensors, count: float = 1.0) -> None:
-        """Add a model with weight `count`. All models must have the same names and shapes."""
+        """Add a model with weight `count`. All models must have the same parameter names and shapes."""
         self._count += count
         if not self.mean:
             self.mean = {name: weight.detach().clone() for name, weight in weights.items()}
@@ -173,7 +173,7 @@ class WeightSpread:
 
 
 class HeldOutComparison:
-    """Evaluates several models one at a time, as well as the mean of their weights.
+    """Evaluates several models one at a time and also evaluates the model obtained by averaging their weights.
 
     Args:
         model: The model used for evaluation. Its parameters are overwritten.
@@ -186,12 +186,12 @@ class HeldOutComparison:
         self._last_loss: float | None = None
 
     def add(self, weights: Tensors, count: float = 1.0) -> float:
-        """Add a model to the mean with weight `count`, and return its loss."""
+        """Add a model to the mean with weight `count` and return that model's loss."""
         self.spread.add(weights, count)
         return self._loss(weights)
 
     def average(self) -> float:
-        """Return the loss of the mean model. Requires at least one call to `add`."""
+        """Return the loss of the averaged model. `add` must have been called at least once."""
         return self._loss(self.spread.mean)
 
     @torch.no_grad()
@@ -212,12 +212,12 @@ def measure_losses(
     device: torch.device | None = None,
     init: Path | None = None,
 ) -> PeerLoss:
-    """Return the validation losses of the initial weights, each peer's weights, and their mean.
+    """Return the validation losses of the initial weights, each peer's weights, and the averaged weights.
 
     Args:
         run: The run's manifest.
         heldout: One-dimensional array of validation token ids.
-        peers: The weights of each peer on the CPU, or None for a peer whose weights are missing. Only one model and the
+        peers: Each peer's weights as CPU tensors, or None for a peer whose weights are missing. Only one model and the
             mean are kept in memory at a time.
         device: Device to evaluate on.
         init: Folder that contains the initial weights. Not needed if the weights are derived from the seed.

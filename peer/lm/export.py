@@ -1,4 +1,4 @@
-"""Exports a run's model in transformers format, from a checkpoint or from the average of several peers."""
+"""Export a run's model in transformers format, using a checkpoint or the averaged weights of several peers."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ CONFIG_FILE = "config.json"
 
 POLL_S = 1.0
 SEARCH_S = 20.0
-"""Timeout of the DHT search in seconds. When it expires, the peers found so far are used."""
+"""Timeout, in seconds, for the DHT search. After this time, the peers found so far are used."""
 
 MAX_DOWNLOADS = 64
 DOWNLOAD_S = 150.0
@@ -71,12 +71,16 @@ A download times out after `DOWNLOAD_S` seconds plus the time that the transfer 
 """
 
 MIN_RELATIVE_WEIGHT = 0.01
-"""Minimum work weight for a peer to be included in the average, as a fraction of the first included peer's weight."""
+"""Minimum work weight that a peer needs to be included in the average.
+
+The value is a fraction of the work weight of the first peer that was included.
+"""
 
 MAX_DISTANCE = 0.5
 """Maximum relative distance of a model from the mean.
 
-More distant models are excluded as outliers. The models of honest peers are within a few percent of the mean.
+Models that exceed this distance are excluded as outliers. The models of honest peers are within a few percent of the
+mean.
 """
 
 OTHER_MODEL = "its model differs from that of the other peers"
@@ -93,7 +97,7 @@ class PeerWeights:
 
 @dataclass(frozen=True)
 class ModelSource:
-    """The tensors of a model, and the peers that contributed them.
+    """A model's tensors and the peers that contributed them.
 
     Attributes:
         divergence: Divergence of the averaged models (see `peer.lm.evaluation.WeightSpread`), or None for a local
@@ -146,7 +150,7 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
 
 
 class WeightsAverager:
-    """Downloads the weights of peers and averages them in proportion to their work weights.
+    """Downloads models from peers and averages them, weighting each model by its peer's work weight.
 
     Models are added to a running average instead of being stored individually. If peers serve different models, the
     model served by the majority of peers is used. `expected` holds the names and shapes of the weights (see
@@ -164,7 +168,7 @@ class WeightsAverager:
         """Average the weights of up to `count` peers.
 
         Raises:
-            Unreachable: If no peer provides its weights.
+            Unreachable: If the weights cannot be downloaded from any peer.
         """
         mean, peers, others, first = WeightSpread(), list[PeerWeights](), list[str](), None
         deadline = time.monotonic() + self._search_s
@@ -208,7 +212,7 @@ class WeightsAverager:
         return ModelSource(first.model_tensors | mean.mean, tuple(peers), mean.divergence)
 
     def _work_weight(self, member: Member) -> float:
-        """Return a peer's averaging weight, capped because it is self-reported."""
+        """Return a peer's averaging weight. The value is capped because peers report their own work."""
         weigh = self._run.exchange.work_weight
         typical = median_high(weigh(each.summary.work_weight) for each in self._members.live or [member])
         return min(weigh(member.summary.work_weight), MAX_SPEED_RATIO * typical)
@@ -218,7 +222,7 @@ class WeightsAverager:
         logger.info(f"skipping peer {peer_id[:8]}: {why}")
 
     async def _next_peer(self, wanted: int, deadline: float) -> Member | None:
-        """Return the peer with the highest work weight among those not yet tried.
+        """Return the untried peer with the highest work weight.
 
         This method waits until `wanted` peers are known or the deadline has passed.
         """
@@ -259,7 +263,7 @@ class WeightsAverager:
 
 
 def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home | None = None) -> Manifest:
-    """Download the manifest of the run that a join link refers to, and store the run's tokenizer in `folder`.
+    """Download a run's manifest using a join link, and store the run's tokenizer in `folder`.
 
     If `home` is given, the discovered peers are saved in that folder, so that the daemon can start even if the
     bootstrap node is offline.
@@ -302,7 +306,7 @@ def swarm_weights(run: Manifest, count: int, config: SwarmConfig, home: Home | N
 def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None:
     """Download the base model of a LoRA run if it is not available locally.
 
-    The Hub is tried first, followed by the peers of the run.
+    The model is downloaded from the Hub if possible, and from the run's peers otherwise.
     """
     if (settings := run.lora) is None:
         return
@@ -346,7 +350,7 @@ def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = Fals
     """Write the model to `out`. For a LoRA run, only the adapter is written unless `merge` is set.
 
     Raises:
-        ConfigError: If the weights are invalid, or `out` is in use or cannot be written.
+        ConfigError: If the weights are invalid, or if `out` is already in use or is not writable.
     """
     texts = {CARD_FILE: _model_card(found, run, merge), RUN_FILE: run.to_portable_toml()}
     words = run.load_tokenizer()
@@ -427,7 +431,7 @@ def write_hf_folder(
     The folder contains the model, its tokenizer and the additional files in `texts`.
 
     Raises:
-        ConfigError: If the weights are invalid, or `out` is in use or cannot be written.
+        ConfigError: If the weights are invalid, or if `out` is already in use or is not writable.
     """
     _save_model(load_weights(causal_lm.build_model(config, seed=0), weights), config, tokenizer, out, texts or {})
 
@@ -492,10 +496,10 @@ def check_free(out: Path) -> None:
 def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
     """Copy `weights` into a model and return the model.
 
-    `weights` must contain all trainable parameters, and may contain other tensors of the model's state_dict.
+    `weights` must contain all trainable parameters and may also contain other tensors from the model's state_dict.
 
     Raises:
-        ConfigError: If the names or shapes do not match the model, or a parameter is not finite.
+        ConfigError: If the tensor names or shapes do not match the model, or if a parameter contains non-finite values.
     """
     parameters, tensors = causal_lm.trained_parameters(model), model.state_dict()
     wrong = {name for name, weight in weights.items() if name not in tensors or tensors[name].shape != weight.shape}

@@ -1,4 +1,4 @@
-"""Gradients of a batch, accumulated over micro-batches that fit into the device's memory."""
+"""Accumulate the gradients of a batch over micro-batches that fit in device memory."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ MICRO_TOKENS = {"cpu": 1024, "cuda": 16384, "mps": 8192}
 """Maximum number of tokens per micro-batch, by device type."""
 
 MAX_CPU_ADAPTER_TOKENS = 512
-"""Micro-batch size in tokens above which LoRA training on the CPU uses gradient checkpointing.
+"""LoRA training on the CPU uses gradient checkpointing if a micro-batch has more than this many tokens.
 
-A fixed limit is needed because the operating system swaps instead of raising an out-of-memory error.
+A fixed limit is needed because the operating system swaps memory to disk instead of reporting an out-of-memory error.
 """
 
 GROWTH_STEPS = 50
-"""Number of steps after which a reduced micro-batch size is increased again. Each reduction doubles this interval."""
+"""Number of steps to wait before increasing a micro-batch size that has been reduced.
+
+This interval doubles each time the size is reduced.
+"""
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +76,7 @@ class GradientAccumulator:
         Args:
             windows: Token ids of shape (sequences, length + 1). The ids may include the flags defined in
                 `peer.lm.models.chat`.
-            share: This process's fraction of a data-parallel batch.
+            share: Fraction of the data-parallel batch that is handled by this process.
             scale: Loss scaling factor for float16 training.
 
         Returns:
@@ -110,7 +113,7 @@ class GradientAccumulator:
             self._forward_done.synchronize()
 
     def loss(self, windows: NDArray[np.int64]) -> float:
-        """Return the mean loss over token ids of shape (sequences, length + 1), without computing gradients."""
+        """Return the mean loss for a batch of shape (sequences, length + 1), without computing gradients."""
         return batch_loss(self.model, windows, self.backend, self.micro_batch)
 
     def zero_grad(self) -> None:
@@ -178,7 +181,7 @@ class GradientAccumulator:
 
 @torch.no_grad()
 def batch_loss(model: nn.Module, windows: NDArray[np.int64], backend: Backend, micro_batch: int) -> float:
-    """Return the mean loss in nats per labeled token, without gradients.
+    """Return the mean loss in nats per labeled token, without computing gradients.
 
     Args:
         windows: Token ids of shape (sequences, length + 1).

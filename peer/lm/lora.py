@@ -1,4 +1,4 @@
-"""Low-rank adaptation (LoRA, arXiv:2106.09685) using peft, and management of the frozen base model's files.
+"""Apply low-rank adaptation (LoRA, arXiv:2106.09685) with peft and manage the files of the frozen base model.
 
 The adapters are injected in place, so the result is still a transformers model. The float32 adapters are the only
 trainable parameters. The swarm averages them like any other weights.
@@ -28,7 +28,7 @@ WEIGHTS_FILE, PREFIX = "adapter_model.safetensors", "base_model.model."
 _FILE_NAME = r"^(config\.json|model[A-Za-z0-9._-]{0,64}\.safetensors|model\.safetensors\.index\.json)$"
 
 MAX_FLOAT32_BYTES = 2**31
-"""Maximum size in bytes of a base model that is evaluated and merged in float32. Larger models use bfloat16."""
+"""Base models up to this size, in bytes, are evaluated and merged in float32. Larger models use bfloat16."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,7 +39,7 @@ class LoraConfig:
         rank: Rank of the adapters.
         alpha: The adapters' output is scaled by ``alpha / rank``.
         base: The base model as hf:OWNER/NAME@COMMIT, or an empty string if the model is not on the Hub.
-        files: Name, size in bytes and SHA-256 of each file of the base model.
+        files: The name, size in bytes, and SHA-256 checksum of each base model file.
     """
 
     rank: Annotated[int, Field(ge=1, le=1024)]
@@ -61,7 +61,7 @@ class LoraConfig:
 
     @property
     def inference_dtype(self) -> torch.dtype:
-        """The dtype of the base model for evaluation and merging."""
+        """The dtype in which the base model is loaded for evaluation and merging."""
         return torch.float32 if self.size_bytes <= MAX_FLOAT32_BYTES else torch.bfloat16
 
     def find_base(self, cache: Path, init: Path | None = None) -> Path:
@@ -70,7 +70,7 @@ class LoraConfig:
         If `cache` already holds the model, `cache` is returned. If `init` is given, its files are symlinked into
         `cache`, and `cache` is returned. Otherwise, the model is downloaded from the Hub and the download folder is
         returned. Only the files in `cache` are served to other peers. Without this restriction, a manifest could cause
-        a peer to redistribute a private model that its Hub account can access.
+        a peer to redistribute a private model that is accessible through the peer's Hub account.
 
         Raises:
             PeerError: If the model is not available, or its checksums do not match.

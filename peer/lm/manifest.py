@@ -4,8 +4,8 @@
 
 A manifest is a TOML file, such as the one passed to `peer join --run FILE`. Only the `model` key is required. All other
 values default to the model's preset (see peer/lm/presets/). A model defined by a config.json uses the preset that is
-closest in size. Manifests written by peerloom are *complete*: they take no values from a preset, so changing a preset
-does not change their run id.
+closest in size. Manifests written by peerloom are *complete*: they do not inherit any values from a preset, so their
+run ids remain the same if a preset changes.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ The unscaled learning rate would degrade the pretrained weights.
 """
 
 LORA_EPOCHS, LORA_BATCH, LORA_LENGTH, LORA_ROUND_S = 3.0, 4, 1024, 60.0
-"""Default number of epochs, batch size, sequence length and round duration in seconds for a LoRA run."""
+"""Defaults for a LoRA run: number of epochs, batch size, sequence length, and round duration in seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +66,7 @@ class DataConfig:
 
     Attributes:
         corpus: The data sources, in the syntax of `peer.lm.data.source`. When the run starts, local paths are replaced
-            by fingerprints of the files' content.
+            by fingerprints of the file contents.
         sequence_length: Tokens per sequence.
         batch: Sequences per inner step.
     """
@@ -77,7 +77,7 @@ class DataConfig:
 
     @property
     def description(self) -> str:
-        """The corpus as it is shown to the user."""
+        """A human-readable description of the corpus."""
         return ", ".join(each.label for each in source.parse(self.corpus))
 
     @property
@@ -87,7 +87,7 @@ class DataConfig:
 
     @property
     def paths(self) -> list[str]:
-        """The local paths in the corpus, which are not allowed in a manifest from another machine."""
+        """The local paths in the corpus. Such paths are not allowed in a manifest received from another machine."""
         return [each.where for each in source.parse(self.corpus) if each.local]
 
     @property
@@ -107,7 +107,8 @@ class Manifest(Run):
     """A run that trains a language model. The fields below form the run's task, which is sent to other peers.
 
     Attributes:
-        model: Name of a preset, or the type of another model, such as "llama". This field does not affect the run id.
+        model: The preset name or, for a custom model, the model type (such as "llama"). This field does not affect the
+            run id.
         config: The model's configuration, as returned by `peer.lm.models.configs`.
         tokenizer: "bytes", "gpt2", or the absolute path of a tokenizer.json. The run id depends on the content of this
             file rather than on its path.
@@ -115,7 +116,7 @@ class Manifest(Run):
         epochs: Number of passes over the corpus, from which `tokens` is computed for a new run.
         data: The corpus and the batch size.
         chat: The format of conversations, or None if the model has no supported chat template.
-        lora: If set, only adapters of a frozen base model are trained.
+        lora: If set, the base model is frozen and only LoRA adapters are trained.
         inner: The inner optimizer.
     """
 
@@ -160,7 +161,7 @@ class Manifest(Run):
 
     @classmethod
     async def from_definition(cls, values: dict[str, Any], fetch: FetchFile, folder: Path) -> Self:
-        """Return the manifest that another peer has sent, and download its tokenizer.
+        """Build a manifest from a definition sent by another peer and download the run's tokenizer.
 
         Raises:
             ConfigError: If the run does not train a language model, or refers to a local file.
@@ -189,7 +190,7 @@ class Manifest(Run):
     def from_folder(cls, folder: Path, model: str = "") -> Manifest:
         """Return the default run for a model folder saved by transformers, using the folder's tokenizer.
 
-        If given, `model` is used instead of the folder's config.json.
+        If `model` is given, it is used instead of the folder's config.json.
 
         Raises:
             ConfigError: If the folder has no usable config or tokenizer.
@@ -333,7 +334,7 @@ class Manifest(Run):
         return replace(self, data=replace(self.data, corpus=tuple(corpus))).check()
 
     def with_length(self, tokens: int | None, epochs: float | None, duration_s: float | None) -> Self:
-        """Return a copy with new length limits, and rescale the schedule accordingly."""
+        """Return a copy with new limits on the length of the run and a schedule that is rescaled to match."""
         if tokens and epochs:
             raise ConfigError("specify either tokens or epochs")
         run = replace(self, rounds=UNLIMITED_ROUNDS, tokens=tokens, epochs=epochs)
@@ -360,7 +361,7 @@ class Manifest(Run):
         return replace(self, shards=min(self.shards, 256), data=replace(self.data, corpus=(source.BUILT_IN,)))
 
     def load_tokenizer(self) -> Tokenizer:
-        """Return the run's tokenizer, without the special tokens for which its model has no embeddings."""
+        """Return the run's tokenizer, omitting any special tokens that have no embedding in the model."""
         words = self.config.get("vocab_size")
         return tokenizer.load_tokenizer(self.tokenizer, words if isinstance(words, int) else None, self.chat)
 
@@ -383,7 +384,7 @@ class Manifest(Run):
         return Path(constants.HF_ASSETS_CACHE) / "peerloom" / self.run_id
 
     def build_on_meta(self) -> nn.Module:
-        """Return the model, with any adapters, without allocating its weights."""
+        """Build the model (including any adapters) without allocating its weights."""
         model = causal_lm.build_on_meta(self.config)
         return self.lora.inject(model) if self.lora else model
 
@@ -407,7 +408,7 @@ class Manifest(Run):
         return base | {name: path.parent / name for name in tokenizer.COMPANIONS} | {tokenizer.FILE: path}
 
     def to_portable_toml(self) -> str:
-        """Return the manifest as portable TOML, which must be stored in the same folder as the run's tokenizer."""
+        """Serialize the manifest as portable TOML. The result must be saved in the same folder as the tokenizer."""
         return (self if self.tokenizer in tokenizer.SHIPPED else replace(self, tokenizer=tokenizer.FILE)).to_toml()
 
     def _definition(self) -> dict[str, Any]:
@@ -473,7 +474,7 @@ def with_defaults(table: Mapping[str, Any], base: Path | None, changes: Mapping[
 
 
 def _preset(model: str, config: dict[str, Any], base: Path | None) -> dict[str, Any]:
-    """Return the preset of a model. For a custom model, the preset that is closest in size is adapted."""
+    """Return the preset for a model. For a custom model, return an adapted version of the preset closest in size."""
     if model in configs.preset_names():
         return _read_preset(model)
     size = _estimate_parameters(config)

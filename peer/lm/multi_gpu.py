@@ -2,11 +2,11 @@
 
 Only the leader holds the training state and performs I/O. At each step, the leader broadcasts the weights and the
 batch. Every process then computes the gradients for its share of the batch, and the gradients are summed on the leader.
-This scheme transfers as many bytes as an all-reduce, but stores the optimizer state only once, and needs no extra
+This scheme transfers as many bytes as an all-reduce, but it stores the optimizer state only once and needs no extra
 messages for deltas or outer steps. Frozen parameters and buffers are sent again only when training restarts.
 
-The processes are started by torchrun, or by the leader. Workers always exit when the leader does. This module has been
-tested with Gloo on CPUs, but not yet with NCCL.
+The processes are started either by torchrun or by the leader. Workers always exit when the leader does. This module has
+been tested with Gloo on CPUs, but not yet with NCCL.
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ LEADER = 0
 LOOPBACK = "127.0.0.1"
 
 START_TIMEOUT = timedelta(minutes=30)
-"""Timeout of the initial rendezvous."""
+"""Timeout for the initial rendezvous."""
 
 WORKER_TIMEOUT = timedelta(minutes=30)
 """Maximum time that the leader waits for a worker, which may be loading or compiling the model."""
 
 IDLE_TIMEOUT = timedelta(days=365)
-"""Timeout for idle workers, which is long because the leader may pause for weeks.
+"""Timeout for idle workers. The value is large because the leader may pause for weeks.
 
 Regardless of this timeout, workers are notified immediately when the leader exits.
 """
@@ -210,7 +210,7 @@ class DataParallelGradients(GradientAccumulator):
 def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
     """Compute this process's share of each batch until the leader requests a shutdown.
 
-    `device` is the value of --device.
+    The `device` argument is the value of the --device option.
 
     Raises:
         ConfigError: If the device does not exist or has too little memory.
@@ -242,7 +242,7 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
 
 
 def _own_share(windows: NDArray[np.int64], share: float, workers: WorkerGroup) -> tuple[NDArray[np.int64], float]:
-    """Return the sequences of a batch that are assigned to this process, and their weight in the gradient."""
+    """Return the sequences assigned to this process from a batch, along with the weight of their gradient."""
     own = np.array_split(windows, workers.size)[workers.rank]
     return own, share * count_labels(own) / count_labels(windows)
 
@@ -269,12 +269,12 @@ def _unreachable_if_lost() -> Iterator[None]:
 def launch_workers(device: str, home: Path) -> Iterator[WorkerGroup | None]:
     """Set up the peer's process group for the duration of the context.
 
-    One process is used for each comma-separated entry of `device`. The processes are started here unless torchrun has
-    already started them.
+    One process is used for each comma-separated entry of `device`. This function starts the processes unless torchrun
+    has already done so.
 
     Yields:
-        The process group, or None if there is only one process. If a worker terminates prematurely, it is recorded in
-        `WorkerGroup.faults`, and this process receives SIGTERM.
+        The process group, or None if there is only one process. If a worker terminates prematurely, the failure is
+        recorded in `WorkerGroup.faults` and this process receives SIGTERM.
     """
     count = len(device.split(","))
     if count == 1 and not has_several_processes(os.environ):

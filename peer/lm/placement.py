@@ -1,12 +1,12 @@
 """Decides which parts of the training state are offloaded from the GPU to the CPU.
 
 Weights, gradients and activations stay on the GPU. Other state is offloaded one parameter at a time until training fits
-into GPU memory. The least frequently used state is offloaded first. The order is the outer momentum (used once per
-round), the anchor (also used in every exchange), and the inner optimizer's state (used in every step). All computation
-still runs on the GPU (see `peer.core.state.on_device`), so results are bit-identical.
+into GPU memory. State is offloaded in order of increasing frequency of use: first the outer momentum (used once per
+round), then the anchor (also used in every exchange), and finally the inner optimizer's state (used in every step). All
+computation still runs on the GPU (see `peer.core.state.on_device`), so results are bit-identical.
 
-torchao's CPUOffloadOptimizer is not used, because it keeps a second copy of the weights that would not receive the
-deltas from other peers.
+This module does not use torchao's CPUOffloadOptimizer, because that optimizer keeps a second copy of the weights, and
+deltas from other peers would not be applied to that copy.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from peer.units import size
 PART = 2**26
 """Maximum number of elements updated per chunk, which limits the optimizer's temporary memory.
 
-A larger tensor is updated as a single chunk.
+A tensor that exceeds this limit is updated as a single chunk.
 """
 
 SPARE_BYTES = 2**29
@@ -92,7 +92,7 @@ def place_state(run: Manifest, backend: Backend, shapes: Shapes) -> Placement:
 
     The weights must already be on the device.
 
-    Memory is reserved for a micro-batch of one sequence. Only NVIDIA and AMD GPUs use offloading.
+    Memory is reserved for a micro-batch of one sequence. Offloading is used only on NVIDIA and AMD GPUs.
     """
     if backend.device.type != "cuda":
         return Placement()
@@ -103,7 +103,7 @@ def place_state(run: Manifest, backend: Backend, shapes: Shapes) -> Placement:
 
 
 def pass_bytes(config: dict[str, Any], shapes: Shapes, tokens: int, dtype: torch.dtype, checkpointing: bool) -> int:
-    """Estimate the peak memory of a micro-batch, including the gradients accumulated before it.
+    """Estimate the peak memory of a micro-batch, including previously accumulated gradients.
 
     Args:
         config: The model's configuration.

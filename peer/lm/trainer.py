@@ -1,4 +1,4 @@
-"""Inner steps of a language model: read a batch, accumulate and clip its gradients, and step the optimizer."""
+"""Run a language model's inner steps: read a batch, accumulate and clip the gradients, and step the optimizer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ MAX_FAILED_UPDATES = 3
 """Maximum number of consecutive out-of-memory errors in the optimizer."""
 
 VALIDATION_BATCH_TOKENS, MIN_VALIDATION_BATCHES = 1024, 4
-"""Target validation batch size in tokens and minimum number of validation batches.
+"""Target size of a validation batch (in tokens) and the minimum number of validation batches.
 
 Several batches are needed to estimate the standard error of a change in loss.
 """
@@ -50,7 +50,7 @@ class Trainer:
         gradients: The gradient accumulator, which holds the model.
         reader: The training data.
         placement: The state to offload to the CPU.
-        info: Object in which statistics for the event log are recorded.
+        info: Object that collects statistics for the event log.
 
     Attributes:
         inner: The run's inner optimizer. Pass it to `peer.Optimizer` together with `model` and `offload`.
@@ -119,7 +119,7 @@ class Trainer:
         self._reader.close()
 
     def _reset_scaler(self) -> None:
-        """Create a new loss scaler, which prevents float16 gradients from underflowing.
+        """Reset the loss scaler that prevents float16 gradients from underflowing.
 
         A reset is needed because non-finite weights drive the scale to zero.
         """

@@ -1,7 +1,7 @@
-"""Storage of a run's newest amendment, and its distribution to other peers by gossip.
+"""Store a run's latest amendment and distribute it to other peers via gossip.
 
 Two peers compare version numbers, and the peer that is behind receives the newer amendment. Every peer saves the
-amendment in its home, so that it does not accept an older version after a restart.
+amendment in its home folder to avoid accepting an older version after a restart.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ if TYPE_CHECKING:  # peer.run imports torch, which `peer top` does not need
     from peer.run import Run
 
 COMPARE_S = 30.0
-"""Mean interval between version comparisons with a random peer while the amendment is unchanged, in seconds."""
+"""Mean interval, in seconds, between version comparisons with a random peer while the amendment is unchanged."""
 
 FILE_POLL_S = 1.0
-"""Seconds between checks of the amendment file, which the organizer's commands write to."""
+"""Interval, in seconds, between checks of the amendment file written by the organizer's commands."""
 
 SPREAD = 4
 """Number of peers to which each peer forwards a new amendment.
@@ -39,7 +39,7 @@ Gossip delivers an amendment to 98% of the peers. The remaining peers receive it
 """
 
 ANSWER_TIMEOUT_S = 20.0
-"""Timeout per message in seconds, which is long enough to transfer an access list of 50,000 peers (1 MB)."""
+"""Per-message timeout in seconds. This is long enough to transfer an access list of 50,000 peers (1 MB)."""
 
 _MAX_FILE_BYTES = 2 * MAX_LISTED_PEERS * PEER_ID_BYTES
 
@@ -77,7 +77,7 @@ class AmendmentStore:
     async def follow(
         self, network: Network, known: Callable[[], Sequence[Member]], changed: Callable[[], None]
     ) -> None:
-        """Keep the amendment up to date and propagate new versions to other peers until cancelled.
+        """Keep the amendment up to date and propagate new versions to other peers until canceled.
 
         Args:
             network: The network used to contact other peers.
@@ -98,7 +98,7 @@ class AmendmentStore:
                 await wait_for_event(self._changed, min(FILE_POLL_S, due_s - time.monotonic()))
 
     async def refresh(self, network: Network) -> bool:
-        """Synchronize the amendment with several peers and the saved file, and return whether it changed."""
+        """Synchronize with several peers and the saved file, and return whether the amendment changed."""
         before = self.current
         await self.synchronize(network)
         self.refreshed = True
@@ -134,7 +134,7 @@ class AmendmentStore:
         return any(await asyncio.gather(*(self._compare(network, member) for member in chosen)))
 
     async def _compare(self, network: Network, member: Member) -> bool:
-        """Synchronize the amendment with one member, and return whether both now have the same version."""
+        """Synchronize the amendment with one member, and return whether both peers now have the same version."""
         with suppress(Unreachable, ProtocolError):
             async with open_request(network, member, self._request(), ANSWER_TIMEOUT_S) as stream:
                 answer = await stream.receive(ANSWER_TIMEOUT_S)
@@ -184,7 +184,8 @@ class AmendmentStore:
         """Sign an amendment and adopt it.
 
         Returns:
-            True on success, or False if the amendment has a value out of range or is not newer than the current one.
+            True on success, or False if the amendment contains an out-of-range value or is not newer than the current
+            one.
         """
         update = amendment.to_wire()
         update.signature = key.sign(signed_content(self._run.run_id, update))

@@ -1,4 +1,4 @@
-"""Swarm membership: publishes this peer's DHT record, reads the records of other peers, and checks access.
+"""Track swarm membership by publishing this peer's DHT record, reading other peers' records, and checking access.
 
 HOME/swarm.json holds the member list for `peer top` and other local processes.
 """
@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class PeerList:
-    """Snapshot of the other peers.
+    """Snapshot of the other peers in the swarm.
 
     Attributes:
         time_s: Unix time of the snapshot. The snapshot time and the records' expiry times use the local clock.
@@ -54,7 +54,7 @@ _JSON = TypeAdapter(PeerList)
 
 
 def write(path: Path, known: PeerList) -> None:
-    """Write a peer list to a file, replacing the file atomically.
+    """Atomically write a peer list to a file.
 
     Raises:
         OSError: If the file cannot be written.
@@ -77,7 +77,7 @@ def require_compatible(members: Sequence[Member]) -> None:
     The check passes if there are no live members.
 
     Raises:
-        ConfigError: If all live members use another protocol version. The error message includes both versions.
+        ConfigError: If all live members use a different protocol version. The error message includes both versions.
     """
     if (version := _foreign_version(members)) is not None:
         raise ConfigError(describe_skew(version))
@@ -97,7 +97,7 @@ TICK_S = 1.0
 
 
 class MemberList:
-    """Publishes this peer's record, and keeps a random sample of the live members of its run.
+    """Publishes this peer's record and maintains a random sample of the live members of its run.
 
     Args:
         network: The network used to publish and read records.
@@ -130,7 +130,7 @@ class MemberList:
 
     @property
     def live(self) -> list[Member]:
-        """The other live members with a compatible version. In a large swarm, only a random sample is included."""
+        """The other live members that use a compatible version, or a random sample of them in a large swarm."""
         return [member for member in self._admitted if member.version.is_compatible]
 
     @property
@@ -173,7 +173,7 @@ class MemberList:
         return await dial_any(self.network, member.addresses)
 
     async def request(self, member: Member, message: Message, timeout_s: float) -> Message | None:
-        """Send a message on a new stream, and return the response, or None if the member sends none.
+        """Send a message on a new stream and return the member's response, or None if there is no response.
 
         Raises:
             Unreachable: If the member cannot be reached or does not respond within the timeout.
@@ -182,12 +182,12 @@ class MemberList:
             return await stream.receive(timeout_s)
 
     async def refresh(self) -> list[Member]:
-        """Read a sample of records from the DHT, and return the live members."""
+        """Read a sample of records from the DHT and return the live members."""
         self._sample.add(await self.network.members(self.run_id), self.now())
         return self.live
 
     async def check_versions(self, has_checkpoint: bool = False) -> None:
-        """Check that this peer's protocol version is compatible with the swarm before joining it.
+        """Before joining the swarm, check that it uses a protocol version compatible with this peer's.
 
         Args:
             has_checkpoint: Whether this peer can resume from a local checkpoint. A peer with a checkpoint is allowed to
@@ -227,7 +227,7 @@ class MemberList:
         self._sample.add(ours, self.now(), partner)
 
     async def publish(self, round: int, shard: int, claims: Claims | None = None) -> bool:
-        """Publish this peer's record, and return whether the DHT accepted it."""
+        """Publish this peer's record and return whether the DHT accepted it."""
         self._own = replace(
             self._own,
             addresses=self.network.addresses,
@@ -245,7 +245,7 @@ class MemberList:
         await self.network.withdraw(self._own)
 
     async def run(self, progress: Callable[[], tuple[int, int]], claims: Callable[[], Claims] = Claims) -> None:
-        """Periodically publish this peer's record and refresh the member list, until cancelled.
+        """Periodically publish this peer's record and refresh the member list until canceled.
 
         The record is also published as soon as the round or shard returned by `progress` changes.
         """
@@ -272,7 +272,7 @@ class MemberList:
         return self.amendments.check(peer_id)
 
     async def refresh_amendment(self) -> bool:
-        """Fetch the amendment from other peers, and return whether it changed."""
+        """Fetch the amendment from other peers and return whether it changed."""
         return await self.amendments.refresh(self.network)
 
     # ------------------------------------------------------------------

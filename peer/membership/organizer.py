@@ -1,4 +1,4 @@
-"""Organizer operations: creating a run, and drafting and signing amendments with HOME/organizer.key."""
+"""Create runs, draft amendments, and sign them with the organizer's key (HOME/organizer.key)."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
 
     Args:
         run: The run to sign.
-        home: The organizer's home. A signing key is created in this folder if none exists yet.
+        home: The organizer's home folder. A signing key is created in this folder if none exists yet.
         closed: If True, admit only invited peers. Otherwise, admit any peer that is not blocked.
 
     Returns:
         The signed run, which has a new id.
 
     Raises:
-        PeerError: If the run is invalid, or the home belongs to another run.
+        PeerError: If the run is invalid, or the home folder belongs to another run.
 
     Example:
         ```python
@@ -89,7 +89,7 @@ def first_amendment(home: Home, run: Run) -> Amendment:
 
 @contextmanager
 def amendment_lock(home: Home) -> Iterator[None]:
-    """Context manager that prevents several commands from amending a run from the same home concurrently."""
+    """Context manager that prevents several commands from amending a run from the same home folder concurrently."""
     with home.organizer_key.open("rb") as key:
         files.lock_file(key)
         yield
@@ -99,7 +99,7 @@ def organizer_key(home: Home, run: Run) -> Identity:
     """Return the run's organizer key.
 
     Raises:
-        ConfigError: If the run has no organizer, or the key is not in this home.
+        ConfigError: If the run has no organizer, or the key is not in the home folder.
     """
     if not run.organizer:
         raise ConfigError(f"run {run.run_id} ({run.name}) has no organizer; create a signed run: peer run new FILE")
@@ -114,7 +114,7 @@ def organizer_key(home: Home, run: Run) -> Identity:
 
 
 def own_peer_id(home: Home) -> str:
-    """Return the id of this home's peer, or an empty string if the home has no identity yet."""
+    """Return the peer id stored in `home`, or an empty string if no identity has been created yet."""
     return Identity.load(home.path).peer_id if os.path.exists(home.identity_key) else ""
 
 
@@ -136,12 +136,12 @@ def resolve_peer_id(peer: str, known: Collection[str]) -> str:
 
 
 def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, start_over: bool) -> Amendment:
-    """Return a copy of the newest known amendment with the next version number.
+    """Return a copy of the newest known amendment, with its version number advanced.
 
     Args:
-        home: The organizer's home.
+        home: The organizer's home folder.
         run: The run to amend.
-        known: The newest amendment that was loaded from the home or received from a peer.
+        known: The newest amendment that was loaded from the home folder or received from a peer.
         confirmed: Whether other peers have confirmed that `known` is the newest amendment. See `next_version`.
         start_over: Whether to start from the manifest if no amendment is known.
 
@@ -171,9 +171,9 @@ def with_access(draft: Amendment, run: Run, peers: Collection[str], invite: bool
 
 
 def with_rounds(draft: Amendment, run: Run, present: int, rounds: int) -> Amendment:
-    """Return a copy of the draft that sets the total length of the run to `rounds`.
+    """Return a copy of the draft with the total length of the run set to `rounds`.
 
-    Any token budget or scheduled early finish is cancelled. `present` is the current round of the run.
+    Any token budget or scheduled early finish is canceled. `present` is the current round of the run.
 
     Raises:
         ConfigError: If the run has already reached this length, or the length is too short for the learning rate
@@ -202,7 +202,7 @@ def with_tokens(draft: Amendment, spent: int, tokens: int) -> Amendment:
 def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: int = 0) -> Amendment:
     """Schedule the run to end after `rounds` more rounds, counted from round `present`.
 
-    The learning rate decays from its value at round `present` and token count `tokens`.
+    The learning rate decays from the value that it has after `present` rounds and `tokens` tokens.
 
     Raises:
         ConfigError: If the run has not started, or is already scheduled to end earlier.
@@ -233,9 +233,9 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
     """Return the swarm's current round.
 
     If the peer in `home` is training, its current round is returned. Otherwise, the round is determined by a majority
-    vote, because the round numbers of other peers are self-reported. Each connected peer and the latest local
-    checkpoint count as one vote. The median is returned if a majority of the votes are within `max_lag` rounds of it.
-    If there is no majority, the round of the latest local checkpoint is returned.
+    vote, because the round numbers of other peers are self-reported. Each connected peer has one vote, as does the
+    latest local checkpoint. If a majority of the votes are within `max_lag` rounds of the median vote, the median is
+    returned. If there is no majority, the round of the latest local checkpoint is returned.
 
     Raises:
         ConfigError: If there is no majority and `strict` is set.
@@ -259,7 +259,7 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
 
 
 def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
-    """Return the number of tokens that the swarm has trained on at a given round.
+    """Return the number of tokens that the swarm has trained on up to a given round.
 
     The token count reported by the peer in `home` is used if it is available. Otherwise, the count is the median of the
     estimates from the latest checkpoint and the connected members.
@@ -272,7 +272,7 @@ def present_tokens(home: Home, round: int, connected: Sequence[Member]) -> int:
 
 
 def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
-    """Verify a checkpoint and link or copy it to `Home.rollback`, where it is protected from automatic deletion.
+    """Verify a checkpoint and protect it from automatic deletion by linking or copying it to `Home.rollback`.
 
     Raises:
         ConfigError: If the checkpoint is damaged, has non-finite weights, belongs to another run, or cannot be copied.
@@ -302,7 +302,7 @@ def pin_checkpoint(home: Home, run: Run, path: Path) -> None:
 
 
 def sign_and_save(store: AmendmentStore, amendment: Amendment, key: Identity) -> None:
-    """Sign an amendment and save it in the home before it is sent to any peer.
+    """Sign an amendment and save it in the home folder before it is sent to any peer.
 
     Raises:
         ConfigError: If a value is out of range, or the amendment cannot be saved.

@@ -22,14 +22,14 @@ KEPT_FILES = 3
 class EventLog:
     """Thread-safe writer that appends events to a log file.
 
-    Write errors are suppressed. If an alarm event cannot be written, it is retried with the next write. Only the latest
-    alarm of each kind is retried.
+    Write errors are suppressed. If an alarm event cannot be written, the writer tries again when the next event is
+    logged. Only the latest alarm of each kind is kept for this retry.
 
     Args:
         path: The log file.
         on_record: Callback that is invoked with each record, in the order in which the events are logged.
-        limit_bytes: Size at which the file is rotated to PATH.1. To make the new file self-contained, it begins with a
-            copy of the last `start` event. The copy is marked with `"copy": true`.
+        limit_bytes: Size at which the file is rotated to PATH.1. The new file begins with a copy of the last `start`
+            event so that it can be read on its own. The copy is marked with `"copy": true`.
         now: Function that returns the current Unix time.
     """
 
@@ -140,7 +140,7 @@ class Tail:
     def _is_current(self, file: BinaryIO) -> bool:
         """Return whether the most recently read line came from `file`.
 
-        The line's contents are compared as well as the inode, because inode numbers can be reused.
+        Because inode numbers can be reused, this method checks both the inode and the contents of the line.
         """
         line = os.pread(file.fileno(), len(self._line), self._offset - len(self._line))
         return (os.fstat(file.fileno()).st_ino, line) == (self._inode, self._line)
@@ -152,7 +152,7 @@ def read(path: Path) -> Iterator[Record]:
 
 
 def log_files(path: Path) -> list[Path]:
-    """Return the paths of a log and of its rotated files, newest first."""
+    """Return the paths of the current log file and its rotated files, newest first."""
     return [path, *(path.with_name(f"{path.name}.{number}") for number in range(1, KEPT_FILES + 1))]
 
 

@@ -1,4 +1,4 @@
-"""Event types of the daemon's log. Each event is written as one JSON object.
+"""Types of events that the daemon logs. Each event is written as one JSON object.
 
 Each record contains the fields of its event and two additional keys. The "time" key holds an ISO 8601 timestamp in UTC
 with millisecond precision, and the "event" key holds the event type. Non-finite numbers are written as null. The
@@ -23,9 +23,9 @@ class TaskInfo:
     All attributes are optional. Most of them are copied to the `Start` or `Round` event.
 
     Attributes:
-        data_wait_s: Seconds spent waiting for data. The training loop accumulates this value, which is reset after each
-            round.
-        dataset_size: Size of the dataset, measured in `Run.unit`. It is used to compute the number of epochs.
+        data_wait_s: Time spent waiting for data, in seconds. This value is accumulated by the training loop and reset
+            after each round.
+        dataset_size: Size of the dataset, measured in `Run.unit`. This value is used to compute the number of epochs.
         join_command: The command shown to other users, with {} as a placeholder for the join link.
     """
 
@@ -70,7 +70,7 @@ class Start(Event):
     bootstraps: multiaddrs of this peer's DHT node, in the format accepted by `--bootstrap`
     pid: process id
     version: version of peerloom
-    processes: number of training processes of this peer (one per GPU)
+    processes: number of training processes that this peer runs (one per GPU)
     link: join link of the run, which can be passed to `peer join`
     max_upload: upload limit in bits per second, null if unlimited
     max_download: download limit in bits per second, null if unlimited
@@ -103,7 +103,7 @@ class Start(Event):
 
 @dataclass(frozen=True)
 class Round(Event):
-    """An outer step has completed. The exchange counts and byte counts are cumulative.
+    """An outer step has completed. The exchange and byte counts are cumulative.
 
     round: number of completed outer steps
     steps: number of inner steps in this round
@@ -119,7 +119,7 @@ class Round(Event):
     bytes_sent: bytes sent in exchanges
     bytes_received: bytes received in exchanges
     stall_s: time spent waiting for exchanges in this round, in seconds
-    micro_batch: number of sequences per forward pass, which is smaller than the batch size when memory is low
+    micro_batch: number of sequences per forward pass (smaller than the batch size when memory is low)
     optimizer_bytes: size of the inner optimizer's state in bytes
     data_wait_s: time spent waiting for data in this round, in seconds
     bad_rows: number of invalid data rows skipped since the daemon started
@@ -167,7 +167,7 @@ class Evaluation(Event):
     loss: validation loss, in nats per token
     best_loss: lowest validation loss so far
     best_round: round in which the lowest validation loss was measured
-    seconds: wall time of the measurement
+    seconds: wall time taken to compute the validation loss
     """
 
     kind = "validation"
@@ -188,7 +188,7 @@ class ExchangeDone(Event):
     round: outer steps completed by this peer
     partner_round: outer steps completed by the partner
     codec: negotiated codec for compressing the delta, such as "rank-int4"
-    budget_bytes: negotiated byte budget, including bytes sent and received
+    budget_bytes: negotiated byte budget, covering both sent and received bytes
     weight: scale factor that this peer applies to the delta (reduced if the delta is unusually large)
     bytes_sent: bytes sent in this exchange
     bytes_received: bytes received in this exchange
@@ -221,7 +221,7 @@ class ExchangeDone(Event):
 
 @dataclass(frozen=True)
 class Skip(Event):
-    """An exchange or a state download was declined or failed, leaving this peer's weights unchanged.
+    """An exchange or a state download failed or was declined. This peer's weights are unchanged.
 
     partner: peer id of the partner, null if no partner was available
     outcome: "declined" or "failed"
@@ -247,9 +247,9 @@ class Plan(Event):
     """The planned number or size of exchanges has changed.
 
     round: number of completed outer steps
-    exchanges: planned number of exchanges per round, which may be less than 1
+    exchanges: planned number of exchanges per round (may be less than 1)
     codec: codec to offer to partners (if a more accurate codec is also offered, `detail` names it)
-    budget_bytes: proposed byte budget per exchange, including bytes sent and received
+    budget_bytes: proposed byte budget per exchange, covering both sent and received bytes
     up_bits_per_s: estimated upload rate in bits per second
     rtt_s: median round-trip time to partners in seconds
     detail: reason for this plan
@@ -267,7 +267,7 @@ class Plan(Event):
 
 @dataclass(frozen=True)
 class ReachabilityChange(Event):
-    """The peer's reachability was determined for the first time or has changed.
+    """The peer's reachability has changed or has been determined for the first time.
 
     route: "direct" (reachable directly), "mapped" (through a port mapping on the router), "relayed" (through a
         relay), "unknown" (no other peer was available to test the route) or "none" (unreachable)
@@ -292,7 +292,8 @@ class Alarm(Event):
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action
     value: median divergence over the last 8 exchanges, or null for alarms other than "divergence"
-    threshold: value at which the "divergence" alarm is raised (the alarm is cleared below 0.8 times this value)
+    threshold: value at which the "divergence" alarm is raised (the alarm is cleared when the divergence falls below 0.8
+        times this threshold)
     """
 
     kind = "alarm"
@@ -341,7 +342,7 @@ class StateDownload(Event):
 class StateDecision(Event):
     """The peer decided whether to replace its training state.
 
-    round: number of completed outer steps, after the decision
+    round: number of completed outer steps after the decision is applied
     source: origin of the candidate state: a donor's peer id, "anchor" or "checkpoint"
     replaced: whether the peer adopted the candidate state's weights
     reason: one of the reason codes listed in docs/protocol.md
@@ -377,8 +378,8 @@ class Pause(Event):
 
     round: number of completed outer steps
     reason: "paused" (requested with `peer pause`), "hours" (outside the allowed hours), "quota" (the monthly traffic
-        limit was reached), "gpu" (another program uses the GPU), "blocked" or "uninvited" (not admitted by the run's
-        organizer)
+        limit was reached), "gpu" (another program is using the GPU), "blocked" or "uninvited" (not admitted by the
+        run's organizer)
     detail: explanation, including when or how the peer will resume
     """
 
@@ -393,7 +394,7 @@ class Resume(Event):
     """The peer rejoined the swarm after a pause.
 
     round: number of completed outer steps
-    seconds: wall time of the pause
+    seconds: duration of the pause
     """
 
     kind = "resume"
@@ -417,7 +418,7 @@ class Stop(Event):
 
 
 def record(event: Event, time_s: float) -> Record:
-    """Convert an event to a log record with the Unix timestamp `time_s`."""
+    """Convert an event to a log record, using the Unix timestamp `time_s` as the record's time."""
     stamp = datetime.fromtimestamp(time_s, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     values = {field.name: _json_value(getattr(event, field.name)) for field in fields(event)}
     return {"time": stamp, "event": event.kind, **values}

@@ -44,7 +44,7 @@ class Status:
     Attributes:
         running: Whether a daemon holds the lock on the home directory.
         pid: Process ID of the daemon, or None if it is not running.
-        uptime_s: Seconds since the daemon started, or None if it is not running.
+        uptime_s: Time since the daemon started, in seconds, or None if the daemon is not running.
         is_library: Whether the peer is a custom training script. The `peer join` and `peer export` commands cannot be
             used with such a peer.
         is_bootstrap: Whether the process is a bootstrap node. If True, `bootstraps` contains the node's address.
@@ -54,7 +54,7 @@ class Status:
         loss: Training loss of the last round, or None if no round has completed or the loss was not finite.
         validation: The latest `validation` event, or None before the first evaluation and after a rollback.
         plan: Explanation of the current exchange plan.
-        up_bits_per_s: Most recently measured upload rate in bit/s.
+        up_bits_per_s: Most recently measured upload rate in bits per second.
         rtt_s: Most recently measured round-trip time in seconds.
         divergence: Median divergence over the last `RECENT_EXCHANGES` exchanges.
         alarms: Maps the kind of each active alarm to its description.
@@ -151,7 +151,7 @@ _COUNTS = ("exchanges", "declined", "failed", "bytes_sent", "bytes_received")
 
 
 def fold(records: Iterable[Record]) -> Status:
-    """Compute the status from events in chronological order."""
+    """Compute the status from a chronologically ordered sequence of events."""
     return reduce(update, records, Status())
 
 
@@ -259,7 +259,8 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     Args:
         home: The peer's home directory.
         now_s: The current Unix time. Defaults to the system clock.
-        logged: Status derived from the event log, if already available. If None, the log is read.
+        logged: Status derived from the event log, if already available. If None, the status is computed by reading the
+            log.
 
     Raises:
         ConfigError: If no peer has ever run in this home directory.

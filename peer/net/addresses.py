@@ -2,8 +2,8 @@
 
 An address includes the public key of the peer or node that it refers to. There are three kinds of addresses:
 
-- A peer address has the form "KEY@host:port", with the key in hexadecimal and an IPv6 host in brackets. DHT records
-  omit the key.
+- A peer address has the form "KEY@host:port", where the key is in hexadecimal. IPv6 hosts are enclosed in brackets. DHT
+  records omit the key.
 - A relayed address has the form "KEY@host:port/RELAY KEY". The peer is only reachable through the relay at host:port.
 - The address of a DHT node is a multiaddr such as /ip4/203.0.113.5/tcp/7700/p2p/12D3KooW…
   (https://multiformats.io/multiaddr).
@@ -13,8 +13,8 @@ A join link encodes everything needed to join a run:
     peerloom:3vQB7B6MrGQZaxCuFg4oh…
 
 The prefix is followed by a base58 string with a checksum. This string encodes a format version, the run id, the
-organizer's public key if the run has one, and up to three bootstrap addresses. Line breaks, quotes and other characters
-that chat programs add are ignored when a link is parsed.
+organizer's public key if the run has one, and up to three bootstrap addresses. The parser ignores extra characters
+added by chat applications, such as line breaks and quotes.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ def parse_bootstrap(text: str) -> str:
 def parse_announce(text: str) -> tuple[str, int | None]:
     """Parse the address that is announced to other peers, given as HOST or HOST:PORT.
 
-    An IPv6 host with a port must be enclosed in brackets. The returned host has no brackets.
+    An IPv6 host must be enclosed in brackets if it is followed by a port. The host is returned without brackets.
 
     Raises:
         ConfigError: If the address is malformed or unspecified (0.0.0.0).
@@ -130,7 +130,7 @@ def parse_listen(text: str) -> tuple[str, int]:
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """Parse a record's "host:port" into the host (without brackets) and the port.
+    """Parse a "host:port" address from a DHT record into the host (without brackets) and the port.
 
     Raises:
         InvalidAddress: If the address is malformed.
@@ -142,7 +142,7 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def with_key(public_key: bytes, location: str) -> str:
-    """Return the address "KEY@host:port" of a peer."""
+    """Return a peer's address in the form "KEY@host:port"."""
     return f"{public_key.hex()}@{location}"
 
 
@@ -173,7 +173,7 @@ def split_relay(address: str) -> tuple[str, str | None]:
 
 
 def format_address(host: str, port: int) -> str:
-    """Return "host:port", with brackets around an IPv6 host."""
+    """Format a host and port as "host:port", enclosing IPv6 hosts in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -194,7 +194,7 @@ def ip_version(host: str) -> int | None:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a host is this machine's loopback interface."""
+    """Return whether a host refers to this machine's loopback interface."""
     return ip_address(host).is_loopback if ip_version(host) is not None else host.rstrip(".").lower() == "localhost"
 
 
@@ -242,7 +242,7 @@ def _port(text: str) -> bool:
 PREFIX = "peerloom:"
 MAX_BOOTSTRAPS = 3
 MAX_CHARACTERS = 2000
-"""Maximum length of a join link, which is enough for three bootstrap addresses with the longest valid host names."""
+"""Maximum length of a join link. The limit allows for three bootstrap addresses with the longest valid host names."""
 
 _VERSION = 2
 
@@ -252,7 +252,7 @@ class JoinLink:
     """A decoded join link.
 
     Attributes:
-        run_id: Id of the run, as 32 hexadecimal digits.
+        run_id: The run id, as a string of 32 hexadecimal digits.
         organizer: The organizer's public key in hexadecimal, or an empty string if the run has no organizer.
         bootstraps: Multiaddrs of DHT nodes.
     """

@@ -32,12 +32,11 @@ The timeout is long enough for a saturated uplink, where the first packets may b
 
 @dataclass(frozen=True)
 class Reachability:
-    """Describes how other peers can connect to this peer.
+    """Description of how other peers can connect to this peer.
 
     Attributes:
-        route: One of "direct", "mapped" (through a port mapping on the router), "relayed", "unknown" (not measured yet)
-            or
-            "none".
+        route: One of "direct", "mapped" (through a port mapping on the router), "relayed", "unknown" (not checked yet),
+            or "none".
         detail: Human-readable explanation of the route.
     """
 
@@ -46,7 +45,7 @@ class Reachability:
 
 
 async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
-    """Open a stream to a peer, using its first reachable address.
+    """Open a stream to a peer at the first of its addresses that is reachable.
 
     Raises:
         Unreachable: If none of the addresses is reachable.
@@ -119,12 +118,12 @@ class Stream(Protocol):
 
     @property
     def is_relayed(self) -> bool:
-        """Whether the traffic passes through a relay, whose bandwidth is limited."""
+        """Whether the stream's traffic passes through a relay. Relays have limited bandwidth."""
 
     async def send(self, message: Message, timeout_s: float) -> None:
         """Send a message.
 
-        This method waits until the transport has accepted the message, which applies back-pressure to the caller.
+        This method applies back-pressure to the caller by waiting until the transport has accepted the message.
         """
 
     async def receive(self, timeout_s: float) -> Message | None:
@@ -146,7 +145,7 @@ class IncomingStream(Stream, Protocol):
 
 
 Serve = Callable[[IncomingStream], Awaitable[None]]
-"""Callback that handles an incoming stream. The stream is closed when the handler returns."""
+"""Callback that handles an incoming stream. The stream is closed when the callback returns."""
 
 
 class Network(Protocol):
@@ -177,7 +176,7 @@ class Network(Protocol):
 
     @property
     def is_isolated(self) -> bool:
-        """Whether bootstrap nodes are configured but no node is reachable.
+        """Whether this peer cannot reach any DHT node even though bootstrap nodes are configured.
 
         An isolated peer keeps trying to connect in the background.
         """
@@ -193,7 +192,7 @@ class Network(Protocol):
     def now(self) -> float:
         """Return the DHT's current time as a Unix timestamp.
 
-        This time determines when records expire, and is independent of this machine's clock.
+        This time determines when records expire and is independent of this machine's clock.
         """
 
     async def publish(self, member: Member) -> bool:
@@ -209,17 +208,17 @@ class Network(Protocol):
 
         Args:
             run_id: Id of the run.
-            everyone: If True, return all records. The lookup time then grows with the size of the swarm.
+            everyone: If True, return all records. In that case, the lookup takes longer in larger swarms.
 
         Raises:
-            ConfigError: If another process publishes with this peer's key.
+            ConfigError: If another process is publishing records with this peer's key.
         """
 
     def open_record(self, signed: bytes) -> Member | None:
         """Return the content of a record that another peer has forwarded, or None if the record is invalid."""
 
     def swarm_size(self, run_id: str) -> SwarmSize:
-        """Return the number of live peers of a run, as estimated by `members`."""
+        """Return the number of live peers in a run, as estimated by `members`."""
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         """Open a stream to a peer.

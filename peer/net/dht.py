@@ -1,16 +1,16 @@
 """Peer discovery through signed, expiring records in a distributed hash table (DHT).
 
-The records of a run are spread over keys "RUN_ID/0", "RUN_ID/1" and so on. Each key maps peer ids to signed records.
-The number of keys scales with the size of the swarm, which bounds the storage and traffic of each node. A peer reads
-a few random keys at a time (`peer.core.peer_sampling`). A node accepts and stores a value only if it is valid and
+The records of a run are distributed across the keys "RUN_ID/0", "RUN_ID/1", and so on. Each key maps peer ids to signed
+records. The number of keys grows with the size of the swarm, so each node's storage and traffic remain bounded. A peer
+reads a few random keys at a time (`peer.core.peer_sampling`). A node accepts and stores a value only if it is valid and
 belongs to the given key.
 
 The node recovers from failures automatically. If p2pd exits, it is restarted with the same key and port. Connections to
 unreachable bootstrap nodes are retried. The addresses of other nodes are saved, so that a swarm survives the loss of
 its bootstrap nodes.
 
-Records are defined by SignedRecord and Record in proto/peer.proto. Any node can store a record but cannot modify it.
-All fields have size or range limits, and are validated before use.
+Records are defined by SignedRecord and Record in proto/peer.proto. Any node can store another peer's record, but no
+node can modify it. All fields have size or range limits and are validated before use.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ _ENVELOPE_FIELDS = frozenset(
 )
 """Record fields that every protocol version can read.
 
-These fields, their validation, `RECORD_DOMAIN`, `MAX_RECORD_BYTES` and `MAX_ADDRESSES` must be the same in all
-versions.
+These fields and their validation rules must be the same in all versions, as must `RECORD_DOMAIN`, `MAX_RECORD_BYTES`,
+and `MAX_ADDRESSES`.
 """
 
 RECORD_DOMAIN = b"peerloom record v1\0"
@@ -54,7 +54,7 @@ MAX_RECORD_BYTES = 2048
 MAX_ADDRESSES = 8
 MAX_PARTNERS = 3
 _MEASURES = {"loss": 1e4, "tokens_per_s": 1e12, "up_bits_per_s": 1e15}
-"""Maps each numeric field of `Claims` to its highest plausible value."""
+"""Mapping from each numeric field of `Claims` to its highest plausible value."""
 
 MAX_ROUND = MAX_SWARM_SIZE = 10**9
 _PEER_ID = re.compile(r"[a-z2-7]{32}")
@@ -97,7 +97,7 @@ def open_record(data: bytes, envelope_only: bool = False) -> Member:
     """Validate a signed record and return its content.
 
     This function does not check whether the record has expired. A record without addresses is a tombstone. If
-    `envelope_only` is set or the record has another protocol version, all fields outside the envelope are ignored.
+    `envelope_only` is set or the record uses a different protocol version, all fields outside the envelope are ignored.
 
     Raises:
         ProtocolError: If the record is too large, is malformed, or has an invalid signature.
@@ -171,7 +171,7 @@ KEYS_AT_ONCE = 64
 
 MAX_KNOWN = 32
 MERGE_PEERS = 2
-"""Number of known nodes outside the routing table to contact periodically, to recover from network partitions."""
+"""Number of known nodes outside the routing table that are contacted periodically to repair network partitions."""
 
 JOIN_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 15.0
@@ -189,7 +189,7 @@ def dht_key(signed: bytes, expires_s: float, now_s: float) -> tuple[str, str] | 
 
     Validation is lenient because hivemind rejects an entire response if it contains one invalid value. Expired records
     are accepted, since nodes may still return them. Only the version-independent fields (the envelope) are validated,
-    since nodes with other protocol versions cannot check the remaining fields.
+    since nodes that use a different protocol version cannot check the remaining fields.
 
     Args:
         signed: The serialized record.
@@ -253,7 +253,7 @@ class Dht:
         self.multiaddrs: tuple[str, ...] = ()
 
     async def start(self, port: int = 0, listen: str | None = None) -> None:
-        """Listen on a TCP port (0 selects a free port), and try to connect to the bootstrap nodes for a few seconds.
+        """Listen on a TCP port (0 selects a free port) and spend up to a few seconds connecting to bootstrap nodes.
 
         Raises:
             ConfigError: If the port is in use or the key is corrupted.
@@ -271,17 +271,17 @@ class Dht:
 
     @property
     def is_isolated(self) -> bool:
-        """Whether bootstrap nodes are configured but no node is reachable."""
+        """Whether this node cannot reach any other node even though bootstrap nodes are configured."""
         return bool(self._bootstraps) and (self._node is None or not self._node.neighbors)
 
     def swarm_size(self, run_id: str) -> SwarmSize:
-        """Return the number of live peers of a run, as estimated by `members`."""
+        """Return the number of live peers in a run, as estimated by `members`."""
         return self._sizes[run_id]
 
     async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
         """Return a run's valid records from a few randomly chosen DHT keys, or from all keys if `everyone` is set.
 
-        If the lookup times out, an empty list is returned instead of raising an exception.
+        If the lookup times out, this method returns an empty list instead of raising an exception.
         """
         swarm, found, is_done = self._sizes[run_id], list[Member](), False
         while not is_done:
@@ -357,7 +357,7 @@ class Dht:
         await self._join(node, self._bootstraps)
 
     async def _join(self, node: HivemindNode, addresses: Sequence[Multiaddr]) -> None:
-        """Connect to the given nodes, and fall back to known nodes if the routing table stays empty."""
+        """Connect to the given nodes, falling back to previously known nodes if the routing table remains empty."""
         missing = [address for address in addresses if address.key not in node.neighbors]
         if not await _connect(node, missing) and not node.neighbors:
             await _connect(node, self._unconnected(node))
@@ -399,7 +399,7 @@ class Dht:
             pause_s = MAX_RETRY_S if settled else min(2**tries * self._retry_s, MAX_RETRY_S)
 
     async def _sync_clock_forever(self) -> None:
-        """Synchronize the clock with neighboring nodes and save the addresses of new neighbors, until cancelled.
+        """Periodically synchronize the clock with neighbors and save the addresses of new ones until cancelled.
 
         Nodes can find each other's records only after they agree on the time.
         """
@@ -443,7 +443,7 @@ async def _connect(node: HivemindNode, addresses: Iterable[Multiaddr]) -> bool:
 
 
 def read_known(path: Path) -> list[str]:
-    """Return the multiaddrs in a file of known nodes, most recent first.
+    """Read the multiaddrs of known nodes from a file and return them with the most recent first.
 
     Returns an empty list if the file is missing or corrupted.
     """

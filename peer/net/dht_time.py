@@ -1,9 +1,9 @@
 """A shared clock that keeps DHT nodes synchronized even if their system clocks differ.
 
-Records expire at a Unix time, so every node that stores or reads records has to agree on the time. A node reads its
-machine's clock once, at startup. The node then adopts the time of its first neighbor. After that, the node tracks the
-median time of its neighbors, which is robust to a minority of incorrect clocks. If a node has only one neighbor, it
-chooses at random between its own time and the neighbor's time.
+Record expiry times are absolute Unix timestamps, so all nodes that store or read records must agree on the current
+time. A node reads its machine's clock once, at startup. The node then adopts the time of its first neighbor. From then
+on, the node follows the median of its neighbors' times, so it can tolerate a minority of incorrect clocks. If a node
+has only one neighbor, it chooses at random between its own time and the neighbor's time.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ latency of a busy neighbor.
 """
 
 WARNING_OFFSET_S = 30.0
-"""Warning threshold for the difference between the system clock and the DHT's time, in seconds."""
+"""Minimum difference, in seconds, between the system time and the DHT's time that triggers a warning."""
 
 REFRESH_S = 20.0
-"""Seconds between time queries to all neighbors.
+"""Interval, in seconds, at which all neighbors are queried for their current time.
 
 Neighbors that do not respond are removed from the routing table.
 """
@@ -64,8 +64,8 @@ class DhtClock:
     def due_neighbors(self, neighbors: Collection[str]) -> list[str]:
         """Return the neighbors whose time should be queried.
 
-        New neighbors are queried immediately. All neighbors are queried again every `REFRESH_S` seconds, and after
-        the clock has been adjusted.
+        New neighbors are queried immediately. All neighbors are queried again every `REFRESH_S` seconds and whenever
+        the clock is adjusted.
         """
         if self._monotonic() > self._refresh_s:
             self._fresh, self._refresh_s = set(), self._monotonic() + REFRESH_S
@@ -82,11 +82,11 @@ class DhtClock:
             self._neighbor_offsets_s[neighbor] = time_s - self._monotonic()
 
     def adopt(self, neighbor: str) -> bool:
-        """Adopt the time of the first neighbor, and return whether this clock has changed."""
+        """Adopt the first neighbor's time and return whether the clock was adjusted."""
         return self._set_offset(self._neighbor_offsets_s.get(neighbor, self._offset_s))
 
     def update(self) -> bool:
-        """Adopt the median time of this node and its neighbors, and return whether this clock has changed."""
+        """Adopt the median time of this node and its neighbors, and return whether the clock was adjusted."""
         others = list(self._neighbor_offsets_s.values())
         if len(others) == 1 and self._chance() < 0.5:
             return self._set_offset(others[0])

@@ -3,11 +3,11 @@
 Each stream is one call of the Talk method on a dedicated TLS 1.3 connection. Both sides authenticate with their
 identity keys (see `peer.identity`).
 
-Messages are serialized here instead of by gRPC, so that their size is known without serializing them twice. HTTP/2 and
-TLS add about 0.2 % of overhead to large frames. Reads and writes run in separate tasks owned by the stream, because
-gRPC ends the whole call when a read or write is cancelled. As a result, a timeout or a cancelled caller leaves the
-stream intact. One task may send while another one receives, but concurrent sends or concurrent receives are not
-allowed.
+This module serializes messages itself instead of leaving that to gRPC, so it can determine their size without
+serializing them twice. HTTP/2 and TLS add about 0.2% overhead to large frames. Reads and writes run in separate
+tasks owned by the stream, because gRPC ends the whole call when a read or write is cancelled. As a result, the stream
+remains intact if an operation times out or the calling task is cancelled. One task may send while another one receives,
+but concurrent sends or concurrent receives are not allowed.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ HANDSHAKE_TIMEOUT_S, IDLE_S = 10, 30
 """Timeouts in seconds: `HANDSHAKE_TIMEOUT_S` for the handshake, and `IDLE_S` for idle connections."""
 
 LINGER_S = 2.0
-"""Seconds to wait for sent messages to be delivered when a stream is closed."""
+"""Time, in seconds, to wait for sent messages to be delivered when a stream is closed."""
 
 DRAIN_TIMEOUT_S = 0.25
 STOP_S = 1.0
@@ -99,7 +99,7 @@ _CLOSED = "the stream is closed"
 
 
 class _GrpcStream:
-    """Base class for both ends of a stream, which wraps a gRPC call that has `read` and `write` methods."""
+    """Base class for both ends of a stream. Each instance wraps a gRPC call that has `read` and `write` methods."""
 
     is_relayed = False
 
@@ -157,7 +157,7 @@ class _GrpcStream:
         """Wait until a rate limit allows the transfer.
 
         Raises:
-            Unreachable: If the stream is closed first.
+            Unreachable: If the stream is closed before the transfer is allowed.
         """
         if not await waiting or self._closed:
             raise Unreachable(self._lost.result() if self._lost.done() else _CLOSED)
@@ -191,7 +191,7 @@ class _GrpcStream:
 
 
 class OutboundStream(_GrpcStream):
-    """The client end of a stream, which owns the connection."""
+    """The client end of a stream. This end owns the underlying connection."""
 
     def __init__(self, channel: Any, siblings: set[OutboundStream], limits: RateLimits) -> None:
         super().__init__(channel.stream_stream(f"/{SERVICE}/{METHOD}")(), limits)
@@ -275,14 +275,15 @@ class InboundStream(_GrpcStream):
 def _max_connections() -> int:
     """Return the maximum number of inbound connections.
 
-    At most half of the open file limit is used, which leaves the rest for files and outbound connections.
+    Inbound connections may use at most half of the maximum number of open file descriptors, leaving the rest for files
+    and outbound connections.
     """
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return 2**15 if files == resource.RLIM_INFINITY else min(2**15, files // 2)
 
 
 class GrpcTransport:
-    """A gRPC server for incoming streams, and a client for outbound streams, with shared rate limits."""
+    """A gRPC server for incoming streams and a client for outgoing streams, both subject to the same rate limits."""
 
     def __init__(self, identity: Identity, limits: RateLimits | None = None) -> None:
         self.host, self.port = LOOPBACK, 0
@@ -399,7 +400,7 @@ class GrpcTransport:
 
 
 def client_credentials(certificate: Certificate, public_key: bytes) -> grpc.ChannelCredentials:
-    """Return credentials for connecting to the server that has this public key."""
+    """Return credentials for connecting to the server with the given public key."""
     return grpc.ssl_channel_credentials(root_certificate(public_key), certificate.key, certificate.chain)
 
 
@@ -410,7 +411,7 @@ def server_credentials(certificate: Certificate) -> grpc.ServerCredentials:
 
 
 async def caller_key(context: Any) -> bytes:
-    """Return the authenticated public key of a gRPC method's caller, or abort an unauthenticated call."""
+    """Return the authenticated public key of the gRPC caller, or abort the call if it is not authenticated."""
     auth = context.auth_context()
     try:
         if list(auth["ssl_tls_version"]) != [b"TLSv1.3"]:

@@ -1,8 +1,8 @@
-"""Imports a private copy of hivemind's DHT modules, under another package name.
+"""Import a private copy of hivemind's DHT modules under a different package name.
 
 `import hivemind` loads torch (which takes 2.4 s and 200 MB of memory), although a bootstrap node does not need torch.
 The import also changes torch's sharing strategy and the logging configuration of the process. The private copy has none
-of these side effects, and can be patched without affecting a program that uses hivemind itself.
+of these side effects and can be patched without affecting a program that uses hivemind itself.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def import_hivemind(name: str) -> Any:
 
 
 class _Importer(SourceFileLoader):
-    """Finds and loads the modules of `PACKAGE` from hivemind's installed files."""
+    """Importer that finds and loads the modules of `PACKAGE` from hivemind's installed files."""
 
     @classmethod
     def find_spec(cls, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:

@@ -1,8 +1,8 @@
-"""A node of hivemind's DHT, with its own p2pd (go-libp2p) process.
+"""A hivemind DHT node with its own p2pd (go-libp2p) process.
 
-This module uses hivemind's DHTNode class instead of its DHT class. The DHT class runs the node in a child process,
-which keeps running if its parent is killed. Callers also hang if that child process crashes. In contrast, p2pd exits
-within a second after its parent exits.
+This module uses hivemind's DHTNode class instead of its DHT class. The DHT class runs the node in a child process that
+keeps running even if the parent process is killed. Callers also hang if that child process crashes. In contrast, p2pd
+exits within a second of its parent process exiting.
 
 Only this module uses hivemind.
 """
@@ -39,10 +39,16 @@ PORTS_FILE = "ports"
 logger = logging.getLogger(__name__)
 
 PORT_TIMEOUT_S = 3.0
-"""Seconds to wait for a port to become free, since p2pd keeps its port open briefly after the daemon is killed."""
+"""Time to wait for a port to become free, in seconds.
+
+The wait is needed because p2pd keeps its port open briefly after the daemon is killed.
+"""
 
 MAX_TEMP_PATH_BYTES = 50
-"""Maximum path length of the temporary folder in bytes, since Unix socket paths are limited to 103 bytes."""
+"""Maximum length of the temporary folder's path, in bytes.
+
+This limit is needed because Unix socket paths cannot exceed 103 bytes.
+"""
 
 TICK_S = 0.1
 
@@ -59,7 +65,10 @@ Sending requests concurrently prevents unresponsive nodes from delaying the look
 """
 
 BEAM = 8
-"""Number of nodes closest to the key that are queried in a lookup. hivemind stores each value on 5 of these nodes."""
+"""Number of nodes that a lookup queries.
+
+The nodes closest to the key are chosen, and hivemind stores each value on five of them.
+"""
 
 CONNECTION_S = 20
 """Minimum time for which p2pd keeps a new connection open, in seconds.
@@ -82,17 +91,18 @@ MAX_REQUESTED_KEYS = 64
 HANDOVER_SHARE, HANDOVER_S = 0.05, 0.5
 """Time budget for replicating stored values to newly discovered nodes.
 
-Replication may use the fraction `HANDOVER_SHARE` of the wall-clock time, in bursts of `HANDOVER_S` seconds.
+`HANDOVER_SHARE` is the fraction of wall-clock time that replication may use, and `HANDOVER_S` is the burst allowance in
+seconds.
 """
 
 RECOUNT_S = 1.0
-"""Minimum interval between counts of the stored values, in seconds.
+"""Minimum interval, in seconds, between recounts of the stored values.
 
 A node whose storage is full has to recount its values, because some of them may have expired.
 """
 
 ValueKey = Callable[[bytes, float], tuple[str, str] | None]
-"""Function that returns the DHT key and sub-key for a value and its expiry time (a Unix timestamp).
+"""Function that takes a value and its expiry time (a Unix timestamp) and returns the value's DHT key and sub-key.
 
 The function returns None if the value is invalid.
 """
@@ -138,7 +148,7 @@ def load_ports(home: Path) -> tuple[int, int]:
 
 
 def save_ports(home: Path, port: int, dht_port: int) -> None:
-    """Save the ports for the next start, ignoring disk errors."""
+    """Save the ports so that they can be reused after a restart. Disk errors are ignored."""
     with suppress(OSError):
         files.write_atomically(home / PORTS_FILE, f"{port} {dht_port}\n".encode())
 
@@ -174,8 +184,8 @@ async def start_p2pd(
 ) -> tuple[Any, int]:
     """Start p2pd with its key and sockets in `folder`, and return hivemind's P2P object and the port.
 
-    No bootstrap nodes are passed to p2pd, because it fails to start if none of them responds, and because they cannot
-    be changed later.
+    Bootstrap nodes are not passed to p2pd, because p2pd would fail to start if none of them responded and does not
+    allow them to be changed later.
     """
     hivemind, control = load_hivemind()
     (folder / "key").write_bytes(key)
@@ -217,7 +227,7 @@ async def start_p2pd(
 
 
 async def stop_p2pd(p2p: Any) -> None:
-    """Cancel the tasks that wait for p2pd, terminate the process, and then clean up its sockets."""
+    """Cancel the tasks that are waiting on p2pd, terminate the process, and then clean up its sockets."""
     control, child = p2p._client.control, p2p._child
     tasks = {task for task in (control._read_task, control._write_task, *control._handler_tasks.values()) if task}
     # Let the tasks start first, because a task that is cancelled before it starts would leave its connection open.
@@ -310,7 +320,7 @@ class HivemindNode:
         return frozenset(peer.to_base58() for peer in self._dht.protocol.routing_table.peer_id_to_uid)
 
     async def connect(self, address: Multiaddr, timeout_s: float) -> bool:
-        """Connect to the node at an address, and then to its neighbors.
+        """Connect to the node at the given address and then to that node's neighbors.
 
         Returns:
             True if the node answered, or False if the connection failed for any reason.
@@ -341,7 +351,7 @@ class HivemindNode:
         return True
 
     async def sync_clock(self) -> None:
-        """Refresh outdated clock readings from neighboring nodes, and adopt the median time.
+        """Refresh outdated clock readings from neighboring nodes and adopt the median time.
 
         This method never raises.
         """
@@ -391,7 +401,7 @@ class HivemindNode:
         """Store a value on the nodes closest to its key.
 
         Returns:
-            True if the value was stored, or False if it was rejected, is a duplicate, or the request failed.
+            True if the value was stored. False if the value was rejected or is a duplicate, or if the request failed.
         """
         with suppress(*self._failures), self._clock.use():
             async with asyncio.timeout(STORE_TIMEOUT_S):
@@ -401,7 +411,7 @@ class HivemindNode:
     async def get(
         self, keys: Sequence[str], timeout_s: float, sufficient_expiry_s: float = math.inf
     ) -> dict[str, dict[str, bytes]]:
-        """Look up keys in the DHT, and return each key's values by sub-key. This method never raises.
+        """Look up keys in the DHT and return each key's values, indexed by sub-key. This method never raises.
 
         Args:
             keys: Keys to look up.
@@ -473,9 +483,10 @@ def _limited_protocol(base: Any) -> Any:
 
 
 def _checked_expiry(entry: Any) -> Any:
-    """Replace the expiry time reported by a node with the latest expiry time of the signed values it returned.
+    """Replace the expiry time that a node reported with the latest expiry time among the signed values in its response.
 
-    Otherwise, a node could report a false expiry time to end the lookup early and hide the values on other nodes.
+    Without this check, a node could report a false expiry time to end the lookup early and hide values stored on other
+    nodes.
     """
     if entry is None or not (values := list(getattr(entry.value, "items", list)())):
         return None
@@ -485,8 +496,8 @@ def _checked_expiry(entry: Any) -> Any:
 def limit_storage(storage: Any, max_values: int = MAX_STORED_VALUES, max_per_key: int = MAX_VALUES_PER_KEY) -> None:
     """Add a capacity limit to hivemind's storage, so that new values are rejected once the limit is reached.
 
-    Existing values can always be renewed. A flooding attack can therefore only prevent new entries from being stored on
-    the attacked node.
+    Existing values can always be renewed. The only effect of a flooding attack is therefore that the targeted node
+    cannot store new entries.
     """
     store, count, counted_s = storage.store_subkey, 0, -math.inf
 
@@ -511,7 +522,7 @@ def limit_storage(storage: Any, max_values: int = MAX_STORED_VALUES, max_per_key
 
 
 class _Validator:
-    """Record validator for hivemind that checks each value stored on this node or returned by other nodes."""
+    """A hivemind record validator that checks each value stored on this node or returned by other nodes."""
 
     def __init__(self, value_key: ValueKey) -> None:
         hivemind, _ = load_hivemind()

@@ -1,6 +1,6 @@
 """Peer discovery on the local network with mDNS (RFC 6762) and DNS-SD (RFC 6763).
 
-Each peer announces two addresses: its own, and that of its DHT node. Announcements are not authenticated, so they are
+Each peer announces two addresses: its own and that of its DHT node. Announcements are not authenticated, so they are
 treated only as hints. Peers still authenticate on every connection, and records in the DHT are signed.
 """
 
@@ -38,14 +38,14 @@ The same limit applies to pending mDNS updates. Additional peers and updates are
 
 RESOLVE_TIMEOUT_MS = 3000
 TICK_S = 5.0
-"""Seconds between checks for a change of the local address."""
+"""Interval, in seconds, between checks for changes to the local address."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class Announcement:
-    """The addresses of a peer ("KEY@host:port") and of its DHT node."""
+    """A peer's address ("KEY@host:port") and the address of its DHT node."""
 
     peer: str
     node: Multiaddr
@@ -76,7 +76,7 @@ def is_local(host: str) -> bool:
 
 
 def is_own_address(host: str) -> bool:
-    """Return whether an IP address belongs to this machine. Returns False for host names."""
+    """Return True if the host is one of this machine's IP addresses. Host names always yield False."""
     if (version := ip_version(host)) is None:
         return False
     with suppress(OSError), socket.socket(socket.AF_INET6 if version == 6 else socket.AF_INET) as probe:
@@ -86,13 +86,13 @@ def is_own_address(host: str) -> bool:
 
 
 class LanDiscovery:
-    """Announces this peer on the local network, and discovers other peers on that network.
+    """Service that announces this peer and discovers other peers on the local network.
 
-    Discovery uses the interface of the IPv4 default route. Discovery is disabled unless this interface has a private
-    address, because a public server should not answer multicast DNS queries.
+    Discovery runs on the network interface used by the IPv4 default route. It is enabled only if that interface has a
+    private address, because a public server should not answer multicast DNS queries.
 
     Args:
-        announcement: Function that returns this peer's announcement for a host address.
+        announcement: Function that returns this peer's announcement for the given host address.
         join: Callback that is invoked with each discovered DHT node. The callback must not raise an exception.
     """
 
@@ -100,13 +100,13 @@ class LanDiscovery:
         self, announcement: Callable[[str], Announcement], join: Callable[[Multiaddr], Awaitable[None]]
     ) -> None:
         self.searched = asyncio.Event()
-        """Event that is set once a DHT node has been found and joined, or if there is no local network to search."""
+        """Event that is set after connecting to a discovered DHT node, or if there is no local network to search."""
 
         self._announcement, self._join = announcement, join
         self._peers: dict[str, str] = {}  # maps service names to "KEY@host:port" addresses
 
     def local_address(self, address: str) -> str | None:
-        """Return a peer's "KEY@host:port" on the local network, or None if the peer has not been discovered.
+        """Return a peer's local network address ("KEY@host:port"), or None if the peer has not been discovered.
 
         `address` can be any address of the peer, direct or relayed.
         """
@@ -124,7 +124,7 @@ class LanDiscovery:
             await asyncio.sleep(TICK_S)
 
     async def _search(self, host: str) -> None:
-        """Announce this peer and search for other peers on one interface, until the interface's address changes."""
+        """Announce this peer and search for other peers on one interface until the interface's address changes."""
         own = self._announcement(host)
         name = f"{own.peer[:32]}.{SERVICE}"  # a prefix of the public key makes the name unique
         port = parse_peer(own.peer)[2]

@@ -1,4 +1,4 @@
-"""Limits on the number of incoming streams, and on upload and download rates."""
+"""Limits on the number of incoming streams and on upload and download rates."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ The limit is sufficient for training because an exchange takes at least 0.1 s.
 """
 
 FIRST_MESSAGE_TIMEOUT_S, MIN_FIRST_MESSAGE_TIMEOUT_S = 15.0, 2.0
-"""Seconds to wait for the first message of a stream.
+"""Time to wait for the first message on a stream, in seconds.
 
 The timeout decreases from `FIRST_MESSAGE_TIMEOUT_S` to `MIN_FIRST_MESSAGE_TIMEOUT_S` as more streams are opened.
 """
@@ -39,14 +39,14 @@ The timeout decreases from `FIRST_MESSAGE_TIMEOUT_S` to `MIN_FIRST_MESSAGE_TIMEO
 REMEMBERED_PEERS = 1024
 
 MAX_RELAYED_BITS_PER_S, RELAY_SHARE = 20e6, 0.25
-"""Relayed traffic is limited to `MAX_RELAYED_BITS_PER_S`, and to the fraction `RELAY_SHARE` of the upload limit."""
+"""Relayed traffic is capped at `MAX_RELAYED_BITS_PER_S` or `RELAY_SHARE` times the upload limit, whichever is lower."""
 
 BURST_BYTES = 64 << 10
-"""Number of bytes that may be transferred in a burst, so that small control messages are not delayed."""
+"""Number of bytes that may be transferred in a burst. Allowing bursts avoids delaying small control messages."""
 
 
 class ConnectionLimiter:
-    """Limits the number of incoming streams, both per peer and in total.
+    """Limiter that caps the number of incoming streams, both per peer and in total.
 
     To bound memory usage, at most `REMEMBERED_PEERS` peers are tracked. When this limit is exceeded, the peer with the
     fewest recent streams is evicted.
@@ -58,7 +58,7 @@ class ConnectionLimiter:
         self._recent: dict[str, tuple[float, float]] = {}
 
     def enter(self, peer_id: str, now_s: float) -> Refusal | None:
-        """Try to admit a stream, which then counts as open until `leave` is called.
+        """Try to admit a stream. An admitted stream counts as open until `leave` is called.
 
         Args:
             peer_id: Id of the peer that opened the stream.
@@ -120,7 +120,7 @@ class TokenBucket:
         self._lock = Lock()
 
     def take(self, size_bytes: int, now_s: float) -> float:
-        """Consume tokens for one frame, and return the required delay in seconds."""
+        """Consume tokens for one frame and return the required delay in seconds."""
         with self._lock:
             self._fill(self._bytes_per_s * max(0.0, now_s - self._last_s))
             self._last_s = max(self._last_s, now_s)
@@ -145,7 +145,7 @@ class RateLimits:
         relay: Whether this peer relays traffic for other peers.
 
     Attributes:
-        sent_bytes: Total size of sent messages in bytes, excluding about 0.1 % of transport overhead.
+        sent_bytes: Total size of sent messages in bytes, excluding transport overhead (about 0.1%).
         received_bytes: Total size of received messages in bytes.
         relay_bits_per_s: Maximum rate of relayed traffic in bit/s, or 0 if relaying is disabled.
     """
@@ -160,7 +160,7 @@ class RateLimits:
         self._down = _bucket(max_download)
 
     async def wait_to_send(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
-        """Wait until the upload limit allows a message to be sent, and add its size to `sent_bytes`.
+        """Wait until the upload limit allows a message to be sent, then add the message size to `sent_bytes`.
 
         Returns:
             True if the message may be sent, or False if the stream was closed first.
@@ -170,7 +170,7 @@ class RateLimits:
         return passed
 
     async def wait_to_receive(self, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
-        """Wait until the download limit allows a message to be delivered, and add its size to `received_bytes`.
+        """Wait until the download limit allows delivery of a message, then add the message size to `received_bytes`.
 
         Returns:
             True if the message may be delivered, or False if the stream was closed first.
@@ -193,7 +193,10 @@ def _bucket(bits_per_s: float | None) -> TokenBucket | None:
 
 
 async def _wait(bucket: TokenBucket | None, size_bytes: int, closed: asyncio.Future[Any]) -> bool:
-    """Wait until the bucket has enough tokens, and refund them if the wait is cancelled or the stream is closed."""
+    """Take tokens from the bucket, waiting if necessary.
+
+    The tokens are refunded if the wait is cancelled or the stream is closed.
+    """
     if bucket is None:
         return not closed.done()
     wait_s, passed = bucket.take(size_bytes, asyncio.get_running_loop().time()), False

@@ -1,15 +1,16 @@
-"""NAT traversal: streams to peers whose router or firewall blocks inbound connections.
+"""NAT traversal for opening streams to peers whose router or firewall blocks inbound connections.
 
 A peer that cannot accept connections registers with a few relays (`peer.net.relay`) and lists them in its addresses. To
-connect, another peer sends an invitation through one of these relays. The following routes are then tried in order:
+connect to such a peer, another peer sends an invitation through one of these relays. The following routes are then
+tried in order:
 
-- "reversed": If the inviting peer accepts inbound connections, the invited peer connects to it.
+- "reversed": If the inviting peer accepts inbound connections, the invited peer opens the connection instead.
 - "punched": Both peers open a TCP connection to each other simultaneously, so that each router treats the incoming
-  packets as replies. The peers use the ports whose external addresses were observed by the relay.
+  packets as replies. Each peer reuses the local port whose external address the relay has observed.
 - "relayed": The relay forwards all traffic between the peers.
 
-In all three cases gRPC connects to a port on loopback, which forwards the traffic to the other peer's server. TLS
-and the layers above it work as on a direct connection.
+In all three cases, gRPC connects to a loopback port, from which the traffic is forwarded to the other peer's server.
+TLS and the layers above it work just as they do on a direct connection.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class TcpPipe:
         return await self._reader.read(PACKET_BYTES)
 
     async def write(self, data: bytes) -> None:
-        """Send bytes, waiting while the buffer is full."""
+        """Send bytes, waiting for space if the buffer is full."""
         self._writer.write(data)
         await self._writer.drain()
 
@@ -101,7 +102,9 @@ class TcpPipe:
 
 
 class RelayConnection:
-    """A connection to a relay, which acts as a `peer.net.relay.Pipe` to the other peer after `connect` is called.
+    """A connection to a relay.
+
+    After `connect` is called, the connection acts as a `peer.net.relay.Pipe` to the other peer.
 
     Args:
         channel: gRPC channel to the relay.
@@ -118,10 +121,10 @@ class RelayConnection:
         self._reading: asyncio.Task[Any] | None = None
 
     async def connect(self, token: bytes) -> str:
-        """Wait for the peer that presents the same token, and return its external address.
+        """Wait for a peer to present the same token, and return that peer's external address.
 
         Raises:
-            Unreachable: If the other peer does not connect, or the relay ends the connection.
+            Unreachable: If the other peer does not connect or the relay closes the connection.
         """
         self._call = self.stub.Connect()
         try:
@@ -161,7 +164,7 @@ class RelayConnection:
         return b"" if packet is EOF else bytes(packet.payload)
 
     async def write(self, data: bytes) -> None:
-        """Send bytes, waiting while the buffer is full."""
+        """Send bytes, waiting for space if the buffer is full."""
         await self._call.write(Packet(payload=data))
 
     async def close(self) -> None:
@@ -175,7 +178,10 @@ class RelayConnection:
 
 
 def shared_socket(host: str, port: int = 0) -> socket.socket:
-    """Return a TCP socket for connecting to a host, bound to a shareable local port (0 selects a free port)."""
+    """Return a TCP socket for connecting to the given host.
+
+    The socket is bound to a local port that other sockets can share. If `port` is 0, a free port is selected.
+    """
     found = socket.socket(socket.AF_INET6 if ip_version(host) == 6 else socket.AF_INET, socket.SOCK_STREAM)
     found.setblocking(False)
     found.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -213,17 +219,17 @@ async def open_streams(connected: socket.socket) -> tuple[asyncio.StreamReader, 
 
 
 class HolePunch:
-    """One attempt at a TCP simultaneous open.
+    """A single hole punching attempt that uses TCP simultaneous open.
 
-    Each peer uses the port observed by the relay for both dialing and listening. As a result, the attempt also
-    succeeds if only one of the routers accepts inbound connections. If several connections succeed, the inviting peer
-    selects the first one.
+    Each peer uses the port observed by the relay for both dialing and listening. As a result, the attempt succeeds even
+    if only one of the routers accepts inbound connections. If several connections succeed, the inviting peer selects
+    the first one.
 
     Args:
         seen: The other peer's external address.
         port: Local port to dial from and listen on.
         token: Shared secret that identifies the attempt.
-        is_inviter: Whether this peer sent the invitation, and therefore selects the connection.
+        is_inviter: Whether this peer sent the invitation and is therefore responsible for selecting the connection.
     """
 
     def __init__(self, seen: str, port: int, token: bytes, is_inviter: bool) -> None:
@@ -267,7 +273,7 @@ class HolePunch:
             self._tasks.add(asyncio.create_task(self._check(connected)))
 
     async def _check(self, connected: socket.socket) -> None:
-        """Close a connection unless it reaches the expected peer and is selected by the inviting peer."""
+        """Keep a connection if it leads to the expected peer and the inviting peer selects it; otherwise, close it."""
         self._accepted.discard(connected)
         reader, writer = await open_streams(connected)
         try:
@@ -292,7 +298,7 @@ class HolePunch:
 
 
 class NatTraversal:
-    """Opens streams to other peers, including peers behind NAT, and responds to their invitations.
+    """Connector that opens streams to other peers, including those behind NAT, and responds to their invitations.
 
     Attributes:
         own_addresses: The "KEY@host:port" addresses at which this peer can be dialed directly, if any.
@@ -328,7 +334,7 @@ class NatTraversal:
         return stream
 
     async def dial_back(self, observer: str, port: int) -> DialBackResponse:
-        """Ask the peer at `observer` to test whether this peer can be dialed at a port.
+        """Ask the peer at `observer` to test whether this peer is reachable on the given port.
 
         Raises:
             Unreachable: If the observer does not answer.
@@ -346,7 +352,7 @@ class NatTraversal:
             await channel.close()
 
     async def register(self, relay: str, registered: asyncio.Future[None]) -> None:
-        """Register with a relay, and answer invitations until the connection to the relay is lost.
+        """Register with a relay and answer invitations until the connection to the relay is lost.
 
         The future `registered` is resolved when the relay confirms the registration.
         """
@@ -371,7 +377,7 @@ class NatTraversal:
     # ------------------------------------------------------------------
 
     async def _reach(self, peer_id: str, relay: str) -> tuple[Pipe, Route]:
-        """Return a pipe to the server of a peer that is registered with the relay, and the type of route used."""
+        """Connect to the server of a peer registered with the relay, and return the pipe and the route type."""
         token, connection = os.urandom(TOKEN_BYTES), await self._open(relay)
         own, keep = self._own_address(relay), False
         arriving = self._relay.expect(token) if own else None
@@ -403,12 +409,12 @@ class NatTraversal:
                 await connection.close()
 
     def _own_address(self, relay: str) -> str:
-        """Return an address of this peer that matches the relay's IP version, so that the invited peer can dial it."""
+        """Return an address at which the invited peer can dial this peer, using the same IP version as the relay."""
         version = ip_version(parse_peer(relay)[1])
         return next((each for each in self.own_addresses if ip_version(parse_peer(each)[1]) == version), "")
 
     async def _answer(self, invitation: Invitation, relay: str) -> None:
-        """Connect to the sender of an invitation, and forward its traffic to this peer's server."""
+        """Connect to the sender of an invitation, and forward the incoming traffic to this peer's server."""
         with suppress(Unreachable, OSError):
             async with self._answers, AsyncExitStack() as stack:
                 connection = await self._open(invitation.address or relay)
@@ -471,7 +477,7 @@ class NatTraversal:
 async def _punched_or_relayed(connection: RelayConnection, seen: str, token: bytes) -> Pipe:
     """Return the hole-punched pipe or the relayed pipe, depending on which one the inviting peer selected.
 
-    The inviter closes the relayed pipe once hole punching succeeds, which may happen before the invited peer has
+    The inviting peer closes the relayed pipe once hole punching succeeds, which may happen before the invited peer has
     detected the new connection.
     """
     connection.check(seen)

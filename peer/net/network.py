@@ -1,4 +1,4 @@
-"""Implementation of `Network` for the internet: peers find each other in a DHT and open gRPC streams."""
+"""Internet implementation of `Network`, which uses a DHT for peer discovery and gRPC for streams."""
 
 from __future__ import annotations
 
@@ -41,19 +41,19 @@ from peer.system.signals import run_until_signal
 logger = logging.getLogger(__name__)
 
 LAST_FILE = "last-record"
-"""Name of the file that stores the expiry time of the last record published from this home."""
+"""Name of the file that stores the expiry time of the last record published from this home folder."""
 
 RELAYS = "relays"
-"""Placeholder run id that is used in the records of relays, since a relay serves all runs."""
+"""Placeholder run id for relay records, since a relay is not tied to a particular run."""
 
 RELAY_LIFE_S = 120.0
 MEASURE_TIMEOUT_S = 10.0
 WITHDRAW_TIMEOUT_S = 3.0
 LOOK_UP_TIMEOUT_S = 2.0
 LAN_SEARCH_S = 5.0
-"""Seconds to search the local network for other peers before starting without them.
+"""Time, in seconds, to spend searching the local network for other peers before starting without them.
 
-The timeout is long enough to send three queries, because packets are often lost on Wi-Fi.
+Because packets are often lost on Wi-Fi, the timeout allows enough time to send three queries.
 """
 
 LAN_DIAL_TIMEOUT_S = 2.0
@@ -61,13 +61,13 @@ LAN_DIAL_TIMEOUT_S = 2.0
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Settings for the ports that a peer listens on, and for how it discovers other peers.
+    """Settings for a peer's listening ports and for peer discovery.
 
     Attributes:
         bootstraps: Multiaddrs of DHT nodes.
-        port: Port of the gRPC server. The DHT uses `port + 1`. If 0, the ports from the previous start are reused if
-            possible, and free ports are selected otherwise.
-        announce: HOST or HOST:PORT to advertise, if a router forwards both ports to this machine.
+        port: Port of the gRPC server. The DHT uses `port + 1`. If 0, the peer reuses the ports from its previous
+            session when possible and otherwise selects free ports.
+        announce: HOST or HOST:PORT to advertise when a router forwards both ports to this machine.
         dht_first: If True, the DHT uses `port` and the gRPC server uses `port + 1`.
         lan: Whether to discover peers on the local network. This has no effect if all bootstrap nodes are on this
             machine.
@@ -95,7 +95,7 @@ class InternetNetwork:
         identity: This peer's key.
         home: Folder for the DHT's files.
         endpoint: Ports and discovery settings.
-        limits: Rate limits of the streams.
+        limits: Rate limits applied to the streams.
     """
 
     def __init__(
@@ -161,7 +161,7 @@ class InternetNetwork:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """The verified addresses of this peer or, before verification, its local or announced address."""
+        """The peer's verified addresses, or its local or announced address if none has been verified yet."""
         if self._monitor.addresses:
             return self._monitor.addresses
         port = self._announce[1] if self._announce else None
@@ -175,7 +175,7 @@ class InternetNetwork:
 
     @property
     def is_isolated(self) -> bool:
-        """Whether bootstrap nodes are configured but no node is reachable."""
+        """Whether this peer cannot reach any DHT node even though bootstrap nodes are configured."""
         return self._dht.is_isolated
 
     @property
@@ -193,7 +193,7 @@ class InternetNetwork:
         return self._dht.now()
 
     async def publish(self, member: Member) -> bool:
-        """Sign this peer's record and store it in the DHT, and return whether the record was accepted."""
+        """Sign this peer's record, store it in the DHT, and return whether it was accepted."""
         try:
             signed = sign_record(member, self._identity)
         except ProtocolError:
@@ -204,7 +204,7 @@ class InternetNetwork:
         return await self._dht.publish(signed)
 
     async def withdraw(self, member: Member) -> None:
-        """Store a tombstone (a record without addresses), which supersedes earlier records because it expires later."""
+        """Supersede earlier records by storing a tombstone (a record without addresses) that expires after them."""
         end_s = max(self._last_expiry_s, member.expires_s) + 0.001
         gone = replace(member, addresses=(), expires_s=end_s, claims=Claims())
         with suppress(ProtocolError, TimeoutError):
@@ -227,7 +227,7 @@ class InternetNetwork:
 
         Raises:
             ConfigError: If a live record has this peer's id and expires later than every record published from this
-                home.
+                home folder.
         """
         is_own = found.peer_id == self.peer_id and not self._is_client
         if found.addresses and is_own and found.expires_s > self._last_expiry_s:
@@ -277,7 +277,7 @@ class InternetNetwork:
         return [address for address in found if split_relay(address)[1] is None]
 
     async def _advertise(self) -> None:
-        """Advertise this peer as a relay for as long as other peers can dial it."""
+        """Advertise this peer as a relay for as long as it is directly reachable by other peers."""
         while True:
             # Look up the local address again, because it may have changed or may have been unknown at startup.
             if self._announce is None:
@@ -359,7 +359,7 @@ class ClientOptions(Endpoint):
 
 
 def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
-    """Open a temporary network connection, run `work`, and return the result.
+    """Open a temporary network connection, run `work`, and return its result.
 
     Raises:
         ConfigError: If no bootstrap address is given.

@@ -1,8 +1,8 @@
-"""Determines how this peer can be reached by asking a few other peers to connect to it.
+"""Reachability checks, in which this peer asks a few other peers to connect to it to learn how it can be reached.
 
 For each IP version, the first working route is used:
 
-- "direct": Other peers connect to this peer's external address, using its listening port or its announced port.
+- "direct": Other peers connect to this peer's external address on either the listening port or the announced port.
 - "mapped": Other peers connect to a port that the router forwards to this peer through a UPnP port mapping.
 - "relayed": This peer registers with a few relays, which forward invitations to it (`peer.net.nat_traversal`).
 """
@@ -141,7 +141,7 @@ class ReachabilityMonitor:
         self._traversal.own_addresses = tuple(address for address in self.addresses if "/" not in address)
 
     async def _measure_with(self, relays: Sequence[str]) -> tuple[Reachability, list[str]]:
-        """Determine how this peer can be reached over the IP version of the given relays.
+        """Determine how this peer can be reached over the IP version that the given relays use.
 
         Returns:
             A tuple of the reachability result and this peer's verified addresses.
@@ -172,10 +172,10 @@ class ReachabilityMonitor:
         return Reachability("relayed", detail), addresses
 
     async def _ask(self, observers: Sequence[str], port: int) -> tuple[str, str]:
-        """Ask other peers to dial a port, and return this peer's external host and the failure reason, if any.
+        """Ask other peers to connect to the given port, then return this peer's external host and any failure reason.
 
-        A host is accepted once two peers confirm it, or if at least half of the responding peers confirm it and none
-        reports a different host. This rule prevents a single faulty peer from causing an incorrect address to be
+        A host is accepted if two peers confirm it, or if at least half of the responding peers confirm it and none of
+        them reports a different host. This rule prevents a single faulty peer from causing an incorrect address to be
         announced.
         """
         refused, answers = "no peer answered", list[tuple[str, bool]]()
@@ -213,7 +213,7 @@ class ReachabilityMonitor:
         return self._mapped and not was_mapped
 
     async def _register(self, relays: Sequence[str]) -> list[str]:
-        """Register with up to `RELAYS` of the given relays, and return the relays that accepted the registration."""
+        """Register with up to `RELAYS` of the given relays and return those that accepted the registration."""
         for relay in self._random.sample(relays, len(relays)):
             registered = [each for each in relays if each in self._registered]
             if len(registered) >= RELAYS:

@@ -8,8 +8,8 @@
     bytes ◄──────────────────────────────────────────────────► bytes
 
 After receiving each other's external addresses, both peers try to connect without the relay (`peer.net.nat_traversal`).
-The relayed traffic is a TLS connection between A and B, so the relay can neither read nor modify it, and need not be
-trusted.
+The relayed traffic is a TLS connection between A and B, so the relay can neither read nor modify it. The relay
+therefore does not need to be trusted.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ PACKET_BYTES = 256 << 10
 TOKEN_BYTES = 16
 
 CONNECT_TIMEOUT_S = 10.0
-"""Seconds to wait for the second peer of a relayed connection to connect."""
+"""Time, in seconds, to wait for the second peer to join a relayed connection."""
 
 DIAL_BACK_TIMEOUT_S = 3.0
 
 IDLE_TIMEOUT_S = 120.0
-"""Seconds of inactivity after which a relayed connection is closed."""
+"""Idle time, in seconds, after which a relayed connection is closed."""
 
 MAX_REGISTERED = 256
 MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER = 16, 2
@@ -77,9 +77,9 @@ class Pipe(Protocol):
 
 
 async def splice(first: Pipe, second: Pipe, throttle: Callable[[int], Awaitable[None]] | None = None) -> None:
-    """Forward bytes between two pipes until either ends, then close both.
+    """Forward bytes between two pipes until one of them ends, then close both.
 
-    `throttle` is awaited with the size of each chunk before it is forwarded.
+    Before each chunk is forwarded, `throttle` is called with the chunk's size and awaited.
     """
 
     async def carry(source: Pipe, target: Pipe) -> None:
@@ -105,8 +105,8 @@ class IncomingPipe:
 
     Attributes:
         seen: The peer's address as observed by the relay.
-        closed: Future that is resolved when the pipe is closed. Its result is the refusal reason, or an empty string if
-            the connection was not refused.
+        closed: Future that is resolved when the pipe is closed. The future's result is the reason for the refusal, or
+            an empty string if the connection was not refused.
     """
 
     def __init__(self, context: Any, peer_id: str, seen: str) -> None:
@@ -136,7 +136,7 @@ class IncomingPipe:
 
 
 class RelayServer:
-    """Server that checks the reachability of other peers, introduces them to each other, and relays their traffic.
+    """Server that checks whether other peers are reachable, introduces them to each other, and relays their traffic.
 
     Args:
         transport: The transport used to dial peers that request a reachability check.
@@ -200,7 +200,7 @@ class RelayServer:
                 del self._registered[peer_id]
 
     async def Invite(self, request: Invitation, context: Any) -> InviteResponse:
-        """Invite a registered peer to connect, either through this relay or directly to the caller."""
+        """Invite a registered peer to connect to the caller, either directly or through this relay."""
         caller = await self._caller(context)
         invitations = self._registered.get(request.peer_id)
         if invitations is None:
@@ -246,7 +246,7 @@ class RelayServer:
         return arriving
 
     async def _wait_and_relay(self, own: IncomingPipe, token: bytes) -> None:
-        """Wait for the other peer, and relay traffic until either peer disconnects."""
+        """Wait for the other peer, then relay traffic until either peer disconnects."""
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 other = await self.expect(token)
@@ -283,7 +283,7 @@ class RelayServer:
         return ""
 
     async def _throttle(self, size_bytes: int, *peers: str) -> None:
-        """Count bytes against the peers' quotas, and wait until the rate limit allows the data to be forwarded.
+        """Count bytes against the peers' quotas and wait until the rate limit allows the data to be forwarded.
 
         Raises:
             ConnectionError: If a peer has exceeded `MAX_BYTES_PER_PEER`.
@@ -321,7 +321,7 @@ def _is_own(address: str, public_key: bytes, seen: str) -> bool:
 def seen_address(peer: str) -> str:
     """Convert the result of a gRPC context's `peer()` to "host:port".
 
-    An example of the input is "ipv6:%5B::ffff:203.0.113.5%5D:5000".
+    The input is a string such as "ipv6:%5B::ffff:203.0.113.5%5D:5000".
     """
     host, _, port = unquote(peer).partition(":")[2].rpartition(":")
     return format_address(host.strip("[]").removeprefix("::ffff:"), int(port))

@@ -26,7 +26,7 @@ def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Op
     """Return a `torch.optim.AdamW` optimizer with three parameter groups.
 
     The first group contains the weight matrices of the layers, the second contains the embeddings and output heads, and
-    the third contains the vectors. Weight decay is not applied to the vectors.
+    the third contains all parameters with fewer than two dimensions. Weight decay is not applied to the third group.
     """
     vectors = [weight for weight in weights.values() if weight.ndim < 2]
     embeddings = [weight for name, weight in weights.items() if weight.ndim >= 2 and not _IN_LAYER.match(name)]
@@ -77,5 +77,5 @@ class MatrixOptimizer(torch.optim.Optimizer):
         )
 
     def step_matrices(self, matrices: list[Any], lr: float) -> None:
-        """Update hidden matrices in place from their gradients."""
+        """Update the hidden matrices in place using their gradients."""
         raise NotImplementedError

@@ -41,10 +41,10 @@ class InnerConfig:
     Attributes:
         optimizer: Name of the optimizer, which must be a key of `peer.optim.INNER_OPTIMIZERS`.
         lr: Learning rate at the peak of the schedule.
-        embedding_lr_scale: Multiplier of `lr` for embeddings and output heads. If None, 1 is used.
-        vector_lr_scale: Multiplier of `lr` for normalization gains and biases. If None, 1 is used.
-        momentum: Momentum factor of Muon. If None, 0.95 is used.
-        clip: Maximum gradient norm, above which gradients are clipped.
+        embedding_lr_scale: Factor applied to `lr` for embeddings and output heads. If None, it defaults to 1.
+        vector_lr_scale: Factor applied to `lr` for normalization gains and biases. If None, it defaults to 1.
+        momentum: Momentum factor for Muon. If None, it defaults to 0.95.
+        clip: Maximum gradient norm. Gradients with a larger norm are clipped.
         rank: Rank of LoRDO's subspace. If 0, one twelfth of each matrix's smaller dimension is used.
         omega: Weight of the low-rank term in the LoRDO update.
     """
@@ -134,7 +134,7 @@ def amended_lr_factor(schedule: ScheduleConfig, rounds: int, amendment: Amendmen
 
 
 def check_schedule(schedule: ScheduleConfig, rounds: int) -> Refusal | None:
-    """Return a refusal if the warm-up and decay do not fit into the run, or None otherwise."""
+    """Return a `Refusal` if the warm-up and decay phases do not fit within the run, or None otherwise."""
     warmup, decay = schedule.warmup_rounds, schedule.decay_rounds
     if schedule.kind == "cosine" and warmup >= rounds:
         return Refusal("warmup", f"warmup_rounds ({warmup:g}) in [schedule] must be less than rounds ({rounds})")

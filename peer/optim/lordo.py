@@ -18,7 +18,7 @@ expressed in it as in LDAdam (arXiv 2410.16103):
 
     Q' = qr(Δ Δᵀ Q)        R = Q'ᵀ Q        u ← R u        v ← (1 − β2ᵗ) |(R∘R)(v̂ − û²) + (R û)²|
 
-All other weights (embeddings, head, norms, biases, stacked experts) are updated with AdamW.
+All other weights (embeddings, output head, normalization gains, biases and stacked experts) are updated with AdamW.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ from peer.optim.inner import InnerConfig
 Shape = tuple[int, ...]
 
 RANK_DIVISOR = 12
-"""The default rank is the smaller dimension of the matrix divided by this value, e.g. 64 for a width of 768."""
+"""Divisor applied to a matrix's smaller dimension to obtain the default rank (e.g., a width of 768 gives rank 64)."""
 
 
 class Lordo(MatrixOptimizer):
     """Optimizer that applies LoRDO to the matrices of hidden layers and AdamW to all other weights.
 
     The state of each matrix is allocated at construction, because a joining peer may download it before the first step.
-    It consists of the scalar `step`, the moments `exp_avg` (u) and `exp_avg_sq` (v) of shape r × q, and `basis` (Q) of
-    shape p × r.
+    This state consists of the scalar `step`, the moments `exp_avg` (u) and `exp_avg_sq` (v) of shape r × q, and `basis`
+    (Q) of shape p × r.
     """
 
     def __init__(self, weights: Tensors, inner: InnerConfig, seed: int = 0) -> None:
@@ -131,9 +131,9 @@ def initial_basis(shape: Shape, seed: int, name: str) -> Tensor:
 def next_basis(update: Tensor, old: Tensor) -> Tensor:
     """Return Q' = qr(Δ Δᵀ Q) for a local update Δ (p × q) and the old basis Q (p × r).
 
-    Before the QR decomposition, the old basis is added with a weight equal to the square root of the machine epsilon.
-    This term supplies the missing directions if Δ is rank-deficient. If Δ is zero or not finite, a copy of the old
-    basis is returned.
+    Before the QR decomposition, the old basis is added as an extra term, weighted by the square root of the machine
+    epsilon. This term supplies the missing directions if Δ is rank-deficient. If Δ is zero or not finite, a copy of the
+    old basis is returned.
     """
     low = _project(old, update)
     size = float(low.norm())
@@ -160,7 +160,7 @@ def rotate(state: Mapping[str, Tensor], basis: Tensor, inner: InnerConfig) -> No
 
 
 def as_wide(matrix: Tensor) -> Tensor:
-    """Return a view of a matrix with no more rows than columns."""
+    """Return a view of the matrix, transposed if necessary so that it has no more rows than columns."""
     return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.mT
 
 

@@ -18,7 +18,7 @@ EPSILON = 1e-7
 """`MOMENTUM`, `COEFFICIENTS`, `STEPS` and `EPSILON` match the defaults of `torch.optim.Muon`."""
 
 MAX_BATCH_ELEMENTS = 1 << 23
-"""Maximum number of elements in a batch of matrices that are orthogonalized together, which bounds memory usage."""
+"""Maximum number of elements in a batch of matrices that are orthogonalized together. This limits memory usage."""
 
 
 class Muon(MatrixOptimizer):
@@ -63,8 +63,8 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
 
     Args:
         matrices: A float32 tensor of shape (batch, rows, columns).
-        dtype: Data type of the computation and the result. The matrices are normalized first, so float16 has enough
-            range.
+        dtype: Data type used for the computation and the result. The matrices are normalized first, so the range of
+            float16 is sufficient.
     """
     is_tall = matrices.shape[1] > matrices.shape[2]
     norms = torch.linalg.vector_norm(matrices, dim=(1, 2), keepdim=True).clamp(min=EPSILON)

@@ -39,7 +39,7 @@ class OuterConfig:
     Attributes:
         lr: Outer learning rate η.
         momentum: Outer Nesterov momentum γ. If "auto", the momentum is adapted to the swarm's size and bandwidth.
-        alpha: Gossip step size. If 1, an exchange moves the weights of both peers to their mean.
+        alpha: Gossip step size. With a value of 1, an exchange moves the weights of both peers to their mean.
         max_lr_scale: Largest factor by which the inner learning rate is scaled up as the swarm grows. A value of about
             4 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use 1 for SGD, whose
             maximum stable learning rate does not grow with the batch size.
@@ -59,13 +59,13 @@ class OuterConfig:
         """Return the outer settings and the inner learning rate multiplier, adapted to the swarm.
 
         The swarm's total batch size is 1 / share times this peer's batch size, so the step size can be increased by a
-        factor of 1 / √share. The increase is split between the outer momentum and the inner learning rate. The less
-        often peers average their weights, the more of the increase is assigned to the outer momentum. A peer that
-        trains alone is unaffected.
+        factor of 1 / √share. The increase is split between the outer momentum and the inner learning rate. The outer
+        momentum accounts for more of the increase when peers average their weights less often. A peer that trains alone
+        is unaffected.
 
         Args:
-            share: This peer's share of the swarm's work, above 0 and at most 1.
-            steps_per_model: Number of inner steps that this peer takes in the time needed to upload the full model.
+            share: This peer's share of the swarm's work, in the range (0, 1].
+            steps_per_model: Time needed to upload the full model, measured in this peer's inner steps.
         """
         automatic = MAX_AUTO_MOMENTUM * (1 - share) * steps_per_model / (steps_per_model + HALF_MOMENTUM_STEPS)
         momentum = automatic if self.momentum == "auto" else self.momentum
@@ -81,8 +81,8 @@ def initial_momentum(weights: Tensors) -> dict[str, Tensors]:
 def outer_step(outer: OuterConfig, state: State) -> float:
     """End a round by updating the weights, anchor and momentum in place.
 
-    A temporary tensor is allocated for only one parameter at a time. With η = 1 and γ = 0 the weights are unchanged, so
-    a run with a single peer is equivalent to ordinary training.
+    A temporary tensor is allocated for only one parameter at a time. With η = 1 and γ = 0, the weights are left
+    unchanged, so a run with a single peer is equivalent to ordinary training.
 
     Returns:
         The L2 norm of the local update.
@@ -102,7 +102,10 @@ def outer_step(outer: OuterConfig, state: State) -> float:
 
 
 def _step(outer: OuterConfig, weight: Tensor, anchor: Tensor, momentum: Tensor) -> float:
-    """Take the outer step of one parameter. This is a separate function so that its temporary is freed on return."""
+    """Apply the outer step to one parameter.
+
+    This is a separate function so that the temporary tensor is freed when the function returns.
+    """
     update = weight - anchor  # g
     norm = l2_norm(update)
     momentum.mul_(outer.gamma).add_(update)
@@ -120,7 +123,7 @@ def _add(target: Tensor, term: Tensor, factor: float) -> None:
 
 
 def reset_to_anchor(state: State) -> State:
-    """Return the state at the start of its round, with both optimizers reset.
+    """Return the state as it was at the start of the round, with both optimizers reset.
 
     The returned weights share their tensors with the anchor.
     """
@@ -141,6 +144,6 @@ def pair_weight(alpha: float, at_once: float = 1) -> float:
 
     Args:
         alpha: Gossip step size.
-        at_once: Number of exchanges that this peer has open concurrently.
+        at_once: Number of exchanges that this peer runs concurrently.
     """
     return alpha / (at_once + 1)

@@ -1,6 +1,7 @@
-"""Schedules checkpoints within budgets for time and disk writes.
+"""Checkpoint scheduling that limits the time spent saving and the amount of data written to disk.
 
-The weights with the lowest validation loss and any weights that are about to be replaced are also saved.
+In addition to periodic checkpoints, this module saves the weights with the lowest validation loss, as well as any
+weights that are about to be replaced.
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ The allowance makes it possible to save a checkpoint after every round in short 
 """
 
 MAX_WAIT_S = 3600.0
-"""Maximum time by which the write budget can delay a checkpoint, in seconds."""
+"""Maximum time, in seconds, by which the write budget can delay a checkpoint."""
 
 logger = logging.getLogger(__name__)
 
 
 class SaveSchedule:
-    """Limits the rate of checkpoints based on their duration and size.
+    """Limits how often checkpoints are saved, based on their size and the time it takes to save them.
 
     Attributes:
         took_s: Duration of the last save attempt in seconds, or 0 if there has been none.
@@ -70,7 +71,7 @@ class SaveSchedule:
 
     @contextmanager
     def charge_time(self) -> Iterator[None]:
-        """Context manager that counts the time spent inside it against the time budget."""
+        """Context manager that counts the duration of the enclosed block against the time budget."""
         began_s = self._clock()
         yield
         self.took_s = self._clock() - began_s
@@ -82,17 +83,17 @@ class Checkpointer:
 
     The methods are thread-safe, but the state passed to a method must not be modified during the call.
 
-    The best weights are held as a CPU copy and written with the next checkpoint. Disk errors do not stop training: an
-    alarm is raised when saving first fails, and cleared when saving succeeds again.
+    A copy of the best weights is kept in CPU memory and written with the next checkpoint. Disk errors do not stop
+    training: an alarm is raised when saving first fails, and cleared when saving succeeds again.
 
     Args:
         home: The peer's home directory.
         run_id: The id of the run.
         events: Event log that receives `Checkpoint` and `Alarm` events.
         max_bytes: Disk budget for checkpoints, in bytes. The default depends on the model size.
-        lost: Function that returns whether the home directory has been removed or locked by another process. Saving is
-            skipped if it returns True.
-        schedule: Decides when a checkpoint is due.
+        lost: Function that returns whether the home directory has been removed or locked by another process. If the
+            function returns True, saving is skipped.
+        schedule: The schedule that determines when a checkpoint is due.
 
     Attributes:
         best: The lowest loss on the most recently used validation set. This value persists across restarts.
@@ -116,7 +117,7 @@ class Checkpointer:
         self.best: Validation | None = entry.validation if (entry := retention.current_best(saved)) else None
 
     def record_validation(self, state: State) -> None:
-        """Record the validation loss of `state`, and copy its weights if the loss is the lowest so far."""
+        """Record the validation loss of `state` and, if it is the lowest so far, copy the weights."""
         if (validation := state.validation) is None:
             return
         series = validation.dataset, state.generation
@@ -165,7 +166,7 @@ class Checkpointer:
     def _write_with_best(self, state: State, kind: retention.Kind) -> SavedCheckpoint | None:
         """Write `state` to disk, along with any best weights that have not been saved yet.
 
-        If the best weights are identical to the weights of `state`, they share a single checkpoint.
+        If the best weights are identical to the weights of `state`, a single checkpoint is written for both.
         """
         same = next((key for key, (best, _) in self._unsaved_best.items() if _is_same_model(best, state)), None)
         for series in [key for key in self._unsaved_best if key != same]:

@@ -27,12 +27,12 @@ from peer.replica.validator import LossGuard
 from peer.run import Run
 
 MAX_REPLAYED_ROUNDS = 64
-"""Maximum number of missed rounds to replay. After 64 rounds, only 0.9^64 = 0.1 % of the momentum remains."""
+"""Maximum number of missed rounds to replay. After 64 rounds, only 0.9^64 = 0.1% of the momentum remains."""
 
 MIN_SENT_MODELS = 1e-3
-"""Minimum upload per round, as a fraction of the model size, for adapting the hyperparameters to the swarm.
+"""Minimum upload per round (as a fraction of the model size) required to adapt the hyperparameters to the swarm.
 
-A peer that uploads less uses the same hyperparameters as a peer that trains alone.
+Below this threshold, a peer uses the same hyperparameters as it would when training alone.
 """
 
 MIN_MEAN_SQUARE = 1e-30
@@ -42,7 +42,7 @@ The bound keeps the sensitivity positive for parameters that receive no gradient
 """
 
 Offload = Mapping[str, Collection[str]]
-"""Maps a part of the state ("momentum", "anchor" or "inner") to the names of the parameters to offload to CPU."""
+"""Maps a part of the state ("momentum", "anchor" or "inner") to the names of the parameters to offload to the CPU."""
 
 
 @dataclass(frozen=True)
@@ -59,27 +59,28 @@ class RoundStats:
 
 
 class Replica:
-    """Takes inner and outer steps on a model's tensors in place. Every real or simulated peer has one replica.
+    """Applies inner and outer steps to a model's tensors in place. Each peer, real or simulated, has one replica.
 
-    Only the training thread changes the state. Other threads read it under `lock`, and post changes to `queue`.
+    Only the training thread changes the state. Other threads hold `lock` while reading the state and submit their
+    changes to `queue`.
 
     Args:
         run: The definition of the run.
-        state: Training state that references the model's tensors. The constructor allocates its anchor and outer
-            momentum.
+        state: Training state that references the model's tensors. The constructor allocates the state's anchor and
+            outer momentum.
         optimizer: The inner optimizer. See `peer.optim` for the optional methods that it can implement.
         offload: The state to offload to the CPU.
         now: Function that returns virtual time in seconds (see `RoundClock`).
 
     Attributes:
         guard: The loss guard, which reverts deltas that increase the validation loss.
-        weights_status: Whether the weights are initial, trained or missing (see `StateSummary.weights`).
+        weights_status: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).
         revision: Number of times the state has been replaced.
         sensitivity: Estimated curvature of the loss, keyed by parameter name. The estimate is updated at each outer
             step.
         shared_slots: Shapes of the inner optimizer's tensors that joining peers download, keyed by (slot, parameter
             name).
-        is_active: Whether the peer takes part in the swarm.
+        is_active: Whether the peer is participating in the swarm.
         is_final: Whether the run is over and the weights must no longer change.
     """
 
@@ -162,7 +163,7 @@ class Replica:
         return self._lr_scale * self.clock.lr_factor * (amended / float(peak) if amended and peak else 1.0)
 
     def check_finite(self) -> bool:
-        """Return whether the weights and at least one loss of this round are finite.
+        """Return whether the weights are finite and at least one loss in this round is finite.
 
         If the check fails, the weights are marked as missing.
         """
@@ -172,7 +173,7 @@ class Replica:
         return self.weights_status != "missing"
 
     def end_round(self) -> RoundStats:
-        """Take the outer step and begin the next round.
+        """Perform the outer step and begin the next round.
 
         The outer step overwrites the anchor, so call `check_finite` first.
         """
@@ -217,7 +218,7 @@ class Replica:
 
     @property
     def summary(self) -> StateSummary:
-        """The state summary used by the replacement rule and published to other peers."""
+        """A summary of the state, which is used by the replacement rule and published to other peers."""
         state = self.state
         return StateSummary(
             round=state.round,
@@ -261,8 +262,8 @@ class Replica:
 
         Args:
             sent_models: Amount of data uploaded in the last round's exchanges, relative to the size of the model.
-            mixing: Multiplier of the work weight. The multiplier is less than 1 if the peer exchanges too little data
-                to stay close to the other peers.
+            mixing: Factor by which the work weight is scaled. The factor is less than 1 if the peer exchanges too
+                little data to stay close to the other peers.
         """
         self._sent_models, self._mixing = (sent_models + (self._sent_models or sent_models)) / 2, mixing
         clock, limit = self.clock, self.max_plausible_weight
@@ -277,7 +278,7 @@ class Replica:
             self._outer, self._lr_scale = self.run.outer.adapt(share, clock.round_s / clock.step_s / self._sent_models)
 
     def observe_swarm(self, sample: Sequence[Member], peers: int) -> None:
-        """Update the estimate of the swarm's work from the records of a random sample of the other `peers`."""
+        """Update the estimate of the swarm's work using records sampled at random from the other peers."""
         revision, own, clock = self.revision, self.summary, self.clock
 
         def tokens_of(other: StateSummary) -> int:
@@ -332,7 +333,7 @@ class Replica:
         """Load another training state, preserving this peer's own counters and its position in the dataset.
 
         Args:
-            state: The state to continue from. Its tensors are copied.
+            state: The state from which to resume training. Its tensors are copied.
             missed_rounds: Number of rounds by which the tensors lag behind ``state.round``. These rounds are replayed
                 using only the outer momentum.
         """

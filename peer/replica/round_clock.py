@@ -1,4 +1,4 @@
-"""Tracks a replica's progress: the current round, its completed fraction, and the swarm's total work."""
+"""Track a replica's current round, its progress within that round, and the total work done by the swarm."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ If rounds are measured in steps, this value limits how many rounds a peer can pl
 MAX_LATE_ROUNDS = 4
 """Maximum delay that the clock compensates for, in rounds.
 
-After a longer delay, the peer downloads the state of another peer instead.
+A peer that is delayed for longer catches up by downloading another peer's state instead.
 """
 
 RECENT_STEPS = 16
 STALL_S = 10.0
-"""Number of seconds by which the next step must be overdue for a replica to be considered stalled."""
+"""A replica is considered stalled if its next step is overdue by more than this many seconds."""
 
 
 class RoundClock:
@@ -66,11 +66,11 @@ class RoundClock:
             self._due_s = self._began_s + (self._run.round_seconds or 0.0)
 
     def next_round(self) -> None:
-        """Begin the round after an outer step.
+        """Begin the next round once an outer step has been taken.
 
-        If a timed round ends late, the next round is shortened by the same amount. As a result, all peers complete the
-        same number of rounds regardless of their step times. If a single step lasts for several rounds and the peer is
-        not training alone, the missed rounds are skipped.
+        If a fixed-duration round overruns its deadline, the next round is shortened by the length of the overrun. As a
+        result, all peers complete the same number of rounds regardless of their step times. If a single step lasts for
+        several rounds and the peer is not training alone, the missed rounds are skipped.
         """
         state, due_s, resumed_s = self._state, self._due_s, self._resumed_s
         self._last_round_s, self._last_round_work = self.elapsed_s, self.work
@@ -95,9 +95,9 @@ class RoundClock:
             self._due_s += math.ceil((self.now() - self._due_s) / round_s) * round_s
 
     def count_step(self, work: int, min_tokens: int = 0) -> None:
-        """Record an inner step, and add an estimate of the work that the other peers did during the step.
+        """Record an inner step, along with an estimate of the work done by the other peers during that step.
 
-        The swarm's total token count is raised to at least `min_tokens`.
+        If the swarm's total token count is below `min_tokens`, it is increased to that value.
         """
         state, now_s = self._state, self.now()
         if self.is_stalled:
@@ -152,8 +152,8 @@ class RoundClock:
     def recent_work_per_s(self) -> float:
         """Recent throughput including idle time, in `Run.unit` per second.
 
-        The value ramps up from 0 over the course of one round when training starts, and when it resumes after a
-        download, a pause or a stall.
+        Whenever training starts or resumes after a download, a pause or a stall, the value ramps up from 0 over the
+        course of one round.
         """
         if not self._recent_s or self.is_stalled:
             return 0.0
@@ -181,7 +181,7 @@ class RoundClock:
 
     @property
     def fraction(self) -> float:
-        """Completed fraction of the current round, or of the final averaging if the run is over."""
+        """Fraction of the current round that has been completed (or of the final averaging, if the run is over)."""
         run, spent = self._run, 0.0
         if self.run_is_over:
             return min(1.0, self.elapsed_s / min(self.round_s, run.round_seconds or math.inf)) if self.round_s else 1.0
@@ -209,5 +209,5 @@ class RoundClock:
 
     @property
     def lr_factor(self) -> float:
-        """The scheduled learning rate relative to its peak."""
+        """The scheduled learning rate as a fraction of the peak learning rate."""
         return self._run.lr_factor(self.amendment, self.round + self.fraction, self._state.tokens)

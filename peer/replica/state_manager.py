@@ -1,4 +1,4 @@
-"""Validates and saves a replica's model, and replaces it according to `peer.core.replacement`."""
+"""Validate, save and replace a replica's model. The replacement rule is defined in `peer.core.replacement`."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class StateManager:
         return self.checkpoints.save(state if all_finite(state.weights) else reset_to_anchor(state))
 
     def replace_state(self, state: State, missed_rounds: int = 0) -> None:
-        """Replace the state using `Replica.catch_up`, saving a checkpoint before and after."""
+        """Replace the state using `Replica.catch_up`, saving a checkpoint before and after the replacement."""
         own = self.replica.state
         if self.checkpoints is not None and self.replica.weights_status == "trained":
             if (path := self.checkpoints.keep_replaced(own)) is not None:
@@ -76,7 +76,7 @@ class StateManager:
         self.save()
 
     def view(self, members: Sequence[Member] = ()) -> SwarmView:
-        """Build the input of the replacement rule from the state summaries of this peer and of `members`."""
+        """Build the input to the replacement rule from the state summaries of this peer and of `members`."""
         own, clock = self.replica.summary, self.replica.clock
         order = clock.amendment.rollback
         return SwarmView(
@@ -100,7 +100,7 @@ class StateManager:
         return self.policy.find_donors(self.view(members), clock.now())
 
     def consider(self, state: State, donor: str, view: SwarmView, cancelled: Callable[[], bool] = bool) -> Decision:
-        """Decide whether to adopt a donor's state, and apply the decision.
+        """Decide whether to adopt a donor's state and act on that decision.
 
         The donor's model and the local model are evaluated on the same data, and the replacement rule compares the
         results.

@@ -1,11 +1,11 @@
-"""Synchronization of the training thread with all other access to the weights.
+"""Coordinate access to the weights between the training thread and other threads.
 
 The training thread holds `WeightsLock` while it applies an inner step, a delta or an outer step. Exchanges hold the
-lock while they read the weights. Forward and backward passes do not hold the lock, so readers rarely wait, and training
-waits for at most a few milliseconds. On a GPU, where operations run asynchronously, `SideStream` enforces the same
-ordering.
+lock while they read the weights. The lock is not held during forward and backward passes, so readers rarely wait, and
+training waits for at most a few milliseconds. On a GPU, where operations run asynchronously, `SideStream` enforces the
+same ordering.
 
-`StepQueue` holds the jobs that have to change the state from outside the training thread. The training thread runs
+`StepQueue` holds jobs submitted by other threads that need to modify the state. The training thread runs
 these jobs between two inner steps, so no copy of the model is needed.
 
 `WeightsView` gives exchanges read access to the live weights. The weights may change between two reads. Such changes
@@ -87,15 +87,15 @@ class StepQueue:
 class SideStream:
     """The CUDA stream on which exchanges read the weights concurrently with training.
 
-    This class is a no-op on devices other than CUDA.
+    This class is a no-op on non-CUDA devices.
 
         training      ─ forward, backward ─┬─ update ─┬─ forward, backward ─┬─ update ─
                                      read ─┘          └─ read ──────────────┘
 
     Each read waits for the last queued update, and each update waits for the last queued read. The synchronization uses
     CUDA events, so it does not block the host. Calling `record_stream` is unnecessary because the weights outlive every
-    read, and temporary tensors are used and freed only on the side stream. Both methods must be called with
-    `WeightsLock` held.
+    read, and temporary tensors are used and freed only on the side stream. Both `reading` and `updating` must be called
+    with `WeightsLock` held.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -149,7 +149,7 @@ class WeightsLock:
 
     @contextmanager
     def for_update(self) -> Iterator[None]:
-        """Hold the lock to change the weights."""
+        """Return a context manager that holds the lock while the weights are modified."""
         began = time.perf_counter()
         try:
             self._wanted += 1
@@ -162,7 +162,7 @@ class WeightsLock:
 
     @contextmanager
     def for_read(self) -> Iterator[None]:
-        """Hold the lock to read the weights, or to modify state that training only reads between steps."""
+        """Hold the lock while reading the weights or modifying state that training reads only between steps."""
         # The thread that already holds the lock must not wait. Either the training thread is waiting for this thread,
         # or this is the training thread and it has already queued its update.
         if self._holder == get_ident():
@@ -192,7 +192,7 @@ class WeightsLock:
 
 @contextmanager
 def _busy_if_out_of_memory() -> Iterator[None]:
-    """Convert an out-of-memory error into an abort that penalizes neither peer."""
+    """Abort the exchange without penalizing either peer if an out-of-memory error occurs."""
     try:
         yield
     except (RuntimeError, MemoryError) as error:
@@ -215,10 +215,11 @@ class WeightsView:
 
     @_busy_if_out_of_memory()
     def read(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:
-        """Apply `function` to the named weight, and return the result as a float32 CPU tensor.
+        """Apply `function` to the named weight and return the result as a float32 CPU tensor.
 
-        `function` runs under the weights lock and should take at most a few milliseconds. It must neither synchronize
-        with the GPU nor return a view of the weight, which may change before it is copied.
+        `function` runs under the weights lock and should take at most a few milliseconds. It must not synchronize with
+        the GPU. It must also not return a view of the weight, because the weight may change before the result is
+        copied.
         """
         with self._lock.for_read():
             found = function(self._state.weights[name].detach())
@@ -228,7 +229,7 @@ class WeightsView:
 
     @_busy_if_out_of_memory()
     def read_momentum(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:
-        """Apply `function` to the named weight's outer momentum, and return the result as a float32 CPU tensor.
+        """Apply `function` to the named weight's outer momentum and return the result as a float32 CPU tensor.
 
         No lock is taken. At worst, a concurrent outer step reduces the quality of the exchange's initial basis.
         """
@@ -237,13 +238,13 @@ class WeightsView:
             return function(momentum.to(device, non_blocking=True)).float().cpu()
 
     def sample(self, seed: bytes) -> WeightSample:
-        """Return the positions at which two peers compare their weights, derived from a shared seed."""
+        """Use a shared seed to select the positions at which two peers compare their weights."""
         return WeightSample({name: weight.shape for name, weight in self._state.weights.items()}, seed)
 
     def norm(self, recompute: bool = False) -> float:
         """Return the L2 norm of the weights.
 
-        A finite norm is cached until the end of the round. Set `recompute` to bypass the cache.
+        A finite norm is cached until the end of the round. Pass ``recompute=True`` to bypass the cache.
         """
         if recompute or self._norm_round != self._state.round or not math.isfinite(self._norm):
             norms = [float(self.read(name, torch.linalg.vector_norm)) for name in self._state.weights]

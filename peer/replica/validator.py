@@ -1,4 +1,4 @@
-"""Validation loss measurement, used for monitoring and for checking other peers' weights and deltas."""
+"""Measure the validation loss to monitor training and to check the weights and deltas received from other peers."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ EvalFn = Callable[[], float | Tensor | Iterable[float | Tensor]]
 
 The function yields nothing while the data is unavailable.
 
-An optional attribute ``dataset`` identifies the data, since only losses on the same data are compared between peers.
-The attribute is an empty string while the function uses training data as a fallback. Losses on training data are only
-used to compare two models locally.
+The function may have a ``dataset`` attribute that identifies its data. Peers compare their losses only if the losses
+were measured on the same data. While the function is falling back to training data, this attribute is an empty string.
+Losses on training data are only used to compare two models locally.
 """
 
 _ADVICE = {
@@ -44,7 +44,7 @@ _ADVICE = {
 
 
 class Validator:
-    """Measures validation losses between inner steps, and logs this peer's losses and the resulting alarms.
+    """Measures validation losses between inner steps and logs this peer's losses and any alarms they trigger.
 
     Args:
         replica: The replica whose model `eval_fn` evaluates.
@@ -106,9 +106,9 @@ class Validator:
         """Return the validation loss, which may be non-finite, or None if no data is available.
 
         Args:
-            tensors: Tensors that temporarily replace the model's parameters and buffers of the same names. If any are
-                given, the caller must hold the weights lock.
-            cancelled: Function that is called after each batch, and returns True to cancel the measurement.
+            tensors: Tensors that temporarily replace the model's parameters and buffers of the same names. If this
+                mapping is not empty, the caller must hold the weights lock.
+            cancelled: Function called after each batch. If it returns True, the measurement is canceled.
 
         Raises:
             Cancelled: If `cancelled` returns True.
@@ -125,7 +125,7 @@ class Validator:
         return Validation(sum(losses) / len(losses), self.replica.clock.round, dataset)
 
     def record(self, validation: Validation, training_loss: float = math.nan) -> None:
-        """Store a measurement in the state, and log it."""
+        """Log a measurement and store it in the training state."""
         self.replica.state.validation = validation
         best, loss = self.monitor.add(validation, training_loss), validation.loss
         self._log(Evaluation(validation.round, self.epoch(), loss, best.loss, best.round, self._took_s))
@@ -142,7 +142,7 @@ class Validator:
 
 @contextmanager
 def in_eval_mode(model: nn.Module) -> Iterator[None]:
-    """Put a model into eval mode, and afterwards restore the mode of each module."""
+    """Temporarily put a model in eval mode, restoring each module's original mode on exit."""
     modes = {module: module.training for module in model.modules()}
     try:
         model.eval()
@@ -174,13 +174,14 @@ GUARD_BATCHES = 8
 DELTA_TOLERANCE = 0.05
 """Maximum tolerated increase in the loss per delta.
 
-A tolerance is needed because a delta from an honest partner that is a few rounds behind can also increase the loss.
+A tolerance is needed because even a delta from an honest partner can increase the loss if that partner is a few rounds
+behind.
 """
 
 LOSS_JUMP = 0.2
 """Relative increase in the training loss that counts as a spike.
 
-All deltas are checked once a round's training loss exceeds the lowest loss of the recent rounds by 20 %.
+All deltas are checked once a round's training loss is more than 20% above the lowest loss in recent rounds.
 """
 
 ROUNDS = 16
@@ -195,8 +196,8 @@ class LossGuard:
     Outlier deltas are always checked. After a loss spike, all deltas are checked for several rounds.
 
     Args:
-        measure: Function that returns the model's losses on a few validation batches. Checks are skipped if the list is
-            empty.
+        measure: Function that returns the model's losses on a few validation batches. Checks are skipped if it returns
+            an empty list.
         always: If True, check every delta.
     """
 
@@ -228,14 +229,14 @@ class LossGuard:
                 logger.info("the loss has recovered; from now on, only outlier deltas are checked")
 
     def apply(self, add: Callable[[float], None], is_outlier: bool, must_improve: bool = False) -> Refusal | None:
-        """Apply a delta, and revert it if the loss increases significantly.
+        """Apply a delta and revert it if the loss increases significantly.
 
         An increase is significant if it exceeds both `DELTA_TOLERANCE` and three standard errors.
 
         Args:
             add: Function that adds a multiple of the delta to the weights.
-            is_outlier: Whether the delta is an outlier, which is always checked.
-            must_improve: If True, revert the delta on any increase in the loss.
+            is_outlier: Whether the delta is an outlier. Outliers are always checked.
+            must_improve: If True, revert the delta if the loss increases at all.
 
         Returns:
             The reason for reverting the delta, or None if it was kept.

@@ -5,7 +5,7 @@ assumptions:
 
 - The weights of both peers are read at the start of an exchange.
 - Exchanges and validation take no compute time.
-- Every peer has a complete list of the other peers and an exact value for its own upload bandwidth.
+- Every peer has a complete list of the other peers and knows its own upload bandwidth exactly.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ VALIDATION_TOKENS = 1024
 POLLS = 4
 """Number of times per round that the peer records are refreshed.
 
-In the interval between two planned exchanges, each peer also checks `POLLS` times whether an offer is due.
+This is also the number of times that each peer checks whether an offer is due between two planned exchanges.
 """
 
 
@@ -74,7 +74,7 @@ class AsyncGossip:
             self.call_later(change.at_s, nodes[change.peer].join if change.present else nodes[change.peer].leave)
 
     def call_later(self, delay_s: float, callback: Callable[[], object]) -> None:
-        """Schedule a call in virtual time."""
+        """Schedule `callback` to run after `delay_s` seconds of virtual time."""
         heapq.heappush(self._events, (self.world.now_s + delay_s, next(self._order), callback))
 
     def simulate_round(self, number: int) -> float | None:
@@ -89,7 +89,7 @@ class AsyncGossip:
         return fmean(losses) if losses else None
 
     def finish(self) -> None:
-        """Simulate the final averaging, which lasts one more round."""
+        """Simulate the final averaging, which takes one additional round."""
         end_s = self.world.now_s + self.world.round_s
         while self.world.run.exchange.per_round and len(self.records) > 1 and not self._is_due(end_s):
             self._advance()
@@ -100,7 +100,7 @@ class AsyncGossip:
         return time_s <= self.world.now_s * (1 + 1e-12)
 
     def _advance(self) -> list[float]:
-        """Advance to the next event, and return the losses of the steps that complete at that time."""
+        """Advance to the next event and return the losses of the steps that complete at that time."""
         world, nodes = self.world, list(self.nodes.values())
         tick_s = self._ticks * world.round_s / (POLLS * self._ticks_per_poll)
         world.now_s = min(tick_s, *(node.step_end_s for node in nodes), *(event[0] for event in self._events[:1]))
@@ -195,7 +195,7 @@ class VirtualNode(BaseAverager):
         self._abandon_exchanges()
 
     def end_step(self) -> float:
-        """Simulate `peer.Optimizer.step`, and return the loss."""
+        """Simulate `peer.Optimizer.step` and return the loss."""
         replica, loss = self._replica, self.peer.step()
         self.run_jobs()
         if replica.clock.round_is_over and not replica.check_finite():
@@ -227,7 +227,7 @@ class VirtualNode(BaseAverager):
     # ------------------------------------------------------------------ catching up
 
     def follow_swarm(self) -> None:
-        """Read the other peers' records, and start a state download if this peer needs to catch up."""
+        """Read the other peers' records and start a state download if this peer needs to catch up."""
         live = self.live
         self._replica.observe_swarm(live, len(live))
         if self._download is None and (donors := self._manager.find_donors(live)):
@@ -303,7 +303,7 @@ class VirtualNode(BaseAverager):
 
 
 def _take_turn(sender: Initiator | Responder, receiver: Initiator | Responder, weights: Tensors) -> int:
-    """Deliver all pending messages from `sender` to `receiver`, and return their total size in bytes."""
+    """Deliver all pending messages from `sender` to `receiver` and return their total size in bytes."""
     sent_bytes = 0
     try:
         while (message := sender.next_message(FRAME_BYTES)) is not None or sender.has_work:

@@ -49,7 +49,7 @@ ALGORITHMS = {
     "noloco": OuterConfig(lr=0.7, momentum=0.5),
     "ddp": OuterConfig(lr=1.0, momentum=0.0),
 }
-"""Published outer hyperparameters of each algorithm. For data-parallel training, the outer step is the identity."""
+"""Published outer optimizer settings for each algorithm. For data-parallel training, the outer step is the identity."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +57,7 @@ class Experiment:
     """Settings of a simulation.
 
     Attributes:
-        links: Path of a TOML file, or a parsed table, that specifies the bandwidth and speed of each peer (see
+        links: Bandwidth and speed of each peer, given as a parsed table or as the path to a TOML file (see
             `Links.load`). If None, each inner step takes 1 s and transfers are instantaneous.
         churn: Probability that a peer leaves in each round, or the path of a churn trace file.
         non_iid: Whether each peer trains on its own contiguous part of the corpus.
@@ -96,7 +96,7 @@ class Settings:
 
     Settings that are None default to the values in the manifest or preset.
 
-    `run` is the path of a manifest file, which can be given instead of `model`. `config` overrides the model's
+    As an alternative to `model`, `run` can be set to the path of a manifest file. `config` overrides the model's
     configuration. Each of the other tables overrides the manifest section of the same name. See `Experiment` for the
     remaining keys.
     """
@@ -125,7 +125,7 @@ class Settings:
 
 
 def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Path = Path()) -> Experiment:
-    """Create an experiment from a table with the keys of `Settings`.
+    """Create an experiment from a table whose keys are fields of `Settings`.
 
     If `seed` is None, the manifest's seed is used. Relative paths are resolved against `base`.
 
@@ -150,7 +150,7 @@ def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Pat
 
 
 def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
-    """Return the manifest that the settings describe.
+    """Build a manifest from the given settings.
 
     The warm-up and decay phases of the learning rate schedule are scaled in proportion to `rounds`. The outer
     optimizer's hyperparameters default to the algorithm's published values. The "peerloom" algorithm uses the values in
@@ -193,7 +193,7 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
 
 
 def _churn(value: str, base: Path) -> str:
-    """Resolve a churn trace file to an absolute path. A numeric churn rate is returned unchanged."""
+    """Make the path of a churn trace file absolute. A numeric churn rate is returned unchanged."""
     try:
         float(value)
     except ValueError:
@@ -314,7 +314,7 @@ def _experiment(label: str, seed: int, settings: Mapping[str, Any], base: Path) 
 
 
 def _combinations(table: dict[str, Any]) -> Iterator[tuple[_Run, dict[str, Any]]]:
-    """Yield a run and its settings for each combination of its `vary` values."""
+    """Yield a run and its settings for each combination of the values listed in `vary`."""
     run = toml.validate(_Run, {key: table.pop(key) for key in ("label", "vary", "reference", "seeds") if key in table})
     for values in itertools.product(*run.vary.values()):
         settings, label = table, run.label

@@ -70,9 +70,9 @@ class Links:
 
     @classmethod
     def load(cls, source: Path | dict[str, Any], peers: int) -> Links:
-        """Load links from a TOML file or a parsed table with `step_s` and [[peers]] groups.
+        """Load links from a TOML file or parsed table that contains `step_s` and a list of [[peers]] groups.
 
-        The groups are repeated or truncated to match the number of peers.
+        The list of groups is repeated or truncated to match the number of peers.
 
         Raises:
             ConfigError: If the file cannot be read or its contents are invalid.
@@ -89,7 +89,7 @@ class Links:
         return cls(tuple(islice(cycle(entries), peers)))
 
     def round_s(self, steps: int) -> float:
-        """Return the duration of `steps` inner steps on the peer of median speed."""
+        """Return the duration of `steps` inner steps on the peer with the median speed."""
         steps_s = sorted(link.step_s for link in self.peers)
         return steps * steps_s[len(steps_s) // 2]
 
@@ -112,7 +112,7 @@ class Links:
     def allreduce_s(self, members: Sequence[int], size_bytes: float) -> float:
         """Return the duration of a ring all-reduce among `members`, which are given in ring order.
 
-        With n members, the all-reduce takes 2 (n − 1) steps. In each step, every peer sends `size_bytes` / n bytes to
+        With n members, the all-reduce takes 2(n − 1) steps. In each step, every peer sends `size_bytes` / n bytes to
         the next peer in the ring. The slowest transfer determines the duration of a step.
         """
         n = len(members)
@@ -136,7 +136,7 @@ def allreduce_bytes(n: int, size_bytes: float) -> float:
 # ---------------------------------------------------------------- churn
 
 AWAY_ROUNDS = 5.0
-"""Mean time that a peer is offline, in rounds."""
+"""Mean duration of a peer's offline periods, in rounds."""
 
 _WORDS = {"leave": False, "join": True}
 
@@ -190,7 +190,7 @@ def churn_by_trace(path: Path, peers: int) -> tuple[Change, ...]:
     """Read join and leave events from a trace file.
 
     Each line contains a time in seconds, a peer number, and "leave" or "join", for example "60 2 leave". Comments
-    start with #. A peer whose first event is a join is offline at the start.
+    start with #. If a peer's first event is "join", the peer is initially offline.
 
     Raises:
         ConfigError: If the file cannot be read or the trace is invalid.

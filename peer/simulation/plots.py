@@ -39,7 +39,7 @@ CHARTS = (
 
 
 def mean_over_seeds(runs: Sequence[Sequence[Point]]) -> list[Point]:
-    """Average the measurements of several seeds. Only rounds that were measured for every seed are included."""
+    """Average the measurements across seeds. Only rounds that were measured for every seed are included."""
     by_round = [{point.round: point for point in run} for run in runs]
     common = sorted(set[int].intersection(*map(set, by_round)))
     return [_mean([points[number] for points in by_round]) for number in common]

@@ -19,7 +19,7 @@ from peer.system import files
 FILE = "results.json"
 
 Number = Annotated[float, BeforeValidator(lambda value: math.nan if value is None else value)]
-"""A float whose non-finite values, such as the loss of a diverged model, are serialized as null in JSON."""
+"""A float that is serialized as null in JSON if it is not finite (for example, the loss of a diverged model)."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Point:
 
     Attributes:
         seconds: Elapsed simulated time in seconds.
-        bytes: Mean number of bytes sent per peer since the start.
+        bytes: Mean number of bytes sent per peer since the start of the simulation.
         train_loss: Mean training loss of the round, or None before the first round.
         heldout_average: Validation loss of the peers' averaged weights.
         heldout_peers: Validation loss of each peer.
@@ -101,16 +101,16 @@ def read(path: Path) -> Result:
 
 @dataclass(frozen=True)
 class Row:
-    """The results of one run of a grid, averaged over seeds. See `Outcome` for the other fields.
+    """The results of a single run in a grid, averaged over seeds. See `Outcome` for the other fields.
 
     Attributes:
-        deviation: Standard deviation of the loss, or None for a single seed.
-        difference_percent: Percentage difference in loss from the reference run, computed over the seeds that both runs
-            have in common.
+        deviation: Standard deviation of the loss across seeds, or None if there is only one seed.
+        difference_percent: Percentage difference between this run's loss and that of the reference run, computed over
+            the seeds that both runs have in common.
         worst_peer: Highest validation loss across all peers and seeds.
         model_share: Bytes sent per peer per round, as a fraction of the model size.
-        seconds_to_reference: Simulated time in seconds needed to reach the reference run's final loss, or None if that
-            loss was not reached with every seed.
+        seconds_to_reference: Simulated time, in seconds, needed to reach the reference run's final loss, or None if the
+            run failed to reach that loss with at least one seed.
         speedup: Speed-up over a single peer, as computed by `speedup`.
     """
 
@@ -131,7 +131,7 @@ class Row:
 
 
 def row(label: str, results: Mapping[int, Result], reference: str, references: Mapping[int, Result]) -> Row:
-    """Summarize a run and compare it with its reference. Both mappings are keyed by seed."""
+    """Summarize a run and compare it with its reference run. `results` and `references` are keyed by seed."""
     outcomes = [result.outcome for result in results.values()]
     losses = [outcome.heldout_average for outcome in outcomes]
     both = [seed for seed in results if seed in references]
@@ -214,7 +214,7 @@ LEGEND = (
 def table(rows: Sequence[Row], reference: str) -> str:
     """Format the rows as a Markdown table with a legend.
 
-    The reference run of a row is shown only if it differs from `reference`.
+    A row's reference run is shown only if it differs from `reference`.
     """
     headings = ["run", "seeds", "validation loss", "difference", "worst peer", "divergence", "sent", "simulated"]
     headings += ["to reference", "optimizer", "speed-up"]
@@ -269,7 +269,7 @@ def _cells(row: Row, reference: str) -> tuple[str, ...]:
 
 
 def share(value: float) -> str:
-    """Format a fraction of the model size, such as "1/45" or "1.75 ×"."""
+    """Format a size relative to the model size as a string such as "1/45" or "1.75 ×"."""
     if value <= 0:
         return "0"
     if value > 0.95:

@@ -95,7 +95,7 @@ class Simulation:
         return self._train_loss
 
     def measure(self) -> Point:
-        """Measure the validation loss of each online peer and of the averaged model, as well as the divergence."""
+        """Measure the divergence and the validation losses of the averaged model and each online peer."""
         world, model = self.world, self.world.model
         survey = HeldOutComparison(model, self._heldout, world.device)
         replicas = [world.peers[peer].replica for peer in world.present]
@@ -168,8 +168,8 @@ class Job:
 def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) -> list[Job]:
     """Return one job per experiment.
 
-    The name of each results file contains a hash of the settings, the input files and the device. An experiment is
-    therefore rerun if any of them changes.
+    The name of each results file contains a hash of the settings, the input files and the device, so changing any of
+    these causes the experiment to be rerun.
     """
     corpora = {token_files.BUILT_IN: token_files.BUILT_IN}
     jobs = []

@@ -1,4 +1,4 @@
-"""Synchronous methods: GASLoC as published, DiLoCo, local DAdam, NoLoCo, and data-parallel training.
+"""Synchronous methods: GASLoC (as published), DiLoCo, local DAdam, NoLoCo, and data-parallel training.
 
 At the end of a round, each peer i computes an average over the peers j in its neighborhood N. The neighborhood
 includes peer i itself. In the following update rules, x denotes the weights at the start of the round, and y denotes
@@ -34,11 +34,11 @@ Neighborhood = tuple[int, ...]
 class Synchronous:
     """Runs the rounds of all peers in lockstep.
 
-    With GASLoC and DAdam, a slow peer takes fewer inner steps, so that it can also send its weights before the round
+    With GASLoC and DAdam, a slow peer takes fewer inner steps so that it has time to send its weights before the round
     ends. With the other methods, all peers take the same number of steps and wait for the slowest peer.
 
-    Under churn, the simulator only accounts for the traffic of state downloads by joining peers. In practice, an
-    all-reduce must also be repeated if a peer leaves before the all-reduce has completed.
+    The only cost of churn that the simulator models is the traffic generated when joining peers download the state. In
+    practice, an all-reduce must also be repeated if a peer leaves partway through it.
     """
 
     def __init__(self, world: World) -> None:
@@ -176,7 +176,7 @@ def average_results(states: Sequence[State], near: Mapping[int, Neighborhood], o
 def noloco_step(states: Sequence[State], outer: OuterConfig) -> None:
     """Apply NoLoCo's outer step in place to a pair of peers or to one unpaired peer.
 
-    `outer.momentum` is the momentum coefficient μ in the update rule given in the module docstring.
+    `outer.momentum` corresponds to the coefficient μ in the NoLoCo update rule (see the module docstring).
     """
     for name in states[0].weights:
         anchors = torch.stack([state.anchor[name] for state in states])

@@ -67,7 +67,7 @@ class VirtualPeer:
         return loss
 
     def serve_state(self) -> tuple[State, int]:
-        """Return the training state that this peer serves to joining peers, and its size in bytes."""
+        """Return the training state served to joining peers, along with its size in bytes."""
         values = pack_state(self.replica)
         self.sent_bytes += values.nbytes
         state = unpack_state(values, state_layout(self.replica))

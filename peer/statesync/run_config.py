@@ -1,8 +1,8 @@
-"""Serves and fetches a run's definition, so that a join link only needs the run id.
+"""Serve and fetch a run's definition so that a join link needs to contain only the run id.
 
 The definition consists of the manifest's canonical text (whose hash is the run id), the organizer's signature if there
-is one, and attachments such as a tokenizer. Every peer of the run serves these files to any caller, except for files
-marked as `peer.run.RESTRICTED`. The joining peer verifies each file before using it.
+is one, and attachments such as a tokenizer. Unless a file is marked as `peer.run.RESTRICTED`, every peer in the run
+serves it to any caller. The joining peer verifies each file before using it.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ async def fetch_run_config(
 
     Raises:
         Unreachable: If no peer sends the definition before the timeout.
-        ConfigError: If this version of peerloom does not support the run or the protocol of its peers.
+        ConfigError: If this version of peerloom does not support the run or the protocol used by the run's peers.
     """
 
     async def ask(member: Member) -> RunT:
@@ -149,10 +149,10 @@ async def _ask_peers(
 
 
 async def _fetch_from(fetch: FetchFile, run_id: str, kind: type[RunT], folder: Path) -> RunT:
-    """Return the definition that a peer serves.
+    """Download and verify the run definition served by a peer.
 
     Raises:
-        ProtocolError: If the definition does not match the run id or is not signed by its organizer.
+        ProtocolError: If the definition does not match the run id or is not signed by the run's organizer.
     """
     text = await fetch(RUN, toml.LIMIT_BYTES)
     if hashlib.sha256(text).hexdigest()[: len(run_id)] != run_id:
@@ -182,7 +182,7 @@ async def _fetch_file(network: Network, member: Member, name: str, max_bytes: in
 
 
 async def download_attachment(network: Network, run: Run, name: str, size_bytes: int, sha256: str) -> None:
-    """Download a large attachment unless it already exists. An interrupted download resumes from any peer.
+    """Download a large attachment unless it already exists. An interrupted download can be resumed from any peer.
 
     Raises:
         Unreachable: If there is no progress for `SEARCH_S` seconds.

@@ -1,6 +1,6 @@
-"""Obtains a peer's training state from its checkpoints, another peer, or the run's initial weights.
+"""Obtain a peer's training state from its checkpoints, another peer, or the run's initial weights.
 
-This module executes the decisions of `peer.core.replacement`:
+This module carries out the decisions made by `peer.core.replacement` in the following steps:
 
     records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
 
@@ -49,16 +49,16 @@ DOWNLOAD_SHARE = 0.2
 """Maximum fraction of training time spent on repeated state downloads."""
 
 SEARCHES, SEARCH_PAUSE_S = 10, 3.0
-"""A peer without initial weights searches for a donor up to `SEARCHES` times, `SEARCH_PAUSE_S` seconds apart."""
+"""Maximum number of donor searches by a peer without initial weights, and the delay between searches in seconds."""
 
 MAX_BUSY_S = 3600.0
 """Maximum time that an untrained peer waits for busy donors, in seconds.
 
-Trained peers retry in the background instead.
+Peers that have already trained retry in the background instead of waiting.
 """
 
 DOWNLOAD_TIMEOUT_S, MIN_BITS_PER_S = 300.0, 1e6
-"""A download times out after `DOWNLOAD_TIMEOUT_S` plus its transfer time at `MIN_BITS_PER_S`.
+"""The download timeout is `DOWNLOAD_TIMEOUT_S` plus the time needed to transfer the state at `MIN_BITS_PER_S`.
 
 The timeout doubles each time it expires, because this peer's own connection may be the bottleneck.
 """
@@ -78,10 +78,10 @@ class Candidate(NamedTuple):
 
 
 class StateSync:
-    """Finds the initial state, and replaces it according to `peer.core.replacement`.
+    """Obtains the initial training state and later replaces it according to the rules in `peer.core.replacement`.
 
     Args:
-        suspend_exchanges: Function that returns a context manager that suspends exchanges. Exchanges are suspended
+        suspend_exchanges: Function that returns a context manager for suspending exchanges. Exchanges are suspended
             while the state is being replaced, because open exchanges refer to the old weights.
     """
 
@@ -171,7 +171,7 @@ class StateSync:
         """Check that a checkpoint matches the model, and return its state.
 
         The round number is capped at the highest value that is plausible given the elapsed training time. This check
-        also works if the system clock has changed.
+        works even if the system clock has changed.
 
         Raises:
             ConfigError: If the checkpoint belongs to a different model.
@@ -198,7 +198,7 @@ class StateSync:
         self._events.write(StateDecision(state.round, source, True, reason, detail))
 
     async def _follow_rollback(self) -> None:
-        """Apply a rollback that the organizer has newly requested.
+        """Apply a new rollback request from the organizer.
 
         The local rollback checkpoint is used if it is available. Otherwise, a search for a donor is started.
         """
@@ -252,7 +252,7 @@ class StateSync:
         )
 
     async def catch_up(self) -> bool:
-        """Look for a better state before training, and return whether a donor's state was adopted."""
+        """Look for a better state before training starts, and return whether a donor's state was adopted."""
         await self._follow_rollback()
         pause_s, end_s = FIRST_PAUSE_S, time.monotonic() + (MAX_BUSY_S if self._manager.view().needs_state else 0.0)
         while (candidate := await self.fetch()) is None and self.busy_donors and time.monotonic() < end_s:
@@ -266,7 +266,7 @@ class StateSync:
         """Check that this peer's model is compatible with the swarm.
 
         Raises:
-            ConfigError: If every live peer is known to have a model with different shapes.
+            ConfigError: If the model's tensor shapes are known to differ from those of every live peer.
         """
         if (live := self._members.live) and all(each.peer_id in self._mismatches for each in live):
             raise ConfigError(f"{self._mismatches[live[0].peer_id]}; build the same model as the other peers")
@@ -274,7 +274,7 @@ class StateSync:
     async def poll(self) -> None:
         """Look for a better state during training.
 
-        No state or summary is requested unless the records of the other peers indicate a possible donor.
+        States and summaries are requested only if the other peers' records suggest that a donor is available.
         """
         await self._follow_rollback()
         own, live = self._replica.summary, self._extrapolate_members()
@@ -307,8 +307,8 @@ class StateSync:
     def _extrapolate_members(self) -> list[Member]:
         """Return the live members, with their round numbers extrapolated to the current time.
 
-        Extrapolation is needed because records can be stale. Without extrapolation, this peer might fail to detect that
-        it has fallen behind, even though its partners are already rejecting its offers.
+        Extrapolation is needed because records can be stale. Without it, this peer might fail to detect that it has
+        fallen behind, even though its partners are already rejecting its offers.
         """
 
         def advance(member: Member) -> Member:
@@ -321,8 +321,7 @@ class StateSync:
     def _round_after(self, start: int, seconds: float, member: Member) -> int:
         """Estimate which round a member will have reached `seconds` after round `start`.
 
-        If the member is not training, or if the run's rounds have no fixed duration, the round is not advanced and
-        `start` is returned unchanged.
+        If the member is not training or the run's rounds have no fixed duration, `start` is returned unchanged.
         """
         round_s = member.claims.tokens_per_s and self._run.round_seconds
         return max(start, min(start + round(seconds / round_s), self._replica.clock.rounds)) if round_s else start
@@ -330,7 +329,8 @@ class StateSync:
     def _choose_donors(self, members: list[Member]) -> list[Member]:
         """Return the donors in order of preference.
 
-        The donor of a partial download comes first. Donors with stale records or rejected states come last.
+        If a download is incomplete, its donor is listed first. Donors whose records are stale or whose states were
+        previously rejected are listed last.
         """
         rejections = self._manager.find_donors(members, self._download_s / DOWNLOAD_SHARE)
         begun, now_s = self._download.donor, self._members.now()
@@ -344,8 +344,8 @@ class StateSync:
     async def _update_summaries(self, first: list[Member]) -> list[Member]:
         """Refresh the summaries of several members, starting with the given ones, and return the live members.
 
-        DHT records can be several seconds old, and remain after their peers have left. Members that cannot be reached
-        are omitted.
+        DHT records can be several seconds old and may belong to peers that have already left. Members that cannot be
+        reached are omitted.
         """
         live, now_s = self._extrapolate_members(), self._members.now()
         members = list({member.peer_id: member for member in (*first, *self._random.sample(live, len(live)))}.values())

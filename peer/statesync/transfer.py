@@ -1,13 +1,14 @@
-"""State transfer: a donor serves a snapshot of its state while it trains, and a joiner downloads it.
+"""Transfer a snapshot of the training state from a donor to a joining peer while the donor continues to train.
 
 A snapshot is a single float32 buffer that is copied under the weights lock. It contains the weights, the outer
-momentum, and the low-rank part of the inner optimizer's state. The model comes first, so a client that only needs
-weights reads a prefix of the snapshot.
+momentum, and the low-rank part of the inner optimizer's state. The model's tensors are stored first, so a client that
+needs only the weights can read just the beginning of the snapshot.
 
-The anchor is not sent. In the middle of a round, the anchor equals the swarm's model minus a noisy local update, so the
-anchor has a much higher loss than the weights.
+The anchor is not sent. In the middle of a round, it equals the swarm's model minus a noisy local update and
+therefore has a much higher loss than the weights.
 
-TLS protects the bytes in transit. The joiner uses a state only after all of it has arrived and passed its checks.
+The data is protected by TLS in transit. The joining peer uses a state only after it has been fully received and
+validated.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from peer.run import Run
 from peer.wire.peer_pb2 import Message, Piece, RunRequest, StateHeader, StateRequest, TensorEntry
 
 PIECE_BYTES = 16 * 1024
-"""Chunk size of a state transfer. Each chunk counts as progress, so slow connections do not time out."""
+"""Chunk size for state transfers. Each chunk resets the idle timeout, so slow connections do not time out."""
 
 IDLE_TIMEOUT_S = 20.0
 """Timeout for sending or receiving a single message, in seconds."""
@@ -45,7 +46,10 @@ RECONNECT_S = 300.0
 """Number of seconds for which a snapshot is kept after its reader loses the connection."""
 
 MAX_READERS, MAX_SNAPSHOTS = 8, 2
-"""Maximum number of concurrent readers and of stored snapshots. Requests beyond these limits are refused as busy."""
+"""Limits on the number of concurrent readers and the number of stored snapshots.
+
+Requests that would exceed these limits receive a "busy" refusal.
+"""
 
 CLEANUP_INTERVAL_S = 1.0
 
@@ -53,16 +57,16 @@ MAX_TRIES, PAUSE_S = 3, 1.0
 """A download is retried every `PAUSE_S` seconds, and is abandoned after `MAX_TRIES` attempts without progress."""
 
 RETRY_SHARE = 0.1
-"""Retry period of an interrupted download, as a fraction of the time already spent downloading.
+"""How long to keep retrying an interrupted download, as a fraction of the time already spent downloading.
 
-The period is capped at `IDLE_TIMEOUT_S`. During this period, retries continue even if `MAX_TRIES` has been reached.
+This period is capped at `IDLE_TIMEOUT_S`. Until it ends, retries continue even if `MAX_TRIES` has been reached.
 """
 
 Progress = Callable[[Member, int, int], None]
 """Progress callback that receives the donor, the number of bytes downloaded, and the total number of bytes."""
 
 FIRST_ROUND = 0.25
-"""Fraction of the first round during which the weights are still considered initial."""
+"""Fraction of the first round during which a peer's weights still count as the initial weights."""
 
 _STOPPING = Refusal("stopping", "this peer is leaving the swarm; try another peer")
 _BUSY = Refusal("busy", "this peer is serving too many downloads; try another peer or retry later")
@@ -90,7 +94,7 @@ def state_layout(replica: Replica) -> dict[str, tuple[int, ...]]:
 
 
 def pack_state(replica: Replica) -> Tensor:
-    """Return the tensors of `state_layout` as one flat CPU tensor. The caller must hold the weights lock."""
+    """Pack the tensors listed by `state_layout` into one flat CPU tensor. The caller must hold the weights lock."""
     shared = replace(replica.state, inner=replica.inner_state)
     layout = state_layout(replica)
     values = torch.empty(sum(map(prod, layout.values())), dtype=torch.float32, device="cpu")
@@ -103,7 +107,7 @@ def pack_state(replica: Replica) -> Tensor:
 def unpack_state(values: Tensor, layout: dict[str, tuple[int, ...]]) -> State:
     """Reconstruct a state from the flat tensor returned by `pack_state`.
 
-    The tensors of the state are views of `values`, and its anchor is set to its weights.
+    The tensors in the returned state are views of `values`, and the anchor is set to the weights.
     """
     state = State({})
     for name, view in _split(values, layout).items():
@@ -133,7 +137,7 @@ def _locate_tensor(state: State, name: str) -> tuple[dict[str, Tensor], str]:
 
 
 def check_request(request: StateRequest | RunRequest, run_id: str) -> Refusal | None:
-    """Return a refusal if a request is for another protocol version or run."""
+    """Return a refusal if the request specifies a different protocol version or a different run."""
     other_run = Refusal("run", f"this peer belongs to run {run_id}; try another peer")
     return check_protocol(request.protocol) or (other_run if request.run_id != run_id else None)
 
@@ -161,7 +165,7 @@ class Snapshot:
         return bool(self.readers) or time.monotonic() - max(self.disconnected_s.values(), default=-inf) < RECONNECT_S
 
     def reserve_for_reconnect(self, reader: str) -> None:
-        """Keep the snapshot for a disconnected reader. At most `MAX_READERS` reservations are kept."""
+        """Reserve the snapshot for a disconnected reader. At most `MAX_READERS` reservations are kept."""
         others = {other: at_s for other, at_s in self.disconnected_s.items() if other != reader}
         self.disconnected_s = dict(islice(({reader: time.monotonic()} | others).items(), MAX_READERS))
 
@@ -252,8 +256,8 @@ class StateServer:
     async def _choose(self, wanted: str, reader: str) -> Snapshot | None:
         """Return the snapshot for a reader, or None if there are too many readers or snapshots.
 
-        A download that resumes the snapshot with the id `wanted` is always accepted. A new download releases the
-        reader's previous snapshot, so each peer holds at most one.
+        A request to resume downloading a stored snapshot, identified by `wanted`, is always accepted. Starting a new
+        download releases the reader's previous snapshot, so each peer holds at most one snapshot.
         """
         for each in self.snapshots:
             each.disconnected_s.pop(reader, None)
@@ -274,7 +278,7 @@ class StateServer:
         return newest
 
     def _is_outdated(self, snapshot: Snapshot) -> bool:
-        """Return whether a snapshot is too old for a new download.
+        """Return whether a snapshot is too old to be used for a new download.
 
         To save memory, a higher age limit applies to snapshots that are already in use.
         """
@@ -327,7 +331,9 @@ async def _receive(stream: Stream, timeout_s: float) -> Message | None:
 
 
 class Download:
-    """Downloads a state into memory. An interrupted download resumes while its donor keeps the snapshot.
+    """Downloads a state into memory.
+
+    An interrupted download can be resumed as long as the donor still has the snapshot.
 
     Args:
         run: The definition of the run.
@@ -335,8 +341,8 @@ class Download:
 
     Attributes:
         size_bytes: Size of the whole state, in bytes.
-        donor: Peer id of the donor of an incomplete download, or an empty string if there is none.
-        tokens: Number of tokens processed by the donor alone, as reported by the donor.
+        donor: The donor's peer id if a download is incomplete, or an empty string otherwise.
+        tokens: Number of tokens that the donor reports having processed itself.
     """
 
     def __init__(self, run: Run, expected: dict[str, tuple[int, ...]]) -> None:

@@ -1,7 +1,8 @@
-"""Atomic saving and loading of checkpoints, which are stored in HOME/checkpoints/round-R-step-S-save-N/.
+"""Atomically save and load the checkpoints stored in HOME/checkpoints/round-R-step-S-save-N/.
 
-A checkpoint is written to a temporary folder, flushed and then renamed, so it is never partially written. N is a
-save counter, which orders checkpoints even if the round decreases. A checkpoint folder contains
+Each checkpoint is written to a temporary folder that is renamed once the data has been flushed, so a partially written
+checkpoint is never visible. N is a save counter that keeps the checkpoints in order even if the round number decreases.
+A checkpoint folder contains the following files:
 
     weights.safetensors     "weights/P", "fixed/P", "buffers/P"
     optimizer.safetensors   "anchor/P", "outer/SLOT/P", "inner/SLOT/P", "extra/..."; absent in a weights-only checkpoint
@@ -12,8 +13,8 @@ save counter, which orders checkpoints even if the round decreases. A checkpoint
         check                   SHA-256 of all the other fields (as JSON with sorted keys and no spaces)
 
 The `format` and `check` fields will keep their meaning in future format versions. The retention policy applies only to
-readable checkpoints that have a marker file in checkpoints/.managed/. Checkpoints that are damaged, or that the user
-has added or renamed, are never deleted.
+readable checkpoints that have a marker file in checkpoints/.managed/. Damaged checkpoints and those added or renamed by
+the user are never deleted.
 """
 
 from __future__ import annotations
@@ -102,7 +103,7 @@ class SavedCheckpoint:
 
 @dataclass(frozen=True)
 class LoadedCheckpoint:
-    """Result of `load` and `read`.
+    """A checkpoint returned by `load` or `read`.
 
     Attributes:
         time: Unix time at which the state was captured.
@@ -156,7 +157,7 @@ def unreadable_paths(home: Path) -> list[Path]:
 
 
 def managed_entries(home: Path, run_id: str) -> list[CheckpointEntry]:
-    """Return the checkpoints of a run that are subject to the retention policy."""
+    """Return the checkpoints that belong to the given run and are subject to the retention policy."""
     return [entry for entry in entries(home) if entry.managed and entry.run_id == run_id]
 
 
@@ -169,7 +170,7 @@ def select(home: Path, name: str) -> CheckpointEntry:
     """Look up a checkpoint by name.
 
     Args:
-        home: The peer's home.
+        home: The peer's home folder.
         name: "latest", "best", "replaced", a round number, a folder in HOME/checkpoints, or the path of a checkpoint
             folder. If several checkpoints match, the most recently written one is returned.
 
@@ -318,7 +319,7 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
 
 
 def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheckpoint:
-    """Read one checkpoint onto the CPU.
+    """Load a single checkpoint into CPU memory.
 
     For a weights-only checkpoint, the anchor is set to the weights, the outer momentum is set to zero, and the inner
     optimizer state is empty.

@@ -1,8 +1,8 @@
-"""The data directory (home) of a peer.
+"""A peer's home folder, which stores its data.
 
-This module manages the paths in the home, the pause flag, the traffic counter, and the lock that prevents two daemons
-from using the same home. HOME/traffic.json stores the number of bytes transferred in the current month (in local time),
-for example {"month": "2026-11", "bytes": 1234}.
+This module manages the pause flag, the traffic counter, the paths within the home folder, and the lock that prevents
+two daemons from using the same folder. HOME/traffic.json stores the number of bytes transferred in the current month
+(in local time), for example {"month": "2026-11", "bytes": 1234}.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ HOME = Path("~/.peerloom")
 RUN_FILE = "run.toml"
 
 LOCK_RETRY_S = 1.0
-"""Seconds to wait for the lock on a home. Waiting is necessary because `Home.holder` also acquires the lock briefly."""
+"""Timeout for acquiring the lock on a home folder, in seconds.
+
+Waiting is necessary because `Home.holder` also acquires the lock briefly.
+"""
 
 
 _held_locks: set[int] = set()
@@ -46,7 +49,7 @@ os.register_at_fork(after_in_child=_close_inherited_locks)
 
 @dataclass(frozen=True)
 class Holder:
-    """The process that currently holds, or most recently held, the lock on a home.
+    """The process that currently holds, or most recently held, the lock on a home folder.
 
     Attributes:
         started: Unix time at which the process acquired the lock.
@@ -87,12 +90,12 @@ class Home:
 
     @property
     def option(self) -> str:
-        """The CLI option that selects this home (" --home FOLDER"), or an empty string for the default home."""
+        """The CLI option that selects this folder (" --home FOLDER"), or an empty string for the default folder."""
         return "" if self.path == HOME.expanduser() else f" --home {shlex.quote(str(self.path))}"
 
     @property
     def is_running(self) -> bool:
-        """Whether a process holds the lock on this home."""
+        """Whether a process holds the lock on this home folder."""
         holder = self.holder()
         return holder is not None and holder.live
 
@@ -100,7 +103,7 @@ class Home:
     def is_library(self) -> bool:
         """Whether the run is trained by a user script rather than by `peer join`.
 
-        This is the case if the manifest does not specify a model.
+        This property is True if the manifest does not specify a model.
         """
         try:
             return "model" not in toml.parse(toml.read(self.manifest))
@@ -109,18 +112,18 @@ class Home:
 
     @property
     def start_advice(self) -> str:
-        """Instructions for starting this home's peer, for use in messages."""
+        """Message text that explains how to start the peer that uses this home folder."""
         return "start your training script" if self.is_library else f"start it with: peer join{self.option}"
 
     def demo(self, run_id: str) -> Home:
-        """Return the home of a demo run, which is used as a fallback if a new run's dataset is unreachable."""
+        """Return the home folder for a demo run. A demo run is the fallback if a new run's dataset is unreachable."""
         return Home(self.path / f"demo-{run_id[:8]}")
 
     def or_demo(self) -> Home:
-        """Fall back to a demo home if this home does not contain a run yet.
+        """Fall back to a demo's home folder if this folder does not contain a run yet.
 
         Returns:
-            The home of the most recently started demo, or this home if it contains a run or has no demo.
+            The home folder of the most recently started demo, or `self` if this folder contains a run or has no demo.
         """
         with suppress(OSError):
             if not self.manifest.exists() and (locks := list(self.path.glob("demo-????????/lock"))):
@@ -128,7 +131,7 @@ class Home:
         return self
 
     def amendment(self, run_id: str) -> Path:
-        """Return the path of a run's amendment. An organizer's home can store amendments for several runs."""
+        """Return the path of a run's amendment. An organizer's home folder can store amendments for several runs."""
         return self.path / f"amendment-{run_id}"
 
     def create(self) -> None:
@@ -142,13 +145,13 @@ class Home:
             tempfile.TemporaryFile(dir=self.path).close()
 
     def check_trained(self, advice: str = "") -> None:
-        """Check that a peer has trained in this home.
+        """Check that this home folder has been used for training.
 
         Args:
             advice: Text to append to the error message.
 
         Raises:
-            ConfigError: If no peer has trained in this home.
+            ConfigError: If no peer has used this home folder for training.
         """
         if not os.path.exists(self.manifest):  # Path.exists raises if the folder is inaccessible
             raise ConfigError(
@@ -158,7 +161,7 @@ class Home:
 
     @contextmanager
     def lock(self, run_id: str, peer_id: str) -> Iterator[None]:
-        """Acquire an exclusive lock on the home.
+        """Acquire an exclusive lock on the home folder.
 
         The kernel releases the lock when the process exits, even if the process is killed. The lock is reentrant for
         the same `Home` instance.
@@ -207,7 +210,7 @@ class Home:
             return False
 
     def holder(self) -> Holder | None:
-        """Return the current or most recent holder of the lock, or None if the home has never been locked."""
+        """Return the current or most recent holder of the lock, or None if the home folder has never been locked."""
         missing_or_empty = suppress(FileNotFoundError, NotADirectoryError, ValueError, TypeError)
         with self.checked_access(), missing_or_empty, self.lock_file.open("rb") as file:
             try:
@@ -234,7 +237,7 @@ class Home:
             return ""
 
     def in_use(self, holder: Holder | None) -> ConfigError:
-        """Return the error for a home that another daemon has locked."""
+        """Return the error to raise when another daemon has locked the home folder."""
         daemon = f"the daemon with process id {holder.pid}" if holder is not None else "another daemon"
         return ConfigError(
             f"home '{self.path}' is in use by {daemon}; stop that daemon first (with Ctrl-C or kill), or "
@@ -242,7 +245,7 @@ class Home:
         )
 
     def removed(self) -> ConfigError:
-        """Return the error for a home that was removed or moved while its daemon was running."""
+        """Return the error to raise when the home folder is moved or deleted while the daemon is running."""
         return ConfigError(
             f"home '{self.path}' was removed or moved while this peer was running; exiting without saving. Stop the "
             "peer before moving its home, then pass the new folder with --home"

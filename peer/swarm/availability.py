@@ -78,7 +78,10 @@ class Availability:
 
 
 class GpuYieldPolicy:
-    """Pauses training while another program uses the GPU, and resumes after the GPU is idle for `IDLE_S` seconds."""
+    """Pauses training while another program is using the GPU.
+
+    Training resumes once the GPU has been idle for `IDLE_S` seconds.
+    """
 
     def __init__(self, watch: gpu_usage.GpuUsage) -> None:
         self._watch = watch
@@ -107,7 +110,7 @@ class Gate:
     """Blocks a peer while it is unavailable.
 
     Args:
-        check: Function that returns the reason why the peer is unavailable, or None if it is available.
+        check: Function that returns the reason the peer is unavailable, or None if the peer is available.
         on_wait: Function that is called whenever the reason for waiting changes.
 
     Attributes:

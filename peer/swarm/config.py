@@ -32,25 +32,25 @@ class SwarmConfig:
     When passed to `Swarm`, values use the command-line format, such as "20Mbit", "50GB" or "22:00-07:00".
 
     Attributes:
-        link: A join link, whose addresses are added to `bootstrap`.
-        bootstrap: Multiaddrs of DHT nodes through which to find the other peers.
+        link: A join link. The addresses in the link are added to `bootstrap`.
+        bootstrap: Multiaddrs of the DHT nodes that are used to discover other peers.
         rounds: Number of rounds after which the peer leaves the swarm, even if the run has not finished.
         peers: Number of peers to wait for before training starts, overriding `Run.peers`. Once any peer starts
             training, the others also stop waiting.
-        port: TCP port on which to accept connections from other peers. The DHT uses the next higher port. If 0, free
-            ports are selected automatically.
+        port: TCP port on which to accept connections from other peers. The DHT uses ``port + 1``. If `port` is 0,
+            free ports are selected automatically.
         announce: Address that other peers connect to, given as HOST or HOST:PORT. By default, the address is detected
             automatically.
-        listen: IP address of this machine to listen on. Defaults to all interfaces.
+        listen: Local IP address to listen on. Defaults to all interfaces.
         port_mapping: Whether to request port forwarding from the router via UPnP if other peers cannot connect.
         lan: Whether to discover peers of the same run on the local network.
         max_upload: Upload limit in bit/s.
         max_download: Download limit in bit/s.
         quota: Monthly limit on the combined upload and download traffic, in bytes.
-        max_disk: Disk budget for checkpoints in bytes. The default depends on the model size.
+        max_disk: Disk budget for checkpoints, in bytes. The default depends on the model size.
         hours: Hours during which to train, in local time.
         share: Fraction of the measured bandwidth that exchanges may use.
-        guard: Whether to check every delta on the validation set, instead of checking only suspicious deltas.
+        guard: Whether to evaluate every delta on the validation set, rather than only suspicious ones.
         relay: Whether to relay traffic for peers behind NAT.
         serve: Whether to keep serving the model after the run has ended.
         checkpoint: Checkpoint to resume from, such as "best". Defaults to the latest checkpoint.
@@ -116,7 +116,7 @@ class SwarmConfig:
 
     @cached_property
     def rate_limits(self) -> RateLimits:
-        """The rate limiter for the peer's traffic. Other downloads, such as training data, can share it."""
+        """The rate limiter for the peer's traffic. It can also be used for other downloads, such as training data."""
         from peer.net.limits import RateLimits  # Imported lazily because this module is slow to load.
 
         return RateLimits(self.max_upload, self.max_download, self.relay)

@@ -4,8 +4,8 @@
 
 The stages in brackets form an active period. An active period ends when the run is over, when the peer is asked to
 stop, or when the user's settings or the access list exclude the peer. The node never changes the model itself. It posts
-jobs to the replica's queue, and the training thread runs them in `Node.wait_for_turn`. That method also blocks the
-training thread outside of active periods.
+jobs to the replica's queue, and the training thread runs them in `Node.wait_for_turn`. Outside of active periods,
+`Node.wait_for_turn` also blocks the training thread.
 """
 
 from __future__ import annotations
@@ -61,7 +61,8 @@ FLUSH_S, MAX_STRAGGLER_S = 10.0, 300.0
 BOOTSTRAP_TIMEOUT_S = 30.0
 """Timeout for reaching a bootstrap node, in seconds.
 
-After the timeout, a new peer starts training alone. This progress is discarded if the peer later connects to the swarm.
+If the timeout expires, a new peer starts training alone. Any progress that it makes on its own is discarded if it later
+connects to the swarm.
 """
 
 EXCHANGE_GRACE_S = 1.5
@@ -76,9 +77,9 @@ class Node:
     Attributes:
         stopping: Event that is set once the peer is shutting down.
         is_online: Whether the network has started.
-        is_run_over: Whether the peer has left, or will not join, because the run has ended.
-        end: The `Stop` event that records why the peer left, or None if it is still running. After a failure, this
-            attribute is not set until `close` is called.
+        is_run_over: Whether the end of the run has caused the peer to leave the swarm or prevented it from joining.
+        end: The `Stop` event that records why the peer left, or None if the peer is still running. After a failure,
+            this attribute is not set until `close` is called.
     """
 
     replica: Replica
@@ -105,10 +106,10 @@ class Node:
     # ------------------------------------------------------------------ called by the training thread
 
     def attach(self, validator: Validator, capture: Callable[[], State]) -> None:
-        """Attach the validator's replica and block until its initial state is available.
+        """Attach a replica to this node and block until the replica's initial state is available.
 
         Args:
-            validator: Validator of the replica to attach.
+            validator: The validator that holds the replica to attach.
             capture: Function that returns the complete state for a checkpoint.
         """
         if self._has_replica:
@@ -154,7 +155,7 @@ class Node:
             self._main.result()
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Run queued jobs until a condition holds or the node has ended."""
+        """Run queued jobs until `condition` returns True or the node stops running."""
         while not (condition() or self._main.done()):
             if threading.current_thread() is self._thread:
                 raise ConfigError("this would block the swarm's event loop; train in a thread, or use a plain `with`")
@@ -163,7 +164,7 @@ class Node:
             time.sleep(POLL_S)
 
     def end_round(self) -> None:
-        """Perform the outer step and log the round. Validation and checkpointing are also performed if they are due."""
+        """Perform the outer step, log the round, and run validation and checkpointing if they are due."""
         replica, info = self.replica, self._info
         stats = replica.end_round()
         losses = [member.claims.loss for member in self.members.live if member.claims.loss is not None]
@@ -216,12 +217,12 @@ class Node:
 
     @property
     def has_left(self) -> bool:
-        """Whether the peer has left the swarm, in which case further steps are ignored."""
+        """Whether the peer has left the swarm. Once it has left, further training steps are ignored."""
         return self._is_closing or self._main.done()
 
     @property
     def link(self) -> JoinLink:
-        """The join link, with the addresses of this peer and of its bootstrap node."""
+        """The join link, which contains the addresses of this peer and its bootstrap node."""
         return JoinLink.to(
             self.run.run_id, self.run.organizer, (*self._config.bootstrap[:1], *self._network.bootstraps[:1])
         )
@@ -247,7 +248,7 @@ class Node:
     # ------------------------------------------------------------------ from start to end
 
     async def open(self) -> None:
-        """Wait until the peer is available or has been stopped.
+        """Wait until the peer is available for training or has been stopped.
 
         Waiting prevents the caller from loading the model before the peer is allowed to train.
         """
@@ -270,7 +271,7 @@ class Node:
         """Connect to the swarm and obtain the initial state.
 
         Returns:
-            A `Stop` event with the reason if training does not start, otherwise None.
+            None if training can start. Otherwise, a `Stop` event that explains why it cannot.
         """
         too_early, config, run = Stop(0, "signal", "stopped before training began"), self._config, self.run
         if not await self._gate.wait():
@@ -374,7 +375,7 @@ class Node:
             await self.sync.catch_up()
 
     def _apply_amendment(self) -> None:
-        """Apply the newest amendment, and log it if it changes anything."""
+        """Apply the latest amendment and log an event if anything has changed."""
         clock, amendment = self.replica.clock, self.members.amendment
         previous, clock.amendment = clock.amendment, amendment
         if replace(previous, version=amendment.version) != amendment:
@@ -392,7 +393,7 @@ class Node:
         return True
 
     def _log_link(self) -> None:
-        """Log the join command, unless other peers can reuse the link that this peer joined with."""
+        """Log the join command, unless this peer joined through a link that other peers can also use."""
         if self._config.link is None or self._network.is_isolated:
             why = "Peers" if self._config.bootstrap else "No bootstrap node was given; peers"
             if self._config.bootstrap and self._network.is_isolated:
@@ -402,7 +403,7 @@ class Node:
     # ------------------------------------------------------------------ an active period
 
     async def _take_part(self) -> None:
-        """Run training, averaging, state sync and publishing until one of them ends or the peer must leave."""
+        """Run the training, averaging, state sync and publishing tasks until one ends or the peer must leave."""
         replica, state = self.replica, self.replica.state
         first = (self._supervise(not replica.clock.run_is_over), self.state_server.run(), self._follow())
         last = (self.averager.run(), self.members.run(lambda: (state.round, state.shard), self._claims))
@@ -425,7 +426,7 @@ class Node:
                 task.result()  # Re-raise the task's exception, if any.
 
     async def _supervise(self, has_trained: bool) -> None:
-        """Wait until this peer has finished training and serving the model, or until its weights become non-finite."""
+        """Wait until this peer has finished training and serving the model, or until the weights become non-finite."""
         replica, clock = self.replica, self.replica.clock
         while replica.weights_status != "missing":
             if clock.run_is_over and has_trained:
@@ -446,7 +447,7 @@ class Node:
                 return
 
     async def _wait_for_peers(self, missing: int) -> None:
-        """Wait for a change in the number of additional peers required to start training."""
+        """Wait until the number of peers that are still needed to start training changes."""
         detail = f"waiting for {counted(missing, 'more peer')}; to start immediately, restart with --peers 1"
         self.events.write(Alarm("waiting", True, detail))
         exchanges = 0
@@ -464,7 +465,7 @@ class Node:
     async def _end_run(self) -> None:
         """Run the final averaging, then measure the validation loss.
 
-        The final averaging lasts for one round, which removes most of the divergence between peers.
+        The final averaging lasts one round and removes most of the divergence between peers.
         """
         replica, clock = self.replica, self.replica.clock
         if self.run.exchange.per_round and self.members.live:
@@ -505,7 +506,7 @@ class Node:
         release_freed_memory()
 
     async def _follow(self) -> None:
-        """Periodically resolve data shard conflicts with other peers, and check whether a peer has a better state."""
+        """Periodically resolve conflicts over data shards and check whether another peer has a better state."""
         while True:
             await asyncio.sleep(TICK_S)
             shard = self.replica.state.shard
@@ -565,12 +566,12 @@ class Node:
         self.events.write(ReachabilityChange(found.route, found.detail, addresses))
 
     def _check_available(self) -> Refusal | None:
-        """Return a refusal if the user's settings or the access list currently exclude this peer."""
+        """Return a `Refusal` if this peer is currently excluded by the user's settings or by the access list."""
         members, refusal = self.members, self._availability.check(datetime.now().astimezone())
         return refusal or (members.check_access(members.peer_id) if members.amendments.refreshed else None)
 
     def _check_active(self) -> Refusal | None:
-        """Return the refusal to send to other peers while this peer is inactive, or None if it is active."""
+        """Return None if this peer is active, or a `Refusal` to send to other peers if it is not."""
         if self.replica.is_active:
             return None
         if self._gate.refusal is not None:

@@ -1,4 +1,4 @@
-"""Authorizes incoming streams and dispatches them by their first message."""
+"""Authorize incoming streams and dispatch each one based on its first message."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from peer.wire.peer_pb2 import Message
 
 
 class RequestServer:
-    """Serves requests from other peers. `check_active` returns a refusal while this peer is inactive."""
+    """Serves requests from other peers.
+
+    The `check_active` callback returns a `Refusal` while this peer is inactive.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The public `Swarm` class, which opens the home directory and the network and runs a `Node` in the background."""
+"""The public `Swarm` class, which sets up the home directory and networking and runs a `Node` in the background."""
 
 from __future__ import annotations
 
@@ -40,21 +40,22 @@ class Swarm:
 
     The swarm handles peer discovery, NAT traversal, averaging, state downloads and checkpoints.
 
-    Use it as a context manager, and create one `Optimizer` inside the block. Exiting the block saves a checkpoint, even
-    on an exception or Ctrl-C. ``with`` runs the network in a background thread, and works in notebooks. ``async with``
-    runs the network on the current event loop, in which case the optimizer must be created and used in another thread.
+    Use this class as a context manager, and create one `Optimizer` inside the block. A checkpoint is saved when the
+    block exits, even if it is interrupted by an exception or Ctrl-C. A regular ``with`` statement runs networking in a
+    background thread and also works in notebooks. An ``async with`` statement runs networking on the current event
+    loop, so the optimizer must be created and used in another thread.
 
     Args:
         run: The run definition, or a join link printed by a peer of the run.
         home: Folder for this peer's key, checkpoints and event log. Use a separate folder for each peer and each run.
-        config: A complete configuration, as an alternative to `settings`.
+        config: A complete configuration to use instead of individual `settings`.
         on_event: Callback that receives each record of the event log. It may be called from any thread, and must not
             block or raise exceptions. By default, rounds and alarms are logged to the "peer" logger.
-        network: A custom network implementation, for tests.
+        network: A custom network implementation, intended for testing.
         **settings: Fields of `SwarmConfig`, such as ``max_upload="20Mbit"``.
 
     Attributes:
-        info: Optional details about the task for `peer status`, which the training loop may update.
+        info: Optional task details that are shown by `peer status`. The training loop may update them.
 
     Raises:
         PeerError: If a setting is invalid, or if the home directory is in use or belongs to another run. The directory
@@ -105,7 +106,7 @@ class Swarm:
 
     @property
     def peer_id(self) -> str:
-        """The id of this peer, which an organizer uses to invite or block it."""
+        """The peer id, which an organizer uses to invite or block this peer."""
         return self.node.members.peer_id
 
     @property
@@ -115,7 +116,7 @@ class Swarm:
 
     @property
     def end(self) -> Stop | None:
-        """The `Stop` event with the final round and the reason for leaving, or None if the peer has not left yet."""
+        """The `Stop` event that records the final round and why the peer left, or None if it has not left yet."""
         return self.node.end
 
     @property
@@ -237,7 +238,7 @@ def _background_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 @contextmanager
 def _default_logging() -> Iterator[None]:
-    """Print the messages of the logger "peer" to stderr, unless the program has configured logging."""
+    """Print messages from the "peer" logger to stderr unless the program has configured logging."""
     package, handler = logging.getLogger("peer"), logging.StreamHandler()
     with ExitStack() as stack:
         if not package.hasHandlers() and not package.level:

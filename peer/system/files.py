@@ -26,10 +26,10 @@ MIN_FREE_BYTES = 64 << 10
 SCRATCH_PREFIX = "peer-scratch-"
 
 MAX_LEVELS = 32
-"""Maximum nesting depth of tables and lists, well below Python's recursion limit."""
+"""Maximum nesting depth of tables and lists. This value is well below Python's recursion limit."""
 
 MAX_BITS = 128
-"""Maximum bit length of an integer, so that it converts to float without overflow."""
+"""Maximum bit length of an integer. This limit ensures that integers can be converted to float without overflow."""
 
 
 def expand_user(path: str | Path) -> Path:

@@ -1,4 +1,4 @@
-"""Detection of other programs that are using the peer's GPU, based on NVIDIA's NVML library.
+"""Use NVIDIA's NVML library to detect other programs that are running on the peer's GPU.
 
 A program is considered active if it uses the GPU's streaming multiprocessors. An idle desktop and programs that only
 hold GPU memory are not considered active. If NVML does not report per-process utilization, any program with a compute
@@ -23,8 +23,8 @@ WINDOW_S = 3.0
 def is_foreign(pid: int) -> bool:
     """Return whether a process belongs to an unrelated program.
 
-    The current process and its descendants are excluded. Other peers are also excluded, so that peers that share a GPU
-    do not pause for each other.
+    The current process and its descendants are excluded. Other peers are also excluded so that peers sharing a GPU do
+    not pause for each other.
     """
     try:
         process = psutil.Process(pid)

@@ -55,7 +55,7 @@ class Heartbeat:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Call `poll` from a background thread, so that long steps or a blocked event loop do not delay messages."""
+        """Call `poll` in a background thread so that messages are not delayed by long steps or a blocked event loop."""
         stopped = Event()
 
         def run() -> None:

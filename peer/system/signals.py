@@ -36,7 +36,7 @@ class Interrupts:
     shell send it when the terminal is closed. Under nohup, SIGHUP is ignored.
 
     Args:
-        on_interrupt: Callback that is invoked with the number of signals received whenever this number increases.
+        on_interrupt: Callback that is invoked with the updated signal count each time the count increases.
             The callback may raise exceptions.
         signals: The signals to handle.
     """
@@ -70,9 +70,10 @@ class Interrupts:
 
 
 def interrupt_main_thread(count: int) -> NoReturn:
-    """Callback for `Interrupts` that raises KeyboardInterrupt, so that temporary files are cleaned up.
+    """Raise KeyboardInterrupt so that temporary files are cleaned up.
 
-    During an import, the process exits immediately instead, because torch and transformers would catch the exception.
+    This function is a callback for `Interrupts`. If an import is in progress, the process exits immediately instead,
+    because torch and transformers would catch the exception.
     """
     if _importing():
         os._exit(FORCED_STATUS)

@@ -49,7 +49,7 @@ class ChildProcesses:
     """Context manager that starts `peer` commands as child processes and stops them on exit.
 
     Args:
-        folder: Directory in which the homes of the child processes are created.
+        folder: Directory in which a home folder is created for each child process.
         threads: Number of torch threads per child process.
     """
 
@@ -66,7 +66,7 @@ class ChildProcesses:
         self.stop(self._children)
 
     def start(self, name: str, *arguments: str) -> ChildProcess:
-        """Run `peer ARGUMENTS` with the new home FOLDER/NAME, and log its output to log.txt in that home."""
+        """Run `peer ARGUMENTS` in a new home folder, FOLDER/NAME, and write the output to FOLDER/NAME/log.txt."""
         home = self._folder / name
         home.mkdir(mode=0o700)
         return self.launch(home / "log.txt", *arguments, "--home", str(home))
@@ -100,7 +100,7 @@ class ChildProcesses:
 
 
 def _reap(process: subprocess.Popen[bytes], timeout_s: float) -> None:
-    """Wait for a process to terminate, and kill it after the timeout."""
+    """Wait for a process to terminate, and kill it if the timeout expires."""
     try:
         process.wait(timeout_s)
     except subprocess.TimeoutExpired:
@@ -147,9 +147,9 @@ def core_count() -> int:
 def exit_with_parent() -> None:
     """Terminate this process when its parent exits.
 
-    Standard input is a pipe that only the parent holds open, so a background thread waits for EOF and then sends
-    SIGTERM to this process. The kernel's parent-death signal is not used, because it is available only on Linux and is
-    tied to the parent thread rather than the parent process.
+    Standard input is a pipe that only the parent holds open, so it reaches EOF when the parent exits. A background
+    thread waits for EOF and then sends SIGTERM to this process. The kernel's parent-death signal is not used because it
+    is available only on Linux and is tied to the parent thread rather than the parent process.
     """
     threading.Thread(target=_terminate_at_eof, name="exit-with-parent", daemon=True).start()
 

@@ -29,7 +29,7 @@ CHECKED: ConfigDict = {"extra": "forbid", "allow_inf_nan": False, "revalidate_in
 """Pydantic configuration for dataclasses passed to `validate`. It also applies to nested dataclasses."""
 
 LIMIT_BYTES = 1 << 20
-"""Maximum size of a TOML file in bytes."""
+"""Maximum size of a TOML file, in bytes."""
 
 _PART = r"""(?:[\w-]++|"(?:[^"\\\n]|\\.){0,99}+"|'[^'\n]{0,99}+')"""
 _DEEP_KEY = re.compile(rf"(?<![\w-]){_PART}(?:[ \t]*+\.[ \t]*+{_PART}){{{MAX_LEVELS}}}")
@@ -121,7 +121,7 @@ def from_text(parse: Callable[[str], T]) -> Callable[[Any], T]:
 
 
 def match(pattern: str, allowed: str) -> Callable[[str], str]:
-    """Return a pydantic string validator whose error describes the allowed values instead of the pattern."""
+    """Return a pydantic string validator that reports the allowed values, rather than the pattern, on failure."""
 
     def check(text: str) -> str:
         if not re.fullmatch(pattern, text):

@@ -1,4 +1,4 @@
-"""Status text, peer table and curves, shared by `peer status`, `peer top` and the web page."""
+"""Build the status text, peer table and training curves used by `peer status`, `peer top` and the web page."""
 
 from __future__ import annotations
 
@@ -222,7 +222,7 @@ class Curve:
         self.points = [point for point in self.points if point[1] <= round]
 
     def add(self, time_s: float, round: float, value: float) -> None:
-        """Append a value, and discard any existing points that belong to the same interval or a later one."""
+        """Append a value after discarding any existing points in the same interval or a later one."""
         while self.points and self.points[-1][1] // self._interval >= round // self._interval:
             self.points.pop()
         if len(self.points) == MAX_POINTS:
@@ -231,7 +231,7 @@ class Curve:
 
 
 class HomeReader:
-    """Incrementally reads a home's event log to track the peer's status and curves.
+    """Tracks a peer's status and training curves by incrementally reading the event log in its home folder.
 
     Attributes:
         loss: Training loss of this peer.
@@ -248,7 +248,7 @@ class HomeReader:
         """Read any new events and return the current status.
 
         Raises:
-            ConfigError: If no daemon has ever run in the home.
+            ConfigError: If no daemon has ever used this home folder.
         """
         for record in self._log.new():
             self._logged = update(self._logged, record)

@@ -122,7 +122,7 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
     Args:
         page: The page to serve.
         host: Address to listen on. A secret token is added to the URL unless the address is a loopback address.
-        port: Port to listen on. If None, `PORT` is tried first, followed by any free port.
+        port: Port to listen on. If None, `PORT` is used, or any free port if `PORT` is unavailable.
 
     Raises:
         ConfigError: If the address cannot be bound.

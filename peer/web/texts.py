@@ -1,4 +1,4 @@
-"""Text generation for the dashboard, including the periodic samples that are saved in the home.
+"""Generate text for the dashboard, including the periodic samples that are saved in the home folder.
 
 Each prompt runs in a separate `peer generate` process, so the web server does not need to load torch or the model.
 """
@@ -31,7 +31,7 @@ SAMPLE_OPTIONS = ("--tokens", "150", "--seed", "1")
 MAX_SAMPLES = 48
 
 CPU_SHARE = 0.004
-"""Maximum fraction of the machine's total CPU time that is spent on generating samples."""
+"""Maximum fraction of the machine's total CPU time that may be spent generating samples."""
 
 TEXT_NICE, SAMPLE_NICE = 10, 19
 """Nice levels of the generation process.
@@ -70,7 +70,7 @@ async def generate(home: Home, prompt: str, *options: str, nice: int = TEXT_NICE
 
 
 class Samples:
-    """Completions of one prompt at different rounds, saved in HOME/samples.json.
+    """Stores completions of the same prompt from different rounds in HOME/samples.json.
 
     Attributes:
         all: The samples, oldest first. Each sample is a dictionary with the keys `round` and `text`.

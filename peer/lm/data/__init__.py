@@ -1,1 +1,1 @@
-"""Training data: reading, tokenizing and sampling a corpus."""
+"""Utilities for reading, tokenizing and sampling training data."""

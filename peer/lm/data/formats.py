@@ -42,7 +42,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 class SourceUnavailable(Exception):
-    """A source's disk or server is temporarily unreachable."""
+    """Raised when the disk or server that hosts a source is temporarily unreachable."""
 
 
 @dataclass(frozen=True)
@@ -62,13 +62,13 @@ NOT_JSON = BadRow("invalid JSON")
 
 @dataclass(frozen=True)
 class Unit:
-    """A part of a source that is read sequentially, independently of the others.
+    """A part of a source that is read sequentially and independently of the other parts.
 
     Attributes:
         name: A description of the unit, used in log and error messages.
         records: Function that yields the raw records in a deterministic order. It may raise `SourceUnavailable` or one
             of `READ_ERRORS`.
-        parse: Converts a record to a row. This function is not called for records that belong to other shards.
+        parse: Function that converts a record to a row. It is not called for records that belong to other shards.
     """
 
     name: str
@@ -127,7 +127,7 @@ class RowFilter:
 # ------------------------------------------------------------------ the text of a record
 
 NAMES = ("text", "content", "messages", "conversations")
-"""Field names that are searched by default for a record's text or conversation."""
+"""Default names of the fields that may contain a record's text or conversation."""
 
 _PAIRS = (("prompt", "completion"), ("prompt", "response"), ("instruction", "output"), ("question", "answer"))
 """Pairs of fields that form a single-turn conversation."""
@@ -142,16 +142,16 @@ class TextField:
     """Extracts the document from a record.
 
     Attributes:
-        name: Name of the field, with dots for nested fields. If empty, the text is read from one of the default fields
-            in `NAMES`, or from a pair of fields such as "prompt" and "completion".
-        chat: Renders a conversation as text.
+        name: Name of the field. Use dot notation for nested fields. If the name is empty, the text is read from one of
+            the default fields in `NAMES`, or from a pair of fields such as "prompt" and "completion".
+        chat: Function that renders a conversation as text.
     """
 
     name: str
     chat: Callable[[Messages], str]
 
     def columns(self) -> set[str]:
-        """Return the top-level fields that may be read."""
+        """Return the names of the top-level fields that `read` may access."""
         return {self.name.partition(".")[0]} if self.name else {*NAMES, *itertools.chain(*_PAIRS), "input", "tools"}
 
     def read(self, record: object) -> Row:
@@ -213,7 +213,7 @@ def _messages(values: list[object]) -> list[dict[str, str]]:
 # ------------------------------------------------------------------ records
 
 TEXT_CHUNK_BYTES = 1 << 16
-"""Size in bytes of the documents into which streamed plain text is split."""
+"""Document size, in bytes, used to split streamed plain text."""
 
 MAX_LEVELS = 1000
 """Maximum nesting depth of a JSON array. The memory use of ijson grows quadratically with the depth."""
@@ -283,7 +283,7 @@ def _array_items(file: File, start: int) -> Iterator[object]:
 def _csv_records(file: File) -> Iterator[object]:
     """Yield the rows after the header.
 
-    None is yielded for a row with extra cells, because the cells cannot be matched to columns.
+    If a row has more cells than the header, this function yields None because the cells cannot be matched to columns.
     """
     csv.field_size_limit(MAX_ROW_BYTES)
     with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="replace", newline="") as text:
@@ -298,7 +298,7 @@ def _table_records(file: File, field: TextField, footer: Any, part: int, parts: 
 
     The row groups of the file are divided into ``parts`` equal ranges.
 
-    If ``footer`` is None, it is read from the file.
+    If ``footer`` is None, the footer is read from the file.
     """
     with file.open() as raw, parquet.ParquetFile(raw, metadata=footer, pre_buffer=False) as table:
         columns = [name for name in table.schema_arrow.names if name in field.columns()]
@@ -326,7 +326,10 @@ If a source is within these limits, all of its footers are read at startup and e
 """
 
 TABLE_UNIT_BYTES = 32 << 20
-"""Unit size for larger Parquet sources, which are split by file size without reading their footers."""
+"""Size of a unit, in bytes, for Parquet sources that exceed the limits above.
+
+These sources are split based on file size instead of the metadata in their footers.
+"""
 
 _ROWS_TRIED = 100
 

@@ -1,7 +1,7 @@
 """Reads datasets from the Hugging Face Hub using HTTP range requests.
 
-One API request returns a dataset's commit, card and file sizes. The `datasets` library is not used, because it lists
-folders one by one and retries internally, outside of this peer's deadlines and traffic limits.
+A single API request retrieves a dataset's commit, card and file sizes. The `datasets` library is not used, because it
+lists folders one by one and retries internally, outside of this peer's deadlines and traffic limits.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class RateLimited(SourceUnavailable):
 
 
 class AccessDenied(SourceUnavailable):
-    """The dataset or commit does not exist on the Hub, or requires authentication."""
+    """Raised when a dataset or commit does not exist on the Hub or requires authentication."""
 
 
 class _Split(BaseModel):
@@ -74,7 +74,7 @@ class _Entry(BaseModel):
 
 
 class Listing(BaseModel):
-    """The Hub's description of one commit of a dataset."""
+    """Metadata that the Hub returns for a dataset at a specific commit."""
 
     sha: str = Field(pattern="^[0-9a-f]{40}$")
     siblings: list[_Entry]
@@ -94,7 +94,7 @@ class HubClient:
 
     @contextmanager
     def metered(self, on_download: Callable[[int], None]) -> Iterator[None]:
-        """Call ``on_download`` with the size in bytes of every chunk received within this context.
+        """Report the size, in bytes, of each downloaded chunk to ``on_download`` while the context is active.
 
         The callback may block to limit the download rate.
         """

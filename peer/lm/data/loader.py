@@ -1,4 +1,4 @@
-"""Opens data sources and mixes them by weight into one stream of sequences."""
+"""Opens data sources and combines them into a single stream of sequences according to their weights."""
 
 from __future__ import annotations
 
@@ -52,7 +52,8 @@ class Mixture:
 
     For every sequence, each source's credit in `Cursor.owed` increases by its normalized weight. The sequence is then
     read from the source with the highest credit, and that source's credit decreases by 1. The share of an unavailable
-    source is redistributed to the other sources. The source does not catch up when it becomes available again.
+    source is redistributed to the other sources. When the source becomes available again, it does not receive extra
+    reads to make up for the outage.
     """
 
     def __init__(self, parts: Iterable[Part]) -> None:
@@ -61,7 +62,7 @@ class Mixture:
 
     @property
     def bad_rows(self) -> int:
-        """Number of rows skipped so far, in all sources."""
+        """Total number of rows skipped so far across all sources."""
         return sum(part.stream.bad_rows for part in self._parts.values())
 
     def read(self, cursor: Cursor, count: int, given_up: Callable[[], bool] = never) -> tuple[Ints, Cursor]:
@@ -71,7 +72,7 @@ class Mixture:
             The windows as an int64 array of shape (count, sequence_length + 1), and the advanced cursor.
 
         Raises:
-            Cancelled: If ``given_up`` returns True while waiting for data.
+            Cancelled: If ``given_up`` returns True while this method is waiting for data.
             ConfigError: If the data is unusable.
         """
         # Sources that are no longer in the mixture keep their positions, in case they are added again.
@@ -109,7 +110,7 @@ class Mixture:
         return np.concatenate(rows)
 
     def close(self) -> None:
-        """Release all threads and files. This method is idempotent."""
+        """Stop all background threads and release all files. This method is idempotent."""
         for part in self._parts.values():
             part.stream.close()
 
@@ -126,7 +127,7 @@ class Mixture:
         return chosen
 
     def _wait_for_sources(self, given_up: Callable[[], bool]) -> list[str]:
-        """Return the available sources, blocking until there is at least one."""
+        """Block until at least one source is available, then return the available sources."""
         while not (available := [name for name, part in self._parts.items() if not part.stream.lost]):
             self._log_outages()
             if given_up():
@@ -135,7 +136,7 @@ class Mixture:
         return available
 
     def _log_outages(self) -> None:
-        """Log once when a source becomes unavailable, and once when it recovers."""
+        """Log one message when a source becomes unavailable and another when it recovers."""
         lost = {name: why for name, part in self._parts.items() if (why := part.stream.lost)}
         for name in lost.keys() - self._outages.keys():
             others = "using the other sources" if len(lost) < len(self._parts) else "pausing training"
@@ -151,7 +152,7 @@ def single_source(stream: Sequences) -> Mixture:
 
 
 SMALL_BYTES = 256 << 20
-"""Maximum size in bytes of a text source that is tokenized up front and cached, which allows shuffling.
+"""Maximum size, in bytes, of a text source that is tokenized in advance and cached so that it can be shuffled.
 
 Larger sources are streamed.
 """
@@ -179,7 +180,7 @@ class SourceLoader:
     def open(self, names: Sequence[str]) -> Mixture:
         """Open the given sources as a mixture.
 
-        Hub datasets are opened lazily, so their errors are raised by the first read.
+        Hub datasets are opened lazily, so any errors in opening them are not raised until the first read.
 
         Raises:
             ConfigError: If a source is invalid, missing or unreadable.
@@ -298,15 +299,16 @@ def estimate_tokens(sources: Sequence[str], tokenizer: Tokenizer, cache: Path | 
 
     The same data always produces the same result.
 
-    The count is exact for token files and for text up to `SMALL_BYTES`, and otherwise estimated from the file sizes.
+    The count is exact for token files and for text sources no larger than `SMALL_BYTES`. For all other sources, it is
+    estimated from the file sizes.
 
     Args:
         sources: The data sources, in the format that `SourceLoader.open` accepts. Local files must be specified by path
             rather than by content hash. Sampling weights are ignored.
         tokenizer: The run's tokenizer.
         cache: Folder for tokenized text.
-        sequence_length: Number of tokens per sequence, which determines the padding of packed conversations. As in
-            training, padding tokens are counted.
+        sequence_length: Number of tokens per sequence. This length determines how much padding is added to packed
+            conversations. As in training, padding tokens are counted.
 
     Raises:
         ConfigError: If a source is missing or unreadable.

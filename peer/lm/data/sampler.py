@@ -1,4 +1,4 @@
-"""Seeded sampling of training windows. Within an epoch, different shards read disjoint windows."""
+"""Sample training windows using a seed. Within an epoch, different shards read disjoint windows."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Cursor:
     Attributes:
         shard: Index of the data shard that this peer reads.
         places: Read position of each source, by name. Sources without an entry start at the beginning.
-        owed: Sampling deficit of each source, in sequences, relative to its target share of the mixture.
+        owed: Number of sequences by which each source lags behind its target share of the mixture.
     """
 
     shard: int = 0
@@ -51,7 +51,7 @@ class Cursor:
     owed: Mapping[str, float] = field(default_factory=dict)
 
     def moved(self, shard: int) -> Cursor:
-        """Return a cursor at the start of another shard, keeping the epoch counts."""
+        """Return a cursor that points to the start of the given shard and has the same epoch counts."""
         return Cursor(shard, {name: DataCursor(place.epoch) for name, place in self.places.items()}, self.owed)
 
 
@@ -60,8 +60,8 @@ class ShardSampler:
 
     In each epoch, a permutation assigns one group to each shard, so the shards are disjoint within an epoch. A group is
     read in a random order that depends on the seed, the epoch and the group. The assignment rotates so that each shard
-    reads every group once in ``shards`` epochs. If there are fewer indices than shards, shards share indices and read
-    them in independent orders.
+    reads every group once over the course of ``shards`` epochs. If there are fewer indices than shards, some indices
+    are assigned to multiple shards, and each shard reads them in an independent order.
     """
 
     def __init__(self, count: int, shards: int, seed: int) -> None:
@@ -114,13 +114,13 @@ Tokens = NDArray[np.unsignedinteger[Any]]
 
 
 class Sequences:
-    """Reads shuffled windows of sequence_length + 1 tokens, which overlap by one token.
+    """Reads windows of sequence_length + 1 tokens in shuffled order. Adjacent windows overlap by one token.
 
-    ``rows`` is one token array or a list of arrays. A window never spans two arrays. `DataCursor.row` counts the
-    windows read in the current epoch.
+    ``rows`` is either a single token array or a list of token arrays. A window never spans two arrays. `DataCursor.row`
+    counts the windows read in the current epoch.
 
     Raises:
-        ConfigError: If there is no complete window, or a token id is out of range for ``vocabulary_size`` (if given).
+        ConfigError: If there is no complete window, or if ``vocabulary_size`` is given and a token id is out of range.
     """
 
     bad_rows = 0
@@ -177,7 +177,7 @@ def check_ids(tokens: Tokens | Ints, where: str, vocabulary_size: int) -> None:
     """Check that all token ids are within the vocabulary.
 
     Raises:
-        ConfigError: If an id is out of range. The error message uses ``where`` as the name of the data.
+        ConfigError: If an id is out of range. The error message refers to the data as ``where``.
     """
     if tokens.size and tokens.max() >= vocabulary_size:
         raise ConfigError(

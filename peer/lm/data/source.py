@@ -1,4 +1,4 @@
-"""Parses data source specifications and locates their files.
+"""Parse data source specifications and locate the corresponding files.
 
 In --data and in manifests, a source is written as SOURCE[#COLUMN][@WEIGHT].
 """
@@ -70,7 +70,7 @@ class Source:
 
     Attributes:
         name: The source specification without the weight suffix. The read position is stored under this key.
-        where: The location of the data, which is "moby-dick", a path, a glob, a `Pin` or a `HubDataset`.
+        where: The location of the data. This can be "moby-dick", a path, a glob, a `Pin` or a `HubDataset`.
         column: The field that holds the text; see `peer.lm.data.formats.TextField`.
         weight: Sampling weight relative to the other sources.
         written: The source specification as it was originally written.
@@ -121,7 +121,7 @@ class Source:
 
     @property
     def label(self) -> str:
-        """The source as it is shown to the user."""
+        """The display name of the source."""
         return f"{self.moved(self.pin.name)} ({size(self.pin.size_bytes)})" if self.pin else self.written
 
     def moved(self, where: str) -> str:
@@ -159,7 +159,7 @@ def parse(texts: Iterable[str]) -> tuple[Source, ...]:
 
 
 def absolute(text: str, base: str | Path | None = None) -> str:
-    """Make a source's path absolute, relative to ``base`` or the working directory."""
+    """Make a source's path absolute by resolving it against ``base`` (by default, the working directory)."""
     if not Source.parse(text).local:
         return text
     return os.path.abspath(os.path.join(base or os.curdir, os.path.expanduser(text)))
@@ -229,7 +229,7 @@ class File:
     open: Callable[[], IO[bytes]]
 
     def open_decompressed(self) -> IO[bytes]:
-        """Open the file's decompressed content."""
+        """Open the file for reading, decompressing it if necessary."""
         if not self.content.compression:
             return self.open()
         # Unlike zstandard, pyarrow detects truncated files. It is imported lazily because the CLI uses this module to
@@ -240,7 +240,7 @@ class File:
         return io.BufferedReader(stream, 1 << 18)
 
     def head(self) -> bytes:
-        """Return the first `HEAD_BYTES` of the decompressed content."""
+        """Return the first `HEAD_BYTES` bytes of the decompressed content."""
         with self.open_decompressed() as raw:
             return raw.read(HEAD_BYTES)
 
@@ -263,7 +263,7 @@ def local_file(path: Path) -> File:
 
 
 def content_by_name(name: str) -> Content | None:
-    """Return the format that a file's extension indicates, or None if it is unknown."""
+    """Return the format indicated by a file's extension, or None if the extension is not recognized."""
     path = Path(name.lower())
     compression = _COMPRESSIONS.get(path.suffix, "")
     format = _FORMATS.get(Path(path.stem).suffix if compression else path.suffix)

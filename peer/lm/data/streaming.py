@@ -1,4 +1,4 @@
-"""Streaming of large sources: documents are sharded, tokenized and packed into windows in a background thread."""
+"""Stream large sources by sharding, tokenizing, and packing their documents into windows in a background thread."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HELD_OUT = 100
 """On average, one in every `HELD_OUT` documents is assigned to the validation set."""
 
 MAX_PARTS = 256
-"""Limit on the number of parts that are created by splitting the units of a source.
+"""Limit on the number of parts into which a source's units are split.
 
 Splitting is limited because a peer must read a whole unit to use any of its parts.
 """
@@ -46,9 +46,10 @@ class Documents:
     ``find_units`` is not called until first use, because it may require network access.
 
     `ShardSampler` distributes the units over the shards. If there are fewer units than shards, each unit is split into
-    parts by assigning rows round-robin. A shard's documents are concatenated, each followed by the end-of-text token,
-    and split into windows of sequence_length + 1 tokens, which overlap by one. A hash of a document's text determines
-    whether it is held out, so every peer has the same validation set. Conversations are packed without being split.
+    parts, and its rows are assigned to the parts in round-robin order. A shard's documents are concatenated, with an
+    end-of-text token after each document. The result is split into windows of sequence_length + 1 tokens, with an
+    overlap of one token between consecutive windows. Whether a document is held out depends on a hash of its text, so
+    every peer has the same validation set. Conversations are packed without being split.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class Documents:
     def units(self) -> list[Unit]:
         """Return the units of the source.
 
-        Like all other methods of this class, this method may raise `ConfigError` or `SourceUnavailable`.
+        Any method of this class, including this one, may raise `ConfigError` or `SourceUnavailable`.
         """
         with self._lock:
             self._units = self._units or self._find_units()
@@ -109,7 +110,7 @@ class Documents:
         return (text for unit in self.units() for _, text in self._read(unit, 0, 1))
 
     def first(self, count: int, wanted: Callable[[str], bool] = bool) -> Tokens:
-        """Return the first ``count`` tokens of the documents for which ``wanted`` returns True, in file order."""
+        """Read the documents accepted by ``wanted`` in file order and return the first ``count`` tokens."""
         parts, total = [np.empty(0, self._tokenizer.dtype)], 0
         for text in filter(wanted, self.all_texts()):
             parts += self._tokenizer.encode_documents([text])
@@ -166,7 +167,7 @@ FIRST_RETRY_S = 1.0
 MAX_RETRY_S = 60.0
 
 IDLE_TIMEOUT_S = 10.0
-"""Seconds without data after which a remote source is considered unavailable."""
+"""A remote source is considered unavailable if it delivers no data for this many seconds."""
 
 _TICK_S = 0.05
 
@@ -203,7 +204,7 @@ class Prefetcher:
         Any exception that terminated the thread is re-raised.
 
         Raises:
-            Cancelled: If ``given_up`` returns True while waiting for data.
+            Cancelled: If ``given_up`` returns True while this method is waiting for data.
         """
         if self._next != (shard, place):
             self.close()

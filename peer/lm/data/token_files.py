@@ -1,4 +1,4 @@
-"""Loads corpora as memory-mapped token arrays, from cached tokenized text or from nanoGPT and llm.c .bin files."""
+"""Load corpora as memory-mapped token arrays, either from the token cache or from nanoGPT and llm.c .bin files."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 
 _CHUNK = 1 << 22
-"""Number of characters of plain text that are read at a time."""
+"""Number of characters to read at a time from a plain text file."""
 
 HELDOUT_SHARE = 0.05
 MIN_HELDOUT_TOKENS = 1025
@@ -46,7 +46,7 @@ _FORMAT = "3"
 
 @dataclass(frozen=True)
 class Corpus:
-    """Disjoint training and validation token ids, each a one-dimensional uint16 or uint32 array."""
+    """Disjoint training and validation splits, each stored as a one-dimensional uint16 or uint32 array of token ids."""
 
     train: Tokens
     heldout: Tokens
@@ -88,10 +88,10 @@ def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, field: Text
     """Tokenize a source, appending the end-of-text token to every document that is not a conversation.
 
     Args:
-        name: A file, folder or glob, or "moby-dick".
+        name: A file path, a folder path, a glob pattern, or "moby-dick".
         tokenizer: The run's tokenizer.
-        cache: Folder in which the tokens are cached, keyed by content and tokenizer. If the folder is None or
-            read-only, the tokens are kept in memory.
+        cache: Folder in which the tokens are cached, keyed by content and tokenizer. If ``cache`` is None or the folder
+            is read-only, the tokens are kept in memory.
         field: Extracts the text from a record.
     """
     paths = find_files(name)
@@ -129,7 +129,7 @@ def _tokenize(file: File, tokenizer: Tokenizer, field: TextField, row_filter: Ro
 
 
 def fingerprint(files: list[Path]) -> str:
-    """Return the SHA-256 hex digest of the contents and formats of the files.
+    """Return a SHA-256 hex digest computed from the content and format of each file.
 
     Raises:
         ConfigError: If a file is unreadable.
@@ -187,10 +187,10 @@ _SAMPLE_TOKENS = 4096
 
 
 def load_token_file(paths: list[Path], vocabulary_size: int) -> tuple[list[Tokens], Tokens]:
-    """Return the training tokens of each .bin file, and the validation tokens.
+    """Return a list of training token arrays (one per training .bin file) and an array of validation tokens.
 
-    Files with "val" or "validation" in their names form the validation set. If there are no such files, the last 5% of
-    the last file is used.
+    Files with "val" or "validation" in their names form the validation set. If there are no such files, the final 5% of
+    the last file is used for validation.
 
     Raises:
         ConfigError: If a file is invalid, or there are no training files.
@@ -215,7 +215,7 @@ def first_tokens(paths: list[Path], vocabulary_size: int, max_tokens: int) -> To
 
 
 def _map_bin(path: Path, vocabulary_size: int) -> Tokens:
-    """Memory-map a token file, and check a sample of its ids against the vocabulary."""
+    """Memory-map a token file and check a sample of its token ids against the vocabulary."""
     try:
         size_bytes = path.stat().st_size
         with path.open("rb") as file:

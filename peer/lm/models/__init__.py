@@ -1,1 +1,1 @@
-"""Model presets, and loading of Hugging Face models and tokenizers."""
+"""Model presets and utilities for loading Hugging Face models and tokenizers."""

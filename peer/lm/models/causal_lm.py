@@ -107,8 +107,8 @@ def _initialize_by_fan_in(model: Any, seed: int) -> nn.Module:
 
     The variance of residual output projections is additionally scaled by 1 / (2 × layers).
 
-    Each matrix uses its own generator, seeded by its name, so the result does not depend on the order in which
-    transformers initializes the parameters.
+    Each matrix has its own random number generator, whose seed is derived from the parameter name, so the result does
+    not depend on the order in which transformers initializes the parameters.
     """
     for name, weight in model.named_parameters():
         if weight.ndim == 2:
@@ -142,7 +142,7 @@ def trained_parameters(model: torch.nn.Module) -> dict[str, Tensor]:
 
 
 def fixed_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
-    """Return a model's frozen parameters and persistent buffers, without copying."""
+    """Return a model's frozen parameters and persistent buffers without copying them."""
     frozen = {name: weight.detach() for name, weight in model.named_parameters() if not weight.requires_grad}
     # Non-persistent buffers are omitted because they are derived from the config.
     kept = model.state_dict(keep_vars=True)
@@ -245,7 +245,7 @@ def weights_hash_of_folder(folder: Path, config: dict[str, Any]) -> str:
 
 
 def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torch.float32) -> nn.Module:
-    """Load a model onto the CPU in `dtype`, from a transformers folder (optionally sharded) or from the Hub.
+    """Load a model from a transformers folder (possibly sharded) or the Hub onto the CPU, using the given `dtype`.
 
     Raises:
         ConfigError: If a tensor is pickled, quantized, missing, unexpected, of the wrong shape or not finite.

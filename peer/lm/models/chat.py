@@ -1,10 +1,10 @@
 """Declarative chat formats, and utilities for packing conversations into training windows.
 
-A chat template is a Jinja program, which is executed only by the creator of a run, in `extract_format`. The other peers
-only concatenate the strings that were extracted from the template.
+A chat template is a Jinja program. Only the peer that creates a run executes the template (see `extract_format`). The
+other peers only concatenate the strings that were extracted from the template.
 
-The token ids of a conversation carry two flags in their high bits, so a batch remains one integer array in which rows
-of conversations and of plain text can be mixed. `split_windows` converts such a batch into the model's inputs.
+The token ids of a conversation carry two flags in their high bits, so a batch is still a single integer array and can
+mix conversation rows with plain-text rows. `split_windows` converts such a batch into the model's inputs.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ _Separator = Annotated[str, Field(max_length=256)]
 class Conversation(str):
     """A conversation rendered as text.
 
-    It also stores the character ranges to train on and the approximate size of the source record.
+    In addition to the text, this class stores the character ranges to train on and the approximate size of the source
+    record.
     """
 
     spans: list[tuple[int, int]]
@@ -67,15 +68,15 @@ class ChatFormat:
         before_last_answer: Text used instead of ``before_answer`` in the last turn.
         after_answer: Text between an answer and the next user message.
         end: Text after the last answer.
-        end_of_turn: Text that the model generates to end its turn. It is a common prefix of ``after_answer`` and
-            ``end``, and it ends with a special token.
+        end_of_turn: Text that the model generates to end its turn. This text is a prefix of both ``after_answer`` and
+            ``end`` and ends with a special token.
         generation_prompt: Text appended to the user's message during inference.
         strip: Roles whose messages are stripped of surrounding whitespace. The special value "last" strips the leading
             newlines of the last answer.
         rewrites_reasoning: Whether the template modifies <think> blocks. If True, answers that contain such blocks are
             not supported.
-        pipeline: JSON object with the entries of tokenizer.json that are overridden by the model's tokenizer class in
-            transformers.
+        pipeline: JSON object containing the tokenizer.json entries that the model's transformers tokenizer class
+            overrides.
     """
 
     loss: Literal["assistant", "all"] = "assistant"
@@ -121,7 +122,7 @@ class ChatFormat:
         return conversation
 
     def prompt(self, message: str) -> str:
-        """Return the text from which the model generates its answer to a user's message."""
+        """Return the prompt that the model completes in order to answer a user message."""
         return self.start + (message.strip() if "user" in self.strip else message) + self.generation_prompt
 
 
@@ -129,7 +130,8 @@ def extract_format(path: Path, make_encoder: Callable[[ChatFormat], Callable[[st
     """Extract a `ChatFormat` from a model's chat template, and verify it against ``apply_chat_template``.
 
     Args:
-        path: The tokenizer.json of a model that the local user has chosen. This file must never come from another peer.
+        path: Path to the tokenizer.json of a model chosen by the local user. This file must never come from another
+            peer.
         make_encoder: Factory that takes a chat format and returns the run's encoding function.
 
     Returns:
@@ -214,7 +216,8 @@ def count_labels(windows: Ids) -> int:
 def split_windows(windows: Ids) -> tuple[Ids, ...]:
     """Split int64 windows into inputs and targets.
 
-    If the windows contain conversations, position ids that restart at each conversation are also returned.
+    If the windows contain conversations, this function also returns position ids, which restart at the beginning of
+    each conversation.
     """
     inputs, targets = windows[:, :-1], windows[:, 1:]
     if windows.max() < START:
@@ -229,8 +232,8 @@ def pack(conversations: Iterable[tuple[Key, Ids]], length: int) -> Iterator[tupl
 
     Each window is yielded together with the key of the next conversation. For the last window, the key is None.
 
-    Conversations are never split. A conversation longer than ``length`` is truncated, or dropped if no labeled token
-    would remain.
+    Conversations are never split. A conversation longer than ``length`` is truncated. If truncation would leave no
+    labeled tokens, the conversation is dropped instead.
 
     Raises:
         ConfigError: If all conversations, or `_MAX_DROPPED` consecutive conversations, are dropped.

@@ -15,7 +15,7 @@ from peer.errors import ConfigError
 from peer.system import files
 
 CONFIG_SIZE_BYTES = 1 << 18
-"""Maximum size of a config.json."""
+"""Maximum size of a config.json file, in bytes."""
 
 _BIDIRECTIONAL = ("xlm", "xlnet")
 """Model types that transformers lists as causal although their attention is bidirectional."""
@@ -25,17 +25,17 @@ _NOT_ARCHITECTURE = ("_name_or_path", "dtype", "torch_dtype", "transformers_vers
 
 
 _KERNELS = ("attn_implementation", "attn_implementation_internal", "experts_implementation", "use_kernels")
-"""Suffixes of config keys that select kernels, which transformers may download from the Hub."""
+"""Suffixes of the config keys used to select kernels. Transformers may download such kernels from the Hub."""
 
 
 GPT2_TOKENS = 50257
-"""Size of GPT-2's vocabulary, whose last token is the end-of-text token."""
+"""Size of the GPT-2 vocabulary. The last token in the vocabulary is the end-of-text token."""
 
 BASELINE = "gpt2-124m"
 """Name of the preset that follows the original GPT-2 training recipe and serves as a baseline."""
 
 INIT_KEY = "peerloom_init"
-"""Config key that selects peerloom's weight initialization instead of the default. It is ignored by transformers."""
+"""Config key that selects peerloom's weight initialization instead of the default. Transformers ignores this key."""
 
 
 def _gpt2(layers: int, width: int, heads: int, positions: int, vocabulary: int) -> dict[str, Any]:
@@ -99,8 +99,8 @@ def preset_names() -> tuple[str, ...]:
 def tokenizer_for(model: str, config: Mapping[str, Any], base: Path | None = None) -> str:
     """Return the path of the tokenizer.json next to a config file.
 
-    If there is no such file, "gpt2" is returned, or "bytes" if the model's vocabulary is too small for GPT-2's
-    tokenizer.
+    If there is no such file, this function falls back to "gpt2", or to "bytes" if the model's vocabulary is too small
+    for the GPT-2 tokenizer.
     """
     path = (base or Path()) / ("" if _is_text(model) else model)
     beside = (path if os.path.isdir(path) else path.parent) / "tokenizer.json"
@@ -114,11 +114,11 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
     """Return the config of a causal language model as a dict.
 
     Args:
-        model: A preset's name, the path of a config.json or of its folder, or JSON text.
+        model: A preset name, a path to a config.json file or its folder, or a JSON string.
         base: Folder against which relative paths are resolved.
 
     Raises:
-        ConfigError: If the config is missing, invalid or does not describe a supported causal language model.
+        ConfigError: If the config is missing, is invalid, or does not describe a supported causal language model.
     """
     if model in _PRESETS:
         return dict(_PRESETS[model])

@@ -37,8 +37,9 @@ def generate_text(
     Args:
         model: A causal language model.
         tokenizer: The model's tokenizer. For chat models, the prompt is treated as a user message.
-        prompt: The text to complete. If empty, a new document is generated.
-        context: Context length in tokens, at least 2. When the context is full, its older half is dropped.
+        prompt: The text to complete. If the prompt is empty, the model generates a new document.
+        context: Context length in tokens. Must be at least 2. When the context is full, the older half of the tokens is
+            dropped.
         tokens: Maximum number of new tokens.
         temperature: Sampling temperature. A value of 0 selects greedy decoding.
         top_p: Nucleus sampling threshold.

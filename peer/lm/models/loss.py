@@ -1,9 +1,9 @@
 """A faster and more memory-efficient version of `peer.lm.models.causal_lm.loss` for supported architectures.
 
-The first optimization concerns causal attention. By default, transformers checks every batch for packed sequences. In
+The first optimization applies to causal attention. By default, transformers checks every batch for packed sequences. In
 eager mode, this check forces a host synchronization. Under ``torch.compile``, the check results in an explicit mask,
-which prevents the use of FlashAttention. Plain text has neither padding nor position ids, so attention is called with
-``is_causal=True`` instead.
+which prevents the use of FlashAttention. Plain-text batches have neither padding nor position ids, so this module calls
+attention with ``is_causal=True`` instead of a mask.
 
 The second optimization is a chunked cross-entropy. In a small model, the logits of a batch take more memory than all
 other activations combined. The logits and their gradients are therefore computed for one chunk of tokens at a time,
@@ -27,13 +27,13 @@ from peer.lm.models.chat import IGNORE_INDEX
 PLAIN_DECODERS = ("gpt2", "gpt_neox", "llama", "mistral", "qwen2", "qwen3")
 """Model types that support the optimized loss.
 
-In these models, the logits are the product of the last hidden states and one matrix, without bias, scaling or capping.
-Their attention mask encodes only causality, a sliding window and the boundaries of packed sequences. All other model
-types use their own forward pass.
+In these models, the logits are the product of the final hidden states and a single matrix, with no bias, scaling or
+capping. The attention mask encodes only causality, a sliding window and the boundaries of packed sequences. All other
+model types use their own forward pass.
 """
 
 CHUNK_LOGITS = 2**26
-"""Maximum number of logits in a chunk. With GPT-2's vocabulary, this results in chunks of 1,024 tokens."""
+"""Maximum number of logits in a chunk. With the GPT-2 vocabulary, this limit results in chunks of 1,024 tokens."""
 
 _UNMASKED = "unmasked_causal"
 
@@ -171,8 +171,8 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
 def fuse_rms_norms(model: Any) -> None:
     """Make a model's RMSNorm layers store only their input for the backward pass, as ``torch.compile`` would.
 
-    In eager mode, these layers otherwise store float32 intermediates, and autocast copies their output for each
-    projection that uses it.
+    Without this optimization, RMSNorm layers store float32 intermediate values in eager mode, and autocast makes a
+    separate copy of a layer's output for each projection that consumes it.
     """
     if _is_plain(model):
         for module in model.modules():

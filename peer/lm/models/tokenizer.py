@@ -31,7 +31,7 @@ SETTINGS = "tokenizer_config.json"
 """Name of the file that declares the end-of-text token."""
 
 COMPANIONS = (SETTINGS, "special_tokens_map.json", "chat_template.jinja", "generation_config.json")
-"""Auxiliary tokenizer files that are stored unchanged with a run, together with `FILE`."""
+"""Auxiliary tokenizer files that a run stores, unmodified, alongside `FILE`."""
 
 OLD_FILES = ("tokenizer.model", "vocab.json", "vocab.txt", "spiece.model")
 """Legacy tokenizer files, which are not supported."""
@@ -66,7 +66,7 @@ class Tokenizer:
     Attributes:
         end_of_text: Id of the end-of-text token.
         vocabulary_size: Size of the vocabulary, defined as the highest token id plus one.
-        fingerprint: Hex SHA-256 of the tokenizer's files.
+        fingerprint: SHA-256 hash of the tokenizer's files, as a hexadecimal string.
         chat: The run's chat format, if it has one.
         is_shipped: Whether the tokenizer is bundled with peerloom.
     """
@@ -195,7 +195,7 @@ def load_tokenizer(name: str, embeddings: int | None = None, chat: ChatFormat | 
     Args:
         name: "bytes", "gpt2", or the path of a tokenizer.json or of its folder.
         embeddings: The model's vocabulary size. Special tokens with higher ids, such as "[PAD]", are dropped.
-        chat: The run's chat format. It is ignored for bundled tokenizers.
+        chat: The run's chat format. Ignored for bundled tokenizers.
 
     Raises:
         ConfigError: If the tokenizer is missing or invalid.
@@ -294,7 +294,7 @@ def _from_file(path: Path, embeddings: int | None, chat: ChatFormat | None) -> T
 
 
 def _with_settings(found: Mapping[str, bytes], end_of_text: str) -> dict[str, bytes]:
-    """Return a tokenizer's files, adding default settings if they are missing."""
+    """Return a tokenizer's files, adding a default settings file if there is none."""
     return {SETTINGS: _settings(end_of_text), **found}
 
 
