@@ -41,7 +41,7 @@ CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
     help="Model to use instead of the peer's checkpoint: a folder written by peer export or transformers, or "
     "hf:OWNER/NAME on the Hugging Face Hub.",
 )
-@option("--tokens", type=click.IntRange(1), default=200, metavar="N", help="Limit on new tokens.  [default: 200]")
+@option("--tokens", type=click.IntRange(1), default=200, metavar="N", help="Maximum new tokens.  [default: 200]")
 @option(
     "--temperature",
     type=click.FloatRange(0),

@@ -104,7 +104,7 @@ SETTINGS = {
         "--rounds N": "Leave the swarm after N rounds, without changing the length of the run.",
     },
     "This machine": {
-        "--device NAME[,...]": "Device: cpu, cuda, cuda:1 or mps. Several devices split each batch.  [default: auto]",
+        "--device NAME[,...]": "Device: cpu, cuda, cuda:1 or mps. Batches are split across devices.  [default: auto]",
         "--dtype auto|bf16|fp16|fp32": "Compute precision. Trained weights are always stored in fp32.  [default: auto]",
         "--compile/--no-compile": "Use torch.compile, which adds a minute at startup.  [default: on NVIDIA GPUs]",
         "--home FOLDER": f"Data directory of the peer, with its key, checkpoints and log.  [default: {HOME}]",

@@ -71,7 +71,7 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
     multiple=True,
     type=click.Choice([*(name.replace("_", "-") for name in REMEMBERED), "all"]),
     metavar="NAME|all",
-    help="Unset an option remembered from an earlier start, such as hours or data. May be repeated.",
+    help="Clear a previously saved option, such as hours or data. May be repeated.",
 )
 @activity("preparing to train")
 def command(**flags: Any) -> None:

@@ -282,7 +282,7 @@ def _publish(
         terms = new.describe(run.rounds, run.tokens)
         click.echo(f"{summary}. Run {run.run_id[:8]} ({run.name}) {terms}.")
         if old.decay and not new.decay:
-            click.echo(f"The early finish at round {old.decay.end} is cancelled.")
+            click.echo(f"The early finish at round {old.decay.end} has been canceled.")
         if not confirmed:
             click.echo(
                 "No peer responded, so this change is based on the last saved amendment. If the run was amended "

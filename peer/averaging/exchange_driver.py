@@ -144,7 +144,7 @@ class ExchangeDriver:
             try:
                 message = await self._stream.receive(MAX_MESSAGE_S)
                 if message is None:
-                    protocol.connection_lost("lost", "the partner ended the stream")
+                    protocol.connection_lost("lost", "the partner closed the stream")
                 else:
                     protocol.receive(message)
             except ProtocolError as error:

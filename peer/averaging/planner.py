@@ -315,7 +315,7 @@ class Negotiator:
         if refusal is not None:
             return refusal
         if self._schedule.spent(self._planner.plan.round_bytes):
-            detail = "this peer has used up its bandwidth for this round; try another peer or retry later"
+            detail = "this peer has used up its bandwidth budget for this round; try another peer or retry later"
             return Refusal("budget", detail)
         theirs = Terms(offer.codec, offer.budget_bytes, offer.weight)
         return self._agree(self.preferred_terms(offer.peer_id, active), theirs)

@@ -132,7 +132,7 @@ def _check_format(offer: Offer) -> Refusal | None:
 def _check_match(offer: Offer, own: LocalState) -> Refusal | None:
     """Reject an offer if it is for a different run or model, or if the peers are over `max_lag` rounds apart."""
     if offer.peer_id == own.peer_id:
-        return Refusal("self", "the offer has this peer's own id; use a separate home folder for each daemon")
+        return Refusal("self", "the offer uses this peer's own id; give each daemon a separate home folder")
     if offer.run_id != own.run_id:
         detail = f"the offer is for run {offer.run_id:.12}, not run {own.run_id:.12}; join with the same manifest"
         return Refusal("run", detail)
@@ -148,7 +148,7 @@ def _check_match(offer: Offer, own: LocalState) -> Refusal | None:
     lag = offer.round - own.round
     if abs(lag) > own.max_lag:
         side = "this peer" if lag > 0 else "the initiator"
-        detail = f"the offer is at round {offer.round} and this peer at round {own.round} (max_lag is {own.max_lag})"
+        detail = f"the offer is for round {offer.round}, but this peer is at {own.round} (max_lag is {own.max_lag})"
         return Refusal("lag", f"{detail}; {side} has to catch up")
     return None
 
@@ -386,7 +386,7 @@ def _explain(plan: ExchangePlan, limits: ResourceLimits, costs: Mapping[str, Cod
     )
     bytes_left = plan.round_bytes - (plan.exchanges - plan.upgrades) * plan.budget_bytes
     if plan.upgrades:
-        content += f", except for {plan.upgrades} with the whole model in codec {plan.upgrade_codec}"
+        content += f", except for {plan.upgrades} that send the whole model in codec {plan.upgrade_codec}"
         bytes_left -= plan.upgrades * costs[plan.upgrade_codec].whole_bytes
     if limits.budget_bytes is None and not (is_whole and plan.codec == ladder[0]):
         next_bytes = costs[ladder[ladder.index(plan.codec) - 1]].whole_bytes if is_whole else plan.budget_bytes + 1

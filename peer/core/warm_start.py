@@ -332,7 +332,7 @@ class Allocation:
         chosen = [self._slice(name, rank) for name, rank in zip(self._shapes, ranks, strict=True) if rank]
         size, limit = sum(map(_bytes, chosen)), self._budget(budget_bytes)
         if not chosen or size > limit:
-            detail = f"the requested ranks need {size} bytes, but the size must be between 1 and {limit} bytes"
+            detail = f"the requested ranks need {size} bytes, but the allowed range is 1 to {limit} bytes"
             raise ProtocolError("malformed", detail)
         return [piece for each in _in_order(chosen) for piece in split_rows(each, self.codec)]
 

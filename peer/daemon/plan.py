@@ -61,7 +61,7 @@ class PlanReporter:
             "length": Amendment().describe_end(progress.rounds, progress.budget),
             "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
             "traffic": f"exchanges use up to {hourly} per hour each way {link}"
-            + ("; the dataset adds about 3 bytes of download per token" if is_streamed else "")
+            + ("; streaming the data downloads about 3 bytes per token" if is_streamed else "")
             + (f"; quota {size(config.quota)} per month" if config.quota else ""),
         }
         logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
@@ -79,7 +79,7 @@ class PlanReporter:
         if not self._reported_time:
             self._reported_time = True
             swarm = f"; with the current swarm: {self._describe_forecast(own + others)}" if others else ""
-            logger.info(f"time left without other peers ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
+            logger.info(f"time left if training alone ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
             # The warning suggests a smaller preset, which is not an option for a pretrained model.
             if not self._run.is_pretrained:
                 self._warn_if_slow()

@@ -142,7 +142,7 @@ def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     run = create_run(pin_corpus(run.with_corpus(data.train)), home.path)
     logger.info("--data creates a new run with you as its organizer; other peers must use its join link")
     if run.lora and not run.peers:
-        logger.warning("this run may finish before other peers join; to wait for them, set --peers and a new --home")
+        logger.warning("this run may finish before other peers join; to wait for them, use --peers with a new --home")
     if config.bootstrap:
         logger.info("to use this data in an existing run instead, pass its join link with --data and a new --home")
     return run

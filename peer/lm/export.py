@@ -504,7 +504,7 @@ def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
     parameters, tensors = causal_lm.trained_parameters(model), model.state_dict()
     wrong = {name for name, weight in weights.items() if name not in tensors or tensors[name].shape != weight.shape}
     if wrong := wrong | (parameters.keys() - weights.keys()):
-        raise ConfigError(f"'{min(wrong)}' is missing, unexpected or of the wrong shape; use the run's own model")
+        raise ConfigError(f"'{min(wrong)}' is missing, unexpected or has the wrong shape; use the run's model")
     for name, weight in weights.items():
         if name in parameters and not bool(torch.isfinite(weight).all()):
             raise ConfigError(f"'{name}' contains NaN or infinity because training diverged; use an earlier checkpoint")

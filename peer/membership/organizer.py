@@ -195,7 +195,7 @@ def with_tokens(draft: Amendment, spent: int, tokens: int) -> Amendment:
         ConfigError: If the run has already consumed at least `tokens` tokens.
     """
     if tokens <= spent:
-        raise ConfigError(f"the run is at {quantity(spent)} tokens; increase --tokens, or use --finish-in")
+        raise ConfigError(f"the run has used {quantity(spent)} tokens; increase --tokens or use --finish-in")
     return replace(draft, rounds=UNLIMITED_ROUNDS, tokens=tokens, decay=None)
 
 

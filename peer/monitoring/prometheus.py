@@ -49,7 +49,7 @@ def _training_metrics(status: Status) -> Iterator[Family]:
     if validation := status.validation:
         yield _metric("validation_loss_nats", "latest validation loss in nats per token", validation.loss)
         yield _metric("best_validation_loss_nats", "lowest validation loss in nats per token", validation.best_loss)
-        yield _metric("best_validation_round", "round of the lowest validation loss", validation.best_round)
+        yield _metric("best_validation_round", "round with the lowest validation loss", validation.best_round)
     if status.checkpoint_time:
         saved_s = datetime.fromisoformat(status.checkpoint_time).timestamp()
         yield _metric("checkpoint_timestamp_seconds", "Unix time of the last checkpoint", saved_s)
@@ -72,7 +72,7 @@ def _exchange_metrics(status: Status) -> Iterator[Family]:
     if status.up_bits_per_s:
         yield _metric("uplink_bytes_per_second", "highest upload rate in the last exchange", status.up_bits_per_s / 8)
     if status.codec:
-        yield _metric("plan_codec", "most accurate codec offered, given by the label", {status.codec: 1}, "codec")
+        yield _metric("plan_codec", "most accurate codec offered (see the label)", {status.codec: 1}, "codec")
         yield _metric("plan_budget_bytes", "byte budget per exchange (sent and received)", status.budget_bytes)
 
 

@@ -124,7 +124,7 @@ def parse_listen(text: str) -> tuple[str, int]:
     host, port = (LOOPBACK, text.strip()) if text.strip().isdigit() else _split(text.strip())
     if host is None or port is None or not (port == "0" or _port(port)):
         raise ConfigError(
-            f"{text!r} is not a listening address; use a port such as 9464, or HOST:PORT such as 0.0.0.0:9464"
+            f"{text!r} is not a valid address; use a port such as 9464, or HOST:PORT such as 0.0.0.0:9464"
         )
     return host, int(port)
 

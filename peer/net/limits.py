@@ -70,11 +70,11 @@ class ConnectionLimiter:
         """
         recent = self._recent_streams(peer_id, now_s) + 1
         if recent > MAX_STREAMS_PER_MINUTE:
-            detail = f"the limit of {MAX_STREAMS_PER_MINUTE} streams per minute is exceeded; retry later"
+            detail = f"exceeded the limit of {MAX_STREAMS_PER_MINUTE} streams per minute; retry later"
             return Refusal("too-many", detail)
         self._record(peer_id, recent, now_s)
         if self._open[peer_id] >= MAX_STREAMS_PER_PEER:
-            detail = f"the limit of {MAX_STREAMS_PER_PEER} open streams is reached; close a stream first"
+            detail = f"reached the limit of {MAX_STREAMS_PER_PEER} open streams; close a stream first"
             return Refusal("too-many", detail)
         if self._open.total() >= MAX_INCOMING_STREAMS:
             return Refusal("busy", f"all {MAX_INCOMING_STREAMS} streams are in use; try another peer, or retry later")

@@ -162,7 +162,7 @@ class ReachabilityMonitor:
                 return Reachability("direct", "this peer accepts inbound connections"), [address]
         registered = await self._register(relays)
         if not registered:
-            return Reachability("none", f"inbound connections fail ({refused}), and no relay has capacity"), []
+            return Reachability("none", f"inbound connections fail ({refused}), and no relay is available"), []
         key = self._transport.address().partition("@")[0]
         detail = (
             f"a router or firewall blocks inbound connections ({refused}), so other peers connect through relays; "

@@ -192,7 +192,7 @@ class Checkpointer:
         try:
             saved = checkpoint.save(self._home, state, self._run_id, label, self._max_bytes)
         except checkpoint.NonFiniteState as error:
-            logger.warning("%s and was not saved", error)
+            logger.warning("%s, so it was not saved", error)
             return None
         except OSError as error:
             self._report_disk_error(error, state)

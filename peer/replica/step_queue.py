@@ -66,7 +66,7 @@ class StepQueue:
     async def run(self, job: Callable[[Callable[[], bool]], T]) -> T:
         """Queue a job and await its result.
 
-        The job is passed a function that returns True once the caller has been cancelled.
+        The job is passed a function that returns True once the caller has been canceled.
 
         There is no timeout, since a training loop may pause for any length of time.
         """

@@ -302,7 +302,7 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
                 if (owner := describe(path)["run_id"]) == run_id:
                     return replace(read(path, run_id, parts), warnings=tuple(warnings))
                 other_run = owner
-                warnings.append(f"checkpoint '{path}' belongs to run {owner} and is skipped")
+                warnings.append(f"skipping checkpoint '{path}', which belongs to run {owner}")
             except DamagedCheckpoint as damage:
                 warnings.append(f"{damage.problem} and is skipped")
         if other_run:

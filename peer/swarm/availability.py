@@ -103,7 +103,7 @@ class GpuYieldPolicy:
                 self._program = None
         if self._program is None:
             return None
-        return Refusal("gpu", f"{self._program} is using the GPU; resuming once the GPU is idle for {IDLE_S:.0f} s")
+        return Refusal("gpu", f"{self._program} is using the GPU; resuming after {IDLE_S:.0f} s of inactivity")
 
 
 class Gate:

@@ -167,5 +167,5 @@ def _window(part: str, text: str) -> tuple[int, int]:
         raise ConfigError(f"'{text}' is not a time range; use 22:00-07:00, or several separated by commas")
     start, end = (minute % DAY_MINUTES for minute in minutes)
     if start == end:
-        raise ConfigError(f"'{part}' is an empty range; change the end, or omit hours to train all day")
+        raise ConfigError(f"'{part}' is an empty range; change the end time, or omit hours to train all day")
     return start, end

@@ -500,7 +500,7 @@ class Node:
     def _save_and_release(self) -> None:
         self.replica.is_final = False
         if not self.manager.save():
-            logger.warning("left without saving: progress since the last checkpoint will be lost when this peer exits")
+            logger.warning("left the swarm without saving; progress since the last checkpoint will be lost on exit")
         if self.replica.device.type == "cuda":
             torch.cuda.empty_cache()
         release_freed_memory()

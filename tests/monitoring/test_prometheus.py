@@ -152,7 +152,7 @@ def test_address_is_a_port_or_host_and_port(tmp_path: Path, text: str, address: 
 
 @pytest.mark.parametrize("text", ["0.0.0.0", ":9464", "70000", "²"])
 def test_invalid_address_error_shows_the_expected_format(tmp_path: Path, text: str) -> None:
-    with pytest.raises(ConfigError, match=r"metrics: .* is not a listening address; use a port such as 9464"):
+    with pytest.raises(ConfigError, match=r"metrics: .* is not a valid address; use a port such as 9464"):
         Config.load({"home": str(tmp_path), "metrics": text})
 
 

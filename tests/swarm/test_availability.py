@@ -116,7 +116,7 @@ def test_a_peer_waits_for_a_program_that_keeps_using_the_gpu(home: Home) -> None
     other = os.getpid()
     assert check_each_second(one, watch, [None, *[other] * BUSY_CHECKS]) == [True, True, True, False]
     name = Path("/proc/self/comm").read_text().strip()
-    detail = f"{name} (process {other}) is using the GPU; resuming once the GPU is idle for 30 s"
+    detail = f"{name} (process {other}) is using the GPU; resuming after 30 s of inactivity"
     assert one.check(NOON) == Refusal("gpu", detail)
 
 

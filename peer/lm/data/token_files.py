@@ -230,7 +230,7 @@ def _map_bin(path: Path, vocabulary_size: int) -> Tokens:
         raise ConfigError(f"data '{path}' has {size_bytes} bytes (expected {expected}); recreate or download it again")
     row: Tokens = np.memmap(path, dtype, "r", start, (count,))
     if row[:_SAMPLE_TOKENS].any() and not row[1:_SAMPLE_TOKENS:2].any():
-        raise ConfigError(f"every second token in '{path}' is 0; save the tokens as {dtype.name}")
+        raise ConfigError(f"every other token in '{path}' is 0; save the tokens as {dtype.name}")
     for at in range(0, count, -(-count // _SAMPLES)):
         check_ids(row[at : at + _SAMPLE_TOKENS], f"data '{path}'", vocabulary_size)
     return row

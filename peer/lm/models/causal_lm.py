@@ -312,7 +312,7 @@ def _check_index(index: Path) -> None:
         return  # The index is missing or invalid. An invalid index is reported later by transformers.
     for name in sorted(map(str, named)):
         if Path(name).name != name or not name.endswith(".safetensors"):
-            raise ConfigError(f"'{index}' lists '{name}', which is not a safetensors file in its folder; fix the index")
+            raise ConfigError(f"'{index}' lists '{name}', which must be a safetensors file in the same folder")
 
 
 @contextmanager

@@ -137,7 +137,7 @@ class Tokenizer:
             return self.chat.render(messages)
         if self.has_chat_template:
             raise ConfigError(
-                "the data has conversations, but the run lacks its model's chat format; train on plain text, or create "
+                "the data has conversations, but the run has no chat format; train on plain text, or create "
                 "the run with --init from a model whose chat template is supported"
             )
         if not self._warned_of_no_template:
