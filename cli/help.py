@@ -76,7 +76,7 @@ SETTINGS = {
         f"--inner {'|'.join(INNER_OPTIMIZERS)}": "Inner optimizer used by all peers.  [default: set by the run]",
         "--data SOURCE[@WEIGHT]": "A file, folder or glob of text, JSON, CSV, Parquet or tokens, or "
         "hf:OWNER/NAME[:SUBSET]. May be repeated. To join an existing run, pass a copy of its corpus or your own data.",
-        "--tokens COUNT": "Length of a new run in tokens, such as 5B.  [default: the preset's, at most 4 epochs]",
+        "--tokens COUNT": "Length of a new run in tokens, such as 5B.  [default: from the preset, up to 4 epochs]",
         "--epochs N": "Length of a new run in passes over the corpus, counted across all peers.",
         "--duration TIME": "Duration of a new run, such as 30min, 8h or 2d. The run ends at the first limit reached.",
         "--peers N": "Wait for N peers before training. With --data, the length of a new run is also multiplied by N.",
@@ -91,12 +91,12 @@ SETTINGS = {
         "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",
         "--relay/--no-relay": "Relay traffic for peers behind NAT, using up to 25% of the upload limit.  [default: on]",
         "--lan/--no-lan": "Discover peers on the local network (mDNS).  [default: on]",
-        "--guard": "Revert any delta that raises the validation loss by over 5%.  [default: test only suspicious ones]",
+        "--guard": "Revert any delta that raises the validation loss by over 5%.  [default: check outliers only]",
     },
     "Limits": {
         "--max-upload RATE": "Upload limit in bit/s, such as 20Mbit or 800kbit.  [default: none]",
         "--max-download RATE": "Download limit in bit/s.  [default: none]",
-        "--share FRACTION": "Fraction of the measured bandwidth that exchanges may use, 0.01 to 1.  [default: 0.5]",
+        "--share FRACTION": "Fraction of the measured bandwidth that exchanges may use (0.01 to 1).  [default: 0.5]",
         "--max-disk SIZE": "Disk budget for checkpoints. The latest, best and last replaced checkpoints are always "
         "kept.  [default: two full checkpoints and ten copies of the weights; 10GB for gpt-125m]",
         "--quota SIZE": "Monthly traffic limit, such as 200GB. The peer pauses at this limit.  [default: none]",
@@ -106,8 +106,8 @@ SETTINGS = {
     "This machine": {
         "--device NAME[,...]": "Device: cpu, cuda, cuda:1 or mps. Batches are split across devices.  [default: auto]",
         "--dtype auto|bf16|fp16|fp32": "Compute precision. Trained weights are always stored in fp32.  [default: auto]",
-        "--compile/--no-compile": "Use torch.compile, which adds a minute at startup.  [default: on NVIDIA GPUs]",
-        "--home FOLDER": f"Data directory of the peer, with its key, checkpoints and log.  [default: {HOME}]",
+        "--compile/--no-compile": "Use torch.compile (adds a minute to startup).  [default: on for NVIDIA GPUs]",
+        "--home FOLDER": f"Folder that stores the peer's key, checkpoints and log.  [default: {HOME}]",
     },
     "Monitoring": {
         "--web": "Serve the dashboard while training, as `peer web` does.",

@@ -91,7 +91,7 @@ def id_command(home: str | None) -> None:
 @click.command(name="checkpoints", cls=Command)
 @home_option
 def checkpoints_command(home: str | None) -> None:
-    """List the checkpoints of this machine's peer, most recently written first.
+    """List the local peer's checkpoints, newest first.
 
     The --checkpoint option of other commands accepts "latest", "best", "replaced", or any round number or folder from
     this list.

@@ -286,7 +286,7 @@ def _publish(
         if not confirmed:
             click.echo(
                 "No peer responded, so this change is based on the last saved amendment. If the run was amended "
-                "from another home in the meantime, only one change will apply. Check again when peers are online."
+                "elsewhere in the meantime, only one of the changes takes effect. Check again when peers are online."
             )
 
     async def work(network: Network) -> bool:

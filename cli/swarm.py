@@ -66,7 +66,7 @@ def command(peers: int, model: str | None, home: str | None, json: bool, **flags
         else:
             Console().print(results_table(report))
         if not report.successful:
-            raise click.ClickException("\n".join(["not every daemon completed all rounds", *report.failures]))
+            raise click.ClickException("\n".join(["some peers did not complete all rounds", *report.failures]))
         if not json:
             click.echo(f"\nText sampled from the model:\n  {sample_text(report.peers[0])}\n{NEXT_STEPS}")
 

@@ -81,7 +81,7 @@ def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequenc
     for cells in peer_rows(known, status):
         peers.add_row(*(Text(cell, no_wrap=True) for cell in cells))
     color = "yellow" if status.paused else "green" if status.running else "red"
-    title = f"{other_peers(known.count)}, self-reported {duration(max(0.0, now_s - known.time_s))} ago (q quits)"
+    title = f"{other_peers(known.count)}, self-reported {duration(max(0.0, now_s - known.time_s))} ago (q to quit)"
     return Group(Text(headline(status), style=f"bold {color}"), own, Rule(Text(title), style="dim"), peers)
 
 

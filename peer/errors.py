@@ -51,7 +51,7 @@ def refusal_from_peer(reason: str, detail: str) -> Refusal:
     written from the sender's point of view.
     """
     quoted = printable(detail or reason).replace('"', "'")
-    return Refusal(reason if _REASON.fullmatch(reason) else "malformed", f'the remote peer says: "{quoted}"')
+    return Refusal(reason if _REASON.fullmatch(reason) else "malformed", f'the remote peer reported: "{quoted}"')
 
 
 def printable(text: str, max_length: int | None = _MAX_DETAIL_LENGTH) -> str:

@@ -81,7 +81,7 @@ def parse_duration(text: str) -> float:
 
 
 def quantity(count: float) -> str:
-    """Format a count with three significant digits, such as "2.5B". The result can be parsed with `parse_count`."""
+    """Format a count with up to three significant digits ("2.5B"). The result can be parsed with `parse_count`."""
     count = float(f"{count:.3g}")
     return next((f"{count / power:g}{suffix}" for suffix, power in _COUNTS.items() if count >= power), "0")
 

@@ -9,7 +9,7 @@ from peer.errors import Refusal, refusal_from_peer
 
 def test_a_valid_refusal_is_attributed_to_its_sender() -> None:
     sent = ("busy", "it is in another exchange; no action is needed")
-    assert refusal_from_peer(*sent) == Refusal("busy", f'the remote peer says: "{sent[1]}"')
+    assert refusal_from_peer(*sent) == Refusal("busy", f'the remote peer reported: "{sent[1]}"')
 
 
 @pytest.mark.parametrize("reason", ["", "Busy", "no reason", "\x1b[2J", "a" * 33, "0", '"}\n evil'])

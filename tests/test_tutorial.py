@@ -70,7 +70,7 @@ def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
                 shell.until("ann", lambda log: "serving" in log)
         assert not effects
         assert "validation" in outputs["peer status --home ann"] and "best" in outputs["peer checkpoints --home ann"]
-        assert "this run is over" in shell.until("cat", lambda log: "stopped" in log)
+        assert "this run has finished" in shell.until("cat", lambda log: "stopped" in log)
         shell.stop_peers()
     rounds = [event for event in event_log.read(tmp_path / "ben" / "events.jsonl") if event["event"] == "round"]
     assert rounds[-1]["lr"] < rounds[-5]["lr"] <= 0.0005

@@ -482,7 +482,7 @@ def encode_reference(
 
     The payload contains the step size of each group, followed by the remainders of the values.
 
-    `std` is the expected standard deviation of the difference in each group. If `std` is None or 0, the grid covers
+    `std` is the expected standard deviation of the difference in each group. Where `std` is None or 0, the grid covers
     differences of up to `max_ratio` times the root mean square of the values.
 
     Raises:

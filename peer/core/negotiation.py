@@ -190,7 +190,7 @@ def check_norm(norm: float, model_norm: float) -> Refusal | None:
     """Check a decoded delta's L2 norm against the model's norm, returning a refusal if the check fails.
 
     The reason is "non-finite" if either norm is NaN or infinite. The reason is "proportion" if `norm` exceeds twice
-    `model_norm`, because two models with that norm cannot be farther apart than this bound. Neither side applies a
+    `model_norm`, which is the maximum distance between two models of that norm. Neither side applies a
     refused delta. See also `peer.core.clipping`.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):

@@ -1,7 +1,7 @@
 """Track the amount of work done by a swarm.
 
-The total work determines when a run with a token budget ends. When models are averaged, each peer is weighted by the
-amount of work it has done.
+The total work determines when a run with a token budget ends. When models are averaged, each peer is weighted by its
+recent training speed.
 
 The local token count is exact. The counts of other peers are self-reported, so they are always either capped or
 aggregated with a median.

@@ -38,7 +38,7 @@ TokenCount = Annotated[int, Field(ge=1, le=MAX_TOKENS), BeforeValidator(toml.fro
 Epochs = Annotated[float, Field(gt=0, le=10**6)]
 
 _DEVICE = toml.match(
-    r"auto|(cpu|mps|cuda(:\d{1,3})?)(,(cpu|cuda:\d{1,3}))*", "auto, cpu, cuda, cuda:1 or mps, or several: cuda:0,cuda:1"
+    r"auto|(cpu|mps|cuda(:\d{1,3})?)(,(cpu|cuda:\d{1,3}))*", "auto, cpu, cuda, mps, or a list such as cuda:0,cuda:1"
 )
 _TRACKER = toml.match(r"tensorboard|wandb(:[A-Za-z0-9._-]{1,128})?", "tensorboard, wandb or wandb:PROJECT")
 

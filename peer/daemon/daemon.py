@@ -133,10 +133,10 @@ class Daemon:
         home = self._home.option
         if checkpoint.newest(self._home.path) is None:
             link = self._config.link or self.swarm.link
-            logger.info(f"this run is over. Download its model with: peer export FOLDER {link}{home}")
+            logger.info(f"this run has finished. Download its model with: peer export FOLDER {link}{home}")
         else:
             logger.info(
-                f"this run is over. Save its model with: peer export FOLDER{home}\n"
+                f"this run has finished. Save its model with: peer export FOLDER{home}\n"
                 f"Serve it to other peers with: peer join --serve{home}\n"
                 "If the run was extended, retry once the organizer's peer is online.\n"
                 "To start or join another run, specify a new folder with --home."

@@ -140,9 +140,9 @@ def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     if data.train == data.corpus and (config.run is not None or config.init is None):
         return pin_corpus(run)
     run = create_run(pin_corpus(run.with_corpus(data.train)), home.path)
-    logger.info("--data creates a new run with you as its organizer; other peers must use its join link")
+    logger.info("--data starts a new run with you as its organizer; others must use the join link, not this command")
     if run.lora and not run.peers:
-        logger.warning("this run may finish before other peers join; to wait for them, use --peers with a new --home")
+        logger.warning("this run may end before others join; to wait for 2 more peers, use --peers 3 and a new --home")
     if config.bootstrap:
         logger.info("to use this data in an existing run instead, pass its join link with --data and a new --home")
     return run

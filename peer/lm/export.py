@@ -205,7 +205,7 @@ class WeightsAverager:
             why = "; ".join(f"{peer_id[:8]}: {detail}" for peer_id, detail in self._refused.items())
             raise Unreachable(
                 f"no peer of run {self._run.run_id} sent its weights ({why or 'none was found'}); check the join link "
-                "or --bootstrap. If the run is over, ask a participant to serve its model with: peer join --serve"
+                "or --bootstrap. If the run has ended, ask a participant to serve the model with: peer join --serve"
             )
         if len(others) == len(peers):
             logger.warning("the peers are split evenly between two models; average more peers to break the tie")

@@ -97,7 +97,7 @@ class GradientAccumulator:
                     self._shrink(windows.shape[1] - 1)
                 elif self._loss.compiled:
                     self._set_compiled(False)
-                    logger.warning("torch.compile failed (%s); falling back to eager mode", _summary(error))
+                    logger.warning("torch.compile failed (%s); using eager mode, which is slower", _summary(error))
                 else:
                     raise
             self.zero_grad()

@@ -252,8 +252,8 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
         return median
     if strict and votes:
         raise ConfigError(
-            f"the current round is ambiguous because the peers report rounds {min(votes)} to {max(votes)}; try again "
-            f"while the local peer is training; {home.start_advice}"
+            f"the current round is ambiguous: this home and the peers report rounds {min(votes)} to {max(votes)}; "
+            f"try again while the local peer is training; {home.start_advice}"
         )
     return saved.round if saved else 0
 

@@ -109,7 +109,7 @@ def parse_announce(text: str) -> tuple[str, int | None]:
     if host is None or not (port is None or _port(port)):
         raise ConfigError(f"announced address {text!r} is malformed; use a form such as {EXAMPLE_ANNOUNCE}")
     if ip_version(host) is not None and ip_address(host).is_unspecified:
-        raise ConfigError(f"other peers cannot connect to {text!r}; announce an address such as {EXAMPLE_ANNOUNCE}")
+        raise ConfigError(f"peers cannot connect to {text!r}; use this machine's address, such as {EXAMPLE_ANNOUNCE}")
     return host, None if port is None else int(port)
 
 

@@ -129,7 +129,7 @@ def clock_warning(own_s: float, dht_s: float) -> str | None:
     where = "ahead of" if offset_s > 0 else "behind"
     return (
         f"the system clock is {where} the other peers' clocks by {timedelta(seconds=round(abs(offset_s)))}, so peer "
-        "discovery uses their time. If the system clock is wrong, synchronize it with: sudo timedatectl set-ntp true"
+        "discovery uses their time. If the clock is wrong, synchronize it, e.g. with: sudo timedatectl set-ntp true"
     )
 
 

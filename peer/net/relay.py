@@ -222,7 +222,7 @@ class RelayServer:
                 first = await context.read()
                 token = b"" if first is EOF else first.token
         if len(token) != TOKEN_BYTES:
-            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first packet has no token")
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the first packet does not contain a token")
         own = IncomingPipe(context, peer_id, seen_address(context.peer()))
         expecting = self._expected.pop(token, None)
         if expecting is not None and not expecting.done():

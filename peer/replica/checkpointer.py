@@ -206,7 +206,7 @@ class Checkpointer:
         self._errno = error.errno
         last = checkpoint.newest(self._home)
         if last is None:
-            stands = "there is no checkpoint yet"
+            stands = "no checkpoint exists yet"
         else:
             stands = f"the checkpoint of round {last.round}, {duration(max(0.0, time.time() - last.time))} old, is kept"
         why = files.disk_error_advice(error, self._home, checkpoint.size_of(state))

@@ -193,7 +193,7 @@ logger = logging.getLogger(__name__)
 class LossGuard:
     """Reverts deltas that raise the loss.
 
-    Outlier deltas are always checked. After a loss spike, all deltas are checked for several rounds.
+    Outlier deltas are always checked. For several rounds after a loss spike, all deltas are checked.
 
     Args:
         measure: Function that returns the model's losses on a few validation batches. Checks are skipped if it returns

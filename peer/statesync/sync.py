@@ -382,7 +382,7 @@ class StateSync:
             self._timeouts += 1
             if not self._manager.view().needs_state:
                 self._manager.policy.reject(donor.peer_id, time.monotonic())
-            detail = f"the download did not finish within {duration(timeout_s)} because the connection is too slow"
+            detail = f"the download did not finish within {duration(timeout_s)}; one of the two connections is too slow"
             self._events.write(Skip(donor.peer_id, "failed", "state-sync", detail))
             return None
         except (ProtocolError, Unreachable) as error:

@@ -116,7 +116,7 @@ class Home:
         return "start your training script" if self.is_library else f"start it with: peer join{self.option}"
 
     def demo(self, run_id: str) -> Home:
-        """Return the home folder for a demo run. A demo run is the fallback if a new run's dataset is unreachable."""
+        """Return the home folder of the demo that is started if a new run's dataset is unreachable."""
         return Home(self.path / f"demo-{run_id[:8]}")
 
     def or_demo(self) -> Home:

@@ -489,7 +489,7 @@ class Node:
     async def _serve_final_model(self) -> None:
         """Serve the saved weights until the run is extended or rolled back."""
         replica = self.replica
-        logger.info("the run is over; serving its model to other peers until Ctrl-C")
+        logger.info("the run has finished; serving its model to other peers (press Ctrl-C to stop)")
         await replica.queue.run(lambda _: replica.finalize())
         await replica.queue.run(lambda _: self.manager.save())
         with activity(""):

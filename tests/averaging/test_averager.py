@@ -300,4 +300,4 @@ async def test_local_non_finite_weights_are_not_blamed_on_the_partner(tmp_path: 
         ann.state.weights["w"].fill_(math.nan)
         await until(lambda: ann.events("skip") and ben.events("skip"))
         assert ann.events("skip")[0]["reason"] == "diverged"
-        assert ben.events("skip")[0]["detail"].startswith("the remote peer says")
+        assert ben.events("skip")[0]["detail"].startswith("the remote peer reported")

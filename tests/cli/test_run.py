@@ -231,7 +231,7 @@ def test_amendments_accumulate_and_an_extension_cancels_an_early_finish() -> Non
     for arguments in (["--rounds", "4"], ["--finish-in", "7"]):
         with pytest.raises(ConfigError, match="at round 4"):
             run("amend", *arguments, "--run", "a.toml")
-    assert "cancelled" in run("amend", "--rounds", "30", "--run", "a.toml")
+    assert "canceled" in run("amend", "--rounds", "30", "--run", "a.toml")
     amendment = stored().current
     assert (amendment.last_round(10), amendment.lr, amendment.access.peers) == (30, 0.5, frozenset({BEN}))
 

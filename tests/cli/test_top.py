@@ -186,7 +186,7 @@ def test_command_refreshes_until_exit_and_restores_the_terminal(how: str, tmp_pa
     with home.lock("9f3a", ME), closing(Terminal(tmp_path)) as terminal:
         log = EventLog(home.events)
         log.write(replace(NAMED, pid=os.getpid()))
-        terminal.until("\x1b[?1049h", "is running", "3 of 200", "q quits")
+        terminal.until("\x1b[?1049h", "is running", "3 of 200", "q to quit")
         log.write(replace(ROUND, round=123))
         terminal.until("123 of 200")
         log.close()

@@ -215,7 +215,7 @@ def test_plan_reports_its_inputs() -> None:
         "(size limited by bandwidth)"
     )
     assert plan_for(replace(LIMITS, bits_per_s=10 * GBIT_PER_S)).why.endswith("the whole model in codec none")
-    assert "7 with the whole model in codec int4" in plan_for(replace(LIMITS, bits_per_s=100 * MBIT_PER_S)).why
+    assert "7 that send the whole model in codec int4" in plan_for(replace(LIMITS, bits_per_s=100 * MBIT_PER_S)).why
 
 
 @pytest.mark.parametrize(
@@ -362,8 +362,8 @@ def test_valid_offer_is_accepted(changes: dict[str, Any]) -> None:
         ({"init_hash": "other"}, "init-hash", "restart from"),
         ({"codec": "none"}, "codec", "uses codec none, but the run requires rank4-int8"),
         ({"codec": "x" * 100}, "codec", "uses codec " + "x" * 32 + ","),
-        ({"round": 14}, "lag", "round 14 and this peer at round 10 (max_lag is 3); this peer has to catch up"),
-        ({"round": 6}, "lag", "round 6 and this peer at round 10 (max_lag is 3); the initiator has to catch up"),
+        ({"round": 14}, "lag", "round 14, but this peer is at 10 (max_lag is 3); this peer has to catch up"),
+        ({"round": 6}, "lag", "round 6, but this peer is at 10 (max_lag is 3); the initiator has to catch up"),
     ],
 )
 def test_an_offer_is_refused_with_its_reason(changes: dict[str, Any], reason: str, quoted: str) -> None:

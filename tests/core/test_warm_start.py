@@ -194,8 +194,8 @@ def test_long_skipped_tensor_is_exchanged_again() -> None:
     [
         ("rank4-int4", [4, 4], "2 ranks for 3 tensors"),
         ("rank4-int4", [0, 0, 0], "need 0 bytes"),
-        ("rank4-int4", [9, 9, 1], "between 1 and"),
-        ("rank4-int4", [2**32 - 1, 0, 0], "between 1 and"),
+        ("rank4-int4", [9, 9, 1], "allowed range is 1 to"),
+        ("rank4-int4", [2**32 - 1, 0, 0], "allowed range is 1 to"),
         ("none", [1, 1, 1], "not a low-rank codec"),
     ],
 )

@@ -23,7 +23,7 @@ def test_one_device_or_several_are_accepted(device: str) -> None:
 
 @pytest.mark.parametrize("device", ["auto,cpu", "cuda:0,", "cuda:0,auto", "mps,mps", "cuda:0 cuda:1"])
 def test_devices_that_cannot_train_together_are_refused(device: str) -> None:
-    with pytest.raises(ConfigError, match="or several: cuda:0,cuda:1"):
+    with pytest.raises(ConfigError, match="a list such as cuda:0,cuda:1"):
         Config.of({"device": device})
 
 

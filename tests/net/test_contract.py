@@ -278,7 +278,7 @@ async def test_closed_network_is_unreachable(swarm: Swarm, pair: Pair) -> None:
         await c.close()
         with pytest.raises(Unreachable) as caught:
             await waiting
-        assert "sent nothing" not in str(caught.value)
+        assert "sent no data" not in str(caught.value)
         with pytest.raises(Unreachable):
             await outbound.send(HELLO, S)
     with pytest.raises(Unreachable):

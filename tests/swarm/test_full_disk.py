@@ -61,7 +61,7 @@ async def test_a_peer_that_leaves_while_the_disk_is_full_reports_that_nothing_wa
     await swarm.train(5, "ann")
     (stop,) = (await swarm.stop()).values()
     assert stop.reason == "signal"
-    assert any("left without saving" in message for message in swarm.messages)
+    assert any("left the swarm without saving" in message for message in swarm.messages)
     assert checkpoint.load(small_disk.path / "ann", RUN.run_id) is None
 
 

@@ -103,7 +103,7 @@ async def test_finished_run_is_not_joined_again(tmp_path: Path) -> None:
     swarm.messages.clear()
     again = await swarm.join("ann")
     assert (again.round, again.reason, again.detail) == (2, "finished", "all 2 rounds were already completed")
-    assert swarm.messages[-1].startswith("this run is over")
+    assert swarm.messages[-1].startswith("this run has finished")
     assert not any("peer join peerloom:" in message for message in swarm.messages)
     assert len(swarm.events("ann", "start")) == 1
 

@@ -102,7 +102,7 @@ def test_an_organizer_finishes_a_run_early_and_extends_it_while_no_peer_is_onlin
     peers = [swarm.join(name, "--no-lan") for name in ("ann", "ben")]
     swarm.wait_for_exchanges("ann", "ben")
     swarm.until(lambda: swarm.events("ann", "round"))
-    assert "No other peer" not in run_peer("run", "amend", "--finish-in", "5", "--home", ann).stdout
+    assert "No peer responded" not in run_peer("run", "amend", "--finish-in", "5", "--home", ann).stdout
     swarm.until(lambda: all(peer.poll() == 0 for peer in peers))
     assert swarm.events("ann", "amendment")[-1]["rounds"] == swarm.events("ben", "amendment")[-1]["rounds"]
 

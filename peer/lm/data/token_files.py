@@ -167,7 +167,7 @@ def cached_tokens(key: str, read: Callable[[], Tokens], tokenizer: Tokenizer, ca
             os.replace(file.name, path)
         tokens = np.load(path, mmap_mode="r")
     except OSError as error:
-        logger.info(f"tokens are held in memory instead of the cache: {system_files.disk_error_advice(error, cache)}")
+        logger.info(f"keeping the tokens in memory; caching failed: {system_files.disk_error_advice(error, cache)}")
     return tokens
 
 

@@ -195,7 +195,7 @@ def config_settings(config: dict[str, Any]) -> PretrainedConfig:
 
 def _instantiate(config: dict[str, Any]) -> torch.nn.Module:
     if INIT_KEY in config and (config[INIT_KEY], config.get("model_type")) != ("fan_in", "qwen3"):
-        raise ConfigError(f'{INIT_KEY} supports only "fan_in" in qwen3 models; remove it from the model\'s config')
+        raise ConfigError(f'{INIT_KEY} must be "fan_in" and requires a qwen3 model; remove it from the config')
     plan = config_settings(config)
     try:
         model: torch.nn.Module = _transformers().AutoModelForCausalLM.from_config(plan, dtype=torch.float32)
@@ -278,7 +278,7 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
         *report.get("error_msgs", ()),
     ]
     if problems:
-        raise ConfigError(f"the weights in '{folder}' do not match config.json: {min(problems)}; use the original file")
+        raise ConfigError(f"weights in '{folder}' do not match config.json: {min(problems)}; use the matching config")
     for name, weight in expected.items():
         # Restore requires_grad, which is reset when the model is loaded.
         model.get_parameter(name).requires_grad_(weight.requires_grad)

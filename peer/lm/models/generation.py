@@ -36,7 +36,7 @@ def generate_text(
 
     Args:
         model: A causal language model.
-        tokenizer: The model's tokenizer. For chat models, the prompt is treated as a user message.
+        tokenizer: The model's tokenizer. If `tokenizer.chat` is set, the prompt is treated as a user message.
         prompt: The text to complete. If the prompt is empty, the model generates a new document.
         context: Context length in tokens. Must be at least 2. When the context is full, the older half of the tokens is
             dropped.

@@ -181,7 +181,7 @@ def test_tokens_stay_in_memory_with_a_message_if_the_cache_is_unwritable(tmp_pat
     messages = collect_messages()
     assert content(load(write(tmp_path / "a.txt", prose("a")), tmp_path / "cache")) == prose("a") + "\0"
     (message,) = messages
-    assert "held in memory" in message
+    assert "keeping the tokens in memory" in message
     assert message.endswith(f"make '{tmp_path / 'cache'}' writable")
 
 

@@ -160,5 +160,5 @@ def test_quantized_weights_are_refused(tmp_path: Path) -> None:
 def test_index_cannot_point_to_a_pickle_or_outside_its_folder(name: object, tmp_path: Path) -> None:
     index = {"metadata": {}, "weight_map": {"lm_head.weight": name}}
     (tmp_path / "model.safetensors.index.json").write_text(json.dumps(index))
-    with pytest.raises(ConfigError, match="not a safetensors file in its folder"):
+    with pytest.raises(ConfigError, match="must be a safetensors file in the same folder"):
         causal_lm.read_weights(tmp_path, {"model_type": "gpt2"})
