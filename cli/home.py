@@ -29,7 +29,7 @@ COLUMNS = ("round", "age", "validation loss", "kept as", "size", "folder")
 @home_option
 @option("--json", "as_json", is_flag=True, help="Print the status as a JSON object.")
 def status_command(home: str | None, as_json: bool) -> None:
-    """Show the status of the local peer, including its round, loss, exchanges and traffic.
+    """Show the round, loss, exchanges and traffic of the local peer.
 
     The status is read from the peer's event log, so this command also works for a stopped peer and shows why it
     stopped.

@@ -56,7 +56,8 @@ def command() -> None:
 def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **flags: Any) -> None:
     """Write the manifest of a new run to FILE, signed with your organizer key.
 
-    The organizer key is required to amend the run and to invite or block peers.
+    To start from an existing manifest, pass it with --run. The organizer key is required to amend the run
+    and to invite or block peers.
     """
     config = Config.load(flags)
     from peer.daemon.run_data import pin_corpus, pin_paths, plan_length
@@ -302,7 +303,7 @@ def _publish(
     if needs_own_peer and home.paused_s is not None:
         click.echo(f"The local peer is paused and cannot serve the weights. Resume it with: peer resume{home.option}")
     if home.is_running or (published and not needs_own_peer):
-        click.echo("Connected peers receive the change within a minute, and other peers when they restart.")
+        click.echo("Connected peers receive the change within a minute. Other peers receive it when they restart.")
     elif home.is_library:
         click.echo(f"The change takes effect once the local peer is connected; {home.start_advice}.")
     else:

@@ -13,8 +13,9 @@ HEAD = """# Command line
 
 Generated from `--help` by `make docs`.
 
-Exit status: 0 success, also after Ctrl-C; 1 a user error, explained on standard error; 2 an invalid command line; 70 an
-internal error; 75 a temporary failure, such as an unreachable network; 130 interrupted during startup or a simulation.
+The exit status is 0 on success or after Ctrl-C, 1 for an invalid setting or another error that the user can fix, 2 for
+a usage error such as an unknown option, 70 for an internal error, and 75 for a temporary failure such as a network
+outage. The status is 130 if startup or a simulation is interrupted.
 """
 
 

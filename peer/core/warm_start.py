@@ -256,7 +256,7 @@ The bound is needed because no data is sent while a slice is being computed.
 """
 
 MAX_IDLE = 16
-"""Number of consecutive exchanges in which a tensor can be omitted before it is given the highest priority."""
+"""Maximum number of consecutive exchanges that can omit a tensor before the tensor is given the highest priority."""
 
 
 @dataclass(frozen=True, order=True)

@@ -138,7 +138,7 @@ class Daemon:
             logger.info(
                 f"this run has finished. Save its model with: peer export FOLDER{home}\n"
                 f"Serve it to other peers with: peer join --serve{home}\n"
-                "If the run was extended, retry once the organizer's peer is online.\n"
+                "If an organizer has extended the run, join again when their peer is online.\n"
                 "To start or join another run, specify a new folder with --home."
             )
 

@@ -155,7 +155,7 @@ def _check_length(config: Config, run: Manifest, home: Home) -> None:
         if wanted and not math.isclose(wanted, value or 0):
             amend = f". The organizer can amend it: peer run amend --tokens TOTAL{home.option}" if run.organizer else ""
             raise ConfigError(
-                f"--{name} sets the length of a new run, but run {run.name} already exists; omit --{name}, or "
+                f"--{name} sets the length of a new run, but run '{run.name}' already exists; omit --{name}, or "
                 f"leave the run early with --rounds N{amend}"
             )
 

@@ -71,7 +71,7 @@ A download times out after `DOWNLOAD_S` seconds plus the time that the transfer 
 """
 
 MIN_RELATIVE_WEIGHT = 0.01
-"""Minimum work weight that a peer needs to be included in the average.
+"""Minimum work weight required for a peer to be included in the average.
 
 The value is a fraction of the work weight of the first peer that was included.
 """

@@ -48,7 +48,7 @@ RECONNECT_S = 300.0
 MAX_READERS, MAX_SNAPSHOTS = 8, 2
 """Limits on the number of concurrent readers and the number of stored snapshots.
 
-Requests that would exceed these limits receive a "busy" refusal.
+Requests that would exceed these limits are rejected with a "busy" response.
 """
 
 CLEANUP_INTERVAL_S = 1.0

@@ -2,9 +2,9 @@
 
 reason   the peer waits                                        until
 paused   after `peer pause`                                    `peer resume`
-hours    outside the hours given with --hours                  the next time window begins
+hours    outside the time windows set by --hours               the next time window begins
 quota    when the month's --quota is used up                   the next month
-gpu      while another program computes on its GPU             the GPU has been idle for a while
+gpu      while another process is using the GPU                the GPU has been idle for a while
 """
 
 from __future__ import annotations

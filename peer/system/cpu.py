@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 NICE_LEVEL = 10
-"""Nice level of threads that train on the CPU."""
+"""Niceness (`nice` value) of the CPU training threads."""
 
 
 def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:

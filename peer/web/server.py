@@ -139,7 +139,7 @@ async def serve(page: HomePage | RunPage, host: str, port: int | None) -> None:
             except OSError as error:
                 if each == ports[-1]:
                     why = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
-                    detail = f"cannot listen on {host}, port {each} ({why}); use another --port or --host"
+                    detail = f"cannot listen on {host}, port {ports[0]} ({why}); use another --port or --host"
                     raise ConfigError(detail) from error
         name = own_host() if host in ("0.0.0.0", "::") else host
         logger.info(f"dashboard at http://{format_address(name, runner.addresses[0][1])}/{token and token + '/'}")

@@ -131,8 +131,8 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
             path = path / "config.json"
         if not os.path.isfile(path):
             raise ConfigError(
-                f"unknown model '{model}'; use --init hf:OWNER/NAME for a model on the Hugging Face Hub, a "
-                f"transformers config.json or its folder, or a preset ({', '.join(_PRESETS)})"
+                f"unknown model '{model}'; use a preset ({', '.join(_PRESETS)}), or a transformers config.json or "
+                "its folder. For a model on the Hugging Face Hub, use --init hf:OWNER/NAME"
             )
         where, config = str(path), _read(path)
     _check(config, where)

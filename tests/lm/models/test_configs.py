@@ -114,7 +114,7 @@ def test_a_config_file_that_is_not_json_is_refused(tmp_path: Path, content: byte
 
 @pytest.mark.parametrize("given", ["nowhere/config.json", "config.json", "./gpt-nano", "gpt-350", "."])
 def test_a_path_without_a_config_is_refused(tmp_path: Path, given: str) -> None:
-    with pytest.raises(ConfigError, match=f"unknown model '{given}'.*--init hf:.*gpt-125m"):
+    with pytest.raises(ConfigError, match=f"unknown model '{given}'.*gpt-125m.*--init hf:"):
         configs.resolve_config(given, base=tmp_path)
 
 

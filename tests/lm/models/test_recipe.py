@@ -49,7 +49,7 @@ def test_initial_weights_are_scaled_by_fan_in_and_depth() -> None:
 
 @pytest.mark.parametrize("change", [{configs.INIT_KEY: "other"}, {"model_type": "gpt2"}])
 def test_an_unknown_initialization_is_refused(change: dict[str, str]) -> None:
-    with pytest.raises(ConfigError, match="remove it from the model's config"):
+    with pytest.raises(ConfigError, match="remove it from the config"):
         causal_lm.build_model(SMALL | change, 0)
 
 
