@@ -269,7 +269,7 @@ async def test_a_bootstrap_node_keeps_its_address_and_locks_its_home(tmp_path: P
         port = address[0].split("/")[4]
         for arguments, sentence in [
             (("--home", home), rb"peer: home '.*' is in use by the daemon with process id \d+"),
-            (("--home", tmp_path / "other", "--port", port), rb"peer: Port \d+ .*--port"),
+            (("--home", tmp_path / "other", "--port", port), rb"peer: cannot .*port \d+.*--port"),
         ]:
             second = await asyncio.create_subprocess_exec(
                 PEER, "bootstrap", *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
