@@ -43,7 +43,8 @@ test-fast: $(VENV)/installed-dev
 
 # Takes about 80 minutes on two cores, including the container tests.
 test-all: lint
-	$(PYTEST) -n 3 --hypothesis-profile=full  # many tests mostly wait for the network
+	$(PYTEST) -n 3 -m 'not serial' --hypothesis-profile=full  # many tests mostly wait for the network
+	$(PYTEST) -m serial
 
 lint: $(VENV)/installed-dev
 	$(BIN)/ruff format --check .

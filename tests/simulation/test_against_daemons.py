@@ -22,6 +22,7 @@ DELAYS_S = {"ann": 0.06, "ben": 0.11, "cat": 0.24}
 
 
 @pytest.mark.slow
+@pytest.mark.serial  # the simulator assumes constant speeds, but concurrent tests would slow the daemons down
 async def test_simulator_and_daemons_agree_on_rounds_exchanges_and_loss(tmp_path: Path) -> None:
     run = tiny_run(rounds=ROUNDS, inner_steps=None, round_seconds=ROUND_S, shards=len(DELAYS_S))
     run = replace(run, exchange=replace(run.exchange, codec="none", per_round=1, max_lag=20))
