@@ -81,6 +81,7 @@ def test_a_saturated_uplink_loses_no_heartbeats_and_no_exchange(tmp_path: Path) 
         assert all(event["outcome"] != "failed" for event in skips), json.dumps(skips)
 
 
+@pytest.mark.serial  # concurrent tests would add to the measured stalls
 def test_swarm_merges_after_a_partition_that_outlasts_its_records(tmp_path: Path) -> None:
     with emulated_swarm(tmp_path, [Line(up_mbit=20, down_mbit=20, latency_ms=20)] * 4, [1, 2, 3, 4]) as swarm:
         peers = swarm.peers
