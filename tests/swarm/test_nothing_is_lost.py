@@ -26,7 +26,7 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.fake_donor import FakeDonor
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
-from tests.support.process_swarm import DEADLINE_S, PEER, ProcessSwarm
+from tests.support.process_swarm import PEER, ProcessSwarm
 
 RUN = tiny_run(rounds=5000, schedule=ScheduleConfig("constant", 0.0, 0.0, 1.0))
 RUN = replace(RUN, inner=replace(RUN.inner, lr=0.01), exchange=replace(RUN.exchange, max_lag=4))
@@ -244,22 +244,30 @@ main()
 
 @pytest.mark.slow
 def test_slow_joiner_at_a_later_round_adopts_the_model_of_returning_processes(real: ProcessSwarm) -> None:
-    names = ("ann", "ben")
-    for process in [real.join(name, "--rounds", "15") for name in names]:
-        assert process.wait(DEADLINE_S) == 0
+    # The slow peer stays at the loss of a unigram model, about 3.2. The others train until they are clearly better,
+    # which takes more rounds on a busy machine.
+    names, trained = ("ann", "ben"), 2.7
+    for name in names:
+        real.join(name)
+    real.until(lambda: all(any(each["loss"] < trained for each in real.events(name, "validation")) for name in names))
+    for name in names:
+        real.stop(name)
     before = {name: real.events(name, "round") for name in names}
+    last_round = max(each[-1]["round"] for each in before.values())
     real.command = [sys.executable, "-P", "-c", SLOW_PEER]
     real.join("new")
-    real.until(lambda: len(real.events("new", "round")) >= max(each[-1]["round"] for each in before.values()) + 6)
-    alone, real.command = real.events("new", "round")[-1]["loss"], [PEER]
+    real.until(lambda: len(real.events("new", "round")) >= last_round + 6)
+    alone, real.command = real.events("new", "validation")[-1]["loss"], [PEER]
+    assert alone > 1.15 * trained
     for name in names:
         real.join(name)
     real.wait_for_exchanges("new", *names, count=3)
     real.until(lambda: real.events("new", "round")[-1]["loss"] < 0.9 * alone)
     assert real.events("new", "state-decision")[0]["reason"] == "no-worse"
-    assert checkpoint.select(real.folder / "new", "replaced").round > 15
+    assert checkpoint.select(real.folder / "new", "replaced").round > last_round
     for name, rounds in before.items():
-        assert all(each["loss"] < 1.1 * rounds[-1]["loss"] for each in real.events(name, "round")[len(rounds) :])
+        later = [each["loss"] for each in real.events(name, "round")[len(rounds) :] if each["steps"] > 2]  # less noisy
+        assert max(later) < 1.1 * trained
 
 
 @pytest.mark.slow
