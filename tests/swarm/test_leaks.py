@@ -88,6 +88,8 @@ async def test_completed_and_failed_exchanges_leak_no_resources(tmp_path: Path) 
     for number in range(EXCHANGES):
         await averager.offer(Member(swarm.run.run_id, ben.peer_id, addresses, 0, 0, 0.0))
         if number % 8 == 0:
+            # The simulated DHT keeps every record, which would count as a leak in proportion to the test's duration.
+            swarm.hub.signed = dict(list(swarm.hub.signed.items())[-8:])
             samples.append(resources(tmp_path))
     counts = averager.counts
     await swarm.stop()
