@@ -109,6 +109,7 @@ def test_swarm_merges_after_a_partition_that_outlasts_its_records(tmp_path: Path
         }
 
 
+@pytest.mark.serial  # on a busy machine, CPU time instead of bandwidth would limit the fast peers
 def test_exchanges_adapt_to_a_slow_lossy_connection(tmp_path: Path) -> None:
     slow_line = Line(up_mbit=0.25, down_mbit=2, latency_ms=30, loss=0.01)
     fast_line = Line(up_mbit=50, down_mbit=50, latency_ms=5)
