@@ -41,7 +41,7 @@ test: $(VENV)/installed-dev
 test-fast: $(VENV)/installed-dev
 	$(PYTEST) -n 2 -m 'not slow'
 
-# Takes about 80 minutes on two cores, including the container tests.
+# Takes about 90 minutes on two cores, including the container tests.
 test-all: lint
 	$(PYTEST) -n 3 -m 'not serial' --hypothesis-profile=full  # many tests mostly wait for the network
 	$(PYTEST) -m serial
