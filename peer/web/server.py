@@ -56,10 +56,14 @@ def application(page: HomePage | RunPage, token: str = "") -> web.Application:
 
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if not token and not is_loopback(request.url.host or ""):
+        try:
+            host, origin = request.url.host or "", urlsplit(request.headers.get("Origin", "")).netloc
+        except ValueError as error:
+            raise web.HTTPBadRequest(text="The Host or Origin header is malformed.") from error
+        if not token and not is_loopback(host):
             # This check prevents DNS rebinding attacks.
             raise web.HTTPForbidden(text="This page is only available locally, at 127.0.0.1.")
-        if request.method != "GET" and urlsplit(request.headers.get("Origin", "")).netloc != request.host:
+        if request.method != "GET" and origin != request.host:
             raise web.HTTPForbidden(text="Cross-origin requests are not allowed.")
         try:
             return await handler(request)

@@ -85,6 +85,13 @@ async def test_foreign_host_header_is_refused(home: Home) -> None:
             assert (await page.get(address, headers={"Host": "localhost:1"})).status == 200
 
 
+@pytest.mark.parametrize("headers", [{"Host": "a:b"}, {"Origin": "http://["}])
+async def test_malformed_headers_are_refused(headers: dict[str, str], home: Home) -> None:
+    async with client(home) as page:
+        assert (await page.post("/pause", headers=headers)).status == 400
+    assert home.paused_s is None
+
+
 async def test_remote_access_requires_the_token(home: Home) -> None:
     async with client(home, token="secret") as page:
         for address in ("/", "/figures", "/page.js", "/secre/", "/pause"):
