@@ -105,10 +105,9 @@ class PlanReporter:
         if not progress.step_s:
             return f"round {progress.round + 1}: the first step is still running"
         left_s, _ = self._forecast(progress.work_per_s + progress.others_per_s)
-        steps = counted(progress.steps, "step")
-        return (
-            f"round {progress.round + 1} is {progress.fraction:.0%} done ({steps}); the run ends in {duration(left_s)}"
-        )
+        done = f"is {progress.fraction:.0%} done ({counted(progress.steps, 'step')})"
+        state = done if progress.steps else "is still in its first step"
+        return f"round {progress.round + 1} {state}; the run ends in {duration(left_s)}"
 
     def _forecast(self, tokens_per_s: float) -> tuple[float, float]:
         """Estimate the remaining time in seconds and the final token count for the given throughput."""

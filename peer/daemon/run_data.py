@@ -137,7 +137,8 @@ def plan_length(config: Config, run: Manifest, sources: Sequence[str], cache: Pa
         if is_pinned:
             raise ConfigError(f"counting epochs requires a copy of {run.data.description}; pass its path with --data")
         per_epoch = estimate_tokens(sources, run.load_tokenizer(), cache, run.data.sequence_length)
-        return max(run.tokens_per_step, round(epochs * per_epoch * (run.peers or 1)))
+        # Round to whole steps, because a remainder would cost a full step at a learning rate close to zero.
+        return run.tokens_per_step * max(1, round(epochs * per_epoch * (run.peers or 1) / run.tokens_per_step))
 
     table = toml.parse(toml.read(config.run)) if config.run else {}
     if any(config.length):

@@ -6,6 +6,7 @@ import asyncio
 import shlex
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ from peer.core.amendment import Amendment
 from peer.core.peer_selection import Claims
 from peer.core.replacement import RoundLimits, StateSummary, SwarmView, vote_on_tokens
 from peer.core.token_count import combined_speed
+from peer.daemon.plan import PlanReporter
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
@@ -58,6 +60,22 @@ def test_options_and_manifests_give_the_same_length(
         assert {start(name, each)[1].run_id for each in (arguments, options, "")} == {run.run_id}
         with pytest.raises(ConfigError, match="--tokens"):
             start(name, "--tokens 7M")
+
+
+@pytest.mark.parametrize("epochs", [0.001, 1, 3.3])
+def test_epochs_are_rounded_to_whole_steps(epochs: float) -> None:
+    run = start("ann", f"--model gpt-nano --data small.txt --epochs {epochs}")[1]
+    assert run.tokens and run.tokens % run.tokens_per_step == 0
+    assert run.tokens == pytest.approx(epochs * TRAINING_BYTES, abs=run.tokens_per_step)
+
+
+@pytest.mark.parametrize("steps", [0, 1])
+def test_a_round_without_steps_is_not_reported_as_done(steps: int) -> None:
+    """A step that is longer than a round is still running when the round's time is up."""
+    progress = Mock(round=1, rounds=4, fraction=1.0, steps=steps, step_s=120.0, round_s=120.0, work=0, budget=None)
+    progress.configure_mock(work_per_s=10.0, others_per_s=0.0)
+    line = PlanReporter(Mock(), tiny_run(), Mock(), Mock(progress=progress, param_groups=[])).describe_progress()
+    assert ("100% done" in line) == bool(steps) and "the run ends in 4 min" in line
 
 
 def test_explicit_rounds_have_no_budget() -> None:
