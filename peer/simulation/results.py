@@ -237,8 +237,8 @@ def measurements(result: Result) -> str:
         )
         for point in result.points
     ]
-    sent = share(result.outcome.bytes_per_round / result.model_bytes)
-    return _markdown([headings, *cells]) + f"\nUpload per peer and round, relative to the model size: {sent}"
+    sent = share(result.outcome.bytes_per_round / result.model_bytes).replace("×", "copies")
+    return _markdown([headings, *cells]) + f"\nEach peer sent {sent} of the model (in float32) per round."
 
 
 def _markdown(lines: Sequence[Sequence[str]]) -> str:
