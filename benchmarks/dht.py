@@ -24,8 +24,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 import psutil
 
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
-from peer.core.peer_sampling import LIFE_S
-from peer.core.peer_selection import Member
+from peer.core.liveness import LIFE_S
+from peer.core.member import Member
 from peer.identity import Identity
 from peer.net.addresses import parse_multiaddr, with_key
 from peer.net.dht import dht_key, sign_record

@@ -31,8 +31,8 @@ from torch import Tensor
 from benchmarks.diloco_baseline import HivemindAverager
 from benchmarks.harness import BenchmarkError, Report, ResourceMeter, Worker, log, run_benchmark
 from peer.averaging.exchange_driver import ExchangeDriver
+from peer.averaging.protocol import Initiator, Phase, Responder
 from peer.core.compression import parse_codec
-from peer.core.exchange_protocol import Initiator, Phase, Responder
 from peer.core.negotiation import check_norm
 from peer.core.state import State
 from peer.core.version import PROTOCOL

@@ -29,8 +29,8 @@ import torch
 from torch import Tensor
 
 from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark
+from peer.averaging import clipping
 from peer.cli.main import main as run_peer
-from peer.core import clipping
 from peer.core.compression import ModelDelta
 from peer.core.state import State, Tensors
 from peer.daemon import local_swarm

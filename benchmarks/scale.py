@@ -28,16 +28,12 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
-from peer.core.peer_sampling import (
-    LIFE_S,
-    MAX_PER_KEY,
-    PeerSample,
-    SwarmSize,
-    key_of,
-    refresh_interval_s,
-)
-from peer.core.peer_selection import Member, PeerScores, choose_partner
+from peer.averaging.partners import PeerScores, choose_partner
+from peer.core.liveness import LIFE_S, refresh_interval_s
+from peer.core.member import Member
 from peer.errors import Refusal
+from peer.membership.sampling import PeerSample
+from peer.net.dht_keys import MAX_PER_KEY, SwarmSize, key_of
 
 SIZES, SMALLEST = (100, 1000, 10_000), 2
 RECORD_BYTES = 421

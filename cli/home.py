@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from peer.core import retention
 from peer.monitoring.status import read_status
 from peer.net.addresses import JoinLink
+from peer.storage import retention
 from peer.storage.home import HOME, Home
 from peer.units import counted, duration, size
 from peer.web.dashboard import headline, lines

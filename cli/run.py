@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 import click
 
 from peer.core.amendment import MAX_LR, MAX_ROUNDS, MIN_LR, Amendment
-from peer.core.peer_selection import Member
+from peer.core.member import Member
 from peer.daemon.config import MODEL, Config, SavedSettings
 from peer.errors import ConfigError
 from peer.membership.amendment_store import AmendmentStore

@@ -11,7 +11,7 @@ from dataclasses import asdict, fields
 from pathlib import Path
 from typing import get_args
 
-from peer.core.exchange_protocol import TABLE, Event
+from peer.averaging.protocol import TABLE, Event
 from peer.errors import REASONS
 from peer.simulation.config import ALGORITHMS, Graph, Grid
 from peer.simulation.network_model import Links

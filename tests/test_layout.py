@@ -1,11 +1,11 @@
-"""Source tree rules: layering, a pure core, no execution of data, complete packages, and no stray words."""
+"""Source tree rules: layering, pure modules, no execution of data, complete packages, and no stray words."""
 
 from __future__ import annotations
 
 import ast
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from fnmatch import fnmatch
 from functools import cache
 from pathlib import Path
@@ -35,7 +35,7 @@ LAYERS = [
     "net",  # DHT and gRPC
     "storage",  # on-disk state
     "optim",  # updates: tensors in, tensors out
-    "core",  # the protocol, pure
+    "core",  # what several packages share
     "identity",
     "system",  # the operating system
     "units",
@@ -44,8 +44,24 @@ LAYERS = [
 ]
 """The packages and modules of peer/, top to bottom. Each may import only itself and the entries below it."""
 
-CORE_MAY_IMPORT = {
-    *("peer.core", "peer.errors", "peer.units", "peer.wire", "torch", "numpy", "pydantic", "__future__"),
+PURE_MODULES = [
+    "peer.averaging.bandwidth",
+    "peer.averaging.clipping",
+    "peer.averaging.partners",
+    "peer.averaging.protocol",
+    "peer.core",
+    "peer.membership.sampling",
+    "peer.membership.shards",
+    "peer.net.dht_keys",
+    "peer.statesync.donors",
+    "peer.statesync.replacement",
+    "peer.storage.retention",
+]
+"""The modules and whole packages that use no socket, clock, file or global random state."""
+
+PURE_MAY_IMPORT = {
+    *PURE_MODULES,
+    *("peer.errors", "peer.units", "peer.wire", "torch", "numpy", "pydantic", "__future__"),
     *("base64", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "hashlib", "heapq"),
     *("itertools", "math", "re", "statistics", "struct", "typing", "warnings", "zlib", "peer.__version__"),
 }
@@ -131,9 +147,18 @@ def test_a_package_is_independent_of_a_lower_one(package: str, other: str) -> No
     assert other not in {layer(name) for path in (ROOT / "peer" / package).glob("*.py") for name in imports(path)}
 
 
-@pytest.mark.parametrize("path", [path for path in SOURCES if path.is_relative_to(ROOT / "peer/core")], ids=module)
-def test_the_core_is_pure(path: Path) -> None:
-    foreign = {name for name in imports(path) if not any(f"{name}.".startswith(f"{each}.") for each in CORE_MAY_IMPORT)}
+def is_within(name: str, modules: Iterable[str]) -> bool:
+    """Return whether a qualified name is one of the modules or is defined inside one."""
+    return any(f"{name}.".startswith(f"{each}.") for each in modules)
+
+
+def test_every_listed_pure_module_exists() -> None:
+    assert set(PURE_MODULES) <= {module(path) for path in SOURCES}
+
+
+@pytest.mark.parametrize("path", [path for path in SOURCES if is_within(module(path), PURE_MODULES)], ids=module)
+def test_a_pure_module_performs_no_io(path: Path) -> None:
+    foreign = {name for name in imports(path) if not is_within(name, PURE_MAY_IMPORT)}
     assert not foreign
     calls = {ast.unparse(node.func) for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Call)}
     assert not calls & {"open", "print", "input", "exec", "eval", "torch.manual_seed", "torch.save", "torch.load"}

@@ -10,14 +10,14 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from peer.averaging.bandwidth import BandwidthBudget, LinkEstimates
 from peer.averaging.base import BaseAverager
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import ExchangeDriver
 from peer.averaging.outcomes import ANSWER_S, ExchangeStats, outcome_message, query_outcome
-from peer.core.bandwidth import BandwidthBudget, LinkEstimates
 from peer.core.compression import ModelDelta
+from peer.core.member import Member
 from peer.core.negotiation import EXCHANGE_ID_BYTES
-from peer.core.peer_selection import Member
 from peer.core.warm_start import updated_warm_starts
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList

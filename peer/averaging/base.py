@@ -1,7 +1,7 @@
 """Pairwise gossip averaging logic, shared by real and simulated peers. It performs no I/O.
 
 Either both sides of an exchange apply the same delta with opposite signs, or neither side applies it (see
-`peer.core.exchange_protocol`).
+`peer.averaging.protocol`).
 
 * `Planner` determines the number and size of exchanges per round.
 * `BaseAverager` selects a partner and negotiates terms, or responds to an offer.
@@ -19,16 +19,17 @@ from concurrent.futures import Future
 from statistics import median_low
 from typing import Protocol
 
+from peer.averaging.bandwidth import BandwidthBudget, LinkEstimates
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import PASSING, Counts, ExchangeStats, OutcomeCache
+from peer.averaging.partners import choose_partner
 from peer.averaging.planner import ExchangeSchedule, Negotiator, Planner
-from peer.core.bandwidth import BandwidthBudget, LinkEstimates
-from peer.core.exchange_protocol import Initiator, Responder
+from peer.averaging.protocol import Initiator, Responder
+from peer.core.liveness import is_fresh
+from peer.core.member import Member
 from peer.core.negotiation import MAX_COMPUTE_MS, MIN_EXCHANGES, Terms
-from peer.core.peer_sampling import is_fresh
-from peer.core.peer_selection import Member, choose_partner
-from peer.core.replacement import StateSummary, check_partner, validate_on_different_data
+from peer.core.summary import StateSummary, check_partner, validate_on_different_data
 from peer.core.token_count import LIGHT_PULL, partner_pull
 from peer.core.warm_start import exchange_seed, initial_bases
 from peer.errors import ProtocolError, Refusal

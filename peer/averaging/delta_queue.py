@@ -7,9 +7,9 @@ import time
 from concurrent.futures import Future
 from dataclasses import replace
 
+from peer.averaging.clipping import DeltaClipper, DeltaNorms
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
-from peer.core.clipping import DeltaClipper, DeltaNorms
 from peer.core.divergence import ALARM_ON
 from peer.core.token_count import LIGHT_PULL
 from peer.errors import Refusal

@@ -6,9 +6,9 @@ import math
 import time
 from dataclasses import dataclass, field
 
+from peer.averaging.bandwidth import ThroughputEstimator
 from peer.averaging.exchange_driver import ExchangeDriver
-from peer.core.bandwidth import ThroughputEstimator
-from peer.core.exchange_protocol import Initiator, Phase, Responder
+from peer.averaging.protocol import Initiator, Phase, Responder
 from peer.core.negotiation import Terms, check_norm
 from peer.errors import Refusal
 from peer.monitoring import events

@@ -11,8 +11,8 @@ import asyncio
 import time
 from contextlib import suppress
 
-from peer.core.bandwidth import START_BITS_PER_S, ThroughputEstimator
-from peer.core.exchange_protocol import Initiator, Phase, Responder
+from peer.averaging.bandwidth import START_BITS_PER_S, ThroughputEstimator
+from peer.averaging.protocol import Initiator, Phase, Responder
 from peer.core.framing import FRAME_BYTES
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.net.base import Stream

@@ -8,11 +8,12 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from peer.averaging.bandwidth import LinkEstimates
 from peer.averaging.exchange import Exchange
-from peer.core.bandwidth import LinkEstimates
+from peer.averaging.partners import PeerScores
 from peer.core.divergence import ALARM_ON, DivergenceMonitor
+from peer.core.member import Member
 from peer.core.negotiation import ExchangePlan
-from peer.core.peer_selection import Member, PeerScores
 from peer.errors import Refusal, Unreachable
 from peer.membership.member_list import MemberList
 from peer.monitoring import events

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from peer.core.bandwidth import BandwidthBudget, LinkEstimates
+from peer.averaging.bandwidth import BandwidthBudget, LinkEstimates
 from peer.core.negotiation import (
     CPU_SHARE,
     CPU_SHARE_WITH_GPU,

@@ -191,7 +191,7 @@ def check_norm(norm: float, model_norm: float) -> Refusal | None:
 
     The reason is "non-finite" if either norm is NaN or infinite. The reason is "proportion" if `norm` exceeds twice
     `model_norm`, which is the maximum distance between two models of that norm. Neither side applies a
-    refused delta. See also `peer.core.clipping`.
+    refused delta. See also `peer.averaging.clipping`.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
         return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")

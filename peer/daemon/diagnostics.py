@@ -16,7 +16,6 @@ from typing import Literal
 
 import torch
 
-from peer.core.retention import default_budget
 from peer.daemon.config import Config
 from peer.daemon.run_data import complete_run
 from peer.daemon.startup import requested_run
@@ -32,6 +31,7 @@ from peer.net.network import ClientOptions, client_session
 from peer.run import Run
 from peer.statesync.run_config import fetch_run_config
 from peer.storage.home import Home
+from peer.storage.retention import default_budget
 from peer.system import files
 from peer.system.gpu_usage import installed_gpus
 from peer.units import counted, size

@@ -7,12 +7,12 @@ import shlex
 
 from peer import Optimizer, Swarm
 from peer.core.amendment import Amendment
-from peer.core.retention import default_budget
 from peer.daemon.config import Config
 from peer.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
 from peer.lm.manifest import Manifest
 from peer.storage.home import Home
+from peer.storage.retention import default_budget
 from peer.units import counted, duration, quantity, rate, size
 
 SETTLED_STEPS, SLOW_STEP_S = 10, 3.0

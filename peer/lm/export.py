@@ -20,9 +20,8 @@ import torch
 from torch import Tensor, nn
 
 from peer import __version__
-from peer.core import retention
-from peer.core.peer_sampling import is_fresh
-from peer.core.peer_selection import Member, peers_near_median
+from peer.core.liveness import is_fresh
+from peer.core.member import Member
 from peer.core.state import State, Tensors, state_of
 from peer.core.token_count import MAX_SPEED_RATIO
 from peer.core.validation import TOLERANCE, with_margin
@@ -43,9 +42,10 @@ from peer.net.dht import KNOWN_FILE
 from peer.net.limits import RateLimits
 from peer.net.network import ClientOptions, client_session
 from peer.run import RESTRICTED
+from peer.statesync.donors import peers_near_median
 from peer.statesync.run_config import download_attachment, fetch_run_config
 from peer.statesync.transfer import Download, weights_layout
-from peer.storage import checkpoint
+from peer.storage import checkpoint, retention
 from peer.storage.home import RUN_FILE, Home
 from peer.swarm.config import SwarmConfig
 from peer.system import files

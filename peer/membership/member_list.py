@@ -19,12 +19,14 @@ from typing import TYPE_CHECKING
 from pydantic import TypeAdapter
 
 from peer.core.amendment import Amendment
-from peer.core.peer_sampling import LIFE_S, MAX_PER_PARTNER, PeerSample, SwarmSize, greatest_age_s, refresh_interval_s
-from peer.core.replacement import StateSummary
+from peer.core.liveness import LIFE_S, greatest_age_s, refresh_interval_s
+from peer.core.summary import StateSummary
 from peer.core.version import PROTOCOL, Version, describe_skew
 from peer.errors import ConfigError, Refusal
 from peer.membership.amendment_store import AmendmentStore
+from peer.membership.sampling import MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
+from peer.net.dht_keys import SwarmSize
 from peer.system import files
 from peer.wire.peer_pb2 import Message
 

@@ -22,7 +22,7 @@ from peer.core.amendment import (
     Rollback,
     next_version,
 )
-from peer.core.peer_selection import Member
+from peer.core.member import Member
 from peer.core.state import all_finite
 from peer.core.token_count import tokens_at_round
 from peer.errors import ConfigError

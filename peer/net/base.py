@@ -13,10 +13,10 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
-from peer.core.peer_sampling import SwarmSize
-from peer.core.peer_selection import Claims as Claims
-from peer.core.peer_selection import Member as Member
+from peer.core.member import Claims as Claims
+from peer.core.member import Member as Member
 from peer.errors import Refusal, Unreachable
+from peer.net.dht_keys import SwarmSize
 from peer.wire.peer_pb2 import Abort, Message
 
 LONGEST_LIFE_S = 300.0

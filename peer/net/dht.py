@@ -2,7 +2,7 @@
 
 The records of a run are distributed across the keys "RUN_ID/0", "RUN_ID/1", and so on. Each key maps peer ids to signed
 records. The number of keys grows with the size of the swarm, so each node's storage and traffic remain bounded. A peer
-reads a few random keys at a time (`peer.core.peer_sampling`). A node accepts and stores a value only if it is valid and
+reads a few random keys at a time (`peer.net.dht_keys`). A node accepts and stores a value only if it is valid and
 belongs to the given key.
 
 The node recovers from failures automatically. If p2pd exits, it is restarted with the same key and port. Connections to
@@ -27,13 +27,14 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from peer.core.peer_sampling import LIFE_S, MAX_PER_KEY, SwarmSize, key_of, number_of_keys
-from peer.core.replacement import StateSummary
+from peer.core.liveness import LIFE_S
+from peer.core.summary import StateSummary
 from peer.core.version import PROTOCOL, Version
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.identity import Identity, peer_id_of, verify
 from peer.net.addresses import Multiaddr, location_of, parse_address, parse_multiaddr, with_key
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, cancel_tasks
+from peer.net.dht_keys import MAX_PER_KEY, SwarmSize, key_of, number_of_keys
 from peer.net.dht_time import DhtClock
 from peer.net.hivemind_node import STARTUP_TIMEOUT_S, HivemindNode
 from peer.system import files

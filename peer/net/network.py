@@ -11,7 +11,6 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
 
-from peer.core.peer_sampling import SwarmSize
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.identity import FILE_NAME, Identity
 from peer.net.addresses import (
@@ -28,6 +27,7 @@ from peer.net.addresses import (
 )
 from peer.net.base import Claims, Member, Network, Reachability, Serve, Stream, cancel_tasks, wait_for_event
 from peer.net.dht import KNOWN_FILE, Dht, sign_record, verified_record
+from peer.net.dht_keys import SwarmSize
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.hivemind_node import PORTS_FILE, load_ports, save_ports
 from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host

@@ -17,12 +17,11 @@ from threading import Lock
 import torch
 from torch import Tensor
 
-from peer.core import retention
 from peer.core.state import State, Tensors, all_finite
 from peer.core.validation import Validation
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Checkpoint
-from peer.storage import checkpoint
+from peer.storage import checkpoint, retention
 from peer.storage.checkpoint import Label, SavedCheckpoint
 from peer.system import files
 from peer.system.progress import activity

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 
 from peer.core.compression import ModelDelta
-from peer.core.peer_selection import Claims, Member
-from peer.core.replacement import StateSummary, WeightsStatus
+from peer.core.member import Claims, Member
 from peer.core.state import SCALARS, State, copy_tensors, offloaded_copy
+from peer.core.summary import StateSummary, WeightsStatus
 from peer.core.token_count import combined_speed, max_plausible_weight
 from peer.optim.outer import outer_step
 from peer.replica.round_clock import RoundClock

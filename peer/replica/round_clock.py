@@ -8,8 +8,8 @@ from collections.abc import Callable
 from statistics import fmean, median_low
 
 from peer.core.amendment import Amendment
-from peer.core.replacement import RoundLimits
 from peer.core.state import State
+from peer.core.summary import RoundLimits
 from peer.run import MIN_ROUNDS, Run
 
 MIN_STEP_S = 0.001

@@ -20,14 +20,14 @@ from functools import partial
 from statistics import fmean
 from typing import Any
 
+from peer.averaging.bandwidth import BandwidthBudget, LinkEstimates, ThroughputEstimator
 from peer.averaging.base import MAX_ACTIVE, BaseAverager
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.outcomes import ExchangeStats
-from peer.core.bandwidth import BandwidthBudget, LinkEstimates, ThroughputEstimator
-from peer.core.exchange_protocol import Initiator, Responder
+from peer.averaging.protocol import Initiator, Responder
 from peer.core.framing import FRAME_BYTES
+from peer.core.member import Member
 from peer.core.negotiation import EXCHANGE_ID_BYTES
-from peer.core.peer_selection import Member, rank_donors
 from peer.core.state import State, Tensors
 from peer.core.warm_start import updated_warm_starts
 from peer.errors import ProtocolError, Refusal
@@ -35,9 +35,10 @@ from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import mean_loss
 from peer.lm.trainer import MIN_VALIDATION_BATCHES
 from peer.optim.outer import reset_to_anchor
-from peer.replica.state_manager import StateManager
 from peer.replica.validator import VALIDATION_SHARE, LossGuard, Validator, in_eval_mode
 from peer.simulation.virtual_peers import World
+from peer.statesync.donors import rank_donors
+from peer.statesync.state_manager import StateManager
 
 TURNS = 5
 """Number of one-way trips in an exchange: the offer, the answer, and three tensor messages."""

@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, TypeVar
 
-from peer.core.peer_sampling import is_fresh
+from peer.core.liveness import is_fresh
 from peer.core.version import PROTOCOL, Version, describe_unknown_format
 from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.identity import SIGNATURE_BYTES

@@ -1,6 +1,6 @@
 """Obtain a peer's training state from its checkpoints, another peer, or the run's initial weights.
 
-This module carries out the decisions made by `peer.core.replacement` in the following steps:
+This module carries out the decisions made by `peer.statesync.replacement` in the following steps:
 
     records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
 
@@ -19,17 +19,19 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from peer.core.peer_sampling import LIFE_S, is_fresh
-from peer.core.peer_selection import Member, rank_donors
-from peer.core.replacement import RecoveryPolicy, StateSummary, have_different_inits
+from peer.core.liveness import LIFE_S, is_fresh
+from peer.core.member import Member
 from peer.core.state import State, describe_mismatch, shapes_of
+from peer.core.summary import StateSummary, have_different_inits
 from peer.core.validation import ValidationMonitor
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Skip, StateDecision, StateDownload
 from peer.optim.outer import reset_to_anchor
-from peer.replica.state_manager import StateManager
+from peer.statesync.donors import rank_donors
+from peer.statesync.replacement import RecoveryPolicy
+from peer.statesync.state_manager import StateManager
 from peer.statesync.transfer import Download, state_layout
 from peer.storage import checkpoint
 from peer.storage.home import Home
@@ -78,7 +80,7 @@ class Candidate(NamedTuple):
 
 
 class StateSync:
-    """Obtains the initial training state and later replaces it according to the rules in `peer.core.replacement`.
+    """Obtains the initial training state and later replaces it according to the rules in `peer.statesync.replacement`.
 
     Args:
         suspend_exchanges: Function that returns a context manager for suspending exchanges. Exchanges are suspended

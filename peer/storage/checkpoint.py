@@ -8,7 +8,7 @@ A checkpoint folder contains the following files:
     optimizer.safetensors   "anchor/P", "outer/SLOT/P", "inner/SLOT/P", "extra/..."; absent in a weights-only checkpoint
     state.json
         format, run_id, validation, and `peer.core.state.SCALARS`
-        kind, measured, time    see `peer.core.retention.CheckpointInfo`
+        kind, measured, time    see `peer.storage.retention.CheckpointInfo`
         files                   file name → size_bytes, sha256, parts (name → `encode_tree` of that part of the state)
         check                   SHA-256 of all the other fields (as JSON with sorted keys and no spaces)
 
@@ -39,10 +39,10 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
 
-from peer.core import retention
 from peer.core.state import SCALARS, State, Tensors, all_finite
 from peer.core.validation import Validation
 from peer.errors import ConfigError
+from peer.storage import retention
 from peer.system import files
 
 FORMAT = 5
@@ -78,7 +78,7 @@ class CheckpointEntry(retention.CheckpointInfo):
 class Label:
     """Metadata that `save` stores with a checkpoint.
 
-    See `peer.core.retention.CheckpointInfo` for the fields. If `time` is None, the current time is used.
+    See `peer.storage.retention.CheckpointInfo` for the fields. If `time` is None, the current time is used.
     """
 
     kind: retention.Kind = "regular"
@@ -379,7 +379,7 @@ def save(
         run_id: Id of the run that the state belongs to.
         label: Checkpoint metadata. Defaults to a regular checkpoint. Checkpoints of any other kind are saved without
             optimizer state.
-        max_bytes: Maximum total size of all checkpoints in bytes. Defaults to `peer.core.retention.default_budget`.
+        max_bytes: Maximum total size of all checkpoints in bytes. Defaults to `peer.storage.retention.default_budget`.
 
     Raises:
         NonFiniteState: If the weights or the optimizer state to be written contain NaN or infinity.

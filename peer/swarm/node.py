@@ -27,11 +27,12 @@ import torch
 from peer import __version__
 from peer.averaging.averager import Averager
 from peer.core.amendment import MAX_ROUNDS
-from peer.core.peer_selection import Claims, choose_shard
+from peer.core.member import Claims
 from peer.core.state import State
 from peer.errors import ConfigError, PeerError, Refusal
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import MemberList
+from peer.membership.shards import choose_shard
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Amended, Pause, ReachabilityChange, Resume, Round, Start, Stop, TaskInfo
 from peer.net.addresses import JoinLink, location_of
@@ -40,10 +41,10 @@ from peer.net.dht_time import clock_warning
 from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import Replica
-from peer.replica.state_manager import StateManager
 from peer.replica.validator import GUARD_BATCHES, LossGuard, Validator
 from peer.run import Run
 from peer.statesync.run_config import RunConfigServer
+from peer.statesync.state_manager import StateManager
 from peer.statesync.sync import StateSync
 from peer.statesync.transfer import StateServer
 from peer.storage import checkpoint

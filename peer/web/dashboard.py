@@ -6,12 +6,13 @@ from collections.abc import Iterator
 from datetime import datetime
 from statistics import fmean
 
-from peer.core.peer_sampling import KEYS_PER_READ, LIFE_S, is_fresh, number_of_keys
-from peer.core.peer_selection import Claims, Member
+from peer.core.liveness import LIFE_S, is_fresh
+from peer.core.member import Claims, Member
 from peer.errors import printable
 from peer.membership.member_list import PeerList
 from peer.monitoring.event_log import Record, Tail
 from peer.monitoring.status import Status, read_status, update
+from peer.net.dht_keys import KEYS_PER_READ, number_of_keys
 from peer.storage.home import Home
 from peer.units import counted, describe_epoch, duration, exact_size, percent, rate, size, throughput
 

@@ -18,9 +18,9 @@ from peer.averaging.exchange_driver import (
     MIN_IN_FLIGHT_BYTES,
     ExchangeDriver,
 )
+from peer.averaging.protocol import Initiator, Phase, Responder
 from peer.core.compression import parse_codec, tensor_slices
 from peer.core.divergence import WeightSample
-from peer.core.exchange_protocol import Initiator, Phase, Responder
 from peer.core.state import State
 from peer.core.warm_start import initial_bases, initial_warm_starts
 from peer.net.base import Stream

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.core.exchange_protocol import Event, Phase
+from peer.averaging.protocol import Event, Phase
 from tests.support.exchange_peer import ExchangePeer, training, until
 from tests.support.faults import (
     DEADLINE_S,

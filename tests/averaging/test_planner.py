@@ -9,8 +9,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from peer.averaging.bandwidth import MAX_EXCHANGES, START_BITS_PER_S, BandwidthBudget, ThroughputEstimator
 from peer.averaging.planner import ROUND_S, ExchangeSchedule, Planner
-from peer.core.bandwidth import MAX_EXCHANGES, START_BITS_PER_S, BandwidthBudget, ThroughputEstimator
 from peer.core.negotiation import EXCHANGE_SHARE, MAX_COMPUTE_MS, MIN_EXCHANGES, RELATIVE_CPU_COST, Terms
 from peer.run import ExchangeConfig, Run
 from tests.support.manual_replica import ManualReplica

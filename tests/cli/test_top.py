@@ -21,8 +21,8 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from peer.cli.top import chart, command, screen
-from peer.core.peer_sampling import LIFE_S
-from peer.core.peer_selection import Claims, Member
+from peer.core.liveness import LIFE_S
+from peer.core.member import Claims, Member
 from peer.membership.member_list import PeerList
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Event, Round

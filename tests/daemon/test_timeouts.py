@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from dataclasses import fields
 
-from peer.averaging import averager, exchange_driver, outcomes
-from peer.core import peer_selection
-from peer.core.peer_sampling import LIFE_S, LONGEST_INTERVAL_S, SHORTEST_INTERVAL_S
+from peer.averaging import averager, exchange_driver, outcomes, partners
+from peer.core.liveness import LIFE_S, LONGEST_INTERVAL_S, SHORTEST_INTERVAL_S
 from peer.daemon import daemon
 from peer.daemon.config import Config
 from peer.membership import member_list
@@ -36,7 +35,7 @@ def test_a_server_waits_longer_for_the_first_message_than_its_client_takes_to_se
 
 def test_record_outlives_missed_refreshes_and_backoff_grows_beyond_its_lifetime() -> None:
     assert member_list.TICK_S <= SHORTEST_INTERVAL_S < LONGEST_INTERVAL_S < LIFE_S / 2
-    assert peer_selection.BUSY_REST_S < peer_selection.FIRST_REST_S < LIFE_S < peer_selection.LONGEST_REST_S
+    assert partners.BUSY_REST_S < partners.FIRST_REST_S < LIFE_S < partners.LONGEST_REST_S
 
 
 def test_a_daemon_stops_within_ten_seconds() -> None:

@@ -15,7 +15,6 @@ from click.testing import CliRunner
 from transformers import AutoModelForCausalLM
 
 from peer.cli.main import group
-from peer.core.retention import CheckpointInfo, keeps_optimizer, plan_retention
 from peer.core.state import hash_model, state_of
 from peer.daemon.config import Config
 from peer.errors import ConfigError, Unreachable
@@ -33,6 +32,7 @@ from peer.run import RESTRICTED
 from peer.statesync import run_config
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from peer.storage.retention import CheckpointInfo, keeps_optimizer, plan_retention
 from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.support.memory_network import MemoryNetwork
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from peer.core.amendment import AccessRules, Amendment, signed_content
-from peer.core.peer_selection import Member
+from peer.core.member import Member
 from peer.errors import ProtocolError
 from peer.identity import Identity
 from peer.lm.manifest import Manifest

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from peer.core import peer_sampling
-from peer.core.peer_sampling import LIFE_S
-from peer.core.peer_selection import Claims, Member
+from peer.core import liveness
+from peer.core.liveness import LIFE_S
+from peer.core.member import Claims, Member
 from peer.membership import member_list
 from peer.membership.member_list import MemberList, PeerList
 from tests.support.fake_donor import refuse_calls, start_client
@@ -43,8 +43,8 @@ async def test_claims_are_published_with_the_record_without_extra_publications(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(member_list, "TICK_S", 0.001)
-    monkeypatch.setattr(peer_sampling, "LONGEST_INTERVAL_S", 0.02)
-    monkeypatch.setattr(peer_sampling, "SHORTEST_INTERVAL_S", 0.02)
+    monkeypatch.setattr(liveness, "LONGEST_INTERVAL_S", 0.02)
+    monkeypatch.setattr(liveness, "SHORTEST_INTERVAL_S", 0.02)
     hub = MemoryHub(now=lambda: 1000.0)
     network = CountingNetwork(hub, "ann")
     await network.start(refuse_calls)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from peer.core.amendment import Amendment, next_version
-from peer.core.peer_selection import Member
+from peer.core.member import Member
 from peer.errors import ConfigError
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import create_run, organizer_key, present_round, sign_and_save, with_finish

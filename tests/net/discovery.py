@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
-from peer.core.peer_sampling import LIFE_S
+from peer.core.liveness import LIFE_S
 from peer.identity import Identity
 from peer.net.addresses import with_key
 from peer.net.base import Member, Network

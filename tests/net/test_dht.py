@@ -18,13 +18,13 @@ from typing import Any
 
 import pytest
 
-from peer.core.peer_sampling import KEYS_PER_READ, MAX_PER_KEY, key_of
 from peer.identity import Identity
 from peer.net import dht as dht_module
 from peer.net import hivemind_node
 from peer.net.addresses import parse_multiaddr
 from peer.net.base import Member
 from peer.net.dht import KNOWN_FILE, Dht, read_known, sign_record
+from peer.net.dht_keys import KEYS_PER_READ, MAX_PER_KEY, key_of
 from peer.net.hivemind_import import import_hivemind
 from peer.net.hivemind_node import HivemindNode, limit_storage
 from tests.net.discovery import ME, OTHER, StartNode, find_each_other, local, record, wait_for_records, wait_until

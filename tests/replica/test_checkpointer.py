@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.core.retention import default_budget
 from peer.core.state import State
 from peer.core.validation import Validation
 from peer.lm.manifest import Manifest
@@ -20,6 +19,7 @@ from peer.monitoring import event_log
 from peer.monitoring.event_log import EventLog
 from peer.replica.checkpointer import WRITE_BYTES_PER_S, Checkpointer, SaveSchedule
 from peer.storage import checkpoint
+from peer.storage.retention import default_budget
 
 RUN = "9f3a"
 DAY = range(0, 86_400, 120)

@@ -12,8 +12,9 @@ import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from peer.core.bandwidth import ThroughputEstimator
-from peer.core.peer_selection import MAX_PREFERENCE, Claims, Member, PeerScores, choose_partner
+from peer.averaging.bandwidth import ThroughputEstimator
+from peer.averaging.partners import MAX_PREFERENCE, PeerScores, choose_partner
+from peer.core.member import Claims, Member
 from peer.core.state import State
 from peer.core.token_count import partner_pull
 from peer.monitoring.events import Alarm

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from peer.core.peer_selection import Member
+from peer.core.member import Member
 from peer.errors import ConfigError, Unreachable
 from peer.identity import Identity
 from peer.lm.manifest import Manifest

@@ -17,8 +17,8 @@ from peer.monitoring import event_log
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Record
 from peer.net.base import Stream
-from peer.replica.state_manager import StateManager
 from peer.replica.validator import Validator
+from peer.statesync.state_manager import StateManager
 from peer.statesync.sync import Candidate, StateSync
 from peer.statesync.transfer import MAX_SNAPSHOTS
 from peer.storage.home import Home

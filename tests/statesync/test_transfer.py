@@ -7,7 +7,7 @@ import asyncio
 import pytest
 import torch
 
-from peer.core.peer_selection import Member
+from peer.core.member import Member
 from peer.core.version import PROTOCOL
 from peer.membership.member_list import MemberList
 from peer.net.base import Stream

@@ -13,8 +13,8 @@ from typing import Any
 
 import torch
 
-from peer.core.peer_sampling import LIFE_S
-from peer.core.peer_selection import Claims, Member
+from peer.core.liveness import LIFE_S
+from peer.core.member import Claims, Member
 from peer.core.state import State, Tensors
 from peer.lm.models import causal_lm
 from peer.membership.member_list import MemberList

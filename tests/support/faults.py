@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from peer.averaging.exchange import Exchange
-from peer.core.exchange_protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, Phase
+from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, Phase
 from peer.wire.peer_pb2 import Message, Outcome
 from tests.support.exchange_peer import RUN, ExchangePeer
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream

@@ -7,9 +7,9 @@ from itertools import count
 
 import torch
 
+from peer.averaging.protocol import Initiator, Phase, Responder
 from peer.core.compression import parse_codec, tensor_slices
 from peer.core.divergence import WeightSample
-from peer.core.exchange_protocol import Initiator, Phase, Responder
 from peer.core.framing import FRAME_BYTES
 from peer.core.negotiation import check_norm
 from peer.core.state import Tensors

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import torch
 from hypothesis import strategies as st
 
-from peer.core.peer_selection import Member
+from peer.core.member import Member
 from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError
 from peer.membership.member_list import MemberList

@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from peer.core.peer_sampling import SwarmSize
 from peer.errors import PeerError, Unreachable
 from peer.net.base import Member, Reachability, Serve, Stream
+from peer.net.dht_keys import SwarmSize
 from peer.wire.peer_pb2 import Message
 
 PIPE_BYTES = 4 << 20

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.core.peer_selection import Member
+from peer.core.member import Member
 from peer.errors import Unreachable
 from peer.identity import Identity
 from peer.net.base import Stream

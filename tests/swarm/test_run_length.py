@@ -14,8 +14,8 @@ from click.testing import CliRunner
 
 from peer.cli import run as run_commands
 from peer.core.amendment import Amendment
-from peer.core.peer_selection import Claims
-from peer.core.replacement import RoundLimits, StateSummary, SwarmView, vote_on_tokens
+from peer.core.member import Claims
+from peer.core.summary import RoundLimits, StateSummary
 from peer.core.token_count import combined_speed
 from peer.daemon.plan import PlanReporter
 from peer.errors import ConfigError
@@ -23,6 +23,7 @@ from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
 from peer.membership.organizer import with_finish, with_rounds, with_tokens
 from peer.optim.inner import ScheduleConfig
+from peer.statesync.replacement import SwarmView, vote_on_tokens
 from tests.support.join_command import start
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_network import MemoryNetwork

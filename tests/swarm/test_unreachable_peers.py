@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from peer.core import peer_sampling
-from peer.core.peer_sampling import LIFE_S
-from peer.core.peer_selection import Member
+from peer.core import liveness
+from peer.core.liveness import LIFE_S
+from peer.core.member import Member
 from peer.core.state import State, Tensors
 from peer.daemon.local_swarm import heldout_tokens
 from peer.errors import Unreachable
@@ -124,7 +124,7 @@ async def test_peers_train_alone_and_warn_once_if_none_is_dialable(tmp_path: Pat
 @pytest.fixture
 def frequent_refreshes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(member_list, "TICK_S", 0.1)
-    monkeypatch.setattr(peer_sampling, "LONGEST_INTERVAL_S", 0.5)
+    monkeypatch.setattr(liveness, "LONGEST_INTERVAL_S", 0.5)
 
 
 class DividedSwarm(MemorySwarm):

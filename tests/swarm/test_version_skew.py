@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from peer.core.peer_selection import Member
+from peer.core.member import Member
 from peer.core.version import PROTOCOL, UPGRADE, Version
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest

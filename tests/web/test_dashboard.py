@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from peer.core.peer_sampling import LIFE_S
-from peer.core.peer_selection import Claims, Member
+from peer.core.liveness import LIFE_S
+from peer.core.member import Claims, Member
 from peer.membership.member_list import PeerList
 from peer.monitoring.events import Event, Stop
 from peer.monitoring.status import fold

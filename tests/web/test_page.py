@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from peer.core.peer_selection import Claims, Member
+from peer.core.member import Claims, Member
 from peer.membership import member_list
 from peer.membership.member_list import PeerList
 from peer.storage.home import Home

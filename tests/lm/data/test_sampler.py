@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.peer_selection import choose_shard
 from peer.errors import ConfigError
 from peer.lm.data.sampler import DataCursor, Ints, Sequences, heldout_batches
+from peer.membership.shards import choose_shard
 
 LENGTH = 4
 

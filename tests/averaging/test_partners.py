@@ -1,4 +1,4 @@
-"""Selection of live members, donors and partners, tested against the documented rules."""
+"""Partner selection and backoff, tested against the documented rules."""
 
 from __future__ import annotations
 
@@ -10,76 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.peer_selection import (
-    BUSY_REST_S,
-    LONGEST_REST_S,
-    RELAYED_EVERY,
-    Backoff,
-    Claims,
-    Member,
-    PeerScores,
-    choose_partner,
-    peers_near_median,
-    rank_donors,
-)
+from peer.averaging.partners import BUSY_REST_S, LONGEST_REST_S, RELAYED_EVERY, Backoff, PeerScores, choose_partner
+from peer.core.member import Member
 from peer.errors import Refusal
 
 NOW_S = 1_000_000.0
 ANNA = Member("run", "anna", ("10.0.0.1:4000",), 5, 0, NOW_S + 60)
 BEN = replace(ANNA, peer_id="ben", round=7)
-ME = replace(ANNA, peer_id="me")
-
-
-def at_rounds(*rounds: int) -> list[Member]:
-    return [replace(ANNA, peer_id=f"peer{k}", round=round_) for k, round_ in enumerate(rounds)]
-
-
-def test_low_bandwidth_donors_are_ranked_max_lag_rounds_lower() -> None:
-    rates = {"ann": 2e7, "ben": 1e6, "cat": 3e7, "dan": None}
-    rounds = {"ann": 10, "ben": 12, "cat": 9, "dan": 8}
-    members = [
-        replace(member, peer_id=name, round=rounds[name], claims=Claims(up_bits_per_s=rates[name]))
-        for name, member in zip(rates, at_rounds(0, 0, 0, 0), strict=True)
-    ]
-    assert [member.peer_id for member in rank_donors(members, "me", 5)] == ["ann", "cat", "dan", "ben"]
-    assert rank_donors(members, "me", 1)[0].peer_id == "ben"
-
-
-def test_reachable_donors_are_asked_most_advanced_first_unless_far_ahead_of_all_others() -> None:
-    members = [*at_rounds(2**60, 9, 10, 2), replace(BEN, round=8, addresses=())]
-    assert [member.round for member in rank_donors(members, "me", 3)] == [10, 9, 2, 2**60]
-
-
-def test_joiners_spread_over_donors_that_are_equally_advanced() -> None:
-    members = at_rounds(*[9] * 8)
-    asked = {rank_donors(members, f"joiner{k}", 3)[0].peer_id for k in range(100)}
-    assert len(asked) >= 6
-    assert rank_donors(members, "joiner", 3) == rank_donors(members[::-1], "joiner", 3)
-
-
-@pytest.mark.parametrize(
-    ("rounds", "fit"),
-    [
-        ((), []),
-        ((0,), [0]),
-        ((5, 9, 7), [9, 7]),  # three rounds of the most advanced
-        ((6, 9, 7), [9, 7, 6]),
-        ((2**60, 5, 6), [6, 5]),  # one false claim among three
-        ((2**60, 5), [5]),  # with two peers, the lower claim is trusted
-        ((9, 9, 9, 1, 2), [9, 9, 9]),
-    ],
-)
-def test_peers_a_few_rounds_apart_can_be_averaged(rounds: tuple[int, ...], fit: list[int]) -> None:
-    found = peers_near_median([*at_rounds(*rounds), replace(BEN, addresses=())], "me", 3)
-    assert [member.round for member, _ in found] == sorted(rounds, reverse=True)
-    assert [member.round for member, refusal in found if refusal is None] == fit
-    assert {refusal.reason for _, refusal in found if refusal is not None} <= {"lag"}
-
-
-def test_peers_too_far_from_the_median_are_refused_with_the_reason() -> None:
-    found = {member.round: refusal for member, refusal in peers_near_median(at_rounds(50, 5, 6, 1), "me", 3)}
-    assert found[50] == Refusal("lag", "the peer reports round 50, but the median of all peers is 5")
-    assert found[1] == Refusal("lag", "the peer is at round 1, while the others are at round 6")
 
 
 def chosen(
@@ -96,12 +33,6 @@ def test_peers_that_need_a_relay_are_chosen_rarely_unless_there_are_no_others() 
     assert chosen([ANNA], scores) == ANNA
     scores.record_route("anna", is_relayed=False)
     assert {chosen([ANNA, BEN], scores, seed=seed) for seed in range(20)} == {ANNA, BEN}
-
-
-def test_donors_that_cannot_be_dialed_come_last() -> None:
-    relayed = replace(ANNA, round=9, addresses=(f"{ANNA.addresses[0]}/relay",))
-    ranked = [member.peer_id for member in rank_donors([relayed, replace(BEN, round=8)], "me", 3)]
-    assert ranked == ["ben", "anna"]
 
 
 def test_failure_backoff_doubles_from_2_seconds_to_5_minutes_without_a_ban() -> None:

@@ -1,4 +1,4 @@
-"""Validate, save and replace a replica's model. The replacement rule is defined in `peer.core.replacement`."""
+"""Validate, save and replace a replica's model. The replacement rule is defined in `peer.statesync.replacement`."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from peer.core.peer_selection import Member
-from peer.core.replacement import CLEAR_MARGIN, Decision, ReplacementPolicy, StateSummary, SwarmView, vote_on_tokens
+from peer.core.member import Member
 from peer.core.state import State, all_finite
+from peer.core.summary import CLEAR_MARGIN, StateSummary
 from peer.core.validation import Validation, ValidationMonitor, with_margin
 from peer.errors import Cancelled
 from peer.optim.outer import extrapolate_anchor, initial_momentum, reset_to_anchor
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.validator import Validator
+from peer.statesync.replacement import Decision, ReplacementPolicy, SwarmView, vote_on_tokens
 
 MIN_PATIENCE_S = 20.0
 """Lower bound on `ReplacementPolicy.patience_s`, in seconds.

@@ -1,4 +1,4 @@
-"""`peer.core.retention`: which checkpoints survive pruning after every save."""
+"""`peer.storage.retention`: which checkpoints survive pruning after every save."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from itertools import accumulate, pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.retention import CheckpointInfo, default_budget, keeps_optimizer, plan_retention
 from peer.core.validation import Validation
+from peer.storage.retention import CheckpointInfo, default_budget, keeps_optimizer, plan_retention
 
 CHECKPOINTS = st.builds(
     CheckpointInfo,

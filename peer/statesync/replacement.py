@@ -11,8 +11,7 @@ Validation losses are not compared if the peer cannot measure a loss, or if both
 initial weights. In these cases, the model with more self-reported progress is chosen (see `_goes_by_claims`).
 
 A published `StateSummary` is unverified. Summaries are used to select the states that are worth downloading
-(`find_donors`) and to prevent models of very different quality from being averaged (`check_partner`).
-`decide_replacement` makes the final decision.
+(`find_donors`). `decide_replacement` makes the final decision.
 """
 
 from __future__ import annotations
@@ -23,109 +22,25 @@ from dataclasses import dataclass, replace
 from statistics import median_high, median_low
 from typing import Literal
 
-from peer.core.token_count import MAX_TOKENS, MIN_WORK_WEIGHT, bound_weight, tokens_at_round
-from peer.core.validation import Validation, with_margin
-from peer.errors import ProtocolError, Refusal
-from peer.wire.peer_pb2 import Summary
-
-CLEAR_MARGIN = 0.10
-"""Relative difference in validation loss above which one model counts as clearly worse than another.
-
-Models whose losses differ by more than this margin are not averaged, and the worse model is excluded from the vote on
-the round number.
-"""
+from peer.core.summary import (
+    CLEAR_MARGIN,
+    RoundLimits,
+    StateSummary,
+    are_comparable,
+    have_different_inits,
+    is_better,
+    outclasses,
+)
+from peer.core.token_count import tokens_at_round
+from peer.core.validation import Validation
 
 NOISE_MARGIN = 0.02
 """Relative difference in validation loss that is treated as noise. Smaller differences do not trigger a download."""
 
 NEW_ROUNDS, NEW_S = 2, 60.0
 """A model counts as new until it has trained for at least `NEW_ROUNDS` rounds and `NEW_S` seconds."""
-
-CLOCK_TOLERANCE = 1.05
-MAX_ROUND = 10**9
 MAX_DONORS = 1024
 MAX_BACKOFF_S = 86_400.0
-
-WeightsStatus = Literal["missing", "initial", "trained"]
-
-
-@dataclass(frozen=True)
-class StateSummary:
-    """The published summary of a peer's training state.
-
-    Attributes:
-        round: Number of completed outer steps.
-        generation: See `peer.core.state.State`.
-        age_s: Time in seconds since this model started training, including pauses.
-        validation: The latest validation result, if any.
-        weights: Status of the weights. The status is "initial" before any significant training, "missing" if the
-            weights are unavailable or not finite, and "trained" otherwise.
-        tokens: See `peer.core.state.State`.
-        init_hash: The first 16 digits of `State.init_hash`.
-        work_weight: See `Replica.work_weight`.
-    """
-
-    round: int = 0
-    generation: int = 0
-    age_s: float = 0.0
-    validation: Validation | None = None
-    weights: WeightsStatus = "trained"
-    tokens: int = 0
-    init_hash: str = ""
-    work_weight: float = MIN_WORK_WEIGHT
-
-    def to_wire(self) -> Summary:
-        """Return the protobuf message."""
-        message = Summary(
-            round=self.round, generation=self.generation, age_s=self.age_s, untrained=self.weights != "trained"
-        )
-        message.tokens, message.init_hash, message.work_weight = self.tokens, self.init_hash, self.work_weight
-        if (found := self.validation) is not None:
-            message.loss, message.loss_round, message.dataset = found.loss, found.round, found.dataset
-        return message
-
-    @classmethod
-    def from_wire(cls, message: Summary) -> StateSummary:
-        """Parse a summary received from another peer.
-
-        Raises:
-            ProtocolError: If a value is out of range.
-        """
-        in_range = all(0 <= value < 1e30 for value in (message.age_s, abs(message.loss)))  # False for NaN
-        if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
-            raise ProtocolError("malformed", "the state summary has values out of range")
-        validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
-        weights: WeightsStatus = "initial" if message.untrained else "trained"
-        tokens = min(message.tokens, MAX_TOKENS)
-        init_hash, work_weight = message.init_hash[:16], bound_weight(message.work_weight)
-        return cls(
-            message.round, message.generation, message.age_s, validation, weights, tokens, init_hash, work_weight
-        )
-
-
-@dataclass(frozen=True)
-class RoundLimits:
-    """Limits on the round numbers and round duration of a run.
-
-    Attributes:
-        max_lag: Maximum number of rounds by which two peers can differ and still average their weights.
-        min_round_s: Shortest possible duration of a round in seconds.
-    """
-
-    max_lag: int
-    min_round_s: float
-
-    def are_near(self, one: int, other: int) -> bool:
-        """Return whether peers at these rounds can average their weights."""
-        return abs(one - other) <= self.max_lag
-
-    def max_round(self, age_s: float) -> int:
-        """Return the highest round that a model of this age can have reached."""
-        return int(CLOCK_TOLERANCE * age_s / self.min_round_s) + self.max_lag + 1
-
-    def min_age_s(self, round: int) -> float:
-        """Return the minimum age of a model at this round."""
-        return max(0, round - self.max_lag) * self.min_round_s / CLOCK_TOLERANCE
 
 
 @dataclass(frozen=True)
@@ -199,32 +114,6 @@ class Decision:
     age_s: float
 
 
-def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
-    """Return a refusal if averaging two peers' weights would degrade the better model, or None otherwise."""
-    if one.generation != other.generation:
-        return Refusal("rollback", "only one of the two peers has applied the organizer's rollback")
-    if have_different_inits(one, other):
-        return Refusal("init-hash", "the models started from different weights, so one model will replace the other")
-    if _outclasses(one.validation, other.validation) or _outclasses(other.validation, one.validation):
-        detail = "the validation losses differ too much for averaging, so the worse model will be replaced"
-        return Refusal("quality", detail)
-    return None
-
-
-def have_different_inits(one: StateSummary, other: StateSummary) -> bool:
-    """Return whether two models have different initial weights, in which case one must replace the other."""
-    return bool(one.init_hash and other.init_hash) and one.init_hash != other.init_hash
-
-
-def validate_on_different_data(one: StateSummary, other: StateSummary) -> bool:
-    """Return whether two peers use different validation sets.
-
-    If the sets differ, `check_partner` cannot compare the peers' losses and therefore cannot detect a difference in
-    model quality.
-    """
-    return bool(one.validation and other.validation) and not _are_comparable(one.validation, other.validation)
-
-
 def find_donors(view: SwarmView) -> list[str]:
     """Return the ids of the peers whose state is worth downloading and evaluating.
 
@@ -246,19 +135,19 @@ def find_donors(view: SwarmView) -> list[str]:
         if _goes_by_claims(view, other):
             return _is_ahead(other, own, limits)
         if have_different_inits(own, other):
-            return not _is_better(own.validation, other.validation, NOISE_MARGIN)
+            return not is_better(own.validation, other.validation, NOISE_MARGIN)
         if limits.are_near(own.round, other.round):
-            return _outclasses(other.validation, own.validation)
-        if _is_better(own.validation, _best_case(other, limits), CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
+            return outclasses(other.validation, own.validation)
+        if is_better(own.validation, _best_case(other, limits), CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
             return False
         leads_back = limits.are_near(other.round, round) and not limits.are_near(own.round, round)
-        is_unknown = other.validation is not None and not _are_comparable(own.validation, other.validation)
-        if leads_back or is_unknown or _is_better(other.validation, _best_case(own, limits), CLEAR_MARGIN):
+        is_unknown = other.validation is not None and not are_comparable(own.validation, other.validation)
+        if leads_back or is_unknown or is_better(other.validation, _best_case(own, limits), CLEAR_MARGIN):
             return True
         if _is_behind(other, own, limits):
             return False
         reference = view.best if other.round < own.round and view.best else own.validation
-        return _is_better(other.validation, reference, NOISE_MARGIN)
+        return is_better(other.validation, reference, NOISE_MARGIN)
 
     return [peer_id for peer_id, other in trained.items() if is_promising(other)]
 
@@ -303,7 +192,7 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
         return keep("behind", f"the donor is behind and its model is not clearly better: {losses}")
     if measured.loss <= own.validation.loss:
         return Decision("replace", "no-worse", losses, round, age_s)
-    if _is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
+    if is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
         advice = "; to use the swarm's model anyway, join with a new --home" if view.is_overdue else ""
         return keep("worse", losses + advice)
     round, age_s = _vote(view, own.validation)
@@ -331,11 +220,11 @@ def vote_on_tokens(view: SwarmView, round: int) -> int:
 def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[int, float]:
     """Return the median round and age of the peers whose models are not clearly worse than the retained model."""
     own, limits = view.own, view.limits
-    has_vote = not view.needs_state and not _is_better(kept, own.validation, CLEAR_MARGIN)
+    has_vote = not view.needs_state and not is_better(kept, own.validation, CLEAR_MARGIN)
 
     def is_voter(other: StateSummary) -> bool:
-        if _are_comparable(kept, other.validation):
-            return not _is_better(kept, _best_case(other, limits), CLEAR_MARGIN)
+        if are_comparable(kept, other.validation):
+            return not is_better(kept, _best_case(other, limits), CLEAR_MARGIN)
         # Peers that average their weights with each other effectively have the same model.
         if limits.are_near(own.round, other.round):
             return has_vote
@@ -402,28 +291,6 @@ def _best_case(summary: StateSummary, limits: RoundLimits) -> Validation | None:
     if (found := summary.validation) is None:
         return None
     return replace(found, loss=found.loss * min(1.0, (found.round + limits.max_lag + 1) / (summary.round + 1)))
-
-
-def _are_comparable(one: Validation | None, other: Validation | None) -> bool:
-    return one is not None and other is not None and one.dataset == other.dataset
-
-
-def _is_better(one: Validation | None, other: Validation | None, margin: float) -> bool:
-    if one is None or other is None:
-        return False
-    return one.dataset == other.dataset and with_margin(one.loss, margin) < other.loss
-
-
-def _outclasses(one: Validation | None, other: Validation | None) -> bool:
-    """Return whether the first model is clearly better than the second model.
-
-    If the loss of the second model was measured in an earlier round, that loss is assumed to have since decreased in
-    inverse proportion to the round number.
-    """
-    if one is None or other is None:
-        return False
-    progress = min(1.0, (other.round + 1) / (one.round + 1))
-    return _is_better(one, replace(other, loss=progress * other.loss), CLEAR_MARGIN)
 
 
 class ReplacementPolicy:

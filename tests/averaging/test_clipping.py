@@ -9,7 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.clipping import FIRST_SHARE, MAX_PARTNERS, MAX_RATIO, MIN_PARTNERS, NEAR_SHARE, DeltaClipper, DeltaNorms
+from peer.averaging.clipping import (
+    FIRST_SHARE,
+    MAX_PARTNERS,
+    MAX_RATIO,
+    MIN_PARTNERS,
+    NEAR_SHARE,
+    DeltaClipper,
+    DeltaNorms,
+)
 from peer.errors import Refusal
 
 SIZES = {"matrix": 9_900, "vector": 100}

@@ -12,9 +12,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.compression import ModelDelta, parse_codec, tensor_slices
-from peer.core.divergence import Floats, WeightSample
-from peer.core.exchange_protocol import (
+from peer.averaging.protocol import (
     BACKLOG_BYTES,
     BATCH,
     FINAL,
@@ -26,6 +24,8 @@ from peer.core.exchange_protocol import (
     Phase,
     Responder,
 )
+from peer.core.compression import ModelDelta, parse_codec, tensor_slices
+from peer.core.divergence import Floats, WeightSample
 from peer.core.framing import FRAME_BYTES
 from peer.core.negotiation import check_norm
 from peer.core.quantization import Format, encode, encoded_bytes
@@ -142,7 +142,7 @@ def test_empty_tensor_is_skipped(spec: str) -> None:
 def test_both_sides_apply_the_same_delta_and_the_mean_does_not_change(
     spec: str, max_bytes: int, batch: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peer.core.exchange_protocol.BATCH", batch)
+    monkeypatch.setattr("peer.averaging.protocol.BATCH", batch)
     monkeypatch.setattr("peer.core.compression.SLICE", batch)
     pair = Pair(spec)
     before = {name: (pair.x_a[name] + pair.x_b[name]).double() for name in SHAPES}

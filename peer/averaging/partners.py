@@ -1,4 +1,4 @@
-"""Selection of exchange partners, donors and data shards.
+"""Selection of exchange partners, and backoff from peers that have failed.
 
 All decisions are local and depend only on the records, counters and time that are passed in.
 
@@ -10,14 +10,11 @@ candidate with the highest score is selected, with ties broken at random.
 from __future__ import annotations
 
 import math
-import zlib
-from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field, replace
-from statistics import median
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from typing import Protocol
 
-from peer.core.replacement import StateSummary
-from peer.core.version import Version
+from peer.core.member import Member
 from peer.errors import Refusal
 
 BUSY_REST_S = 0.5
@@ -48,129 +45,6 @@ On average, relayed peers are considered once every `RELAYED_EVERY` exchanges.
 
 Relayed peers are retried because a direct route may have become available.
 """
-
-
-# ------------------------------------------------------------------ members
-
-
-@dataclass(frozen=True)
-class Claims:
-    """Unverified training statistics from a peer's record. Unknown values are None.
-
-    Attributes:
-        loss: Mean loss over the last round, in nats per token.
-        up_bits_per_s: Highest recent upload rate, capped at the user's limit.
-        partners: Ids of the peer's current partners.
-        state: See `Member.summary`.
-    """
-
-    loss: float | None = None
-    tokens_per_s: float | None = None
-    up_bits_per_s: float | None = None
-    partners: tuple[str, ...] = ()
-    state: StateSummary = field(default_factory=StateSummary)
-
-
-@dataclass(frozen=True)
-class Member:
-    """A peer that participates in a run, as described by its signed record.
-
-    Attributes:
-        addresses: The peer's addresses in order of preference, or an empty tuple if the peer has left. A direct address
-            has the form "KEY@host:port", and a relayed address has the form "KEY@host:port/RELAY KEY".
-        expires_s: Unix time at which the record expires.
-        node: Multiaddr of the peer's DHT node, or an empty string if the address is unknown.
-        swarm_size: The peer's estimate of the number of live peers.
-        signed: The serialized record, which is kept so that it can be forwarded to other peers.
-        version: The peer's version. If the version is incompatible, only the envelope of the record is parsed.
-    """
-
-    run_id: str
-    peer_id: str
-    addresses: tuple[str, ...]
-    round: int
-    shard: int
-    expires_s: float
-    claims: Claims = Claims()
-    node: str = ""
-    swarm_size: float = 1.0
-    signed: bytes = field(default=b"", repr=False, compare=False)
-    version: Version = field(default_factory=Version)
-
-    @property
-    def is_dialed(self) -> bool:
-        """Whether the record contains a directly reachable address."""
-        return any("/" not in address for address in self.addresses)
-
-    @property
-    def summary(self) -> StateSummary:
-        """The training state that the peer reports."""
-        return replace(self.claims.state, round=self.round)
-
-    def with_summary(self, summary: StateSummary) -> Member:
-        """Return a copy of this member with an updated state summary."""
-        return replace(self, round=summary.round, claims=replace(self.claims, state=summary))
-
-
-# ------------------------------------------------------------------ rounds
-
-
-def median_round(members: Sequence[Member], round: int) -> int:
-    """Return the lower median of the other live peers' round numbers, or `round` if there are no such peers."""
-    rounds = sorted(member.round for member in members)
-    return rounds[(len(rounds) - 1) // 2] if rounds else round
-
-
-def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> list[tuple[Member, Refusal | None]]:
-    """Return the reachable peers, sorted by round number in descending order.
-
-    Each peer is paired with the reason for its exclusion, or with None if it is included.
-
-    The reference round is the highest round that is at most `max_lag` rounds ahead of the median. This limit prevents a
-    dishonest minority from controlling the reference round. Peers are excluded from the average if they are ahead of
-    the reference round or more than `max_lag` rounds behind it. Ties are broken by a hash of `own_id` and the peer's
-    id.
-    """
-    found = [member for member in members if member.addresses]
-    middle = median_round(found, 0)
-    top = max((member.round for member in found if member.round <= middle + max_lag), default=middle)
-
-    def check(round: int) -> Refusal | None:
-        if round > top:
-            return Refusal("lag", f"the peer reports round {round}, but the median of all peers is {middle}")
-        if round < top - max_lag:
-            return Refusal("lag", f"the peer is at round {round}, while the others are at round {top}")
-        return None
-
-    return [(member, check(member.round)) for member in _most_advanced_first(found, own_id)]
-
-
-def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
-    """Return the reachable donors, sorted by round number in descending order.
-
-    Donors that are far ahead of the median round are ranked last.
-
-    Ties are broken by a hash of `own_id` and the donor's id, so that joining peers are distributed evenly among the
-    donors. A donor is penalized by `max_lag` rounds if its upload rate is less than half of the median rate. The same
-    penalty is also applied if the donor has no direct address.
-    """
-    donors = [member for member in members if member.addresses]
-    rates = [member.claims.up_bits_per_s for member in donors if member.claims.up_bits_per_s is not None]
-    slow, max_round = median(rates) / 2 if rates else 0.0, median_round(donors, 0) + 2 * max_lag + 1
-
-    def rank(member: Member) -> tuple[bool, int]:
-        rate = member.claims.up_bits_per_s
-        is_slow = rate is not None and rate < slow
-        return member.round <= max_round, member.round - max_lag * (is_slow + (not member.is_dialed))
-
-    return sorted(_most_advanced_first(donors, own_id), key=rank, reverse=True)
-
-
-def _most_advanced_first(members: Iterable[Member], own_id: str) -> list[Member]:
-    return sorted(members, key=lambda member: (-member.round, zlib.crc32(f"{own_id} {member.peer_id}".encode())))
-
-
-# ------------------------------------------------------------------ partners
 
 
 class Random(Protocol):
@@ -353,13 +227,3 @@ def _too_far(members: Sequence[Member], round: int, max_lag: int) -> Refusal:
     advice = "this peer has to catch up" if nearest > round else "the other peers have to catch up"
     detail = f"this peer is at round {round}, and the closest of {len(members)} peers at {nearest} (max_lag={max_lag})"
     return Refusal("lag", f"{detail}; {advice}")
-
-
-def choose_shard(peer_id: str, shards: int, taken: Collection[int]) -> int:
-    """Choose a data shard for a peer.
-
-    The search starts at an index derived from the peer id and returns the first free shard. If all shards are taken,
-    the starting index is returned.
-    """
-    first = zlib.crc32(peer_id.encode())
-    return next((at % shards for at in range(first, first + shards) if at % shards not in taken), first % shards)

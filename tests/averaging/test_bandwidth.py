@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.bandwidth import (
+from peer.averaging.bandwidth import (
     MAX_EXCHANGES,
     MAX_PARTNERS,
     MIN_BYTES,

@@ -16,18 +16,10 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from peer.core.replacement import (
-    Decision,
-    RecoveryPolicy,
-    ReplacementPolicy,
-    RoundLimits,
-    StateSummary,
-    SwarmView,
-    WeightsStatus,
-    check_partner,
-)
-from peer.core.retention import CheckpointInfo, Kind, current_best, plan_retention
+from peer.core.summary import RoundLimits, StateSummary, WeightsStatus, check_partner
 from peer.core.validation import Validation
+from peer.statesync.replacement import Decision, RecoveryPolicy, ReplacementPolicy, SwarmView
+from peer.storage.retention import CheckpointInfo, Kind, current_best, plan_retention
 
 LIMITS = RoundLimits(max_lag=3, min_round_s=1.0)
 PATIENCE_S, SETTLE_ROUNDS, DISK_BYTES = 6.0, 300, 4

@@ -1,4 +1,4 @@
-"""`peer.core.replacement`: weights are decided by measurement, the round by majority."""
+"""`peer.statesync.replacement`: weights are decided by measurement, the round by majority."""
 
 from __future__ import annotations
 
@@ -9,20 +9,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.replacement import (
+from peer.core.summary import RoundLimits, StateSummary, check_partner
+from peer.core.validation import Validation
+from peer.statesync.replacement import (
     NEW_ROUNDS,
     RecoveryPolicy,
     ReplacementPolicy,
-    RoundLimits,
-    StateSummary,
     SwarmView,
-    check_partner,
     decide_replacement,
     find_donors,
 )
-from peer.core.validation import Validation
-from peer.errors import ProtocolError
-from peer.wire.peer_pb2 import Summary
 
 LIMITS, WEEK_S = RoundLimits(max_lag=4, min_round_s=2.0), 604_800.0
 
@@ -185,14 +181,3 @@ def test_repeated_failures_roll_back_further_and_rare_ones_do_not() -> None:
     policy = RecoveryPolicy()
     firsts = [policy.record_failure(round)[:1] for round in (100, 200, 200, 190, 150, 205)]
     assert firsts == [("anchor",), ("anchor",), ("latest",), ("best",), ("donor",), ()]
-
-
-@given(LIES)
-def test_summary_round_trips_through_serialization(summary: StateSummary) -> None:
-    assert StateSummary.from_wire(Summary.FromString(summary.to_wire().SerializeToString())) == summary
-
-
-@pytest.mark.parametrize("message", [Summary(age_s=math.inf), Summary(loss=math.nan), Summary(round=2**60)])
-def test_a_summary_out_of_range_is_refused(message: Summary) -> None:
-    with pytest.raises(ProtocolError):
-        StateSummary.from_wire(message)

@@ -1,0 +1,156 @@
+"""The published summary of a peer's training state, and the checks that compare two summaries.
+
+A summary is unverified. It is used to prevent models of very different quality from being averaged (`check_partner`)
+and to select the states that are worth downloading (`peer.statesync.replacement`).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from peer.core.token_count import MAX_TOKENS, MIN_WORK_WEIGHT, bound_weight
+from peer.core.validation import Validation, with_margin
+from peer.errors import ProtocolError, Refusal
+from peer.wire.peer_pb2 import Summary
+
+CLEAR_MARGIN = 0.10
+"""Relative difference in validation loss above which one model counts as clearly worse than another.
+
+Models whose losses differ by more than this margin are not averaged, and the worse model is excluded from the vote on
+the round number.
+"""
+
+CLOCK_TOLERANCE = 1.05
+MAX_ROUND = 10**9
+
+WeightsStatus = Literal["missing", "initial", "trained"]
+
+
+@dataclass(frozen=True)
+class StateSummary:
+    """The published summary of a peer's training state.
+
+    Attributes:
+        round: Number of completed outer steps.
+        generation: See `peer.core.state.State`.
+        age_s: Time in seconds since this model started training, including pauses.
+        validation: The latest validation result, if any.
+        weights: Status of the weights. The status is "initial" before any significant training, "missing" if the
+            weights are unavailable or not finite, and "trained" otherwise.
+        tokens: See `peer.core.state.State`.
+        init_hash: The first 16 digits of `State.init_hash`.
+        work_weight: See `Replica.work_weight`.
+    """
+
+    round: int = 0
+    generation: int = 0
+    age_s: float = 0.0
+    validation: Validation | None = None
+    weights: WeightsStatus = "trained"
+    tokens: int = 0
+    init_hash: str = ""
+    work_weight: float = MIN_WORK_WEIGHT
+
+    def to_wire(self) -> Summary:
+        """Return the protobuf message."""
+        message = Summary(
+            round=self.round, generation=self.generation, age_s=self.age_s, untrained=self.weights != "trained"
+        )
+        message.tokens, message.init_hash, message.work_weight = self.tokens, self.init_hash, self.work_weight
+        if (found := self.validation) is not None:
+            message.loss, message.loss_round, message.dataset = found.loss, found.round, found.dataset
+        return message
+
+    @classmethod
+    def from_wire(cls, message: Summary) -> StateSummary:
+        """Parse a summary received from another peer.
+
+        Raises:
+            ProtocolError: If a value is out of range.
+        """
+        in_range = all(0 <= value < 1e30 for value in (message.age_s, abs(message.loss)))  # False for NaN
+        if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
+            raise ProtocolError("malformed", "the state summary has values out of range")
+        validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
+        weights: WeightsStatus = "initial" if message.untrained else "trained"
+        tokens = min(message.tokens, MAX_TOKENS)
+        init_hash, work_weight = message.init_hash[:16], bound_weight(message.work_weight)
+        return cls(
+            message.round, message.generation, message.age_s, validation, weights, tokens, init_hash, work_weight
+        )
+
+
+@dataclass(frozen=True)
+class RoundLimits:
+    """Limits on the round numbers and round duration of a run.
+
+    Attributes:
+        max_lag: Maximum number of rounds by which two peers can differ and still average their weights.
+        min_round_s: Shortest possible duration of a round in seconds.
+    """
+
+    max_lag: int
+    min_round_s: float
+
+    def are_near(self, one: int, other: int) -> bool:
+        """Return whether peers at these rounds can average their weights."""
+        return abs(one - other) <= self.max_lag
+
+    def max_round(self, age_s: float) -> int:
+        """Return the highest round that a model of this age can have reached."""
+        return int(CLOCK_TOLERANCE * age_s / self.min_round_s) + self.max_lag + 1
+
+    def min_age_s(self, round: int) -> float:
+        """Return the minimum age of a model at this round."""
+        return max(0, round - self.max_lag) * self.min_round_s / CLOCK_TOLERANCE
+
+
+def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
+    """Return a refusal if averaging two peers' weights would degrade the better model, or None otherwise."""
+    if one.generation != other.generation:
+        return Refusal("rollback", "only one of the two peers has applied the organizer's rollback")
+    if have_different_inits(one, other):
+        return Refusal("init-hash", "the models started from different weights, so one model will replace the other")
+    if outclasses(one.validation, other.validation) or outclasses(other.validation, one.validation):
+        detail = "the validation losses differ too much for averaging, so the worse model will be replaced"
+        return Refusal("quality", detail)
+    return None
+
+
+def have_different_inits(one: StateSummary, other: StateSummary) -> bool:
+    """Return whether two models have different initial weights, in which case one must replace the other."""
+    return bool(one.init_hash and other.init_hash) and one.init_hash != other.init_hash
+
+
+def validate_on_different_data(one: StateSummary, other: StateSummary) -> bool:
+    """Return whether two peers use different validation sets.
+
+    If the sets differ, `check_partner` cannot compare the peers' losses and therefore cannot detect a difference in
+    model quality.
+    """
+    return bool(one.validation and other.validation) and not are_comparable(one.validation, other.validation)
+
+
+def are_comparable(one: Validation | None, other: Validation | None) -> bool:
+    """Return whether both losses exist and were measured on the same validation set."""
+    return one is not None and other is not None and one.dataset == other.dataset
+
+
+def is_better(one: Validation | None, other: Validation | None, margin: float) -> bool:
+    """Return whether the losses are comparable and the first is lower by more than the relative margin."""
+    if one is None or other is None:
+        return False
+    return one.dataset == other.dataset and with_margin(one.loss, margin) < other.loss
+
+
+def outclasses(one: Validation | None, other: Validation | None) -> bool:
+    """Return whether the first model is clearly better than the second model.
+
+    If the loss of the second model was measured in an earlier round, that loss is assumed to have since decreased in
+    inverse proportion to the round number.
+    """
+    if one is None or other is None:
+        return False
+    progress = min(1.0, (other.round + 1) / (one.round + 1))
+    return is_better(one, replace(other, loss=progress * other.loss), CLEAR_MARGIN)

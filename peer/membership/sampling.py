@@ -1,0 +1,79 @@
+"""Maintain a partial view of the swarm through peer sampling, at a cost that is independent of the swarm's size.
+
+Each peer maintains a random sample of the live peers. It obtains their signed records in two ways:
+
+    DHT        A peer's record is stored under key h mod K of its run, where h is a hash of its peer id. K grows with
+               the swarm, so that every key holds about `RECORDS_PER_KEY` records. A peer reads a few random keys at
+               a time. This yields a uniform sample, and the number of records per key indicates the swarm's size.
+    exchanges  The responder of an exchange sends the initiator a few random records from its own sample. This is
+               the pull variant of the protocol by Jelasity et al. (2007). It requires no lookup and puts no load
+               on the DHT.
+
+`peer.net.dht_keys` describes how the peers agree on K.
+
+The caller verifies the signatures of records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from peer.core.liveness import LIFE_S
+from peer.core.member import Member
+from peer.net.dht_keys import Random
+
+CLOCK_SLACK_S = 15.0
+"""Tolerance for clock skew in seconds, added to `LIFE_S`.
+
+Records with a remaining lifetime above `LIFE_S` + `CLOCK_SLACK_S` are ignored, because they would displace the records
+of honest peers.
+"""
+
+MAX_PER_PARTNER = 16
+"""Maximum number of records in a sample that may originate from a single partner."""
+
+CAPACITY = 512
+
+
+class PeerSample:
+    """The latest known record of each sampled peer.
+
+    A record that was not read from the DHT is attributed to the partner that sent it first. Each partner can contribute
+    only a limited number of records and cannot evict records contributed by other partners.
+    """
+
+    def __init__(self, own_id: str, random: Random) -> None:
+        self._own_id, self._random = own_id, random
+        self._known: dict[str, tuple[Member, str]] = {}
+
+    def add(self, records: Iterable[Member], now_s: float, partner: str = "") -> None:
+        """Add the records that are new and have not expired.
+
+        `partner` is the id of the peer that sent the records, or an empty string if they were read from the DHT.
+        """
+        for record in records:
+            known = self._known.get(record.peer_id)
+            if record.peer_id == self._own_id or not now_s < record.expires_s <= now_s + LIFE_S + CLOCK_SLACK_S:
+                continue
+            if known is None or known[0].expires_s < record.expires_s:
+                self._known[record.peer_id] = record, partner if known is None else known[1]
+        self._known = {peer: known for peer, known in self._known.items() if known[0].expires_s > now_s}
+        if partner:
+            self._drop_some([peer for peer, (_, sender) in self._known.items() if sender == partner], MAX_PER_PARTNER)
+        self._drop_some(list(self._known), CAPACITY)
+
+    def live(self, now_s: float) -> list[Member]:
+        """Return the records of live peers, sorted by peer id."""
+        return [known for _, (known, _) in sorted(self._known.items()) if known.addresses and known.expires_s > now_s]
+
+    def select(self, now_s: float) -> list[Member]:
+        """Return a random sample of records to send to a partner.
+
+        The sample may include the records of peers that have left.
+        """
+        known = [record for record, _ in self._known.values() if record.expires_s > now_s]
+        return self._random.sample(known, min(MAX_PER_PARTNER, len(known)))
+
+    def _drop_some(self, peers: list[str], limit: int) -> None:
+        for peer in self._random.sample(peers, max(0, len(peers) - limit)):
+            del self._known[peer]
