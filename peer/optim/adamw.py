@@ -6,6 +6,7 @@ import re
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from peer.core.state import Tensors
 from peer.optim.inner import InnerConfig
@@ -20,6 +21,11 @@ def is_hidden_matrix(name: str, shape: tuple[int, ...]) -> bool:
     Embeddings and output heads are not considered hidden matrices, even if they are numbered ("lm_heads.0.weight").
     """
     return len(shape) == 2 and _HIDDEN.fullmatch(name) is not None
+
+
+def as_wide(matrix: Tensor) -> Tensor:
+    """Return a view of the matrix, transposed if necessary so that it has no more rows than columns."""
+    return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.mT
 
 
 def adamw(weights: Tensors, inner: InnerConfig, seed: int = 0) -> torch.optim.Optimizer:

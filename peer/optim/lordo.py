@@ -34,7 +34,7 @@ import torch
 from torch import Tensor
 
 from peer.core.state import Tensors
-from peer.optim.adamw import MatrixOptimizer
+from peer.optim.adamw import MatrixOptimizer, as_wide
 from peer.optim.inner import InnerConfig
 
 Shape = tuple[int, ...]
@@ -157,11 +157,6 @@ def rotate(state: Mapping[str, Tensor], basis: Tensor, inner: InnerConfig) -> No
         second.copy_(turned.abs_().mul_(1 - inner.beta2**steps))
         first.copy_(turn @ first)
     state["basis"].copy_(basis)
-
-
-def as_wide(matrix: Tensor) -> Tensor:
-    """Return a view of the matrix, transposed if necessary so that it has no more rows than columns."""
-    return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.mT
 
 
 def _project(basis: Tensor, matrix: Tensor) -> Tensor:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from peer.optim.adamw import MatrixOptimizer
+from peer.optim.adamw import MatrixOptimizer, as_wide
 
 MOMENTUM = 0.95
 COEFFICIENTS = (3.4445, -4.775, 2.0315)
@@ -27,35 +27,33 @@ class Muon(MatrixOptimizer):
     This class does not use PyTorch's implementation, which processes one matrix at a time and always computes in
     bfloat16. Most CPUs and older GPUs support bfloat16 only through slow emulation. Updates are scaled to the typical
     magnitude of AdamW updates ("match_rms_adamw"), so both optimizers can use the same learning rate and weight decay.
-    The state of each matrix also includes `exp_avg_sq`, a one-element tensor that holds the mean of AdamW's second
-    moment. This value is used by the codec.
     """
 
     def step_matrices(self, matrices: list[Any], lr: float) -> None:
         """Take an orthogonalized momentum step on each matrix."""
         by_shape = defaultdict(list)
         for weight in matrices:
-            by_shape[weight.shape].append(weight)
-        for shape, weights in by_shape.items():
-            count = max(1, MAX_BATCH_ELEMENTS // shape.numel())
+            by_shape[min(weight.shape), max(weight.shape)].append(weight)
+        for (rows, columns), weights in by_shape.items():
+            count = max(1, MAX_BATCH_ELEMENTS // (rows * columns))
             for start in range(0, len(weights), count):
                 self._step_batch(weights[start : start + count], lr)
 
     def _step_batch(self, weights: list[Any], lr: float) -> None:
-        """Update a batch of matrices that have the same shape."""
+        """Update a batch of matrices that have the same shape up to a transposition."""
         momentum = self._inner.momentum or MOMENTUM
-        updates = torch.stack([weight.grad for weight in weights])
-        squares = torch.linalg.vector_norm(updates.flatten(1), dim=1, keepdim=True) ** 2 / weights[0].numel()
-        for weight, update, square in zip(weights, updates, squares, strict=True):
-            state = self.state[weight]
-            if not state:
-                state.update(momentum_buffer=torch.zeros_like(weight), exp_avg_sq=torch.zeros_like(square))
-            state["exp_avg_sq"].lerp_(square, 1 - self._inner.beta2)
-            state["momentum_buffer"].lerp_(update, 1 - momentum)
-            update.lerp_(state["momentum_buffer"], momentum)  # Nesterov
+        for weight in weights:
+            if not self.state[weight]:
+                self.state[weight]["momentum_buffer"] = torch.zeros_like(weight)
+        buffers = [self.state[weight]["momentum_buffer"] for weight in weights]
+        gradients = [weight.grad for weight in weights]
+        torch._foreach_lerp_(buffers, gradients, 1 - momentum)
+        updates = torch.stack([as_wide(each) for each in gradients])
+        torch._foreach_lerp_(updates.unbind(), [as_wide(each) for each in buffers], momentum)  # Nesterov
+        updates = orthogonalize(updates, _matmul_dtype(updates.device))
         scale = 0.2 * math.sqrt(max(weights[0].shape))
-        for weight, update in zip(weights, orthogonalize(updates, _matmul_dtype(updates.device)), strict=True):
-            weight.mul_(1 - lr * self.param_groups[0]["weight_decay"]).add_(update, alpha=-lr * scale)
+        torch._foreach_mul_(weights, 1 - lr * self.param_groups[0]["weight_decay"])
+        torch._foreach_add_([as_wide(each) for each in weights], updates.unbind(), alpha=-lr * scale)
 
 
 def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:

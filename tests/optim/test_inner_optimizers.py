@@ -177,19 +177,6 @@ def sensitivity(optimizer: torch.optim.Optimizer, weights: Tensors) -> dict[str,
     return replica.sensitivity
 
 
-def test_sensitivity_of_a_hidden_matrix_matches_adamw() -> None:
-    ours, theirs = parameters(), parameters()
-    mine, adam = INNER.build(ours), replace(INNER, optimizer="adamw").build(theirs)
-    for step in range(50):
-        set_gradients(ours, step, scale=0.1 + step)
-        set_gradients(theirs, step, scale=0.1 + step)
-        mine.step()
-        adam.step()
-    found, expected = sensitivity(mine, ours), sensitivity(adam, theirs)
-    assert found.keys() == expected.keys() == SHAPES.keys()
-    assert all(found[name] == pytest.approx(expected[name], rel=1e-5) for name in SHAPES)
-
-
 @pytest.mark.parametrize("name", ["adamw", "lordo"])
 def test_sensitivity_is_the_root_of_the_mean_squared_gradient(name: str) -> None:
     weights = {"h.0.w.weight": torch.ones(24, 48), "bias": torch.ones(48)}

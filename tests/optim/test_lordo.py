@@ -15,11 +15,10 @@ from transformers.pytorch_utils import Conv1D
 
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
-from peer.optim.adamw import is_hidden_matrix
+from peer.optim.adamw import as_wide, is_hidden_matrix
 from peer.optim.inner import InnerConfig
 from peer.optim.lordo import (
     Lordo,
-    as_wide,
     initial_basis,
     low_rank_state,
     low_rank_step,
