@@ -11,10 +11,8 @@ from dataclasses import replace
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call, vmap
-from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from peer.core.state import State, Tensors, hash_model, state_of
+from peer.core.state import State, hash_model, state_of
 from peer.lm.data.loader import single_source
 from peer.lm.data.sampler import Cursor, Sequences
 from peer.lm.data.token_files import Corpus
@@ -23,6 +21,7 @@ from peer.lm.models import causal_lm
 from peer.lm.trainer import clip_gradients
 from peer.replica.replica import Replica
 from peer.simulation.config import Experiment
+from peer.simulation.gradients import BatchedGradients
 from peer.simulation.network_model import Change, Links, Presence
 from peer.statesync.transfer import pack_state, state_layout, unpack_state
 
@@ -97,6 +96,7 @@ class World:
         self.experiment, self.run, self.corpus, self.links, self.device = experiment, run, corpus, links, device
         self.presence, self.random = Presence(changes, count), random.Random(run.seed)
         self.model: nn.Module = causal_lm.build_model(run.config, run.seed).to(device)
+        self._gradients = BatchedGradients(self.model)
         parts = np.array_split(np.asarray(corpus.train), count) if experiment.non_iid else [corpus.train] * count
         shards = 1 if experiment.non_iid else max(count, MIN_SHARDS)
         data = [Sequences(part, run.data.sequence_length, shards, run.seed) for part in parts]
@@ -114,22 +114,9 @@ class World:
 
     def compute_gradients(self, peers: Sequence[VirtualPeer]) -> None:
         """Compute each peer's loss and gradients on its next batch. Small batches are combined using `vmap`."""
-        size = math.ceil(CHUNK_TOKENS / self.run.tokens_per_step) if len(peers) > 2 else 1
+        size = math.ceil(CHUNK_TOKENS / self.run.tokens_per_step)
         for chunk in (peers[at : at + size] for at in range(0, len(peers), size)):
             windows = torch.stack([peer.read_batch() for peer in chunk])
-            if len(chunk) == 1:
-                losses = causal_lm.loss(chunk[0].model, windows[0, :, :-1], windows[0, :, 1:])[None]
-            else:
-                stacked = {name: torch.stack([peer.parameters[name] for peer in chunk]) for name in chunk[0].parameters}
-                # The fused attention kernels have no `vmap` batching rules on some devices.
-                with sdpa_kernel(SDPBackend.MATH):
-                    losses = vmap(self._loss)(stacked, windows)
-            for peer, loss in zip(chunk, losses.tolist(), strict=True):
+            losses = self._gradients([peer.parameters for peer in chunk], windows)
+            for peer, loss in zip(chunk, losses, strict=True):
                 peer.loss = loss
-                peer.replica.optimizer.zero_grad()
-            torch.autograd.backward(losses.sum())
-
-    def _loss(self, weights: Tensors, windows: Tensor) -> Tensor:
-        return causal_lm.loss(
-            lambda **inputs: functional_call(self.model, weights, (), inputs), windows[:, :-1], windows[:, 1:]
-        )

@@ -64,7 +64,7 @@ class NextTokenLoss:
             positions: Position ids of packed sequences. The ids restart at 0 for each sequence, and tokens attend only
                 to tokens of the same sequence.
         """
-        if not _is_plain(self._model):
+        if not is_plain_decoder(self._model):
             if positions is not None:
                 return _unpacked_loss(self._model, inputs, targets, positions)
             return self._loss(self._model, inputs, targets)
@@ -74,7 +74,7 @@ class NextTokenLoss:
             labeled = targets != IGNORE_INDEX
             hidden, targets = self._hidden_states(self._model, inputs, positions)[labeled.flatten()], targets[labeled]
         else:
-            with _causal_attention(self._model.config, inputs.shape[1]):
+            with causal_attention(self._model.config, inputs.shape[1]):
                 if inputs.numel() <= rows:
                     return self._loss(self._model, inputs, targets)
                 hidden, targets = self._hidden_states(self._model, inputs), targets.flatten()
@@ -86,7 +86,7 @@ class NextTokenLoss:
 
 
 @contextmanager
-def _causal_attention(config: Any, length: int) -> Iterator[None]:
+def causal_attention(config: Any, length: int) -> Iterator[None]:
     """Temporarily switch to scaled dot product attention (SDPA) without an attention mask.
 
     SDPA is registered under a custom name so that transformers does not build a mask. The original implementation is
@@ -174,7 +174,7 @@ def fuse_rms_norms(model: Any) -> None:
     Without this optimization, RMSNorm layers store float32 intermediate values in eager mode, and autocast makes a
     separate copy of a layer's output for each projection that consumes it.
     """
-    if _is_plain(model):
+    if is_plain_decoder(model):
         for module in model.modules():
             if type(module).__name__.endswith("RMSNorm") and hasattr(module, "variance_epsilon"):
                 module.forward = partial(_rms_norm, module)
@@ -201,7 +201,8 @@ class _RMSNorm(torch.autograd.Function):
         return grad_x.mul_(scale), product.flatten(0, -2).sum(0), None
 
 
-def _is_plain(model: nn.Module) -> bool:
+def is_plain_decoder(model: nn.Module) -> bool:
+    """Return whether the model's type is one of `PLAIN_DECODERS`."""
     return getattr(getattr(model, "config", None), "model_type", None) in PLAIN_DECODERS
 
 
