@@ -13,7 +13,7 @@ from typing import get_args
 
 from peer.averaging.protocol import TABLE, Event
 from peer.errors import REASONS
-from peer.simulation.config import ALGORITHMS, Graph, Grid
+from peer.simulation.config import ALGORITHMS, SYNCHRONOUS, Graph, Grid
 from peer.simulation.network_model import Links
 from peer.simulation.results import Outcome
 from tests.support.markdown import ROOT, rows, section
@@ -113,7 +113,7 @@ def test_every_algorithm_and_graph_of_the_simulator_is_documented() -> None:
 def test_documented_outer_constants_match_the_code() -> None:
     constants = {row[0].strip("`"): row[2] for row in rows("lab.md", "Algorithms")}
     for name, momentum in (("diloco", "γ"), ("noloco", "μ")):
-        outer = asdict(ALGORITHMS[name])
+        outer = asdict(SYNCHRONOUS[name])
         assert constants[name] == f"η {outer['lr']:g}, {momentum} {outer['momentum']:g}"
 
 

@@ -11,7 +11,7 @@ A grid file is a TOML file that describes a set of simulations:
     [[run]]
     label = "four exchanges"
     seeds = [0]                                    # for this run only
-    vary = { "outer.momentum" = [0.5, 0.7] }          # one run for each combination, named after the values
+    vary = { "inner.lr" = [0.003, 0.006] }         # one run for each combination, named after the values
 
 See `Settings` for the other keys of a run. Paths are relative to the grid file. The settings are resolved into an
 `Experiment`, which specifies the manifest, the algorithm, the network model and the churn model.
@@ -31,7 +31,6 @@ from pydantic import BeforeValidator, Field
 from peer.errors import ConfigError
 from peer.lm.data import source
 from peer.lm.manifest import Manifest
-from peer.optim.outer import OuterConfig
 from peer.simulation.network_model import Links
 from peer.system import toml
 
@@ -41,15 +40,41 @@ EVALUATIONS = 10
 Graph = Literal["one-peer", "two-peer", "ring", "complete"]
 """Communication topology for GASLoC and DAdam. See `peer.simulation.synchronous.neighborhoods`."""
 
-ALGORITHMS = {
-    "peerloom": OuterConfig(),
-    "gasloc": OuterConfig(lr=0.8, momentum=0.7),
-    "diloco": OuterConfig(lr=0.7, momentum=0.9),
-    "dadam": OuterConfig(lr=1.0, momentum=0.0),
-    "noloco": OuterConfig(lr=0.7, momentum=0.5),
-    "ddp": OuterConfig(lr=1.0, momentum=0.0),
+
+@dataclass(frozen=True, kw_only=True)
+class SynchronousConfig:
+    """Settings of the outer step of a synchronous algorithm (see `peer.simulation.synchronous`).
+
+    Attributes:
+        lr: Outer learning rate η.
+        momentum: Outer momentum γ.
+        density: Fraction of the values that SparseLoCo sends.
+        error_decay: Factor β by which SparseLoCo multiplies the unsent updates in each round.
+        per_sender: Whether SparseLoCo divides each value by the number of peers that sent it, rather than by the number
+            of all peers.
+    """
+
+    __pydantic_config__ = toml.CHECKED
+
+    lr: Annotated[float, Field(ge=1e-6, le=100)] = 1.0
+    momentum: Annotated[float, Field(ge=0, le=0.9999)] = 0.0
+    density: Annotated[float, Field(gt=0, le=1)] = 1 / 32
+    error_decay: Annotated[float, Field(ge=0, le=1)] = 0.95
+    per_sender: bool = False
+
+
+SYNCHRONOUS = {
+    "gasloc": SynchronousConfig(lr=0.8, momentum=0.7),
+    "diloco": SynchronousConfig(lr=0.7, momentum=0.9),
+    "diloco-4bit": SynchronousConfig(lr=0.7, momentum=0.9),
+    "sparseloco": SynchronousConfig(),
+    "dadam": SynchronousConfig(),
+    "noloco": SynchronousConfig(lr=0.7, momentum=0.5),
+    "ddp": SynchronousConfig(),
 }
-"""Published outer optimizer settings for each algorithm. For data-parallel training, the outer step is the identity."""
+"""Published settings of each synchronous algorithm. For data-parallel training, the outer step is the identity."""
+
+ALGORITHMS = ("peerloom", *SYNCHRONOUS)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +82,8 @@ class Experiment:
     """Settings of a simulation.
 
     Attributes:
+        outer: The outer step of a synchronous algorithm. If None, the published settings are used. The "peerloom"
+            algorithm uses the manifest's settings instead.
         links: Bandwidth and speed of each peer, given as a parsed table or as the path to a TOML file (see
             `Links.load`). If None, each inner step takes 1 s and transfers are instantaneous.
         churn: Probability that a peer leaves in each round, or the path of a churn trace file.
@@ -68,6 +95,7 @@ class Experiment:
     algorithm: str
     peers: int
     run: Manifest
+    outer: SynchronousConfig | None = None
     graph: Graph = "one-peer"
     links: Path | dict[str, Any] | None = None
     churn: str | None = None
@@ -97,8 +125,8 @@ class Settings:
     Settings that are None default to the values in the manifest or preset.
 
     As an alternative to `model`, `run` can be set to the path of a manifest file. `config` overrides the model's
-    configuration. Each of the other tables overrides the manifest section of the same name. See `Experiment` for the
-    remaining keys.
+    configuration. Each of the other tables overrides the manifest section of the same name. For a synchronous
+    algorithm, `outer` contains the fields of `SynchronousConfig` instead. See `Experiment` for the remaining keys.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -141,6 +169,7 @@ def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Pat
         algorithm=settings.algorithm,
         peers=settings.peers,
         run=run,
+        outer=_synchronous_config(settings),
         graph=settings.graph,
         links=base.absolute() / settings.links if isinstance(settings.links, Path) else settings.links,
         churn=None if settings.churn is None else _churn(settings.churn, base),
@@ -149,12 +178,27 @@ def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Pat
     )
 
 
+def _synchronous_config(settings: Settings) -> SynchronousConfig | None:
+    """Return the algorithm's published outer settings with the given changes, or None if they do not apply."""
+    if settings.algorithm in ("peerloom", "ddp"):
+        return None
+    table = {"outer": asdict(SYNCHRONOUS[settings.algorithm]) | settings.outer}
+    return toml.validate(_Outer, table).outer
+
+
+@dataclass(frozen=True)
+class _Outer:
+    """Wrapper that makes error messages refer to the keys by their full names, such as "outer.lr"."""
+
+    __pydantic_config__ = toml.CHECKED
+
+    outer: SynchronousConfig
+
+
 def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
     """Build a manifest from the given settings.
 
-    The warm-up and decay phases of the learning rate schedule are scaled in proportion to `rounds`. The outer
-    optimizer's hyperparameters default to the algorithm's published values. The "peerloom" algorithm uses the values in
-    the manifest instead. The "ddp" algorithm has no outer step.
+    The warm-up and decay phases of the learning rate schedule are scaled in proportion to `rounds`.
     """
     if settings.run is not None and settings.model is not None:
         raise ConfigError("model and run are mutually exclusive; remove one of them")
@@ -172,15 +216,14 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
         near = toml.nearest(min(unknown), original.config)
         raise ConfigError(f"the model's configuration has no key '{min(unknown)}'; did you mean '{near}'?")
     schedule = original.schedule.stretched((settings.rounds or original.rounds) / original.rounds)
-    outer = asdict(original.outer if settings.algorithm == "peerloom" else ALGORITHMS[settings.algorithm])
-    table = toml.merge(table, {"schedule": asdict(schedule), "outer": outer})
+    table = toml.merge(table, {"schedule": asdict(schedule)})
     changes = {
         **{key: getattr(settings, key) for key in ("rounds", "inner_steps", "round_seconds", "tokenizer")},
         "seed": seed,
         "data": settings.data,
         "inner": settings.inner,
         "schedule": settings.schedule,
-        "outer": {} if settings.algorithm == "ddp" else settings.outer,
+        "outer": settings.outer if settings.algorithm == "peerloom" else None,
         "exchange": settings.exchange,
     }
     if isinstance(corpus := settings.data.get("corpus"), str):

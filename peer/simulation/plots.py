@@ -10,7 +10,7 @@ from statistics import fmean, median
 from typing import TYPE_CHECKING, Literal
 
 from peer.errors import ConfigError
-from peer.simulation.results import Point, Row
+from peer.simulation.results import Point, Row, speedup_curves
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -67,6 +67,8 @@ def draw(series: Mapping[str, Sequence[Point]], folder: Path, rows: Sequence[Row
     figures = {chart.file: figure(chart, series) for chart in CHARTS}
     if speedups := {row.label: row.speedup for row in rows if row.speedup is not None}:
         figures["speedup.png"] = _speedup_figure(speedups)
+    if curves := speedup_curves(rows):
+        figures["speedup-bandwidth.png"] = bandwidth_figure(curves)
     for name, picture in figures.items():
         try:
             picture.savefig(folder / name, dpi=150)
@@ -83,6 +85,27 @@ def _speedup_figure(speedups: Mapping[str, float]) -> Figure:
     axes.bar_label(bars, fmt="%.1f ×", padding=3)
     axes.axvline(1.0, color="gray", linewidth=0.8, zorder=0)
     axes.invert_yaxis()
+    return picture
+
+
+def bandwidth_figure(curves: Mapping[str, Sequence[Row]]) -> Figure:
+    """Return a plot of the speed-up against the bits uploaded per token, with one line per algorithm."""
+    from matplotlib.figure import Figure
+
+    first = next(iter(curves.values()))[0]
+    picture = Figure(figsize=(7, 4.4), layout="constrained")
+    axes = picture.add_subplot(
+        title=f"{first.peers} peers, {first.model_bytes // 4:,} parameters",
+        xlabel="bits uploaded per token trained",
+        ylabel="simulated speed-up over one peer",
+        xscale="log",
+    )
+    for algorithm, rows in curves.items():
+        axes.plot([row.bits_per_token for row in rows], [row.speedup or 0.0 for row in rows], "o-", label=algorithm)
+    axes.xaxis.set_major_formatter("{x:,g}")
+    axes.set_ylim(bottom=0)
+    axes.grid(alpha=0.3, which="both")
+    axes.legend(loc="lower right")
     return picture
 
 

@@ -17,6 +17,8 @@ from peer.errors import ConfigError
 from peer.system import files
 
 FILE = "results.json"
+TOKENS_TOLERANCE = 0.02
+BANDWIDTH_TOLERANCE = 1.25
 
 Number = Annotated[float, BeforeValidator(lambda value: math.nan if value is None else value)]
 """A float that is serialized as null in JSON if it is not finite (for example, the loss of a diverged model)."""
@@ -48,8 +50,13 @@ class Point:
 class Outcome:
     """Summary of a simulation.
 
-    `optimizer_bytes` is the size of one peer's inner optimizer state. The loss and divergence fields are described in
-    `Point`.
+    The loss and divergence fields are described in `Point`.
+
+    Attributes:
+        optimizer_bytes: Size of one peer's inner optimizer state.
+        tokens: Number of tokens that all peers have trained on.
+        bits_per_token: Bits uploaded per token trained. Unlike bit/s, this measure of bandwidth is comparable across
+            model sizes and devices.
     """
 
     algorithm: str
@@ -61,6 +68,8 @@ class Outcome:
     bytes_per_round: float
     seconds_simulated: float
     optimizer_bytes: int
+    tokens: int
+    bits_per_token: float
 
 
 @dataclass(frozen=True)
@@ -127,6 +136,11 @@ class Row:
     seconds_simulated: float
     seconds_to_reference: float | None
     optimizer_bytes: int
+    algorithm: str
+    peers: int
+    model_bytes: int
+    tokens: float
+    bits_per_token: float
     speedup: float | None = None
 
 
@@ -139,6 +153,7 @@ def row(label: str, results: Mapping[int, Result], reference: str, references: M
     times = [seconds_until(results[seed].points, loss) for seed, loss in zip(both, other, strict=True)]
     reached = [time for time in times if time is not None]
     sent = fmean(outcome.bytes_per_round for outcome in outcomes)
+    model_bytes = next(iter(results.values())).model_bytes
     return Row(
         label=label,
         reference=reference,
@@ -149,10 +164,15 @@ def row(label: str, results: Mapping[int, Result], reference: str, references: M
         worst_peer=float(np.max([loss for outcome in outcomes for loss in outcome.heldout_peers])),
         divergence=fmean(outcome.divergence for outcome in outcomes),
         bytes_per_round=sent,
-        model_share=sent / next(iter(results.values())).model_bytes,
+        model_share=sent / model_bytes,
         seconds_simulated=fmean(outcome.seconds_simulated for outcome in outcomes),
         seconds_to_reference=fmean(reached) if reached and len(reached) == len(times) else None,
         optimizer_bytes=outcomes[0].optimizer_bytes,
+        algorithm=outcomes[0].algorithm,
+        peers=outcomes[0].peers,
+        model_bytes=model_bytes,
+        tokens=fmean(outcome.tokens for outcome in outcomes),
+        bits_per_token=fmean(outcome.bits_per_token for outcome in outcomes),
     )
 
 
@@ -193,6 +213,33 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
     return math.exp(np.interp(loss, losses, [curve[each] for each in losses])) / seconds
 
 
+def speedup_curves(rows: Sequence[Row]) -> dict[str, list[Row]]:
+    """Select the runs that show how each algorithm's speed-up depends on the bandwidth.
+
+    Runs are comparable if they have the same model size and number of peers, and train on the same number of tokens
+    within `TOKENS_TOLERANCE`. The set of comparable runs with the most algorithms is used. A run is omitted if another
+    run of its algorithm is faster with at most `BANDWIDTH_TOLERANCE` times the bandwidth.
+
+    Returns:
+        The runs of each algorithm, sorted by bits per token.
+    """
+    speedups = {row: row.speedup for row in rows if row.speedup is not None and row.bits_per_token > 0}
+
+    def are_comparable(one: Row, other: Row) -> bool:
+        is_same_swarm = (one.model_bytes, one.peers) == (other.model_bytes, other.peers)
+        return is_same_swarm and math.isclose(one.tokens, other.tokens, rel_tol=TOKENS_TOLERANCE)
+
+    groups = [[other for other in speedups if are_comparable(row, other)] for row in speedups]
+    group = max(groups, key=lambda group: (len({row.algorithm for row in group}), len(group)), default=list[Row]())
+    curves: dict[str, list[Row]] = {row.algorithm: [] for row in group}
+    for row in sorted(group, key=lambda row: row.bits_per_token):
+        max_bits = BANDWIDTH_TOLERANCE * row.bits_per_token
+        rivals = [other for other in group if other.algorithm == row.algorithm and other.bits_per_token <= max_bits]
+        if row is max(rivals, key=speedups.__getitem__):
+            curves[row.algorithm].append(row)
+    return curves
+
+
 def seconds_until(points: Sequence[Point], loss: float) -> float | None:
     """Return the simulated time at which `heldout_average` reached `loss`, interpolated between measurements."""
     for before, point in zip((points[0], *points), points, strict=False):
@@ -206,7 +253,8 @@ def seconds_until(points: Sequence[Point], loss: float) -> float | None:
 LEGEND = (
     "The validation loss is that of the averaged weights, ± its standard deviation over seeds. The reference is "
     "'{reference}' unless another one is given in brackets. 'sent' is a peer's upload per round, relative to the "
-    "float32 model. The speed-up is the time that a single peer needs to reach the same loss, divided by the run time. "
+    "float32 model, and 'bits/token' is its upload per token that it trained on. "
+    "The speed-up is the time that a single peer needs to reach the same loss, divided by the run time. "
     "No speed-up is shown for baselines ('ddp' on one peer) or for losses outside the range of the baselines."
 )
 
@@ -216,8 +264,8 @@ def table(rows: Sequence[Row], reference: str) -> str:
 
     A row's reference run is shown only if it differs from `reference`.
     """
-    headings = ["run", "seeds", "validation loss", "difference", "worst peer", "divergence", "sent", "simulated"]
-    headings += ["to reference", "optimizer", "speed-up"]
+    headings = ["run", "seeds", "validation loss", "difference", "worst peer", "divergence", "sent", "bits/token"]
+    headings += ["simulated", "to reference", "optimizer", "speed-up"]
     cells = [_cells(row, reference) for row in rows]
     return _markdown([headings, *cells]) + "\n" + LEGEND.format(reference=reference)
 
@@ -261,6 +309,7 @@ def _cells(row: Row, reference: str) -> tuple[str, ...]:
         f"{row.worst_peer:.3f}",
         f"{row.divergence:.2g}",
         share(row.model_share),
+        f"{row.bits_per_token:,.0f}",
         f"{row.seconds_simulated:,.0f} s",
         "-" if row.seconds_to_reference is None else f"{row.seconds_to_reference:,.0f} s",
         f"{row.optimizer_bytes / 1e3:,.0f} kB",

@@ -119,6 +119,8 @@ class Simulation:
         return self.round * times // rounds > (self.round - 1) * times // rounds
 
     def _outcome(self, last: Point) -> Outcome:
+        peers = self.world.peers
+        tokens = sum(peer.state.work for peer in peers)
         return Outcome(
             algorithm=self.experiment.algorithm,
             peers=self.experiment.peers,
@@ -128,7 +130,9 @@ class Simulation:
             divergence=last.divergence,
             bytes_per_round=last.bytes / max(1, last.round),
             seconds_simulated=last.seconds,
-            optimizer_bytes=max(peer.replica.optimizer_bytes for peer in self.world.peers),
+            optimizer_bytes=max(peer.replica.optimizer_bytes for peer in peers),
+            tokens=tokens,
+            bits_per_token=8 * last.bytes * len(peers) / max(1, tokens),
         )
 
 
@@ -177,12 +181,15 @@ def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) 
         run, source = experiment.run, experiment.run.data.text
         if source not in corpora:
             corpora[source] = token_files.fingerprint(find_files(source))
+        definition = json.loads(replace(run, data=replace(run.data, corpus=(corpora[source],))).canonical())
+        if experiment.algorithm != "peerloom":
+            definition |= {"outer": experiment.outer and asdict(experiment.outer), "exchange": None}
         values = [
-            replace(run, data=replace(run.data, corpus=(corpora[source],))).canonical(),
+            definition,
             *(device.type, experiment.algorithm, experiment.peers, experiment.graph, experiment.non_iid),
             *(experiment.evaluations, _content(experiment.links), _content(experiment.churn)),
         ]
-        digest = hashlib.sha256(json.dumps(values).encode()).hexdigest()[:12]
+        digest = hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:12]
         name = f"seed-{run.seed}-{digest}.json"
         jobs.append(Job(experiment, folder / "runs" / folder_name(experiment.label) / name))
     return jobs

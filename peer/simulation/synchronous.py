@@ -1,16 +1,17 @@
-"""Synchronous methods: GASLoC (as published), DiLoCo, local DAdam, NoLoCo, and data-parallel training.
+"""Synchronous methods: GASLoC (as published), DiLoCo, SparseLoCo, local DAdam, NoLoCo, and data-parallel training.
 
-At the end of a round, each peer i computes an average over the peers j in its neighborhood N. The neighborhood
-includes peer i itself. In the following update rules, x denotes the weights at the start of the round, and y denotes
-the weights after the inner steps:
+At the end of a round, each peer i computes an update g_i from the peers j in its neighborhood, which includes peer i
+itself. It then takes a step of SGD with Nesterov momentum from x_i, using −g_i as the gradient. Here, x denotes the
+weights at the start of the round, and y denotes the weights after the inner steps:
 
-    GASLoC   G_i = mean(x_i − y_j) ;   x_i ← Out(x_i, G_i)       Nesterov momentum; arXiv 2606.11081, algorithm 1
-    DiLoCo   the same, where N is all peers
-    DAdam    x_i ← mean(x_j) + (y_i − x_i)                       decentralized Adam; no momentum between rounds
-    NoLoCo   m_i ← μ m_i + η mean(y_j − x_j) + η (mean(x_j) − x_i) ;   x_i ← x_i + m_i       Kolehmainen et al. 2025
+    GASLoC       g_i = mean(y_j) − x_i                       arXiv 2606.11081, algorithm 1
+    DiLoCo       the same, over all peers                    optionally with 4 bits per value
+    NoLoCo       the same, in pairs                          with classical momentum; Kolehmainen et al. 2025
+    DAdam        g_i = mean(x_j) − x_i + (y_i − x_i)         decentralized Adam; no momentum by default
+    SparseLoCo   g_i = mean(s_j), over all peers             arXiv 2508.15706; no momentum by default
+                 e_j ← β e_j + (y_j − x_j) ;   s_j = compress(e_j) ;   e_j ← e_j − s_j
 
-`Out` denotes the outer step implemented in `peer.optim.outer`, which is called with the local update g = −G_i. The
-NoLoCo implementation is based on a description of the method.
+NoLoCo and SparseLoCo are implemented from descriptions of the methods.
 """
 
 from __future__ import annotations
@@ -18,17 +19,67 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 
 import torch
+from torch import Tensor
+from torch.nn.utils import parameters_to_vector
 
-from peer.core.state import State
-from peer.optim.outer import OuterConfig
-from peer.simulation.config import Graph
+from peer.simulation.compressed_updates import all_reduce_4bit, sparsify_2bit
+from peer.simulation.config import SYNCHRONOUS, Graph, SynchronousConfig
 from peer.simulation.network_model import allreduce_bytes
-from peer.simulation.virtual_peers import World
+from peer.simulation.virtual_peers import VirtualPeer, World
 
 Neighborhood = tuple[int, ...]
 """Sorted indices of the peers in a neighborhood. A peer's neighborhood includes the peer itself."""
+
+
+class OuterOptimizer:
+    """The state that one peer keeps between rounds. Its tensors are flat vectors over all parameters.
+
+    Attributes:
+        start: The weights at the start of the round.
+        error: The part of the peer's local updates that SparseLoCo has not sent yet.
+    """
+
+    def __init__(self, peer: VirtualPeer, config: SynchronousConfig, nesterov: bool) -> None:
+        self._peer = peer
+        self.start = self.weights()
+        self.error = self.start.new_zeros(())
+        nesterov = nesterov and config.momentum > 0
+        self._sgd = torch.optim.SGD([self.start], config.lr, config.momentum, nesterov=nesterov, maximize=True)
+
+    @torch.no_grad()
+    def weights(self) -> Tensor:
+        """Return a copy of the peer's current weights."""
+        return parameters_to_vector(self._peer.parameters.values())
+
+    @torch.no_grad()
+    def step(self, update: Tensor) -> None:
+        """Take the outer step and begin the next round."""
+        replica = self._peer.replica
+        if hasattr(replica.optimizer, "end_round"):
+            replica.optimizer.end_round(self._split(update).__getitem__)
+        self.start.grad = update
+        self._sgd.step()
+        self._sgd.zero_grad()
+        for parameter, value in self._split(self.start).items():
+            parameter.copy_(value)
+        replica.state.round += 1
+        replica.clock.next_round()
+
+    def catch_up(self, donor: OuterOptimizer) -> None:
+        """Download the donor's weights and optimizer state, and discard this peer's unsent updates."""
+        self._peer.replica.catch_up(donor._peer.serve_state()[0])
+        self.start.copy_(donor.start)
+        self.error = self.start.new_zeros(())
+        self._sgd.load_state_dict(deepcopy(donor._sgd.state_dict()))
+
+    def _split(self, vector: Tensor) -> dict[Tensor, Tensor]:
+        """Map each parameter to a view of its part of the vector."""
+        parameters = self._peer.parameters.values()
+        parts = torch.split(vector, [each.numel() for each in parameters])
+        return {each: part.view_as(each) for each, part in zip(parameters, parts, strict=True)}
 
 
 class Synchronous:
@@ -44,34 +95,30 @@ class Synchronous:
     def __init__(self, world: World) -> None:
         self._world = world
         self._algorithm = world.experiment.algorithm
-        graphs: dict[str, Graph] = {"diloco": "complete", "ddp": "complete", "noloco": "one-peer"}
-        self._graph = graphs.get(self._algorithm, world.experiment.graph)
+        self._config = world.experiment.outer or SYNCHRONOUS[self._algorithm]
+        self._graph = world.experiment.graph if self._algorithm in ("gasloc", "dadam", "noloco") else "complete"
         self._sent_models = 2 if self._algorithm == "noloco" else 1
+        self._outer = [OuterOptimizer(peer, self._config, self._algorithm != "noloco") for peer in world.peers]
         self._joined = set(world.present)
 
     def simulate_round(self, number: int) -> float | None:
         """Simulate round `number` (zero-based) and return the mean training loss, or None if no peer is online."""
         world, present = self._world, self._world.present
+        if not present:
+            return None
         for peer in set(present) - self._joined:
-            world.peers[peer].replica.catch_up(world.peers[min(self._joined)].serve_state()[0])
+            self._outer[peer].catch_up(self._outer[min(self._joined)])
         self._joined = set(present)
         near = neighborhoods(self._graph, present, world.random)
         steps = self._steps(near)
         losses = self._train(steps)
-        if self._algorithm != "ddp":
-            self._send(near, steps)
-        states = [peer.state for peer in world.peers]
-        if self._algorithm == "noloco":
-            for group in set(near.values()):
-                noloco_step([states[peer] for peer in group], world.run.outer)
-            for peer in present:
-                world.peers[peer].replica.clock.next_round()
+        if self._graph == "complete" and self._algorithm != "dadam":
+            updates = dict.fromkeys(present, self._average_all(steps))
         else:
-            if self._algorithm != "ddp":
-                average_results(states, near, of_anchors=self._algorithm == "dadam")
-            for peer in present:
-                world.peers[peer].replica.end_round()
-        return sum(losses) / len(losses) if losses else None
+            updates = self._average_neighbors(near, steps)
+        for peer, update in updates.items():
+            self._outer[peer].step(update)
+        return sum(losses) / len(losses)
 
     def finish(self) -> None:
         """Do nothing, since synchronous methods have no pending exchanges after the last round."""
@@ -79,19 +126,14 @@ class Synchronous:
     def _train(self, steps: Mapping[int, int]) -> list[float]:
         """Run one round of inner steps on each peer and return the losses."""
         world, losses = self._world, list[float]()
-        data_parallel = self._algorithm == "ddp"
         for step in range(max(steps.values(), default=0)):
             peers = [peer for peer, count in steps.items() if step < count]
             stepping = [world.peers[peer] for peer in peers]
             world.compute_gradients(stepping)
-            if data_parallel:
-                for copies in zip(*(peer.parameters.values() for peer in stepping), strict=True):
-                    gradients = [weight.grad for weight in copies if weight.grad is not None]
-                    mean = sum(each / len(copies) for each in gradients)
-                    for gradient in gradients:
-                        gradient[...] = mean
+            if self._algorithm == "ddp":
+                _average_gradients(stepping)
                 world.now_s += max(world.links.peers[peer].step_s for peer in peers)
-                self._all_reduce(peers)
+                self._all_reduce(peers, world.model_bytes)
             losses += [peer.step() for peer in stepping]
         return losses
 
@@ -101,9 +143,37 @@ class Synchronous:
         if self._algorithm not in ("gasloc", "dadam") or self._graph == "complete":
             return dict.fromkeys(near, steps)
         sending_s = {peer: self._sending_s(peer, group) for peer, group in near.items()}
-        round_s = world.round_s + sorted(sending_s.values())[len(near) // 2] if near else 0.0
+        round_s = world.round_s + sorted(sending_s.values())[len(near) // 2]
         fitting = {peer: (round_s - sending_s[peer]) / world.links.peers[peer].step_s for peer in near}
         return {peer: min(steps, max(1, math.floor(count + 1e-9))) for peer, count in fitting.items()}
+
+    def _average_all(self, steps: Mapping[int, int]) -> Tensor:
+        """Return the update that all peers share, and account for the time and the traffic of the round."""
+        world, peers = self._world, list(steps)
+        outers = [self._outer[peer] for peer in peers]
+        if self._algorithm == "ddp":
+            return outers[0].weights() - outers[0].start
+        world.now_s += max(count * world.links.peers[peer].step_s for peer, count in steps.items())
+        updates = torch.stack([outer.weights() - outer.start for outer in outers])
+        if self._algorithm == "sparseloco":
+            mean, size_bytes = sparseloco_update(self._config, outers, updates)
+            self._all_gather(peers, size_bytes)
+        elif self._algorithm == "diloco-4bit":
+            mean, size_bytes = all_reduce_4bit(updates)
+            self._all_reduce(peers, size_bytes)
+        else:
+            mean = updates.mean(0)
+            self._all_reduce(peers, world.model_bytes)
+        return mean
+
+    def _average_neighbors(self, near: Mapping[int, Neighborhood], steps: Mapping[int, int]) -> dict[int, Tensor]:
+        """Return each peer's update, and account for the time and the traffic of the round."""
+        self._send(near, steps)
+        starts = {peer: self._outer[peer].start for peer in near}
+        ends = {peer: self._outer[peer].weights() for peer in near}
+        shared = starts if self._algorithm == "dadam" else ends
+        means = {group: torch.stack([shared[peer] for peer in group]).mean(0) for group in set(near.values())}
+        return {peer: (means[group] - shared[peer]) + (ends[peer] - starts[peer]) for peer, group in near.items()}
 
     # ---------------------------------------------------------------- the network
 
@@ -112,10 +182,10 @@ class Synchronous:
         world = self._world
         training_s = {peer: count * world.links.peers[peer].step_s for peer, count in steps.items()}
         if self._graph == "complete":
-            world.now_s += max(training_s.values(), default=0.0)
-            self._all_reduce(list(near))
+            world.now_s += max(training_s.values())
+            self._all_reduce(list(near), world.model_bytes)
             return
-        world.now_s += max((training_s[peer] + self._sending_s(peer, group) for peer, group in near.items()), default=0)
+        world.now_s += max(training_s[peer] + self._sending_s(peer, group) for peer, group in near.items())
         for peer, group in near.items():
             world.peers[peer].sent_bytes += (len(group) - 1) * self._sent_models * world.model_bytes
 
@@ -124,12 +194,49 @@ class Synchronous:
         size = self._sent_models * self._world.model_bytes
         return sum(self._world.links.transfer_s(peer, other, size) for other in group if other != peer)
 
-    def _all_reduce(self, peers: Sequence[int]) -> None:
-        """Advance the clock and the traffic counters for one ring all-reduce of the model."""
+    def _all_reduce(self, peers: Sequence[int], size_bytes: float) -> None:
+        """Advance the clock and the traffic counters for one ring all-reduce of `size_bytes`."""
         world = self._world
-        world.now_s += world.links.allreduce_s(peers, world.model_bytes)
+        world.now_s += world.links.allreduce_s(peers, size_bytes)
         for peer in peers:
-            world.peers[peer].sent_bytes += allreduce_bytes(len(peers), world.model_bytes)
+            world.peers[peer].sent_bytes += allreduce_bytes(len(peers), size_bytes)
+
+    def _all_gather(self, peers: Sequence[int], size_bytes: float) -> None:
+        """Advance the clock and the traffic counters for delivering each peer's message to all other peers."""
+        world = self._world
+        # An all-gather is the second half of an all-reduce of the concatenated messages.
+        world.now_s += world.links.allreduce_s(peers, len(peers) * size_bytes) / 2
+        for peer in peers:
+            world.peers[peer].sent_bytes += (len(peers) - 1) * size_bytes
+
+
+def sparseloco_update(
+    config: SynchronousConfig, outers: Sequence[OuterOptimizer], updates: Tensor
+) -> tuple[Tensor, float]:
+    """Compress the peers' local updates with error feedback, and average the results.
+
+    Args:
+        config: The density and the decay of the error.
+        outers: The peers' outer optimizers, whose errors are replaced.
+        updates: Local updates of shape (peers, parameters).
+
+    Returns:
+        The mean update, and the size in bytes of one peer's message.
+    """
+    unsent = torch.stack([config.error_decay * each.error + own for each, own in zip(outers, updates, strict=True)])
+    sent, size_bytes = sparsify_2bit(unsent, config.density)
+    for outer, error in zip(outers, unsent - sent, strict=True):
+        outer.error = error
+    senders = sent.count_nonzero(0).clamp(min=1) if config.per_sender else len(outers)
+    return sent.sum(0) / senders, size_bytes
+
+
+def _average_gradients(peers: Sequence[VirtualPeer]) -> None:
+    if len(peers) == 1:
+        return
+    for copies in zip(*(peer.parameters.values() for peer in peers), strict=True):
+        if gradients := [weight.grad for weight in copies if weight.grad is not None]:
+            torch._foreach_copy_(gradients, [torch.stack(gradients).mean(0)] * len(gradients))
 
 
 def neighborhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> dict[int, Neighborhood]:
@@ -153,39 +260,3 @@ def neighborhoods(graph: Graph, peers: Sequence[int], draw: random.Random) -> di
         return {peer: pair for pair in pairs for peer in pair}
     around = [*order[-1:], *order, *order[:1]]
     return {peer: tuple(sorted(set(around[at : at + 3]))) for at, peer in enumerate(order)}
-
-
-@torch.no_grad()
-def average_results(states: Sequence[State], near: Mapping[int, Neighborhood], of_anchors: bool = False) -> None:
-    """Replace each peer's weights with the mean over its neighborhood, in place.
-
-    If `of_anchors` is True, the weights from the start of the round are averaged instead, and each peer's own local
-    update is added to the result.
-    """
-    for name in states[0].weights:
-        shared = {peer: (states[peer].anchor if of_anchors else states[peer].weights)[name] for peer in near}
-        means = {group: torch.stack([shared[peer] for peer in group]).mean(0) for group in set(near.values())}
-        for peer, group in near.items():
-            if of_anchors:
-                states[peer].weights[name].add_(means[group] - shared[peer])
-            else:
-                states[peer].weights[name].copy_(means[group])
-
-
-@torch.no_grad()
-def noloco_step(states: Sequence[State], outer: OuterConfig) -> None:
-    """Apply NoLoCo's outer step in place to a pair of peers or to one unpaired peer.
-
-    `outer.momentum` corresponds to the coefficient μ in the NoLoCo update rule (see the module docstring).
-    """
-    for name in states[0].weights:
-        anchors = torch.stack([state.anchor[name] for state in states])
-        update = torch.stack([state.weights[name] for state in states]).sub_(anchors).mean(0)
-        middle = anchors.mean(0)
-        for state, anchor in zip(states, anchors, strict=True):
-            momentum = state.outer["momentum"][name]
-            momentum.mul_(outer.gamma).add_(update, alpha=outer.lr).add_(middle - anchor, alpha=outer.lr)
-            state.anchor[name].add_(momentum)
-            state.weights[name].copy_(state.anchor[name])
-    for state in states:
-        state.round += 1

@@ -118,7 +118,7 @@ def test_a_second_interrupt_ends_the_simulation_within_the_round(base: Path, tmp
 
 
 def test_choices_and_defaults_match_the_simulator() -> None:
-    assert ALGORITHMS.keys() == config.ALGORITHMS.keys()
+    assert tuple(ALGORITHMS) == config.ALGORITHMS
     assert get_args(config.Graph) == GRAPHS
     defaults = {parameter.name: parameter.default for parameter in command.params}
     settings = config.Settings()

@@ -11,7 +11,8 @@ import torch
 
 from peer.core.state import Tensors
 from peer.simulation.async_gossip import AsyncGossip
-from peer.simulation.config import Experiment, Graph
+from peer.simulation.compressed_updates import sparsify_2bit
+from peer.simulation.config import Experiment, Graph, SynchronousConfig
 from peer.simulation.network_model import Change, Link, Links
 from peer.simulation.synchronous import Synchronous, neighborhoods
 from peer.simulation.virtual_peers import World
@@ -47,7 +48,6 @@ def begin_round_at(trainer: PlainPeer, point: Tensors) -> None:
     with torch.no_grad():
         for name, weight in trainer.state.weights.items():
             weight.copy_(point[name])
-            trainer.state.anchor[name].copy_(point[name])
 
 
 def test_diloco_is_nesterov_sgd_on_the_mean_local_update() -> None:
@@ -157,10 +157,11 @@ def test_noloco_follows_its_published_equation() -> None:
     noloco, trainers = Synchronous(world), [PlainPeer(experiment, shard) for shard in range(2)]
     momenta = [{name: torch.zeros_like(w) for name, w in trainer.state.weights.items()} for trainer in trainers]
     for number in range(3):
+        starts = [copied(trainer.state.weights) for trainer in trainers]
         train(trainers)
         for_all = {}
         for name in momenta[0]:
-            phi = torch.stack([trainer.state.anchor[name] for trainer in trainers])
+            phi = torch.stack([start[name] for start in starts])
             delta = torch.stack([trainer.state.weights[name].detach() for trainer in trainers]) - phi
             for_all[name] = (phi, delta.mean(0))
         for peer, trainer in enumerate(trainers):
@@ -172,6 +173,56 @@ def test_noloco_follows_its_published_equation() -> None:
         noloco.simulate_round(number)
         for peer, trainer in enumerate(trainers):
             assert_close(weights(world)[peer], trainer.state.weights)
+
+
+def test_4_bit_diloco_stays_close_to_diloco_with_an_eighth_of_its_traffic() -> None:
+    exact, quantized = make_world(make_experiment("diloco")), make_world(make_experiment("diloco-4bit"))
+    start = flat(weights(exact)[0])
+    Synchronous(exact).simulate_round(0)
+    Synchronous(quantized).simulate_round(0)
+    expected, found = flat(weights(exact)[0]), flat(weights(quantized)[-1])
+    assert 0 < (found - expected).norm() < 0.2 * (expected - start).norm()
+    assert quantized.peers[0].sent_bytes == pytest.approx(exact.peers[0].sent_bytes * 4.125 / 32, rel=1e-3)
+
+
+@pytest.mark.parametrize("per_sender", [False, True])
+def test_sparseloco_follows_its_published_equation(per_sender: bool) -> None:
+    config = SynchronousConfig(lr=0.8, density=0.1, error_decay=0.5, per_sender=per_sender)
+    draw = torch.Generator().manual_seed(0)
+    world = make_world(make_experiment("sparseloco", outer=config), Links((Link(1.0, 1.0),) * PEERS))
+    sparseloco, point = Synchronous(world), flat(weights(world)[0])
+    errors = torch.zeros(PEERS, len(point))
+    for number in range(3):
+        # With a learning rate of 0, the local update is whatever is added to the weights during the round.
+        ends = point + 0.01 * torch.randn(errors.shape, generator=draw)
+        for peer, end in zip(world.peers, ends, strict=True):
+            torch.nn.utils.vector_to_parameters(end.clone(), peer.parameters.values())
+            for group in peer.replica.optimizer.param_groups:
+                group["lr"] = 0.0
+        errors = 0.5 * errors + (ends - point)
+        sent, size_bytes = sparsify_2bit(errors, 0.1)
+        errors -= sent
+        expected = point + 0.8 * sent.sum(0) / ((sent != 0).sum(0).clamp(min=1) if per_sender else PEERS)
+        sparseloco.simulate_round(number)
+        for found in weights(world):
+            torch.testing.assert_close(flat(found), expected)
+        point = flat(weights(world)[0])
+    assert world.peers[0].sent_bytes == 3 * (PEERS - 1) * size_bytes
+    assert world.now_s == pytest.approx(3 * (STEPS + (PEERS - 1) * 8 * size_bytes / 1e6))
+
+
+@pytest.mark.parametrize("algorithm", ["diloco", "sparseloco"])
+def test_a_peer_that_rejoins_a_synchronous_run_takes_the_same_outer_steps_as_the_others(algorithm: str) -> None:
+    world = make_world(make_experiment(algorithm), changes=(Change(1, 1, False), Change(5, 1, True)))
+    synchronous = Synchronous(world)
+    for number in range(4):
+        synchronous.simulate_round(number)
+    assert [(peer.state.round, peer.state.step) for peer in world.peers[:2]] == [(4, 12), (4, 9)]
+    assert_close(weights(world)[0], weights(world)[1], atol=0)
+
+
+def flat(tensors: Tensors) -> torch.Tensor:
+    return torch.cat([each.flatten() for each in tensors.values()])
 
 
 def lordo(algorithm: str) -> Experiment:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.optim.outer import OuterConfig
-from peer.simulation.config import ALGORITHMS, Experiment, Grid, experiment, folder_name
+from peer.simulation.config import SYNCHRONOUS, Experiment, Grid, experiment, folder_name
 
 HERE = Path("/somewhere")
 NANO = Manifest.preset("gpt-nano")
@@ -50,10 +51,9 @@ def test_shorter_run_scales_warm_up_and_decay_proportionally() -> None:
 
 
 def test_explicit_outer_constants_override_the_algorithm_defaults() -> None:
-    assert make(algorithm="diloco", outer={"momentum": 0.8}).run.outer == OuterConfig(lr=0.7, momentum=0.8)
     assert make(outer={"alpha": 0.25}).run.outer == OuterConfig(NANO.outer.lr, NANO.outer.momentum, 0.25)
     # Data-parallel training has no outer step.
-    assert make(algorithm="ddp", outer={"lr": 0.7, "momentum": 0.65}).run.outer == OuterConfig(lr=1.0, momentum=0.0)
+    assert make(algorithm="ddp", outer={"lr": 0.7, "momentum": 0.65}).outer is None
 
 
 def test_every_peer_has_a_shard() -> None:
@@ -77,8 +77,12 @@ def test_a_manifest_can_replace_the_preset(tmp_path: Path) -> None:
     assert (run.seed, run.rounds, run.inner_steps, run.round_seconds) == (7, 10, 5, None)
     assert (run.data.batch, run.schedule.warmup_rounds, run.outer.momentum) == (3, 2.0, 0.3)
     assert make(tmp_path, 1, run="run.toml", inner_steps=5).run.seed == 1
-    # The manifest's outer constants are those of the daemon's own algorithm.
-    assert make(tmp_path, run="run.toml", inner_steps=5, algorithm="diloco").run.outer == ALGORITHMS["diloco"]
+
+
+def test_the_outer_table_of_a_synchronous_algorithm_changes_its_published_settings_and_not_the_manifest() -> None:
+    found = make(algorithm="diloco", outer={"lr": 0.5})
+    assert found.outer == replace(SYNCHRONOUS["diloco"], lr=0.5)
+    assert found.run.outer == NANO.outer
 
 
 def test_relative_paths_are_resolved_against_the_base(tmp_path: Path) -> None:

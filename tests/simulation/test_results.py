@@ -6,26 +6,31 @@ import json
 import math
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
+import numpy as np
 import pytest
 
 from peer.errors import ConfigError
+from peer.simulation.plots import bandwidth_figure
 from peer.simulation.results import (
     Outcome,
     Point,
     Result,
+    Row,
     measurements,
     read,
     row,
     seconds_until,
     share,
     speedup,
+    speedup_curves,
     table,
     to_json,
     write,
 )
 
-OUTCOME = Outcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800)
+OUTCOME = Outcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800, 4000, 40.0)
 POINTS = tuple(Point(number, 20.0 * number, 0.0, None, 5.0 - number, (1.0,), 0.0) for number in range(1, 4))  # 4, 3, 2
 RESULT = Result({"peers": 2, "nested": {"a": None}}, 8000, POINTS, OUTCOME)
 
@@ -115,8 +120,32 @@ def test_measurements_are_formatted_as_a_table() -> None:
 
 def test_speedup_interpolates_between_the_best_baselines_of_the_same_model() -> None:
     def run(peers: int, seconds: float, loss: float, model_bytes: int = 8) -> dict[int, Result]:
-        return {0: Result({}, model_bytes, (), Outcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0))}
+        return {0: Result({}, model_bytes, (), Outcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0, 0, 0.0))}
 
     grid = [run(1, 10, 3.0), run(1, 160, 2.0), run(1, 160, 2.4), run(1, 20, 1.0, model_bytes=16), run(8, 10, 2.5)]
     assert speedup(grid[-1], grid) == pytest.approx(4.0)
     assert speedup(run(8, 10, 1.9), grid) is None
+
+
+def test_curves_have_the_best_comparable_run_of_each_algorithm_and_bandwidth() -> None:
+    def run(label: str, bits: float, speedup: float | None, **changes: Any) -> Row:
+        return replace(
+            row(label, FIRST, label, FIRST), algorithm=label[0], bits_per_token=bits, speedup=speedup, **changes
+        )
+
+    rows = [
+        run("a high", 600, 5.0),
+        run("a untuned", 125, 3.0),
+        run("a tuned", 130, 4.0),
+        run("a wasteful", 2000, 4.5),
+        run("a more peers", 130, 9.0, peers=32),
+        run("a longer", 130, 9.0, tokens=8000),
+        run("a wider", 130, 9.0, model_bytes=16),
+        run("b low", 30, 2.0, tokens=3990),
+        run("b out of range", 10, None),
+        run("c silent", 0, 1.0),
+    ]
+    curves = {name: [each.label for each in curve] for name, curve in speedup_curves(rows).items()}
+    assert curves == {"a": ["a tuned", "a high"], "b": ["b low"]}
+    (axes,) = bandwidth_figure(speedup_curves(rows)).axes
+    assert [np.asarray(line.get_xydata()).tolist() for line in axes.lines] == [[[130, 4], [600, 5]], [[30, 2]]]

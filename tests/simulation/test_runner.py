@@ -12,7 +12,7 @@ import torch
 from peer.lm.data.token_files import Corpus
 from peer.lm.evaluation import measure_losses
 from peer.simulation import results
-from peer.simulation.config import ALGORITHMS, Experiment, Grid
+from peer.simulation.config import ALGORITHMS, Experiment, Grid, SynchronousConfig
 from peer.simulation.results import Outcome, Point, Result
 from peer.simulation.runner import Job, Simulation, plan
 from tests.support.simulate_command import TEXT
@@ -35,7 +35,8 @@ def finished(experiment: Experiment) -> Simulation:
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_every_algorithm_trains(algorithm: str) -> None:
-    experiment = make_experiment(algorithm, exchanges=2)
+    outer = SynchronousConfig(density=0.5) if algorithm == "sparseloco" else None
+    experiment = make_experiment(algorithm, exchanges=2, outer=outer)
     run = replace(experiment.run, rounds=6, inner=replace(experiment.run.inner, lr=1e-2))
     corpus = Corpus(np.tile(np.arange(16, dtype=np.uint16), 900), CORPUS.train[:100])
     simulation = Simulation(replace(experiment, run=run), corpus, CPU)
@@ -83,6 +84,13 @@ def test_measuring_has_no_side_effects() -> None:
         unmeasured.advance()
     for one, other in zip(weights(measured.world), weights(unmeasured.world), strict=True):
         assert all(torch.equal(one[name], other[name]) for name in one)
+
+
+def test_bits_per_token_are_the_upload_of_a_round_divided_by_its_tokens() -> None:
+    simulation = finished(make_experiment("diloco"))
+    outcome = simulation._outcome(simulation.measure())
+    assert outcome.tokens == 4 * 4 * 3 * 64  # peers, rounds, steps, tokens per step
+    assert outcome.bits_per_token == pytest.approx(8 * 1.5 * simulation.world.model_bytes / (3 * 64))
 
 
 def test_adamws_state_is_two_moments_of_the_model_and_its_counters() -> None:
@@ -134,7 +142,7 @@ def folder(tmp_path: Path) -> Path:
 def test_only_a_complete_simulation_counts_as_done(folder: Path, rounds: int) -> None:
     found = job(folder)
     assert found.result() is None
-    outcome = Outcome("peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0)
+    outcome = Outcome("peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0, 100, 1.0)
     result = Result({}, 100, (Point(rounds, 1.0, 10.0, 2.0, 2.0, (2.0,), 0.0),), outcome)
     results.write(found.file, result)
     assert job(folder).result() == (result if rounds == 2 else None)

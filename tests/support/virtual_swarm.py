@@ -15,8 +15,9 @@ from peer.lm.data.token_files import Corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.optim.inner import lr_factor
+from peer.optim.outer import OuterConfig
 from peer.simulation.async_gossip import AsyncGossip
-from peer.simulation.config import ALGORITHMS, Experiment
+from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Links
 from peer.simulation.virtual_peers import MIN_SHARDS, World
 
@@ -36,7 +37,7 @@ def tiny_run(**changes: Any) -> Manifest:
 def make_experiment(
     algorithm: str, exchanges: int = 1, codec: str = "none", peers: int = PEERS, **changes: Any
 ) -> Experiment:
-    run = tiny_run(outer=ALGORITHMS["gasloc" if algorithm == "peerloom" else algorithm])
+    run = tiny_run(outer=OuterConfig(lr=0.8, momentum=0.7))
     run = replace(run, exchange=replace(run.exchange, per_round=exchanges, codec=codec))
     return Experiment(label="test", algorithm=algorithm, peers=peers, run=run, evaluations=1, **changes)
 
