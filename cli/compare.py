@@ -26,7 +26,7 @@ File format:
   algorithm = "diloco"
   [[run]]
   label = "peerloom"
-  vary = { "exchange.codec" = ["rank4-int4", "none"] }    # one run per combination
+  vary = { bits_per_token = [30, 130, 600] }              # one run per combination
 
 Relative paths are resolved against the folder that contains the file.
 

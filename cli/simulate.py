@@ -16,7 +16,7 @@ from peer.system.signals import Interrupts
 
 from .compare import Bar
 from .compare import command as compare
-from .help import Command, codec_option, examples, inner_option, model_option, option
+from .help import Command, examples, inner_option, model_option, option
 from .main import INTERRUPTED
 
 ALGORITHMS = {
@@ -57,7 +57,7 @@ class Simulate(Command, click.Group):
     epilog=examples(
         "peer simulate",
         "peer simulate --algorithm diloco --peers 16 --rounds 40 --out diloco",
-        "peer simulate --codec rank4-int4 --exchanges 8 --links links.toml --churn 0.05 --json",
+        "peer simulate --bits-per-token 130 --links links.toml --churn 0.05 --json",
         "peer simulate compare grid.toml --out grid",
     ),
 )
@@ -71,8 +71,14 @@ class Simulate(Command, click.Group):
     help="Algorithm to simulate. The choices are listed below.",
 )
 @option("--peers", type=int, default=8, metavar="N", show_default=True, help="Number of peers.")
-@option("--exchanges", type=int, metavar="N", help="Exchanges per round.  [default: set by the run]")
-@codec_option
+@option("--exchanges", type=int, metavar="N", help="Maximum exchanges per round.  [default: set by the run]")
+@option("--codec", metavar="modulo|none", help="Codec: 2.5 or 32 bits per weight.  [default: set by the run]")
+@option(
+    "--bits-per-token",
+    type=float,
+    metavar="BITS",
+    help="Upload per token trained; about 130 on a home connection.  [default: unlimited]",
+)
 @option(
     "--graph",
     type=click.Choice(GRAPHS),

@@ -85,7 +85,7 @@ class Optimizer(torch.optim.Optimizer):
             deltas, and to ensure that trained weights are never replaced by worse weights. If omitted, this peer trusts
             the progress reported by other peers. If all peers use the same validation set, set ``eval_fn.dataset`` to
             the name of that dataset so that peers can compare their losses.
-        offload: Whether to offload the outer optimizer's state (two copies of the parameters) to the CPU.
+        offload: Whether to offload the outer optimizer's state (one copy of the parameters) to the CPU.
         share_frozen: Whether to include frozen parameters in checkpoints and downloads. Set to False if every peer
             loads the frozen parameters itself, as with the base model of a LoRA adapter. In that case, the frozen
             parameters are not verified.
@@ -125,7 +125,7 @@ class Optimizer(torch.optim.Optimizer):
         state = state_of(model, share_frozen)
         state.init_hash = hash_model(state)
         if isinstance(offload, bool):
-            offload = dict.fromkeys(("anchor", "momentum"), state.weights) if offload else {}
+            offload = {"anchor": state.weights} if offload else {}
         self._replica = replica = Replica(swarm.run, state, optimizer, offload)
         swarm.info.model = swarm.info.model or type(model).__name__
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
@@ -140,7 +140,7 @@ class Optimizer(torch.optim.Optimizer):
     ) -> Any:
         """Perform an inner optimization step and apply the deltas received from other peers.
 
-        At the end of a round, this method also performs the outer step and saves a checkpoint if one is due.
+        This method also performs an outer step and saves a checkpoint whenever they are due.
 
         This method never waits for another peer during training. However, it does block while this peer is paused and
         during the final averaging after the last round. Once `finished` is True, this method is a no-op.
@@ -172,7 +172,7 @@ class Optimizer(torch.optim.Optimizer):
                 with defer_interrupt():
                     self._check_unchanged()
                     # If the peer is pausing or leaving, a queued job may save a checkpoint here. In that case, the
-                    # outer step is skipped.
+                    # round is not completed.
                     replica.queue.serve()
                     if replica.is_active and replica.clock.round_is_over and replica.check_finite():
                         self._node.end_round()

@@ -18,7 +18,6 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
-from peer.core import negotiation
 from peer.core.amendment import Amendment
 from peer.core.token_count import MAX_TOKENS, bound_weight
 from peer.core.version import describe_unknown_format
@@ -56,8 +55,9 @@ class ExchangeConfig:
     """Settings for pairwise averaging, corresponding to the [exchange] section of a manifest.
 
     Attributes:
-        per_round: Target number of exchanges per peer per round. Peers with slow connections perform fewer exchanges.
-        codec: Codec used to compress deltas. "auto" selects the most accurate codec that the bandwidth allows.
+        per_round: Maximum number of exchanges per peer per round, or 0 to disable exchanges. The bandwidth determines
+            how much of the model each exchange covers.
+        codec: "modulo" uploads 2.5 bits per exchanged weight. "none" uploads 32 bits and is exact.
         max_lag: Maximum number of rounds by which two peers may differ and still average their weights.
         equal_weights: Whether to weight all peers equally when averaging, instead of by their throughput. Enable this
             option if slow peers have data that fast peers do not have.
@@ -69,8 +69,8 @@ class ExchangeConfig:
             only by peers that enable ``guard``.
     """
 
-    per_round: Annotated[int, Field(ge=0, le=1000)] = 8
-    codec: str = "auto"
+    per_round: Annotated[int, Field(ge=0, le=1000)] = 64
+    codec: Literal["modulo", "none"] = "modulo"
     max_lag: Annotated[int, Field(ge=0, le=10**6)] = 5
     equal_weights: bool = False
     max_speed: Annotated[float, Field(ge=1e-6, le=1e15)] | None = None
@@ -88,7 +88,7 @@ class Run:
     Attributes:
         name: Name of the run, consisting of up to 64 letters, digits, dots, dashes or underscores.
         version: Version of the manifest format.
-        rounds: Number of outer steps after which the run ends.
+        rounds: Number of rounds after which the run ends.
         round_seconds: Duration of a round in seconds. Each peer takes as many inner steps as it can in this time.
         inner_steps: Fixed number of inner steps per round, as an alternative to `round_seconds`. Use this option only
             if all peers have the same speed.
@@ -153,7 +153,6 @@ class Run:
             raise ConfigError("a closed run needs an organizer; use peer.create_run() or `peer run new --closed`")
         if (run.inner_steps is None) == (run.round_seconds is None):
             raise ConfigError("specify either inner_steps or round_seconds")
-        negotiation.codec_ladder(run.exchange.codec)
         try:
             # Convert the task to JSON and back so that it matches the values that joining peers receive.
             run = replace(run, task=json.loads(json.dumps(run.task)))

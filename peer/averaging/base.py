@@ -3,8 +3,9 @@
 Either both sides of an exchange apply the same delta with opposite signs, or neither side applies it (see
 `peer.averaging.protocol`).
 
-* `Planner` determines the number and size of exchanges per round.
-* `BaseAverager` selects a partner and negotiates terms, or responds to an offer.
+* `Pacer` determines when an exchange starts and how many slices it covers.
+* `BaseAverager` selects a partner and makes an offer, or responds to an offer. A slice takes part in only one exchange
+  at a time, so concurrent exchanges are independent.
 * Subclasses implement the transport. `Averager` uses the network, whereas the simulator passes messages in memory.
 * `DeltaQueue` clips the delta and queues it for the training thread to apply between steps.
 """
@@ -13,55 +14,62 @@ from __future__ import annotations
 
 import math
 import random
-import time
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from concurrent.futures import Future
 from statistics import median_low
 from typing import Protocol
 
-from peer.averaging.bandwidth import BandwidthBudget, LinkEstimates
+from peer.averaging.delta import SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
+from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import Exchange
+from peer.averaging.negotiation import MAX_COMPUTE_MS, check_answer, check_offer, choose_slices
 from peer.averaging.outcomes import PASSING, Counts, ExchangeStats, OutcomeCache
-from peer.averaging.partners import choose_partner
-from peer.averaging.planner import ExchangeSchedule, Negotiator, Planner
-from peer.averaging.protocol import Initiator, Responder
+from peer.averaging.pacing import BandwidthBudget, Pacer, SweepTimer
+from peer.averaging.partners import LONGEST_REST_S, choose_partner
+from peer.averaging.protocol import ExchangeProtocol
+from peer.averaging.slices import SliceOrder
 from peer.core.liveness import is_fresh
 from peer.core.member import Member
-from peer.core.negotiation import MAX_COMPUTE_MS, MIN_EXCHANGES, Terms
+from peer.core.state import shapes_of
 from peer.core.summary import StateSummary, check_partner, validate_on_different_data
 from peer.core.token_count import LIGHT_PULL, partner_pull
-from peer.core.warm_start import exchange_seed, initial_bases
-from peer.errors import ProtocolError, Refusal
+from peer.core.version import PROTOCOL
+from peer.errors import Refusal
 from peer.replica.replica import Replica
 from peer.replica.step_queue import WeightsView
-from peer.units import rate, size
+from peer.units import duration, rate
 from peer.wire.peer_pb2 import Answer, Offer
 
-MAX_ACTIVE = 3
-"""Maximum number of concurrent exchanges.
+MAX_ACTIVE = 4
+MAX_PER_PARTNER = 2
+"""Maximum number of concurrent exchanges, in total and with one partner.
 
-Exchanges run concurrently so that a slow partner does not block exchanges with other partners.
+Exchanges run concurrently so that the connection is not idle while one of them waits for a distant or slow partner.
 """
 
 MAX_OPEN = 2 * MAX_ACTIVE
 """Maximum number of open exchanges, including those whose outcome is still being queried."""
 
-MAX_PENDING_FACTOR = 0.85
-"""Limit on the sum of `Exchange.factor` over pending exchanges.
+MIN_EXCHANGE_S = 0.1
+"""A peer takes part in at most one exchange per this many seconds, because each has a fixed cost in CPU time."""
 
-To prevent overshooting, no new exchange starts while the sum exceeds this limit.
-"""
+FIRST_ROUND_S = 10.0
+"""Assumed duration of a round in seconds, used until the first step has been timed."""
 
-ADVISED_UPLOAD_MODELS = 0.25
-"""Recommended upload volume per round, as a fraction of the model size. Uploading less lowers the work weight."""
+CPU_SHARE = 0.1
+"""Maximum fraction of the time that a peer without a GPU spends on encoding, which competes with training."""
 
-MIN_RELATIVE_SPEED = MIN_UPLOAD_MODELS = 0.01
-"""Alarm thresholds for the training speed and the upload volume.
+FINAL_SWEEPS = 8
+MAX_FINAL_ROUNDS = 4
+"""The final averaging lasts long enough to exchange the whole model `FINAL_SWEEPS` times, but 1 to 4 rounds."""
 
-`MIN_RELATIVE_SPEED` is the minimum ratio of this peer's training speed to the median speed of the other peers.
-`MIN_UPLOAD_MODELS` is the minimum upload volume per round, as a fraction of the model size.
-"""
+MIN_RELATIVE_SPEED = 0.01
+"""Ratio of this peer's training speed to the median speed of the other peers below which an alarm is raised."""
+
+MAX_SWEEP_ROUNDS = 10
+"""Number of rounds needed to exchange the whole model once, above which an alarm is raised."""
 
 
 class Members(Protocol):
@@ -86,22 +94,22 @@ class Members(Protocol):
 class BaseAverager(ABC):
     """Manages the incoming and outgoing exchanges of one peer."""
 
-    def __init__(
-        self, budget: BandwidthBudget, members: Members, replica: Replica, stats: ExchangeStats, link: LinkEstimates
-    ) -> None:
-        self._run, self._members, self._replica, self._stats, self.link = replica.run, members, replica, stats, link
+    def __init__(self, budget: BandwidthBudget, members: Members, replica: Replica, stats: ExchangeStats) -> None:
+        self._run = replica.run
+        self._members = members
+        self._replica = replica
+        self._stats = stats
         self._view = WeightsView(replica.state, replica.lock)
-        self._planner = Planner(replica, budget, link)
-        self._schedule = ExchangeSchedule(replica.clock)
-        self._negotiator = Negotiator(members.peer_id, replica, self._planner, self._schedule)
+        self._model = SlicedModel(shapes_of(replica.state.weights), replica.run.exchange.codec)
+        self._order = SliceOrder(self._model.count)
         self._outcomes = OutcomeCache()
-        self._deltas = DeltaQueue(replica, self._view, stats)
+        self._deltas = DeltaQueue(replica, stats)
         self._random = random.Random(members.peer_id)
         self._open: list[Exchange] = []
         self._leaving = self._suspended = False
-        self._model_bytes, self._sent_bytes = 4 * sum(self._view.sizes.values()), 0
-        # Time of the last accepted offer from a peer with a low work weight.
-        self._light_s = -math.inf
+        self._cpu_s = 0.0  # CPU time of the last exchange
+        self.pacer = Pacer(budget, self._model.slice_bytes, stats.now())
+        self._sweep = SweepTimer(self._model.count, stats.now())
 
     @property
     def counts(self) -> Counts:
@@ -111,22 +119,43 @@ class BaseAverager(ABC):
     @property
     def partners(self) -> tuple[str, ...]:
         """Peer ids of the partners in the active exchanges."""
-        return tuple(exchange.partner for exchange in self._active if exchange.terms is not None)[:MAX_ACTIVE]
+        return tuple(dict.fromkeys(exchange.partner for exchange in self._active if exchange.protocol is not None))
 
-    def _adapt(self) -> None:
-        """Update the replica's settings and the alarms after a round."""
-        plan, enough = self._planner.plan, min(MIN_EXCHANGES, self._run.exchange.per_round)
-        by_bytes = plan.round_bytes / 2 / self._model_bytes / ADVISED_UPLOAD_MODELS
-        mixing = min(1.0, by_bytes**2, plan.exchanges / enough) if enough else 1.0
-        # The final averaging and model exports use the work weights that were in effect during training.
-        if not self._replica.clock.run_is_over:
-            self._replica.adapt_settings(self._sent_bytes / self._model_bytes, mixing)
-        self._sent_bytes = 0
-        self._check_contribution()
+    @property
+    def final_averaging_s(self) -> float:
+        """Duration of the averaging that follows the last round, in seconds."""
+        round_s = min(self._replica.clock.round_s, self._run.round_seconds or math.inf)
+        return min(max(round_s, FINAL_SWEEPS * self._allowed_sweep_s), MAX_FINAL_ROUNDS * round_s)
+
+    @property
+    def _allowed_sweep_s(self) -> float:
+        """Time in which the allowance pays for exchanging the whole model once, in seconds."""
+        return 8 * self._model.slice_bytes * self._model.count / self.pacer.allowance
+
+    @property
+    def _interval_s(self) -> float:
+        """Minimum time between two offers. A peer also answers offers, so it takes part in twice as many exchanges."""
+        clock = self._replica.clock
+        cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not clock.run_is_over else 0.0
+        round_s = clock.round_s or FIRST_ROUND_S
+        exchange_s = max(round_s / max(1, self._run.exchange.per_round), cpu_s / CPU_SHARE, MIN_EXCHANGE_S)
+        return 2 * exchange_s
+
+    def _start_period(self) -> None:
+        """Prepare for a period in which this peer takes part in the swarm."""
+        self._sweep = SweepTimer(self._model.count, self._stats.now())
+        self._advance()
+
+    def _advance(self) -> None:
+        """Refill the token bucket, and tell the replica how fast its weights are being mixed."""
+        now_s = self._stats.now()
+        self.pacer.advance(now_s, self._interval_s)
+        if self._run.exchange.per_round:
+            self._replica.sweep_s = self._sweep.estimate(now_s, self._allowed_sweep_s)
 
     def _check_contribution(self) -> None:
         """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""
-        clock, unit, live = self._replica.clock, self._run.unit, self._members.live
+        unit, live = self._run.unit, self._members.live
         speeds = [each.claims.tokens_per_s for each in live if each.claims.tokens_per_s]
         if speeds and (own := self._replica.claims.tokens_per_s) and not self._run.exchange.equal_weights:
             typical = median_low(speeds)
@@ -135,15 +164,15 @@ class BaseAverager(ABC):
                 "use a GPU, or join a run with a smaller model"
             )
             self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
-        if live and self.link.seen_bits_per_s and clock.round_s:
-            round_s = self._run.round_seconds or clock.round_s  # the last round may have been unusually short or long
-            sent, model = self._planner.plan.round_bytes / 2 * round_s / clock.round_s, self._model_bytes
-            needed = rate(8 * ADVISED_UPLOAD_MODELS * model / round_s)
+        round_s = self._run.round_seconds or self._replica.clock.round_s
+        if live and self.pacer.bandwidth.bits_per_s and round_s:
+            sweep_s = self._allowed_sweep_s
             detail = (
-                f"this peer can upload only {size(sent)} per round for a model of {size(model)}, so most of its work "
-                f"is lost. Allow {needed} for exchanges (--max-upload, --share), or choose a smaller model"
+                f"this peer needs {duration(sweep_s)} to exchange the model once, so most of its work is lost. Allow "
+                f"{rate(self.pacer.allowance * sweep_s / round_s)} for exchanges (--max-upload, --share), or choose a "
+                "smaller model"
             )
-            self._stats.check_minimum("slow-upload", sent / model, MIN_UPLOAD_MODELS, detail)
+            self._stats.check_minimum("slow-upload", round_s / sweep_s, 1 / MAX_SWEEP_ROUNDS, detail)
 
     @property
     def _active(self) -> list[Exchange]:
@@ -151,32 +180,44 @@ class BaseAverager(ABC):
         return [exchange for exchange in self._open if exchange.active]
 
     @property
-    def _pending(self) -> list[Exchange]:
-        """The exchanges whose deltas have not been applied yet."""
-        return self._active + self._deltas.pending
-
-    @property
-    def _load(self) -> float:
-        """The weighted number of pending exchanges.
-
-        Each exchange contributes 1 to the total, or less than 1 if the partner has a lower work weight than this peer.
-        """
-        return sum(min(1.0, each.pull) for each in self._pending)
-
-    @property
     def _is_busy(self) -> bool:
-        return len(self._pending) >= MAX_ACTIVE or sum(each.factor for each in self._pending) > MAX_PENDING_FACTOR
+        is_away = self._suspended or self._replica.clock.is_stalled
+        return is_away or len(self._active) >= MAX_ACTIVE or len(self._open) >= MAX_OPEN
+
+    def _has_slot_for(self, partner: str) -> bool:
+        return sum(exchange.partner == partner for exchange in self._open) < MAX_PER_PARTNER
+
+    def _free_slices(self, except_for: Sequence[Exchange] = ()) -> list[int]:
+        """Return the slices that are in no exchange and have no pending delta, least recently exchanged first."""
+        pending = [each for each in self._active + self._deltas.pending if each not in except_for]
+        return self._order.stalest(excluded={index for exchange in pending for index in exchange.slices})
 
     def _pull(self, own: float, claimed: float) -> float:
         return partner_pull(own, self._run.exchange.work_weight(claimed))
 
-    def _weigh(self, exchange: Exchange, own: float, claimed: float) -> None:
-        """Set how far this peer moves toward its partner, based on the work weights of both peers.
+    def _begin(self, exchange: Exchange, slices: Sequence[int], own_weight: float, claimed_weight: float) -> None:
+        """Start the protocol of an accepted exchange.
 
         If the partner reports an implausibly high work weight, the delta is kept only if it improves the model.
         """
-        exchange.pull = self._pull(own, claimed)
-        exchange.must_improve = self._run.exchange.work_weight(claimed) > self._replica.max_plausible_weight
+        exchange.pull = self._pull(own_weight, claimed_weight)
+        exchange.must_improve = self._run.exchange.work_weight(claimed_weight) > self._replica.max_plausible_weight
+        exchange.slices = slices
+        layout = self._model.layout(slices)
+        is_initiator = exchange.role == "initiator"
+        exchange.protocol = ExchangeProtocol(is_initiator, layout, exchange.exchange_id, exchange.check_norm)
+        self._reserve(exchange, len(slices) * self._model.slice_bytes)
+        self._order.record(slices)
+
+    def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
+        """Change the number of tokens that an exchange has taken from the bucket."""
+        self.pacer.spend(size_bytes - exchange.reserved_bytes)
+        exchange.reserved_bytes = size_bytes
+
+    @property
+    def _compute_ms(self) -> int:
+        """Maximum time, in milliseconds, that this peer may spend computing without sending a message."""
+        return min(MAX_COMPUTE_MS, int(2000 * max(self._replica.clock.step_s, self._cpu_s)) + 1000)
 
     # ------------------------------------------------------------------ as initiator
 
@@ -186,13 +227,10 @@ class BaseAverager(ABC):
         Returns:
             The partner, a refusal if no partner is available, or None if no exchange is due.
         """
-        plan = self._planner.plan
-        self._stats.planned(plan, self.link, self._replica.clock.round)
-        if self._leaving or self._suspended or self._replica.is_final or self._replica.clock.is_stalled:
+        self._advance()
+        if self._leaving or self._replica.is_final or not self._run.exchange.per_round:
             return None
-        if self._is_busy or len(self._open) >= MAX_OPEN:
-            return None
-        if self._schedule.spent(plan.round_bytes) or not self._schedule.due(plan.exchanges, len(self._active)):
+        if not self.pacer.slices_to_offer() or self._is_busy or not self._free_slices():
             return None
         partner = self._choose_partner()
         if isinstance(partner, Refusal) and not self._open:
@@ -200,19 +238,19 @@ class BaseAverager(ABC):
         return partner
 
     def _choose_partner(self) -> Member | Refusal:
-        busy_with = {exchange.partner for exchange in self._open}
         members, now_s = self._members.live, self._members.now()
         members = [member for member in members if is_fresh(member, now_s)] or members
         own = self._replica.summary
-        checked = [(each, check_partner(own, each.summary)) for each in members if each.peer_id not in busy_with]
+        checked = [(each, check_partner(own, each.summary)) for each in members if self._has_slot_for(each.peer_id)]
         refusals = [refusal for _, refusal in checked if refusal is not None]
         if refusals and len(refusals) == len(checked):
             return refusals[0]
+        round_s = self._replica.clock.round_s
         return choose_partner(
             [member for member, refusal in checked if refusal is None],
             self._members.peer_id,
             self._replica.clock.round,
-            self._run.exchange.max_lag + self._schedule.rounds_in(self._members.record_age_s),
+            self._run.exchange.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0),
             self._stats.scores,
             self._stats.now(),
             self._random,
@@ -222,105 +260,87 @@ class BaseAverager(ABC):
     def _open_exchange(self, partner: Member, exchange_id: bytes) -> Exchange:
         exchange = Exchange("initiator", partner.peer_id, exchange_id, record_expires_s=partner.expires_s)
         exchange.has_other_data = validate_on_different_data(self._replica.summary, partner.summary)
+        free = self._free_slices()
+        # Leave half of the model to other exchanges, and let the responder choose from twice as many slices as needed.
+        count = min(self.pacer.slices_to_offer(), len(free), math.ceil(self._model.count / 2))
+        exchange.slices = free[: 2 * count]
+        exchange.max_slices = count
+        self._reserve(exchange, count * self._model.slice_bytes)
         self._open.append(exchange)
         return exchange
 
     def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer:
         self._stats.scores.record_route(exchange.partner, is_relayed)
-        preferred = self._negotiator.preferred_terms(exchange.partner, self._load, is_relayed)
-        offer = self._negotiator.offer(exchange.exchange_id, preferred)
-        offer.summary.CopyFrom(self._replica.summary.to_wire())
-        return offer
+        return Offer(
+            protocol=PROTOCOL,
+            run_id=self._run.run_id,
+            exchange_id=exchange.exchange_id,
+            compute_ms=self._compute_ms,
+            slices=exchange.slices,
+            max_slices=exchange.max_slices,
+            summary=self._replica.summary.to_wire(),
+        )
 
-    def _read_answer(self, exchange: Exchange, offer: Offer, answer: Answer) -> Terms | None:
-        """Return the agreed terms, or None if the offer was declined."""
-        exchange.partner_round, exchange.retry_after_s = answer.round, answer.retry_after_ms / 1000
+    def _read_answer(self, exchange: Exchange, offer: Offer, answer: Answer) -> None:
+        """Start the protocol if the offer was accepted, or record why it was declined."""
+        exchange.partner_round = answer.round
         exchange.partner_compute_ms = min(answer.compute_ms, MAX_COMPUTE_MS)
-        terms = self._negotiator.accepted_terms(Terms(offer.codec, offer.budget_bytes, offer.weight), answer)
-        if isinstance(terms, Refusal):
-            exchange.declined = terms
-        else:
-            exchange.terms = terms
-            self._weigh(exchange, offer.summary.work_weight, answer.work_weight)
-            self._schedule.begin(terms)
-        return exchange.terms
-
-    def _initiator(self, exchange: Exchange, terms: Terms) -> Initiator:
-        """Allocate a rank to each tensor and choose the initial bases."""
-        allocation, began_s = self._planner.allocations[terms.codec], time.thread_time()
-        warm_starts = self._planner.warm_starts
-        ranks = allocation.ranks(warm_starts, self._replica.sensitivity, terms.budget_bytes)
-        slices = allocation.parts(ranks, terms.budget_bytes)
-        seed = exchange_seed(exchange.exchange_id)
-        bases = initial_bases(slices, warm_starts, seed, self._view.read_momentum)
-        exchange.prepared_s = time.thread_time() - began_s
-        sample = self._view.sample(exchange.exchange_id)
-        return Initiator(allocation.codec, ranks, slices, bases, exchange.check_norm, sample)
+        exchange.retry_after_s = answer.retry_after_ms / 1000
+        exchange.declined = check_answer(offer, answer)
+        if exchange.declined is None:
+            self._begin(exchange, list(answer.slices), offer.summary.work_weight, answer.work_weight)
+            self.pacer.record_offer()
 
     # ------------------------------------------------------------------ as responder
 
-    def _answer(self, offer: Offer) -> tuple[Answer, Exchange | None]:
+    def _answer(self, partner: str, offer: Offer) -> tuple[Answer, Exchange | None]:
         """Return the answer to an offer, together with the new exchange if the offer is accepted."""
-        terms = self._decide(offer)
-        answer = self._negotiator.answer(terms)
-        if isinstance(terms, Refusal):
+        self._advance()
+        own = self._replica.summary
+        slices = self._check(partner, offer, own) or self._choose_slices(partner, offer, own)
+        if isinstance(slices, Refusal):
             # Transient refusals and bans are counted by the initiator.
-            if terms.reason not in (*PASSING, "banned"):
-                self._stats.declined(offer.peer_id[:64], terms)
+            if slices.reason not in (*PASSING, "banned"):
+                self._stats.declined(partner, slices)
+            retry_after_ms = int(1000 * min(self.pacer.refill_s, LONGEST_REST_S)) if slices.reason == "budget" else 0
+            answer = Answer(reason=slices.reason, detail=slices.detail, round=own.round, retry_after_ms=retry_after_ms)
             return answer, None
-        exchange = Exchange("responder", offer.peer_id, offer.exchange_id, terms)
-        summary = StateSummary.from_wire(offer.summary)
-        exchange.has_other_data = validate_on_different_data(self._replica.summary, summary)
-        answer.work_weight = self._replica.work_weight
-        self._weigh(exchange, answer.work_weight, summary.work_weight)
-        if exchange.pull < LIGHT_PULL:
-            self._light_s = self._stats.now()
-        exchange.partner_round, exchange.partner_compute_ms = offer.round, offer.compute_ms
-        allocation = self._planner.allocations[terms.codec]
-        exchange.protocol = Responder(
-            allocation.codec,
-            lambda ranks: allocation.parts(ranks, terms.budget_bytes),
-            exchange.check_norm,
-            self._view.sample(offer.exchange_id),
-        )
+        other = StateSummary.from_wire(offer.summary)
+        exchange = Exchange("responder", partner, offer.exchange_id)
+        exchange.partner_round = other.round
+        exchange.partner_compute_ms = offer.compute_ms
+        exchange.has_other_data = validate_on_different_data(own, other)
+        self._begin(exchange, slices, own.work_weight, other.work_weight)
         self._open.append(exchange)
-        self._schedule.begin(terms)
+        answer = Answer(round=own.round, compute_ms=self._compute_ms, work_weight=own.work_weight, slices=slices)
         return answer, exchange
 
-    def _decide(self, offer: Offer) -> Terms | Refusal:
-        """Return the terms of an offered exchange, or a refusal."""
+    def _check(self, partner: str, offer: Offer, own: StateSummary) -> Refusal | None:
+        """Return the reason why this peer cannot exchange with the initiator at all, if there is one."""
         if self._leaving:
             return Refusal("stopping", "this peer is leaving the swarm; try another peer")
         if self._replica.is_final:
             return Refusal("finished", "the run has finished, so this peer no longer accepts exchanges")
-        if self._stats.scores.is_banned(offer.peer_id, self._stats.now()):
+        if partner == self._members.peer_id:
+            return Refusal("self", "the offer uses this peer's own id; give each daemon a separate home folder")
+        if self._stats.scores.is_banned(partner, self._stats.now()):
             return Refusal("banned", "temporarily banned after too many refused deltas; try another peer")
-        if offer.exchange_id in self._outcomes:
+        if offer.exchange_id in self._outcomes or any(each.exchange_id == offer.exchange_id for each in self._open):
             return Refusal("replayed", "this exchange id has already been used; generate a new one")
-        try:
-            if (refusal := check_partner(self._replica.summary, StateSummary.from_wire(offer.summary))) is not None:
-                return refusal
-        except ProtocolError as error:
-            return Refusal(error.reason, error.detail)
-        with_initiator = [exchange for exchange in self._active if exchange.partner == offer.peer_id]
-        offering = any(each.protocol is None and each.role == "initiator" for each in with_initiator)
-        is_away = self._suspended or self._replica.clock.is_stalled
-        busy = is_away or self._is_busy or self._is_crowding(offer) or (bool(with_initiator) and not offering)
-        return self._negotiator.decide(offer, busy, offering, self._load + 1)
+        return check_offer(offer, self._run.run_id, own, self._run.exchange.max_lag, self._model.count)
 
-    def _is_crowding(self, offer: Offer) -> bool:
-        """Return whether an offer exceeds the rate limit for partners with a low work weight.
-
-        The limit is shared by all such partners and allows at least one exchange per round.
-        """
-        own, claimed = self._replica.work_weight, offer.summary.work_weight
-        if (pull := self._pull(own, claimed)) >= LIGHT_PULL:
-            return False
-        others = [each.claims.state.work_weight for each in self._members.live if each.peer_id != offer.peer_id]
-        pulls = [pull, *(self._pull(own, weight) for weight in others)]
-        share = sum(each for each in pulls if each < LIGHT_PULL) / sum(pulls)
-        interval_s = self._replica.clock.round_s / max(1.0, share * self._planner.plan.exchanges)
-        return share < 1 and self._stats.now() < self._light_s + interval_s
+    def _choose_slices(self, partner: str, offer: Offer, own: StateSummary) -> list[int] | Refusal:
+        """Return the offered slices that this peer has time and bandwidth for."""
+        is_light = self._pull(own.work_weight, offer.summary.work_weight) < LIGHT_PULL
+        if not (count := min(offer.max_slices, self.pacer.slices_to_accept(is_light))):
+            return Refusal("budget", "no bandwidth to spare; retry later")
+        # If two offers cross, the peer with the smaller id keeps the slices that it has offered.
+        unanswered = [each for each in self._open if each.partner == partner and each.protocol is None]
+        free = self._free_slices(except_for=unanswered if partner < self._members.peer_id else ())
+        slices = choose_slices(offer.slices, free, count)
+        if not slices or self._is_busy or not self._has_slot_for(partner):
+            return Refusal("busy", "busy with other exchanges; retry later")
+        return slices
 
     # ------------------------------------------------------------------ both
 
@@ -329,13 +349,15 @@ class BaseAverager(ABC):
         self._open.remove(exchange)
         if exchange.role == "responder":
             self._outcomes.add(exchange.exchange_id, exchange.applied)
-        self._schedule.spend(sum(exchange.bytes) - (exchange.terms.budget_bytes if exchange.terms else 0))
+        self._reserve(exchange, exchange.bytes[0])
+        if exchange.applied:
+            fraction = exchange.delta.layout.sizes.total() / sum(self._model.sizes.values())
+            exchange.divergence = estimate_divergence(exchange.delta.distance, fraction, exchange.model_norm)
         refusal = self._deltas.clip(exchange) if exchange.applied else exchange.refusal()
         if refusal is None and (adding := self._deltas.add(exchange)) is not None:
-            if exchange.role == "initiator" or exchange.pull >= LIGHT_PULL:
-                self._schedule.done(*exchange.bytes)
-            self._sent_bytes += exchange.bytes[0]
-            self._stats.done(exchange.event(self._replica.clock.round), exchange.pull < LIGHT_PULL)
+            self._sweep.record(len(exchange.slices), self._stats.now())
+            event = exchange.event(self._replica.clock.round, self.pacer.bandwidth.bits_per_s)
+            self._stats.done(event, exchange.pull < LIGHT_PULL)
             self._on_queued(exchange, adding)
         elif refusal is None:
             detail = "this peer stopped before the partner confirmed the exchange"
@@ -352,6 +374,5 @@ class BaseAverager(ABC):
     def _on_queued(self, exchange: Exchange, adding: Future[Refusal | None]) -> None:
         """Handle a completed exchange whose delta has been queued.
 
-        Implementations must update the planner. They must also call `DeltaQueue.record_result` once the `adding` future
-        completes.
+        Implementations must call `DeltaQueue.record_result` once the `adding` future completes.
         """

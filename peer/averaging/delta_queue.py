@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from concurrent.futures import Future
-from dataclasses import replace
 
-from peer.averaging.clipping import DeltaClipper, DeltaNorms
+from peer.averaging.clipping import DeltaClipper
+from peer.averaging.divergence import ALARM_ON
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
-from peer.core.divergence import ALARM_ON
 from peer.core.token_count import LIGHT_PULL
 from peer.errors import Refusal
 from peer.replica.replica import Replica
-from peer.replica.step_queue import WeightsView
 from peer.replica.validator import LossGuard
 
 
@@ -27,12 +26,14 @@ class DeltaQueue:
         check: Whether the loss guard checks deltas. The checks are disabled during shutdown to save time.
     """
 
-    def __init__(self, replica: Replica, view: WeightsView, stats: ExchangeStats) -> None:
+    def __init__(self, replica: Replica, stats: ExchangeStats) -> None:
         self.pending: list[Exchange] = []
         self.fault: BaseException | None = None
         self.check = True
-        self._replica, self._stats = replica, stats
-        self._clipper = DeltaClipper(view.sizes)
+        self._replica = replica
+        self._stats = stats
+        self._size = sum(weight.numel() for weight in replica.state.weights.values())
+        self._clipper = DeltaClipper()
         self._stall_s = 0.0
 
     def clip(self, exchange: Exchange) -> Refusal | None:
@@ -41,17 +42,18 @@ class DeltaQueue:
         Each peer clips the delta independently of its partner. Clipping therefore shifts the mean of the swarm's
         weights, but by less than an unclipped outlier would.
         """
-        assert exchange.protocol is not None and exchange.terms is not None
-        norms = DeltaNorms(exchange.protocol.norms, exchange.protocol.size_bytes)
+        delta = exchange.delta
+        model_rms = exchange.model_norm / math.sqrt(self._size)
+        verdict = self._clipper.judge(exchange.partner, delta.norms, delta.layout.sizes, model_rms)
         offended = self._stats.scores.backoff(exchange.partner).offenses > 0
-        is_foreign = exchange.has_other_data and (exchange.protocol.divergence or 0.0) > ALARM_ON
-        exchange.suspicious = offended or is_foreign or self._clipper.is_outlier(norms, exchange.model_norm)
+        is_foreign = exchange.has_other_data and exchange.divergence > ALARM_ON
+        exchange.suspicious = offended or is_foreign or verdict.is_outlier
+        exchange.clipping = verdict.factor
         # The weights of a much faster peer can legitimately differ from those of a slow majority. Its deltas are
         # therefore clipped but not refused, so that the peer is not banned.
-        factor = self._clipper.clip(exchange.partner, norms, exchange.model_norm, exchange.pull <= 2 - LIGHT_PULL)
-        if isinstance(factor, Refusal):
-            return factor
-        exchange.terms = replace(exchange.terms, weight=factor * exchange.terms.weight)
+        if verdict.is_excessive and exchange.pull <= 1 - LIGHT_PULL:
+            detail = f"the delta was discarded because its norm is {1 / verdict.factor:.0f} times the outlier threshold"
+            return Refusal("proportion", detail)
         return None
 
     def add(self, exchange: Exchange) -> Future[Refusal | None] | None:
@@ -60,21 +62,20 @@ class DeltaQueue:
         Returns:
             A future for the result, or None if this peer has left the swarm.
         """
-        assert exchange.protocol is not None and exchange.terms is not None
-        delta = exchange.protocol.delta
-        weight = -exchange.factor if exchange.role == "initiator" else exchange.factor
+        delta = exchange.delta
         replica, check = self._replica, self.check
         if not replica.is_active:
             return None
+
+        def add(times: float) -> None:
+            replica.add_delta(delta, times * exchange.factor)
 
         def add_delta() -> Refusal | None:
             # The final model has already been saved, and the served weights must remain identical to it.
             if replica.is_final:
                 return Refusal("finished", "the run ended before the delta could be applied")
             began_s, guard = time.perf_counter(), replica.guard if check else LossGuard()
-            refusal = guard.apply(
-                lambda times: replica.add_delta(delta, times * weight), exchange.suspicious, exchange.must_improve
-            )
+            refusal = guard.apply(add, exchange.suspicious, exchange.must_improve)
             self._stall_s += time.perf_counter() - began_s
             return refusal
 

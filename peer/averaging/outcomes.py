@@ -8,12 +8,10 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from peer.averaging.bandwidth import LinkEstimates
+from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
 from peer.averaging.exchange import Exchange
 from peer.averaging.partners import PeerScores
-from peer.core.divergence import ALARM_ON, DivergenceMonitor
 from peer.core.member import Member
-from peer.core.negotiation import ExchangePlan
 from peer.errors import Refusal, Unreachable
 from peer.membership.member_list import MemberList
 from peer.monitoring import events
@@ -21,14 +19,11 @@ from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Skip
 from peer.wire.peer_pb2 import Inquiry, Message, Outcome
 
-PASSING = ("busy", "collision", "starting", "stopping", "budget")
+PASSING = ("busy", "starting", "stopping", "budget")
 """Refusal reasons that indicate a transient condition. The partner is not penalized for them."""
 
 OFFENSES = ("harmful", "malformed", "non-finite", "oversized", "proportion", "replayed")
 """Refusal reasons for which the partner is penalized more heavily than for a lost connection."""
-
-NOTICEABLE = 1.25
-"""A plan is logged again when one of its values changes by this factor."""
 
 MAX_OUTCOMES = 256
 ANSWER_S = 10.0
@@ -62,8 +57,6 @@ class ExchangeStats:
         self._log, self.now = events.write if events else lambda _: None, now
         self._divergence = DivergenceMonitor()
         self._no_partner = ""
-        self._plan: ExchangePlan | None = None
-        self._reported = 0
         self._alarms: set[str] = set()
 
     def done(self, exchange: events.ExchangeDone, is_light: bool = False) -> None:
@@ -104,25 +97,12 @@ class ExchangeStats:
             self._log(Skip(None, "declined", refusal.reason, refusal.detail))
             self._no_partner = refusal.reason
 
-    def planned(self, plan: ExchangePlan, link: LinkEstimates, round: int) -> None:
-        """Log the exchange plan if it has changed significantly since it was last logged."""
-        if self._plan is not None and not _differs(plan, self._plan):
-            return
-        self._plan = plan
-        rates = {"up_bits_per_s": link.bits_per_s, "rtt_s": link.rtt_s}
-        self._log(events.Plan(round, plan.exchanges, plan.codec, plan.budget_bytes, **rates, detail=plan.why))
-
     def check_minimum(self, what: str, value: float, minimum: float, detail: str) -> None:
         """Raise an alarm if a value is below its minimum, and clear it once the value reaches twice the minimum."""
         is_on = value < (2 * minimum if what in self._alarms else minimum)
         if is_on != (what in self._alarms):
             self._alarms ^= {what}
             self._log(Alarm(what, is_on, detail if is_on else f"the {what} alarm has been cleared"))
-
-    def take_done(self) -> int:
-        """Return the number of exchanges since the last call."""
-        done, self._reported = self.counts.exchanges - self._reported, self.counts.exchanges
-        return done
 
     def _fail(self, exchange: Exchange, refusal: Refusal, bytes_sent: int, bytes_received: int) -> None:
         self._count(bytes_sent, bytes_received)
@@ -142,13 +122,6 @@ class ExchangeStats:
             self.scores.record_offense(partner, self.now())
         else:
             self.scores.record_failure(partner, self.now(), record_expires_s)
-
-
-def _differs(new: ExchangePlan, old: ExchangePlan) -> bool:
-    if new.codec != old.codec:
-        return True
-    pairs = ((new.exchanges, old.exchanges), (new.budget_bytes, old.budget_bytes))
-    return any(max(pair) > NOTICEABLE * min(pair) for pair in pairs)
 
 
 class OutcomeCache(OrderedDict[bytes, bool]):

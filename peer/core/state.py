@@ -37,11 +37,10 @@ class State:
     Attributes:
         weights: The averaged tensors (trainable parameters and running statistics). These are the model's own float32
             tensors, not copies.
-        anchor: The weights at the start of the round, plus all deltas applied since then.
-        outer: State of the outer optimizer, mapping each slot name to tensors shaped like the weights.
+        anchor: A trailing average of the weights, which is the state of the outer optimizer (see `peer.optim.outer`).
         inner: State of the inner optimizer, indexed by slot name and then by parameter name. This field is populated
             only in checkpoints and downloaded states.
-        round: Number of completed outer steps.
+        round: Number of completed rounds.
         step: Number of inner steps that this peer has taken.
         work: Amount of work done in these inner steps, measured in `Run.unit`.
         shard: Index of the data shard that this peer reads.
@@ -60,7 +59,6 @@ class State:
 
     weights: Tensors
     anchor: Tensors = field(default_factory=dict)
-    outer: dict[str, Tensors] = field(default_factory=dict)
     inner: dict[str, dict[str, Any]] = field(default_factory=dict)
     round: int = 0
     step: int = 0

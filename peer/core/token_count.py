@@ -15,7 +15,7 @@ from statistics import fmean, median_low
 
 MAX_TOKENS = 10**18
 MIN_CLAIMS = 3
-LIGHT_PULL = 0.5
+LIGHT_PULL = 0.25
 """Value of `partner_pull` below which a partner is considered to have a low work weight.
 
 The work weight of such a partner is less than one third of this peer's work weight.
@@ -55,14 +55,14 @@ def bound_weight(claimed: float) -> float:
 
 
 def partner_pull(own: float, partner: float) -> float:
-    """Return the factor, between 0 and 2, by which this peer scales a delta.
+    """Return the fraction of the way by which this peer moves toward its partner in an exchange.
 
-    The factor is 1 if both peers have the same work weight.
+    The fraction is ½ if both peers have the same work weight.
 
     Since ``a * partner_pull(a, b) == b * partner_pull(b, a)``, any delta preserves the weighted mean.
     """
     own, partner = bound_weight(own), bound_weight(partner)
-    return 2 * partner / (own + partner)
+    return partner / (own + partner)
 
 
 def tokens_at_round(round: int, claims: Iterable[tuple[int, int]]) -> int:

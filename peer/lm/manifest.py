@@ -320,7 +320,7 @@ class Manifest(Run):
         width = self.config.get("n_embd") or self.config.get("hidden_size") or 4096
         inner = InnerConfig(lr=round(1 / max(512, width), 5), beta1=0.5, weight_decay=0.0)  # see docs/fine-tuning.md
         run = replace(
-            self, lora=lora, init_hash="", data=data, inner=inner, outer=OuterConfig(momentum=0.0, max_lr_scale=1.5)
+            self, lora=lora, init_hash="", data=data, inner=inner, outer=OuterConfig(gain=1.0, max_lr_scale=1.5)
         )
         run = replace(run, exchange=replace(run.exchange, non_iid=True))
         return replace(run, round_seconds=LORA_ROUND_S, inner_steps=None).with_length(None, LORA_EPOCHS, None)

@@ -1,9 +1,9 @@
 """Decides which parts of the training state are offloaded from the GPU to the CPU.
 
 Weights, gradients and activations stay on the GPU. Other state is offloaded one parameter at a time until training fits
-into GPU memory. State is offloaded in order of increasing frequency of use: first the outer momentum (used once per
-round), then the anchor (also used in every exchange), and finally the inner optimizer's state (used in every step). All
-computation still runs on the GPU (see `peer.core.state.on_device`), so results are bit-identical.
+into GPU memory. State is offloaded in order of increasing frequency of use: first the anchor (used in outer steps and
+exchanges), and then the inner optimizer's state (used in every step). The steps still run on the GPU (see
+`peer.core.state.on_device`), so their results are bit-identical.
 
 This module does not use torchao's CPUOffloadOptimizer, because that optimizer keeps a second copy of the weights, and
 deltas from other peers would not be applied to that copy.
@@ -49,7 +49,7 @@ save more activations.
 
 Shapes = Mapping[str, tuple[int, ...]]
 Sizes = dict[str, dict[str, int]]
-"""Sizes in bytes, keyed by state category ("momentum", "anchor", "inner" or "resident") and parameter name."""
+"""Sizes in bytes, keyed by state category ("anchor", "inner" or "resident") and parameter name."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes
     total = needed_bytes + sum(sum(each.values()) for each in sizes.values())
     missing, moved = total - gpu_bytes, dict[str, list[str]]()
     reason = f"training needs {size(total)}, and the GPU has {size(gpu_bytes)} free"
-    for part in ("momentum", "anchor", "inner"):
+    for part in ("anchor", "inner"):
         before = missing
         for name, size_bytes in sizes.get(part, {}).items():
             # PyTorch rounds the size of pinned memory allocations up to a power of two.
@@ -134,9 +134,9 @@ def state_sizes(inner: InnerConfig, shapes: Shapes) -> Sizes:
     for weight in weights.values():
         weight.grad = torch.empty_like(weight)
     optimizer.step()
-    sizes: Sizes = {"momentum": {}, "anchor": {}, "inner": {}, "resident": {}}
+    sizes: Sizes = {"anchor": {}, "inner": {}, "resident": {}}
     for name, weight in weights.items():
-        sizes["momentum"][name] = sizes["anchor"][name] = weight.nbytes
+        sizes["anchor"][name] = weight.nbytes
         slots = [each for each in optimizer.state[weight].values() if each.is_meta]
         sizes["resident" if name in resident else "inner"][name] = sum(each.nbytes for each in slots)
     return sizes

@@ -62,8 +62,8 @@ class Start(Event):
     parameters: number of model parameters
     device: torch device
     dtype: torch dtype used for the forward and backward passes
-    round: number of completed outer steps
-    rounds: total number of outer steps; an estimate if the run has a token budget, or 0 if unknown
+    round: number of completed rounds
+    rounds: total number of rounds; an estimate if the run has a token budget, or 0 if unknown
     how: source of the initial state: "fresh" (the run's initial weights), "resumed" (a checkpoint), "caught-up"
         (another peer), "fresh-alone" (initial weights, because no other peer was found)
     addresses: this peer's "host:port" addresses in order of preference
@@ -103,9 +103,9 @@ class Start(Event):
 
 @dataclass(frozen=True)
 class Round(Event):
-    """An outer step has completed. The exchange and byte counts are cumulative.
+    """A round has completed. The exchange and byte counts are cumulative.
 
-    round: number of completed outer steps
+    round: number of completed rounds
     steps: number of inner steps in this round
     loss: mean training loss of the round, in nats per token
     lr: inner learning rate at the end of the round
@@ -127,8 +127,12 @@ class Round(Event):
     others_loss: median loss reported by the other live peers, or null if no loss was reported
     epoch: estimated number of passes over the corpus by all peers combined, null if the corpus size is unknown
     swarm_tokens: estimated total number of training tokens processed by all peers
-    rounds: total number of outer steps, as in the `start` event
+    rounds: total number of rounds, as in the `start` event
     work_share: this peer's averaging weight as a fraction of the total weight of all peers, from 0 to 1
+    gain: factor by which the outer momentum multiplies a steady movement of the weights (1 for a peer alone)
+    sweep_s: measured time in which this peer exchanges the whole model once, in seconds, or null for a peer alone
+    sent_bits_per_s: rate at which exchanges uploaded during this round
+    allowance_bits_per_s: rate at which exchanges may upload, given the measured bandwidth and the user's limits
     """
 
     kind = "round"
@@ -156,13 +160,17 @@ class Round(Event):
     swarm_tokens: int = 0
     rounds: int = 0
     work_share: float = 1.0
+    gain: float = 1.0
+    sweep_s: float | None = None
+    sent_bits_per_s: float = 0.0
+    allowance_bits_per_s: float | None = None
 
 
 @dataclass(frozen=True)
 class Evaluation(Event):
     """The loss on the validation set was measured.
 
-    round: number of completed outer steps
+    round: number of completed rounds
     epoch: estimated number of passes over the corpus, as in the `round` event
     loss: validation loss, in nats per token
     best_loss: lowest validation loss so far
@@ -185,16 +193,15 @@ class ExchangeDone(Event):
 
     partner: peer id of the partner
     role: this peer's role, "initiator" or "responder"
-    round: outer steps completed by this peer
-    partner_round: outer steps completed by the partner
-    codec: negotiated codec for compressing the delta, such as "rank-int4"
-    budget_bytes: negotiated byte budget, covering both sent and received bytes
+    round: rounds completed by this peer
+    partner_round: rounds completed by the partner
+    slices: number of slices of the model that were averaged (a model has up to 16)
     weight: scale factor that this peer applies to the delta (reduced if the delta is unusually large)
     bytes_sent: bytes sent in this exchange
     bytes_received: bytes received in this exchange
     seconds: wall time of the exchange, measured from the offer
     rtt_s: round-trip time of the offer in seconds, null for the responder
-    up_bits_per_s: highest measured upload rate in bits per second, null if it could not be measured
+    up_bits_per_s: estimated upload bandwidth in bits per second, null until it has been measured
     delta_norm: L2 norm of the delta
     divergence: distance of the two peers' weights from their mean before the exchange, relative to the norm of the
         mean, or null if it was not measured
@@ -206,8 +213,7 @@ class ExchangeDone(Event):
     role: str
     round: int
     partner_round: int
-    codec: str
-    budget_bytes: int
+    slices: int
     weight: float
     bytes_sent: int
     bytes_received: int
@@ -240,29 +246,6 @@ class Skip(Event):
     bytes_sent: int = 0
     bytes_received: int = 0
     exchange_id: str | None = None
-
-
-@dataclass(frozen=True)
-class Plan(Event):
-    """The planned number or size of exchanges has changed.
-
-    round: number of completed outer steps
-    exchanges: planned number of exchanges per round (may be less than 1)
-    codec: codec to offer to partners (if a more accurate codec is also offered, `detail` names it)
-    budget_bytes: proposed byte budget per exchange, covering both sent and received bytes
-    up_bits_per_s: estimated upload rate in bits per second
-    rtt_s: median round-trip time to partners in seconds
-    detail: reason for this plan
-    """
-
-    kind = "plan"
-    round: int
-    exchanges: float
-    codec: str
-    budget_bytes: int
-    up_bits_per_s: float
-    rtt_s: float
-    detail: str
 
 
 @dataclass(frozen=True)
@@ -308,7 +291,7 @@ class Alarm(Event):
 class Checkpoint(Event):
     """The training state was written to disk.
 
-    round: number of completed outer steps
+    round: number of completed rounds
     path: folder of the checkpoint
     size_bytes: size of the checkpoint's tensors in bytes
     seconds: wall time taken to write the checkpoint
@@ -326,7 +309,7 @@ class StateDownload(Event):
     """The training state was downloaded from another peer.
 
     donor: peer id of the donor
-    round: outer steps completed by the donor
+    round: rounds completed by the donor
     size_bytes: bytes downloaded
     seconds: wall time of the download
     """
@@ -342,7 +325,7 @@ class StateDownload(Event):
 class StateDecision(Event):
     """The peer decided whether to replace its training state.
 
-    round: number of completed outer steps after the decision is applied
+    round: number of completed rounds after the decision is applied
     source: origin of the candidate state: a donor's peer id, "anchor" or "checkpoint"
     replaced: whether the peer adopted the candidate state's weights
     reason: one of the reason codes listed in docs/protocol.md
@@ -362,7 +345,7 @@ class Amended(Event):
     """The peer applied an organizer's amendment. In an amended run, this event is also logged before `start`.
 
     version: version of the amendment
-    rounds: new total number of outer steps
+    rounds: new total number of rounds
     detail: summary of the amendment
     """
 
@@ -376,7 +359,7 @@ class Amended(Event):
 class Pause(Event):
     """The peer saved its state and left the swarm temporarily.
 
-    round: number of completed outer steps
+    round: number of completed rounds
     reason: "paused" (requested with `peer pause`), "hours" (outside the allowed hours), "quota" (the monthly traffic
         limit was reached), "gpu" (another program is using the GPU), "blocked" or "uninvited" (not admitted by the
         run's organizer)
@@ -393,7 +376,7 @@ class Pause(Event):
 class Resume(Event):
     """The peer rejoined the swarm after a pause.
 
-    round: number of completed outer steps
+    round: number of completed rounds
     seconds: duration of the pause
     """
 
@@ -406,7 +389,7 @@ class Resume(Event):
 class Stop(Event):
     """The daemon is exiting. This event is not logged if the daemon is killed.
 
-    round: number of completed outer steps
+    round: number of completed rounds
     reason: "finished" (all rounds were completed), "signal" (a shutdown was requested) or "error"
     detail: explanation
     """

@@ -70,10 +70,12 @@ def _exchange_metrics(status: Status) -> Iterator[Family]:
     yield _metric("delta_norm", "L2 norm of the last exchange's delta", status.delta_norm)
     yield _metric("divergence_ratio", "relative distance between two peers' weights", status.divergence)
     if status.up_bits_per_s:
-        yield _metric("uplink_bytes_per_second", "highest upload rate in the last exchange", status.up_bits_per_s / 8)
-    if status.codec:
-        yield _metric("plan_codec", "most accurate codec offered (see the label)", {status.codec: 1}, "codec")
-        yield _metric("plan_budget_bytes", "byte budget per exchange (sent and received)", status.budget_bytes)
+        yield _metric("uplink_bytes_per_second", "estimated upload bandwidth", status.up_bits_per_s / 8)
+    if status.allowance_bits_per_s:
+        allowance = status.allowance_bits_per_s / 8
+        yield _metric("allowance_bytes_per_second", "rate at which exchanges may upload", allowance)
+    yield _metric("sweep_seconds", "time in which the whole model is exchanged once", status.sweep_s)
+    yield _metric("outer_gain", "factor by which the outer momentum multiplies a steady movement", status.gain)
 
 
 class StatusCollector(Collector):

@@ -53,8 +53,11 @@ class Status:
         total_tokens: Number of training tokens processed.
         loss: Training loss of the last round, or None if no round has completed or the loss was not finite.
         validation: The latest `validation` event, or None before the first evaluation and after a rollback.
-        plan: Explanation of the current exchange plan.
-        up_bits_per_s: Most recently measured upload rate in bits per second.
+        up_bits_per_s: Estimated upload bandwidth in bits per second.
+        sent_bits_per_s: Rate at which exchanges uploaded during the last round, in bits per second.
+        allowance_bits_per_s: Rate at which exchanges may upload, in bits per second.
+        sweep_s: Measured time in which the whole model is exchanged once, in seconds.
+        gain: Gain of the outer momentum.
         rtt_s: Most recently measured round-trip time in seconds.
         divergence: Median divergence over the last `RECENT_EXCHANGES` exchanges.
         alarms: Maps the kind of each active alarm to its description.
@@ -131,9 +134,10 @@ class Status:
     delta_norm: float | None = None
     divergence: float | None = None
     divergences: list[float] = field(default_factory=list)
-    plan: str = ""
-    codec: str = ""
-    budget_bytes: int | None = None
+    sent_bits_per_s: float | None = None
+    allowance_bits_per_s: float | None = None
+    sweep_s: float | None = None
+    gain: float = 1.0
 
     @property
     def invitation(self) -> str:
@@ -186,8 +190,6 @@ def update(status: Status, record: Record) -> Status:
             _add_exchange(status, record)
         case "skip":
             _add_skip(status, record)
-        case "plan":
-            status.plan, status.codec, status.budget_bytes = record["detail"], record["codec"], record["budget_bytes"]
         case "reachability":
             status.reachability, status.addresses = record["detail"], record["addresses"]
             status.alarms.pop("reachability", None)

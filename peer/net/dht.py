@@ -53,7 +53,7 @@ and `MAX_ADDRESSES`.
 RECORD_DOMAIN = b"peerloom record v1\0"
 MAX_RECORD_BYTES = 2048
 MAX_ADDRESSES = 8
-MAX_PARTNERS = 3
+MAX_PARTNERS = 4
 _MEASURES = {"loss": 1e4, "tokens_per_s": 1e12, "up_bits_per_s": 1e15}
 """Mapping from each numeric field of `Claims` to its highest plausible value."""
 

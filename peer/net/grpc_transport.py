@@ -22,7 +22,6 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 
-from peer.core.framing import FRAME_BYTES
 from peer.errors import ConfigError, PeerError, ProtocolError, Unreachable, printable
 from peer.identity import (
     NAME,
@@ -51,7 +50,7 @@ The stricter limits of `peer.net.limits` apply once the calling peer has been id
 
 MAX_MESSAGE_BYTES = 4 << 20
 
-MAX_INCOMING_MESSAGE_BYTES = FRAME_BYTES + 4096
+MAX_INCOMING_MESSAGE_BYTES = (1 << 20) + 4096
 """Maximum size of a message that the server accepts, in bytes. Clients never send more than one frame per message."""
 
 HANDSHAKE_TIMEOUT_S, IDLE_S = 10, 30

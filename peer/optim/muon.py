@@ -9,7 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from peer.core.state import Tensors
 from peer.optim.adamw import MatrixOptimizer, as_wide
+from peer.optim.inner import InnerConfig
 
 MOMENTUM = 0.95
 COEFFICIENTS = (3.4445, -4.775, 2.0315)
@@ -29,6 +31,10 @@ class Muon(MatrixOptimizer):
     magnitude of AdamW updates ("match_rms_adamw"), so both optimizers can use the same learning rate and weight decay.
     """
 
+    def __init__(self, weights: Tensors, inner: InnerConfig, seed: int = 0) -> None:
+        super().__init__(weights, inner, seed)
+        self.param_groups[0]["momentum"] = inner.momentum or MOMENTUM
+
     def step_matrices(self, matrices: list[Any], lr: float) -> None:
         """Take an orthogonalized momentum step on each matrix."""
         by_shape = defaultdict(list)
@@ -41,7 +47,7 @@ class Muon(MatrixOptimizer):
 
     def _step_batch(self, weights: list[Any], lr: float) -> None:
         """Update a batch of matrices that have the same shape up to a transposition."""
-        momentum = self._inner.momentum or MOMENTUM
+        momentum = self.param_groups[0]["momentum"]
         for weight in weights:
             if not self.state[weight]:
                 self.state[weight]["momentum_buffer"] = torch.zeros_like(weight)

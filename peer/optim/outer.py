@@ -1,18 +1,18 @@
-"""Outer optimizer: Nesterov momentum on local updates, as in DiLoCo, with pairwise averaging in place of an all-reduce.
+"""Outer optimizer: Nesterov momentum on the movement of the weights, applied continuously instead of once per round.
 
-With outer learning rate η (`lr`) and outer momentum γ (`momentum`), a peer computes the following in each round:
+The *anchor* s is a trailing average of the weights x. With a *gain* A and a *lag* T, an outer step that covers an
+interval Δt ≤ T computes:
 
-    θ_end = H inner steps from the anchor θ
-    g     = θ_end − θ            local update
-    m     ← γ m + g              momentum
-    θ     ← θ + η (g + γ m)      the next anchor
+    d = x − s                       local update
+    s ← s + (Δt / T) d
+    x ← x + (1 − 1/A) (Δt / T) d
 
-Exchanges run independently of this step. Each exchange adds the same multiple of a delta to both the weights and the
-anchor, so a delta is never part of g and never enters the momentum.
+A steady movement of the weights is multiplied by A, and A = 1 is plain training. With Δt = T, the step is
+x ← x + γ (x − x_previous), where γ = 1 − 1/A. This is the outer step of GASLoC (arXiv:2606.11081), and it equals
+PyTorch's SGD(lr=1, momentum=γ, nesterov=True) applied to the change of the weights since the last outer step.
 
-With constant work weights and the same γ on all peers, the weighted mean of the peers' anchors follows DiLoCo
-(arXiv:2311.08105) exactly. That is, it matches PyTorch's SGD(lr=η, momentum=γ, nesterov=True) applied to the weighted
-mean of g. This holds even if deltas are delayed or lossily compressed.
+Exchanges run independently of this step. Each exchange adds the same delta to the weights and the anchor, so a delta
+never enters the momentum, and a harmful delta is not multiplied by A.
 """
 
 from __future__ import annotations
@@ -25,11 +25,57 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from peer.core.state import State, Tensors, is_statistic, l2_norm, on_device
+from peer.core.state import State, is_statistic, l2_norm, on_device
 
-MAX_AUTO_MOMENTUM = 0.7
-HALF_MOMENTUM_STEPS = 8.0
-"""Model upload time, measured in inner steps, at which the automatic momentum reaches half of its maximum."""
+LAGS_PER_RUN = 40
+MAX_LAG_ROUNDS = 5.0
+"""The automatic lag is 1/40 of the run, but at most 5 rounds."""
+
+MIN_LAG_STEPS = 8.0
+OUTER_STEPS_PER_LAG = 6
+
+SWEEPS_PER_LAG = 4.0
+"""Number of times that the whole model must be exchanged within one lag for the swarm to count with its full size."""
+
+SETTLING_SHARE = 0.1
+"""Maximum fraction of the run that the momentum may take to build up. Its time constant is gain × lag."""
+
+GAIN_EXPONENT = 0.6
+STEP_EXPONENT = 0.85
+
+
+@dataclass(frozen=True)
+class Conditions:
+    """The inputs of `OuterConfig.adapt`. Durations are measured in this peer's inner steps.
+
+    Attributes:
+        peers: The swarm's throughput divided by this peer's throughput.
+        sweep_steps: Time in which this peer exchanges the whole model once. Infinite if it does not exchange.
+        round_steps: Length of a round.
+        run_steps: Length of the run.
+        inner_momentum: Momentum factor (or β₁) of the inner optimizer.
+    """
+
+    peers: float
+    sweep_steps: float
+    round_steps: float
+    run_steps: float
+    inner_momentum: float = 0.0
+
+
+@dataclass(frozen=True)
+class OuterSettings:
+    """The values that are currently in effect.
+
+    Attributes:
+        gain: The factor A by which a steady movement of the weights is multiplied.
+        lag_steps: The time constant T of the anchor, in inner steps.
+        lr_scale: Factor applied to the inner learning rate.
+    """
+
+    gain: float = 1.0
+    lag_steps: float = MIN_LAG_STEPS
+    lr_scale: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -37,113 +83,78 @@ class OuterConfig:
     """Settings of the outer optimizer, corresponding to the [outer] section of a manifest.
 
     Attributes:
-        lr: Outer learning rate η.
-        momentum: Outer Nesterov momentum γ. If "auto", the momentum is adapted to the swarm's size and bandwidth.
-        alpha: Gossip step size. With a value of 1, an exchange moves the weights of both peers to their mean.
+        gain: Factor by which the outer momentum multiplies a steady movement of the weights. A gain of A corresponds
+            to a momentum of 1 − 1/A, so 1 disables the momentum. If "auto", the gain follows from the swarm's size, the
+            measured rate of exchanges and the length of the run.
+        lag_rounds: Time constant of the trailing average, in rounds. If "auto", it follows from the length of the run.
         max_lr_scale: Largest factor by which the inner learning rate is scaled up as the swarm grows. A value of about
             4 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use 1 for SGD, whose
             maximum stable learning rate does not grow with the batch size.
     """
 
-    lr: Annotated[float, Field(ge=1e-6, le=100)] = 1.0
-    momentum: Annotated[float, Field(ge=0, le=0.9999)] | Literal["auto"] = "auto"
-    alpha: Annotated[float, Field(ge=1e-6, le=1)] = 1.0
+    gain: Annotated[float, Field(ge=1, le=100)] | Literal["auto"] = "auto"
+    lag_rounds: Annotated[float, Field(ge=1e-3, le=1e6)] | Literal["auto"] = "auto"
     max_lr_scale: Annotated[float, Field(ge=1, le=100)] = 1.0
 
-    @property
-    def gamma(self) -> float:
-        """The numeric value of the momentum, or its upper bound if `momentum` is "auto"."""
-        return MAX_AUTO_MOMENTUM if self.momentum == "auto" else self.momentum
+    def adapt(self, conditions: Conditions) -> OuterSettings:
+        """Return the gain, lag and learning rate multiplier for the given conditions.
 
-    def adapt(self, share: float, steps_per_model: float) -> tuple[OuterConfig, float]:
-        """Return the outer settings and the inner learning rate multiplier, adapted to the swarm.
-
-        The swarm's total batch size is 1 / share times this peer's batch size, so the step size can be increased by a
-        factor of 1 / √share. The increase is split between the outer momentum and the inner learning rate. The outer
-        momentum accounts for more of the increase when peers average their weights less often. A peer that trains alone
-        is unaffected.
-
-        Args:
-            share: This peer's share of the swarm's work, in the range (0, 1].
-            steps_per_model: Time needed to upload the full model, measured in this peer's inner steps.
+        See "The outer step" in docs/algorithms.md for the derivation and the measurements.
         """
-        automatic = MAX_AUTO_MOMENTUM * (1 - share) * steps_per_model / (steps_per_model + HALF_MOMENTUM_STEPS)
-        momentum = automatic if self.momentum == "auto" else self.momentum
-        return replace(self, momentum=momentum), min(self.max_lr_scale, max(1.0, (1 - momentum) / math.sqrt(share)))
+        lag_steps = self._lag_steps(conditions)
+        mixing = min(1.0, lag_steps / (SWEEPS_PER_LAG * conditions.sweep_steps))
+        peers = 1 + mixing * (conditions.peers - 1)
+        max_gain = max(1.0, SETTLING_SHARE * conditions.run_steps / lag_steps)
+        gain = min(peers**GAIN_EXPONENT, max_gain) if self.gain == "auto" else self.gain
+        lr_scale = min(self.max_lr_scale, max(1.0, peers**STEP_EXPONENT / gain))
+        return OuterSettings(gain, lag_steps, lr_scale)
+
+    def _lag_steps(self, conditions: Conditions) -> float:
+        if self.lag_rounds != "auto":
+            return max(1.0, self.lag_rounds * conditions.round_steps)
+        wanted = min(conditions.run_steps / LAGS_PER_RUN, MAX_LAG_ROUNDS * conditions.round_steps)
+        # The outer step amplifies fast oscillations by up to 1 / lag per step, and an inner momentum of β damps them by
+        # only 1 − β. With a shorter lag, SGD would diverge at a learning rate that is stable on a single peer.
+        return max(wanted, MIN_LAG_STEPS, 2 / (1 - conditions.inner_momentum))
 
 
-def initial_momentum(weights: Tensors) -> dict[str, Tensors]:
-    """Return the initial value of `State.outer`, in which the momentum is zero."""
-    return {"momentum": {name: torch.zeros_like(weight, requires_grad=False) for name, weight in weights.items()}}
+def momentum_of(optimizer: torch.optim.Optimizer) -> float:
+    """Return the largest momentum factor or β₁ of an optimizer's parameter groups, or 0 if it has none."""
+    factors = [group.get("momentum") or (group.get("betas") or [0.0])[0] for group in optimizer.param_groups]
+    return max((float(factor) for factor in factors if isinstance(factor, float | Tensor) and factor < 1), default=0.0)
 
 
 @torch.no_grad()
-def outer_step(outer: OuterConfig, state: State) -> float:
-    """End a round by updating the weights, anchor and momentum in place.
+def outer_step(state: State, gain: float, rate: float) -> None:
+    """Update the weights and the anchor in place.
 
-    A temporary tensor is allocated for only one parameter at a time. With η = 1 and γ = 0, the weights are left
-    unchanged, so a run with a single peer is equivalent to ordinary training.
+    A temporary tensor is allocated for only one parameter at a time. Non-finite weights do not reach the anchor, so
+    the anchor can be used to recover from them.
 
-    Returns:
-        The L2 norm of the local update.
+    Args:
+        state: Weights and anchor; float32 tensors of matching shapes.
+        gain: The gain A. If it is 1, the weights are left unchanged.
+        rate: The ratio Δt / T, in the range (0, 1].
     """
-    squares = 0.0
     for name, weight in state.weights.items():
-        if is_statistic(name):
-            state.anchor[name].copy_(weight)
-            continue
-        with (
-            on_device(state.anchor[name], weight.device) as anchor,
-            on_device(state.outer["momentum"][name], weight.device) as momentum,
-        ):
-            squares += _step(outer, weight, anchor, momentum) ** 2
-    state.round += 1
-    return math.sqrt(squares)
+        with on_device(state.anchor[name], weight.device) as anchor:
+            update = (weight - anchor).nan_to_num_(0.0, 0.0, 0.0)
+            anchor.add_(update, alpha=rate)
+            if gain != 1 and not is_statistic(name):
+                weight.add_(update, alpha=(1 - 1 / gain) * rate)
+            del update
 
 
-def _step(outer: OuterConfig, weight: Tensor, anchor: Tensor, momentum: Tensor) -> float:
-    """Apply the outer step to one parameter.
-
-    This is a separate function so that the temporary tensor is freed when the function returns.
-    """
-    update = weight - anchor  # g
-    norm = l2_norm(update)
-    momentum.mul_(outer.gamma).add_(update)
-    # Compute θ + η (g + γ m) starting from θ_end = θ + g, so that η = 1 introduces no rounding error.
-    _add(weight, update, outer.lr - 1.0)
-    _add(weight, momentum, outer.lr * outer.gamma)
-    anchor.copy_(weight)
-    return norm
-
-
-def _add(target: Tensor, term: Tensor, factor: float) -> None:
-    # Adding 0 × term is not a no-op: −0 would become +0, and 0 × ∞ is NaN.
-    if factor:
-        target.add_(term, alpha=factor)
+@torch.no_grad()
+def local_update_norm(state: State) -> float:
+    """Return the L2 norm of the weights minus the anchor, excluding running statistics."""
+    trained = {name: weight for name, weight in state.weights.items() if not is_statistic(name)}
+    return math.hypot(*(l2_norm(weight - state.anchor[name].to(weight.device)) for name, weight in trained.items()))
 
 
 def reset_to_anchor(state: State) -> State:
-    """Return the state as it was at the start of the round, with both optimizers reset.
+    """Return the state with the weights moved back to the anchor and both optimizers reset.
 
     The returned weights share their tensors with the anchor.
     """
-    return replace(state, weights=state.anchor, outer=initial_momentum(state.anchor), inner={})
-
-
-def extrapolate_anchor(outer: OuterConfig, state: State) -> Tensors:
-    """Return the point to which the anchor would converge if all further local updates were zero.
-
-    This limit is θ + η γ² / (1 − γ) m.
-    """
-    factor = outer.lr * outer.gamma**2 / (1 - outer.gamma)
-    return {name: anchor.add(state.outer["momentum"][name], alpha=factor) for name, anchor in state.anchor.items()}
-
-
-def pair_weight(alpha: float, at_once: float = 1) -> float:
-    """Return the factor w by which a delta is multiplied when both partners have equal work weights.
-
-    Args:
-        alpha: Gossip step size.
-        at_once: Number of exchanges that this peer runs concurrently.
-    """
-    return alpha / (at_once + 1)
+    return replace(state, weights=state.anchor, inner={})

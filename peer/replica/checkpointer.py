@@ -127,7 +127,7 @@ class Checkpointer:
                 # Free the previous copy before allocating a new one.
                 self._unsaved_best.pop(series, None)
                 weights, fixed, buffers = map(_copy_to_cpu, (state.weights, state.fixed, state.buffers))
-                copy = replace(state, weights=weights, fixed=fixed, buffers=buffers, anchor={}, outer={}, inner={})
+                copy = replace(state, weights=weights, fixed=fixed, buffers=buffers, anchor={}, inner={})
                 self._unsaved_best[series] = copy, Label("best", measured=True, time=time.time())
             self.best = best
 

@@ -10,39 +10,30 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from statistics import fmean, median_low
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
-from peer.core.compression import ModelDelta
 from peer.core.member import Claims, Member
-from peer.core.state import SCALARS, State, copy_tensors, offloaded_copy
+from peer.core.state import SCALARS, State, Tensors, copy_tensors, offloaded_copy
 from peer.core.summary import StateSummary, WeightsStatus
 from peer.core.token_count import combined_speed, max_plausible_weight
-from peer.optim.outer import outer_step
+from peer.optim.outer import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, local_update_norm, momentum_of, outer_step
 from peer.replica.round_clock import RoundClock
 from peer.replica.step_queue import StepQueue, WeightsLock
 from peer.replica.validator import LossGuard
 from peer.run import Run
 
-MAX_REPLAYED_ROUNDS = 64
-"""Maximum number of missed rounds to replay. After 64 rounds, only 0.9^64 = 0.1% of the momentum remains."""
-
-MIN_SENT_MODELS = 1e-3
-"""Minimum upload per round (as a fraction of the model size) required to adapt the hyperparameters to the swarm.
-
-Below this threshold, a peer uses the same hyperparameters as it would when training alone.
-"""
-
-MIN_MEAN_SQUARE = 1e-30
-"""Lower bound on the mean of Adam's second moment estimate.
-
-The bound keeps the sensitivity positive for parameters that receive no gradients.
-"""
-
 Offload = Mapping[str, Collection[str]]
-"""Maps a part of the state ("momentum", "anchor" or "inner") to the names of the parameters to offload to the CPU."""
+"""Maps a part of the state ("anchor" or "inner") to the names of the parameters to offload to the CPU."""
+
+
+class WeightDelta(Protocol):
+    """A change to the weights, such as `peer.averaging.delta.Delta`."""
+
+    def add_(self, factor: float, *models: Tensors) -> None:
+        """Add `factor` times the delta in place to each model."""
 
 
 @dataclass(frozen=True)
@@ -66,8 +57,7 @@ class Replica:
 
     Args:
         run: The definition of the run.
-        state: Training state that references the model's tensors. The constructor allocates the state's anchor and
-            outer momentum.
+        state: Training state that references the model's tensors. The constructor allocates the state's anchor.
         optimizer: The inner optimizer. See `peer.optim` for the optional methods that it can implement.
         offload: The state to offload to the CPU.
         now: Function that returns virtual time in seconds (see `RoundClock`).
@@ -76,8 +66,8 @@ class Replica:
         guard: The loss guard, which reverts deltas that increase the validation loss.
         weights_status: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).
         revision: Number of times the state has been replaced.
-        sensitivity: Estimated curvature of the loss, keyed by parameter name. The estimate is updated at each outer
-            step.
+        sweep_s: Time in which this peer exchanges the whole model once, in seconds. The averager updates this value.
+        outer: The gain, lag and learning rate multiplier that are currently in effect.
         shared_slots: Shapes of the inner optimizer's tensors that joining peers download, keyed by (slot, parameter
             name).
         is_active: Whether the peer is participating in the swarm.
@@ -98,16 +88,13 @@ class Replica:
         self.queue = StepQueue(self.lock)
         state.started_s = self.clock.unix_time()
         state.anchor = {name: self._place("anchor", name, each.detach()) for name, each in state.weights.items()}
-        state.outer["momentum"] = {
-            name: self._place("momentum", name, each).zero_() for name, each in state.anchor.items()
-        }
         self.weights_status: WeightsStatus = "initial" if run.init_hash in ("", state.init_hash) else "missing"
         self.revision, self.is_active, self.is_final = 0, False, False
-        self.sensitivity: dict[str, float] = {}
+        self.sweep_s = math.inf
+        self.outer = OuterSettings()
+        self._steps_since_outer = 0
         self._names = {weight: name for name, weight in state.weights.items()}
         self._losses: list[Tensor | float] = []
-        self._outer, self._lr_scale = run.outer.adapt(1.0, 0.0)
-        self._sent_models, self._mixing = 0.0, 1.0
         self._other_weights, self._other_peers = list[float](), 0
         self._last_round: RoundStats | None = None
         # A token count that a majority of peers have reached, and the state revision for which it was computed.
@@ -124,9 +111,9 @@ class Replica:
     # ------------------------------------------------------------------ training
 
     def step(self, closure: Callable[[], Any] | None = None, loss: Tensor | float | None = None, work: int = 1) -> Any:
-        """Take an inner step with the current gradients. See `peer.Optimizer.step` for the arguments."""
+        """Take an inner step, followed by an outer step if one is due. See `peer.Optimizer.step` for the arguments."""
         # Rescale the weight decay so that the decay per step does not depend on the size of the swarm.
-        factors = {"lr": self.lr_factor, "weight_decay": 1 / self._lr_scale}
+        factors = {"lr": self.lr_factor, "weight_decay": 1 / self.outer.lr_scale}
         groups = self.optimizer.param_groups
         scaled = [
             (each, key, each[key])
@@ -144,7 +131,24 @@ class Replica:
                 for group, key, value in scaled:
                     group[key] = value
             self.count_step(result if loss is None else loss, work)
+            self._steps_since_outer += 1
+            if self._steps_since_outer >= self.outer.lag_steps / OUTER_STEPS_PER_LAG:
+                self._outer_step()
         return result
+
+    def _outer_step(self) -> None:
+        """Adapt the outer settings to the swarm, and apply the momentum for the steps since the last outer step."""
+        clock = self.clock
+        conditions = Conditions(
+            peers=1 + self._other_peers if self.run.exchange.equal_weights else 1 / clock.speed_share,
+            sweep_steps=self.sweep_s / clock.step_s,
+            round_steps=clock.round_steps,
+            run_steps=clock.run_steps,
+            inner_momentum=momentum_of(self.optimizer),
+        )
+        self.outer = self.run.outer.adapt(conditions)
+        outer_step(self.state, self.outer.gain, min(1.0, self._steps_since_outer / self.outer.lag_steps))
+        self._steps_since_outer = 0
 
     def count_step(self, loss: Tensor | float | None, work: int) -> None:
         """Count an inner step. Steps skipped by a gradient scaler are also counted."""
@@ -160,7 +164,7 @@ class Replica:
     def lr_factor(self) -> float:
         """The learning rate multiplier, determined by the run's schedule, any amendment, and the swarm's state."""
         amended, peak = self.clock.amendment.lr, self.optimizer.defaults.get("lr")
-        return self._lr_scale * self.clock.lr_factor * (amended / float(peak) if amended and peak else 1.0)
+        return self.outer.lr_scale * self.clock.lr_factor * (amended / float(peak) if amended and peak else 1.0)
 
     def check_finite(self) -> bool:
         """Return whether the weights are finite and at least one loss in this round is finite.
@@ -173,17 +177,16 @@ class Replica:
         return self.weights_status != "missing"
 
     def end_round(self) -> RoundStats:
-        """Perform the outer step and begin the next round.
-
-        The outer step overwrites the anchor, so call `check_finite` first.
-        """
+        """Finish the round and begin the next one."""
         state, clock, losses = self.state, self.clock, self._round_losses()
         lr, seconds = float(self.optimizer.param_groups[0].get("lr") or 0.0) * self.lr_factor, clock.elapsed_s
         with self.lock.for_update():
+            if self._steps_since_outer:
+                self._outer_step()
             if hasattr(self.optimizer, "end_round"):
                 self.optimizer.end_round(lambda each: each.detach() - state.anchor[self._names[each]].to(each.device))
-            norm = outer_step(self._outer, state)
-            self._update_sensitivity()
+            state.round += 1
+        norm = local_update_norm(state)
         stats = RoundStats(clock.steps, float(losses.nanmean()), lr, clock.work, seconds, norm, self.optimizer_bytes)
         clock.next_round()
         if len(losses):
@@ -192,7 +195,7 @@ class Replica:
         return stats
 
     @torch.no_grad()
-    def add_delta(self, delta: ModelDelta, factor: float) -> None:
+    def add_delta(self, delta: WeightDelta, factor: float) -> None:
         """Add `delta`, scaled by `factor`, to the weights and the anchor."""
         parts = (self.state.weights, self.state.anchor)
         floors = [(each, each / 4) for part in parts for name, each in part.items() if name.endswith("running_var")]
@@ -206,13 +209,6 @@ class Replica:
         if losses and all(isinstance(each, Tensor) and not each.ndim for each in losses):
             return torch.stack(losses).float()  # type: ignore[arg-type]
         return torch.tensor([float(each.mean()) if isinstance(each, Tensor) else each for each in losses])
-
-    def _update_sensitivity(self) -> None:
-        """Estimate the curvature for each parameter as the square root of the mean of Adam's second moment."""
-        moments = self.inner_state.get("exp_avg_sq", {})
-        means = [each.to(self.device).float().mean() for each in moments.values()]
-        roots = torch.stack(means).clamp(min=MIN_MEAN_SQUARE).sqrt().tolist() if means else []
-        self.sensitivity = {name: root for name, root in zip(moments, roots, strict=True) if not math.isnan(root)}
 
     # ------------------------------------------------------------------ the other peers
 
@@ -233,11 +229,8 @@ class Replica:
 
     @property
     def work_weight(self) -> float:
-        """The weight of this peer when models are averaged.
-
-        The weight is based on the peer's recent training speed, and is reduced if low bandwidth limits its exchanges.
-        """
-        return self.run.exchange.work_weight(self._mixing * self.clock.recent_work_per_s)
+        """The weight of this peer when models are averaged: the work that it has recently done per second."""
+        return self.run.exchange.work_weight(self.clock.recent_work_per_s)
 
     @property
     def work_share(self) -> float:
@@ -256,26 +249,6 @@ class Replica:
         speed = stats.tokens / stats.seconds if stats and stats.seconds else None
         loss = stats.loss if stats and 0 <= stats.loss < math.inf else None
         return Claims(loss, 0.0 if self.clock.is_stalled or self.clock.run_is_over else speed, state=self.summary)
-
-    def adapt_settings(self, sent_models: float, mixing: float) -> None:
-        """Set the next round's outer momentum and inner learning rate using `OuterConfig.adapt`.
-
-        Args:
-            sent_models: Amount of data uploaded in the last round's exchanges, relative to the size of the model.
-            mixing: Factor by which the work weight is scaled. The factor is less than 1 if the peer exchanges too
-                little data to stay close to the other peers.
-        """
-        self._sent_models, self._mixing = (sent_models + (self._sent_models or sent_models)) / 2, mixing
-        clock, limit = self.clock, self.max_plausible_weight
-        own = self.run.exchange.work_weight(mixing * clock.work_per_s)
-        believed = [weight if weight <= limit else None for weight in self._other_weights]
-        share = own / (own + combined_speed(own, believed, self._other_peers))
-        if not self.run.exchange.equal_weights:
-            share = max(share, clock.speed_share)  # a slow connection must not increase the step size
-        if self._sent_models < MIN_SENT_MODELS or not clock.step_s:
-            self._outer, self._lr_scale = self.run.outer.adapt(1.0, 0.0)
-        else:
-            self._outer, self._lr_scale = self.run.outer.adapt(share, clock.round_s / clock.step_s / self._sent_models)
 
     def observe_swarm(self, sample: Sequence[Member], peers: int) -> None:
         """Update the estimate of the swarm's work using records sampled at random from the other peers."""
@@ -317,7 +290,6 @@ class Replica:
         own = self.state
         copy_tensors(own.model_tensors, state.model_tensors)
         copy_tensors(own.anchor, state.anchor)
-        copy_tensors(own.outer["momentum"], state.outer["momentum"])
         for name in (*SCALARS, "validation", "extra"):
             setattr(own, name, getattr(state, name))
         self.optimizer.state.clear()
@@ -325,24 +297,14 @@ class Replica:
             for name, value in named.items():
                 self.optimizer.state[own.weights[name]][slot] = self._place_inner(name, value)
         self.weights_status, self.revision = "trained", self.revision + 1
-        self._update_sensitivity()
+        self._steps_since_outer = 0
         self.guard.forget_losses()
         self.clock.begin_round(keep_deadline=True)
 
-    def catch_up(self, state: State, missed_rounds: int = 0) -> None:
-        """Load another training state, preserving this peer's own counters and its position in the dataset.
-
-        Args:
-            state: The state from which to resume training. Its tensors are copied.
-            missed_rounds: Number of rounds by which the tensors lag behind ``state.round``. These rounds are replayed
-                using only the outer momentum.
-        """
+    def catch_up(self, state: State) -> None:
+        """Copy another training state, preserving this peer's own counters and its position in the dataset."""
         own = self.state
         self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=own.extra))
-        for _ in range(min(MAX_REPLAYED_ROUNDS, missed_rounds)):
-            # Use a shallow copy so that the tensors are updated but other threads never observe an intermediate round
-            # number.
-            outer_step(self._outer, replace(own))
         self.set_round(state.round, state.tokens)
 
     def set_round(self, round: int, tokens: int) -> None:
@@ -355,10 +317,9 @@ class Replica:
         self.is_final, self.revision = True, self.revision + 1
 
     def offload(self) -> None:
-        """Move the anchor and the outer momentum to the CPU."""
+        """Move the anchor to the CPU."""
         with self.lock.for_update():
-            for tensors in (self.state.anchor, self.state.outer["momentum"]):
-                tensors.update({name: tensor.cpu() for name, tensor in tensors.items()})
+            self.state.anchor.update({name: tensor.cpu() for name, tensor in self.state.anchor.items()})
 
     def _place(self, part: str, name: str, tensor: Tensor) -> Tensor:
         return offloaded_copy(tensor) if name in self._offload.get(part, ()) else tensor.to(self.device, copy=True)

@@ -60,22 +60,22 @@ class RoundClock:
 
     def begin_round(self, keep_deadline: bool = False) -> None:
         """Reset the step count and the timer. If `keep_deadline` is set, the round's deadline is not changed."""
-        self._began_s = self._stepped_s = self._resumed_s = self.now()
+        self._began_s = self._stepped_s = self.now()
         self._began_tokens, self.steps, self.work = self._state.tokens, 0, 0
         if not keep_deadline:
             self._due_s = self._began_s + (self._run.round_seconds or 0.0)
 
     def next_round(self) -> None:
-        """Begin the next round once an outer step has been taken.
+        """Begin the next round once the round number has been incremented.
 
         If a fixed-duration round overruns its deadline, the next round is shortened by the length of the overrun. As a
         result, all peers complete the same number of rounds regardless of their step times. If a single step lasts for
         several rounds and the peer is not training alone, the missed rounds are skipped.
         """
-        state, due_s, resumed_s = self._state, self._due_s, self._resumed_s
+        state, due_s = self._state, self._due_s
         self._last_round_s, self._last_round_work = self.elapsed_s, self.work
         self.begin_round()
-        self._resumed_s, self._round_s = resumed_s, self._last_round_s
+        self._round_s = self._last_round_s
         if round_s := self._run.round_seconds:
             # A round ends before its deadline only if the token budget is exhausted.
             if self._began_s >= due_s:
@@ -100,8 +100,6 @@ class RoundClock:
         If the swarm's total token count is below `min_tokens`, it is increased to that value.
         """
         state, now_s = self._state, self.now()
-        if self.is_stalled:
-            self._resumed_s = now_s
         seconds, self._stepped_s = now_s - self._stepped_s, now_s
         # Cap the elapsed time, because the process may have been suspended.
         self._others_work += min(seconds, 2 * self.step_s) * self.others_per_s
@@ -115,7 +113,7 @@ class RoundClock:
 
     @property
     def round(self) -> int:
-        """Number of outer steps taken."""
+        """Number of completed rounds."""
         return self._state.round
 
     @property
@@ -150,15 +148,21 @@ class RoundClock:
 
     @property
     def recent_work_per_s(self) -> float:
-        """Recent throughput including idle time, in `Run.unit` per second.
+        """Work done in the previous and the current round divided by their duration, in `Run.unit` per second."""
+        current_s = 0.0 if self.run_is_over else self.elapsed_s
+        return (self._last_round_work + self.work) / max(self._last_round_s + current_s, 1e-6)
 
-        Whenever training starts or resumes after a download, a pause or a stall, the value ramps up from 0 over the
-        course of one round.
-        """
-        if not self._recent_s or self.is_stalled:
-            return 0.0
-        speed = (self._last_round_work + self.work) / max(self._last_round_s + self._stepped_s - self._began_s, 1e-6)
-        return speed if self.run_is_over else speed * min(1.0, (self._stepped_s - self._resumed_s) / self.round_s)
+    @property
+    def round_steps(self) -> float:
+        """Number of inner steps that this peer takes in a round. Available after the first step."""
+        return self._run.inner_steps or (self._run.round_seconds or 0.0) / self.step_s
+
+    @property
+    def run_steps(self) -> float:
+        """Number of inner steps that this peer would take in the whole run. Available after the first step."""
+        steps = self.amendment.last_round(self._run.rounds) * self.round_steps
+        work_per_step = (self.work_per_s + self.others_per_s) * self.step_s
+        return min(steps, self.budget / work_per_step) if self.budget and work_per_step else steps
 
     @property
     def speed_share(self) -> float:
@@ -194,7 +198,7 @@ class RoundClock:
 
     @property
     def round_is_over(self) -> bool:
-        """Whether the outer step is due. Every round has at least one inner step."""
+        """Whether the current round has ended. Every round has at least one inner step."""
         return self.steps > 0 and self.fraction >= 1.0 - 1e-9 and not self.run_is_over
 
     @property

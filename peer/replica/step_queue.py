@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import partial
 from queue import SimpleQueue
 from threading import Event, RLock, get_ident
 from typing import TypeVar
@@ -27,8 +28,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from peer.core.divergence import WeightSample
-from peer.core.state import State, is_out_of_memory
+from peer.core.state import State, Tensors, is_out_of_memory
 from peer.errors import ProtocolError, Unreachable
 from peer.system.signals import defer_interrupt
 
@@ -190,56 +190,39 @@ class WeightsLock:
 # ---------------------------------------------------------------- reads by exchanges
 
 
-@contextmanager
-def _busy_if_out_of_memory() -> Iterator[None]:
-    """Abort the exchange without penalizing either peer if an out-of-memory error occurs."""
-    try:
-        yield
-    except (RuntimeError, MemoryError) as error:
-        if not is_out_of_memory(error):
-            raise
-        raise ProtocolError("busy", "this peer's device is out of memory; the exchange will be retried later") from None
-
-
 class WeightsView:
-    """Gives exchanges read access to the weights and the outer momentum."""
+    """Gives exchanges read access to the weights."""
 
     def __init__(self, state: State, lock: WeightsLock) -> None:
-        self._state, self._lock = state, lock
-        self._norm, self._norm_round = 0.0, -1
+        self._state = state
+        self._lock = lock
+        self._norm = 0.0
+        self._norm_round = -1
 
-    @property
-    def sizes(self) -> dict[str, int]:
-        """Number of elements in each parameter, keyed by parameter name."""
-        return {name: weight.numel() for name, weight in self._state.weights.items()}
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        """Run the enclosed operations on the side stream, so that they do not wait for the training step.
 
-    @_busy_if_out_of_memory()
-    def read(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:
-        """Apply `function` to the named weight and return the result as a float32 CPU tensor.
+        Raises:
+            ProtocolError: If the device runs out of memory. This aborts an exchange without penalizing either peer.
+        """
+        try:
+            with torch.cuda.stream(self._lock.side.stream):
+                yield
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            detail = "this peer's device is out of memory; the exchange will be retried later"
+            raise ProtocolError("busy", detail) from None
+
+    def read(self, function: Callable[[Tensors], Tensor]) -> Tensor:
+        """Apply `function` to the weights and return its result, which may be used only inside `computing`.
 
         `function` runs under the weights lock and should take at most a few milliseconds. It must not synchronize with
-        the GPU. It must also not return a view of the weight, because the weight may change before the result is
-        copied.
+        the GPU. It must also not return a view of a weight, because the weight may change afterward.
         """
         with self._lock.for_read():
-            found = function(self._state.weights[name].detach())
-        with torch.cuda.stream(self._lock.side.stream):
-            # This copy synchronizes with the GPU, so it is made after the lock is released.
-            return found.float().cpu()
-
-    @_busy_if_out_of_memory()
-    def read_momentum(self, name: str, function: Callable[[Tensor], Tensor]) -> Tensor:
-        """Apply `function` to the named weight's outer momentum and return the result as a float32 CPU tensor.
-
-        No lock is taken. At worst, a concurrent outer step reduces the quality of the exchange's initial basis.
-        """
-        momentum, device = self._state.outer["momentum"][name], self._state.weights[name].device
-        with torch.cuda.stream(self._lock.side.stream):
-            return function(momentum.to(device, non_blocking=True)).float().cpu()
-
-    def sample(self, seed: bytes) -> WeightSample:
-        """Use a shared seed to select the positions at which two peers compare their weights."""
-        return WeightSample({name: weight.shape for name, weight in self._state.weights.items()}, seed)
+            return function(self._state.weights)
 
     def norm(self, recompute: bool = False) -> float:
         """Return the L2 norm of the weights.
@@ -247,6 +230,13 @@ class WeightsView:
         A finite norm is cached until the end of the round. Pass ``recompute=True`` to bypass the cache.
         """
         if recompute or self._norm_round != self._state.round or not math.isfinite(self._norm):
-            norms = [float(self.read(name, torch.linalg.vector_norm)) for name in self._state.weights]
-            self._norm, self._norm_round = math.hypot(*norms), self._state.round
+            with self.computing():
+                norms = [self.read(partial(_norm_of, name)) for name in self._state.weights]
+                self._norm = math.hypot(*torch.stack(norms).tolist())
+            self._norm_round = self._state.round
         return self._norm
+
+
+def _norm_of(name: str, weights: Tensors) -> Tensor:
+    norm: Tensor = torch.linalg.vector_norm(weights[name].detach())
+    return norm

@@ -17,19 +17,17 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from statistics import fmean
+from statistics import fmean, median_low
 from typing import Any
 
-from peer.averaging.bandwidth import BandwidthBudget, LinkEstimates, ThroughputEstimator
-from peer.averaging.base import MAX_ACTIVE, BaseAverager
+from peer.averaging.base import BaseAverager
 from peer.averaging.exchange import LEAVING, Exchange
+from peer.averaging.negotiation import EXCHANGE_ID_BYTES
 from peer.averaging.outcomes import ExchangeStats
-from peer.averaging.protocol import Initiator, Responder
-from peer.core.framing import FRAME_BYTES
+from peer.averaging.pacing import BandwidthBudget
+from peer.averaging.protocol import ExchangeProtocol
 from peer.core.member import Member
-from peer.core.negotiation import EXCHANGE_ID_BYTES
 from peer.core.state import State, Tensors
-from peer.core.warm_start import updated_warm_starts
 from peer.errors import ProtocolError, Refusal
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import mean_loss
@@ -40,18 +38,18 @@ from peer.simulation.virtual_peers import World
 from peer.statesync.donors import rank_donors
 from peer.statesync.state_manager import StateManager
 
-TURNS = 5
-"""Number of one-way trips in an exchange: the offer, the answer, and three tensor messages."""
+TURNS = 6
+"""Number of one-way trips in an exchange: the offer, the answer with leg 1, legs 2 and 3, Commit and Done."""
 
 UNLIMITED_BITS_PER_S = 1e12
 VALIDATION_TOKENS = 1024
 """Number of validation tokens that a peer uses to evaluate deltas and downloaded states."""
 
 POLLS = 4
-"""Number of times per round that the peer records are refreshed.
+"""Number of times per round that the peer records are refreshed."""
 
-This is also the number of times that each peer checks whether an offer is due between two planned exchanges.
-"""
+TICKS_PER_STEP = 4
+"""Number of times per inner step of the fastest peer that each peer checks whether an offer is due."""
 
 
 class AsyncGossip:
@@ -66,7 +64,8 @@ class AsyncGossip:
         self.world, self.records = world, dict[str, Member]()
         self._events: list[tuple[float, int, Callable[[], object]]] = []
         self._order, self._ticks = itertools.count(), 0
-        self._ticks_per_poll = max(1, world.run.exchange.per_round)
+        step_s = min(link.step_s for link in world.links.peers)
+        self._ticks_per_poll = math.ceil(TICKS_PER_STEP * world.round_s / step_s / POLLS)
         nodes = [VirtualNode(self, index) for index in range(len(world.peers))]
         self.nodes = {node.peer_id: node for node in nodes}
         for index in world.present:
@@ -90,8 +89,8 @@ class AsyncGossip:
         return fmean(losses) if losses else None
 
     def finish(self) -> None:
-        """Simulate the final averaging, which takes one additional round."""
-        end_s = self.world.now_s + self.world.round_s
+        """Simulate the final averaging."""
+        end_s = self.world.now_s + median_low(node.final_averaging_s for node in self.nodes.values())
         while self.world.run.exchange.per_round and len(self.records) > 1 and not self._is_due(end_s):
             self._advance()
         for node in self.nodes.values():
@@ -119,9 +118,7 @@ class AsyncGossip:
                 for node in active:
                     node.follow_swarm()
             for node in world.random.sample(active, len(active)):
-                for _ in range(MAX_ACTIVE):
-                    if not node.offer_if_due():
-                        break
+                if node.offer_if_due():
                     self._run_events(between_steps)
             self._ticks += 1
         return losses
@@ -146,8 +143,8 @@ class VirtualNode(BaseAverager):
         self._swarm, self._world, self.index = swarm, swarm.world, index
         world, peer = swarm.world, swarm.world.peers[index]
         self.peer, self.peer_id, self.record_age_s = peer, world.random.randbytes(16).hex(), world.round_s
-        link = LinkEstimates(min(1e6 * world.links.peers[index].up_mbit, UNLIMITED_BITS_PER_S))
-        super().__init__(BandwidthBudget(), self, peer.replica, ExchangeStats(None, world.now), link)
+        super().__init__(BandwidthBudget(), self, peer.replica, ExchangeStats(None, world.now))
+        self.pacer.bandwidth.bits_per_s = min(1e6 * world.links.peers[index].up_mbit, UNLIMITED_BITS_PER_S)
         length = world.run.data.sequence_length
         size = math.ceil(VALIDATION_TOKENS / length / MIN_VALIDATION_BATCHES)
         batches = list(heldout_batches(world.corpus.heldout, length, size, size * MIN_VALIDATION_BATCHES))
@@ -171,7 +168,7 @@ class VirtualNode(BaseAverager):
     @property
     def record(self) -> Member:
         """The member record that describes this peer's current state."""
-        claims = replace(self._replica.claims, up_bits_per_s=self.link.seen_bits_per_s)
+        claims = replace(self._replica.claims, up_bits_per_s=self.pacer.bandwidth.bits_per_s)
         return Member(self._run.run_id, self.peer_id, ("virtual",), self.peer.state.round, self.index, math.inf, claims)
 
     @property
@@ -203,7 +200,6 @@ class VirtualNode(BaseAverager):
             self._manager.replace_state(reset_to_anchor(replica.state))
         elif replica.clock.round_is_over:
             stats = replica.end_round()
-            self._adapt()
             if replica.state.work >= self._validate_at_work:
                 self._manager.validate(stats.loss)
                 self._validate_at_work = replica.state.work + VALIDATION_TOKENS / VALIDATION_SHARE
@@ -219,6 +215,7 @@ class VirtualNode(BaseAverager):
     def _activate(self) -> None:
         self._replica.is_active, self._swarm.records[self.peer_id] = True, self.record
         self._replica.clock.begin_round()
+        self._start_period()
         self._begin_step()
 
     def _begin_step(self) -> None:
@@ -262,15 +259,15 @@ class VirtualNode(BaseAverager):
         partner, links = self._swarm.nodes[member.peer_id], self._world.links
         own = self._open_exchange(member, self._world.random.randbytes(EXCHANGE_ID_BYTES))
         offer = self._make_offer(own)
-        answer, other = partner._answer(offer)
-        terms, sent, received = self._read_answer(own, offer, answer), offer.ByteSize(), answer.ByteSize()
-        if terms is not None and other is not None and other.protocol is not None:
-            own.protocol = self._initiator(own, terms)
+        answer, other = partner._answer(self.peer_id, offer)
+        self._read_answer(own, offer, answer)
+        sent, received = offer.ByteSize(), answer.ByteSize()
+        if own.protocol is not None and other is not None and other.protocol is not None:
             own.model_norm, other.model_norm = self._view.norm(), partner._view.norm()
             shown = self.shown_weights(partner.index), partner.shown_weights(self.index)
-            while not own.protocol.ended:
-                sent += _take_turn(own.protocol, other.protocol, shown[0])
+            while not (own.protocol.ended and other.protocol.ended):
                 received += _take_turn(other.protocol, own.protocol, shown[1])
+                sent += _take_turn(own.protocol, other.protocol, shown[0])
             other.bytes = received, sent
         own.bytes = sent, received
         self.peer.sent_bytes += sent
@@ -292,28 +289,20 @@ class VirtualNode(BaseAverager):
                 node._conclude(side)
 
     def _on_queued(self, exchange: Exchange, adding: Future[Refusal | None]) -> None:
-        assert exchange.protocol is not None
         self._jobs.append(adding)
         adding.add_done_callback(lambda done: self._deltas.record_result(done, exchange))
-        links, partner, rate = self._world.links, self._swarm.nodes[exchange.partner].index, ThroughputEstimator()
-        rate.measure = min(links.bits_per_s(self.index, partner), UNLIMITED_BITS_PER_S)
-        self.link.add(exchange.partner, rate, None)
-        self._planner.note_idle(links.exchange_s(self.index, partner, 0, 0, TURNS))
-        if self._run.exchange.codec != "none":
-            self._planner.warm_starts = updated_warm_starts(exchange.protocol.delta, self._planner.warm_starts)
 
 
-def _take_turn(sender: Initiator | Responder, receiver: Initiator | Responder, weights: Tensors) -> int:
+def _take_turn(sender: ExchangeProtocol, receiver: ExchangeProtocol, weights: Tensors) -> int:
     """Deliver all pending messages from `sender` to `receiver` and return their total size in bytes."""
     sent_bytes = 0
     try:
-        while (message := sender.next_message(FRAME_BYTES)) is not None or sender.has_work:
-            if message is None:
-                sender.compute(lambda name, function: function(weights[name].detach()).cpu())
-            else:
-                sent_bytes += message.ByteSize()
-                receiver.receive(message)
+        if sender.has_work:
+            sender.compute(lambda batch: batch.gather(weights))
+        while not receiver.ended and (message := sender.next_message()) is not None:
+            sent_bytes += message.ByteSize()
+            receiver.receive(message)
     except ProtocolError as error:
         for side in (sender, receiver):
-            side.abort(error.reason, error.detail)
+            side.abort(Refusal(error.reason, error.detail))
     return sent_bytes

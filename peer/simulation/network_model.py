@@ -12,7 +12,7 @@ import heapq
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, cycle, islice, repeat
 from pathlib import Path
 from typing import Annotated, Any
@@ -88,6 +88,10 @@ class Links:
         )
         return cls(tuple(islice(cycle(entries), peers)))
 
+    def with_upload(self, up_mbit: float) -> Links:
+        """Return a copy in which the peers with an unlimited upload bandwidth have the given one instead."""
+        return Links(tuple(replace(each, up_mbit=up_mbit) if math.isinf(each.up_mbit) else each for each in self.peers))
+
     def round_s(self, steps: int) -> float:
         """Return the duration of `steps` inner steps on the peer with the median speed."""
         steps_s = sorted(link.step_s for link in self.peers)
@@ -104,9 +108,9 @@ class Links:
     def exchange_s(self, a: int, b: int, a_to_b_bytes: float, b_to_a_bytes: float, turns: int) -> float:
         """Return the duration of an exchange that consists of `turns` one-way trips.
 
-        Data is assumed to be sent in both directions simultaneously, so the slower direction determines the duration.
+        The peers take turns, so the transfer times of the two directions add up.
         """
-        sending_s = max(self._sending_s(a, b, a_to_b_bytes), self._sending_s(b, a, b_to_a_bytes))
+        sending_s = self._sending_s(a, b, a_to_b_bytes) + self._sending_s(b, a, b_to_a_bytes)
         return turns * self._latency_s(a, b) + sending_s
 
     def allreduce_s(self, members: Sequence[int], size_bytes: float) -> float:

@@ -25,7 +25,6 @@ from peer.lm.models import causal_lm
 from peer.simulation import network_model, results
 from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import Experiment, Grid, folder_name
-from peer.simulation.network_model import Links
 from peer.simulation.plots import mean_over_seeds
 from peer.simulation.results import Outcome, Point, Result, Row
 from peer.simulation.synchronous import Synchronous
@@ -46,7 +45,7 @@ class Simulation:
     def __init__(self, experiment: Experiment, corpus: Corpus, device: torch.device) -> None:
         run = experiment.run
         self.experiment, self.round = experiment, 0
-        links = Links.load(experiment.links, experiment.peers) if experiment.links else Links.ideal(experiment.peers)
+        links = experiment.load_links()
         round_s = experiment.round_s(links)
         changes = network_model.churn(experiment.churn or "0", experiment.peers, round_s, run.rounds, run.seed)
         self.world = World(experiment, corpus, links, changes, device)
@@ -140,8 +139,7 @@ def check(experiment: Experiment) -> None:
     """Raise `ConfigError` for configuration errors that can be detected without training."""
     run = experiment.run
     find_files(run.data.text)
-    if experiment.links is not None:
-        Links.load(experiment.links, experiment.peers)
+    experiment.load_links()
     network_model.churn(experiment.churn or "0", experiment.peers, 1.0, 1, 0)
     causal_lm.check_tokenizer_fits(run.config, run.load_tokenizer().vocabulary_size, run.data.sequence_length)
     causal_lm.build_on_meta(run.config)
@@ -189,6 +187,7 @@ def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) 
             *(device.type, experiment.algorithm, experiment.peers, experiment.graph, experiment.non_iid),
             *(experiment.evaluations, _content(experiment.links), _content(experiment.churn)),
         ]
+        values += [experiment.bits_per_token] if experiment.bits_per_token else []
         digest = hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:12]
         name = f"seed-{run.seed}-{digest}.json"
         jobs.append(Job(experiment, folder / "runs" / folder_name(experiment.label) / name))

@@ -13,7 +13,7 @@ from peer.core.state import State, all_finite
 from peer.core.summary import CLEAR_MARGIN, StateSummary
 from peer.core.validation import Validation, ValidationMonitor, with_margin
 from peer.errors import Cancelled
-from peer.optim.outer import extrapolate_anchor, initial_momentum, reset_to_anchor
+from peer.optim.outer import reset_to_anchor
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.validator import Validator
 from peer.statesync.replacement import Decision, ReplacementPolicy, SwarmView, vote_on_tokens
@@ -63,7 +63,7 @@ class StateManager:
         state = self._capture()
         return self.checkpoints.save(state if all_finite(state.weights) else reset_to_anchor(state))
 
-    def replace_state(self, state: State, missed_rounds: int = 0) -> None:
+    def replace_state(self, state: State) -> None:
         """Replace the state using `Replica.catch_up`, saving a checkpoint before and after the replacement."""
         own = self.replica.state
         if self.checkpoints is not None and self.replica.weights_status == "trained":
@@ -73,7 +73,7 @@ class StateManager:
                 logger.warning("the weights of round %d could not be saved before they were replaced", own.round)
         if state.generation != own.generation:
             self.validator.monitor = ValidationMonitor()
-        self.replica.catch_up(state, missed_rounds)
+        self.replica.catch_up(state)
         self.save()
 
     def view(self, members: Sequence[Member] = ()) -> SwarmView:
@@ -118,17 +118,16 @@ class StateManager:
         decision = self.policy.decide(view, donor, measured, clock.now())
         if decision.action == "replace":
             if measured is not None:
-                own = None if view.needs_state else view.own.validation
-                self._check_momentum(state, own.loss if own else with_margin(measured.loss, CLEAR_MARGIN), cancelled)
+                self._check_anchor(state, with_margin(measured.loss, CLEAR_MARGIN), cancelled)
                 # After a slow download, the measured loss belongs to an earlier round than the current round.
                 if measured.dataset:
                     state.validation = replace(measured, round=min(state.round, decision.round))
             state.started_s = clock.unix_time() - decision.age_s
-            missed_rounds, state.round = max(0, claimed.round - state.round), decision.round
+            state.round = decision.round
             # A token count reported by a single peer must not be able to exhaust the token budget.
             is_trusted = decision.reason == "ahead" and not clock.budget
             state.tokens = claimed.tokens if is_trusted else vote_on_tokens(view, decision.round)
-            self.replace_state(state, missed_rounds)
+            self.replace_state(state)
         elif decision.action == "rejoin":
             replica.state.started_s = clock.unix_time() - decision.age_s
             replica.set_round(decision.round, vote_on_tokens(view, decision.round))
@@ -150,11 +149,12 @@ class StateManager:
             self._record(validation)
         return replace(self.replica.summary, validation=validation)
 
-    def _check_momentum(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
-        """Discard a donor's momentum if applying it would raise the loss above `max_loss`."""
-        ahead = self.validator.measure(
-            state.model_tensors | extrapolate_anchor(self.replica.run.outer, state), cancelled
-        )
+    def _check_anchor(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
+        """Discard a donor's outer momentum if the loss of its anchor exceeds `max_loss`.
+
+        An honest anchor is an average of recent weights. Any other anchor would push the weights away from it.
+        """
+        measured = self.validator.measure(state.model_tensors | state.anchor, cancelled)
         # The negated comparison is also true if the loss is NaN.
-        if ahead is None or not ahead.loss <= max_loss:
-            state.outer = initial_momentum(state.anchor)
+        if measured is None or not measured.loss <= max_loss:
+            state.anchor = state.weights

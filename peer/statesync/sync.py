@@ -4,7 +4,7 @@ This module carries out the decisions made by `peer.statesync.replacement` in th
 
     records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
 
-A download contains the donor's weights, outer momentum and low-rank inner optimizer state. AdamW's moments are twice
+A download contains the donor's weights, anchor and low-rank inner optimizer state. AdamW's moments are twice
 the size of the model, so they are reset to zero instead of being downloaded.
 """
 

@@ -1,11 +1,8 @@
 """Transfer a snapshot of the training state from a donor to a joining peer while the donor continues to train.
 
-A snapshot is a single float32 buffer that is copied under the weights lock. It contains the weights, the outer
-momentum, and the low-rank part of the inner optimizer's state. The model's tensors are stored first, so a client that
+A snapshot is a single float32 buffer that is copied under the weights lock. It contains the weights, the
+anchor, and the low-rank part of the inner optimizer's state. The model's tensors are stored first, so a client that
 needs only the weights can read just the beginning of the snapshot.
-
-The anchor is not sent. In the middle of a round, it equals the swarm's model minus a noisy local update and
-therefore has a much higher loss than the weights.
 
 The data is protected by TLS in transit. The joining peer uses a state only after it has been fully received and
 validated.
@@ -88,9 +85,9 @@ def state_layout(replica: Replica) -> dict[str, tuple[int, ...]]:
 
     AdamW's moments are omitted because they are twice the size of the model.
     """
-    momentum = {f"outer/momentum/{name}": shape for name, shape in shapes_of(replica.state.weights).items()}
+    anchor = {f"anchor/{name}": shape for name, shape in shapes_of(replica.state.weights).items()}
     inner = {f"inner/{slot}/{name}": shape for (slot, name), shape in replica.shared_slots.items()}
-    return weights_layout(replica.state) | momentum | inner
+    return weights_layout(replica.state) | anchor | inner
 
 
 def pack_state(replica: Replica) -> Tensor:
@@ -107,13 +104,13 @@ def pack_state(replica: Replica) -> Tensor:
 def unpack_state(values: Tensor, layout: dict[str, tuple[int, ...]]) -> State:
     """Reconstruct a state from the flat tensor returned by `pack_state`.
 
-    The tensors in the returned state are views of `values`, and the anchor is set to the weights.
+    The tensors in the returned state are views of `values`.
     """
     state = State({})
     for name, view in _split(values, layout).items():
         tensors, key = _locate_tensor(state, name)
         tensors[key] = view
-    return replace(state, anchor=state.weights)
+    return state
 
 
 def _split(values: Tensor, layout: dict[str, tuple[int, ...]]) -> dict[str, Tensor]:
@@ -127,10 +124,10 @@ def _locate_tensor(state: State, name: str) -> tuple[dict[str, Tensor], str]:
     `name` must be one of the names returned by `state_layout`.
     """
     part, _, rest = name.partition("/")
-    if name.startswith(_WEIGHTS):
+    if part != "inner":
         return getattr(state, part), rest
     slot, _, parameter = rest.partition("/")
-    return getattr(state, part).setdefault(slot, {}), parameter
+    return state.inner.setdefault(slot, {}), parameter
 
 
 # ---------------------------------------------------------------- the donor

@@ -5,7 +5,7 @@ checkpoint is never visible. N is a save counter that keeps the checkpoints in o
 A checkpoint folder contains the following files:
 
     weights.safetensors     "weights/P", "fixed/P", "buffers/P"
-    optimizer.safetensors   "anchor/P", "outer/SLOT/P", "inner/SLOT/P", "extra/..."; absent in a weights-only checkpoint
+    optimizer.safetensors   "anchor/P", "inner/SLOT/P", "extra/..."; absent in a weights-only checkpoint
     state.json
         format, run_id, validation, and `peer.core.state.SCALARS`
         kind, measured, time    see `peer.storage.retention.CheckpointInfo`
@@ -34,7 +34,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import Tensor
@@ -46,7 +45,7 @@ from peer.storage import retention
 from peer.system import files
 
 FORMAT = 5
-MODEL_PARTS, OPTIMIZER_PARTS = ("weights", "fixed", "buffers"), ("anchor", "outer", "inner", "extra")
+MODEL_PARTS, OPTIMIZER_PARTS = ("weights", "fixed", "buffers"), ("anchor", "inner", "extra")
 PARTS = (*MODEL_PARTS, *OPTIMIZER_PARTS)
 WEIGHTS, OPTIMIZER, ABOUT = "weights.safetensors", "optimizer.safetensors", "state.json"
 MANAGED = ".managed"
@@ -321,8 +320,7 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
 def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheckpoint:
     """Load a single checkpoint into CPU memory.
 
-    For a weights-only checkpoint, the anchor is set to the weights, the outer momentum is set to zero, and the inner
-    optimizer state is empty.
+    For a weights-only checkpoint, the anchor is set to the weights, and the inner optimizer state is empty.
 
     Args:
         path: The checkpoint's folder.
@@ -343,11 +341,8 @@ def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
     _read_tensors(path / WEIGHTS, metadata, {*parts, "weights"}, state)
     if {*OPTIMIZER_PARTS} & {*parts} and OPTIMIZER in metadata["files"] and os.path.exists(path / OPTIMIZER):
         _read_tensors(path / OPTIMIZER, metadata, parts, state)
-    else:
-        if "anchor" in parts:
-            state.anchor = {name: weight.clone() for name, weight in state.weights.items()}
-        if "outer" in parts:
-            state.outer = {"momentum": {name: torch.zeros_like(weight) for name, weight in state.weights.items()}}
+    elif "anchor" in parts:
+        state.anchor = {name: weight.clone() for name, weight in state.weights.items()}
     return LoadedCheckpoint(state if "weights" in parts else replace(state, weights={}), path, metadata["time"])
 
 
@@ -387,8 +382,8 @@ def save(
     """
     started_s, label, folder = time.monotonic(), label or Label(), home / "checkpoints"
     if label.kind != "regular":
-        state = replace(state, anchor={}, outer={}, inner={}, extra={})
-    if not (state.is_finite and all_finite(_encode(state, ("anchor", "outer", "inner"))[1])):
+        state = replace(state, anchor={}, inner={}, extra={})
+    if not (state.is_finite and all_finite(_encode(state, ("anchor", "inner"))[1])):
         raise NonFiniteState(f"the state of round {state.round} contains NaN or infinity")
     number = 1 + max(map(_save_number, checkpoint_paths(folder)), default=0)
     name = f"round-{state.round:08d}-step-{state.step:08d}-save-{number:08d}"

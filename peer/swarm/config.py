@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Self
 from pydantic import BeforeValidator, Field
 
 from peer import units
-from peer.averaging.bandwidth import BandwidthBudget
+from peer.averaging.pacing import BandwidthBudget
 from peer.errors import ConfigError
 from peer.net.addresses import MAX_PORT, JoinLink, parse_announce, parse_bootstrap
 from peer.system import toml

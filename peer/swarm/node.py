@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import threading
 import time
@@ -165,7 +166,7 @@ class Node:
             time.sleep(POLL_S)
 
     def end_round(self) -> None:
-        """Perform the outer step, log the round, and run validation and checkpointing if they are due."""
+        """Finish and log the round, and run validation and checkpointing if they are due."""
         replica, info = self.replica, self._info
         stats = replica.end_round()
         losses = [member.claims.loss for member in self.members.live if member.claims.loss is not None]
@@ -174,7 +175,11 @@ class Node:
             rounds=replica.clock.expected_rounds,
             peers=self.members.count,
             others_loss=median(losses) if losses else None,
-            stall_s=self.averager.end_round(replica.lock.take_waited_s()),
+            stall_s=self.averager.take_stall_s(),
+            gain=replica.outer.gain,
+            sweep_s=replica.sweep_s if self.members.count and replica.sweep_s < math.inf else None,
+            sent_bits_per_s=8 * self.averager.take_sent_bytes() / max(stats.seconds, 1e-6),
+            allowance_bits_per_s=self.averager.pacer.allowance,
             work_share=replica.work_share,
             swarm_tokens=replica.state.tokens,
             epoch=info.epoch(replica.state.tokens),
@@ -466,14 +471,14 @@ class Node:
     async def _end_run(self) -> None:
         """Run the final averaging, then measure the validation loss.
 
-        The final averaging lasts one round and removes most of the divergence between peers.
+        The final averaging removes most of the divergence between peers.
         """
         replica, clock = self.replica, self.replica.clock
         if self.run.exchange.per_round and self.members.live:
             logger.info("all rounds are done; running the final averaging")
             await self._wait_for_stragglers()
             await replica.queue.run(lambda _: clock.begin_round())
-            while clock.run_is_over and clock.fraction < 1.0:  # noqa: ASYNC110  another thread changes the clock
+            while clock.run_is_over and clock.elapsed_s < self.averager.final_averaging_s:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
         if await replica.queue.run(lambda _: replica.check_finite()):
             await replica.queue.run(lambda cancelled: self.manager.validate(cancelled=cancelled))
@@ -530,7 +535,7 @@ class Node:
 
     def _claims(self) -> Claims:
         return replace(
-            self.replica.claims, up_bits_per_s=self.averager.link.seen_bits_per_s, partners=self.averager.partners
+            self.replica.claims, up_bits_per_s=self.averager.pacer.bandwidth.bits_per_s, partners=self.averager.partners
         )
 
     # ------------------------------------------------------------------ waiting

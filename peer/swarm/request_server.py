@@ -59,9 +59,6 @@ class RequestServer:
             await self._members.amendments.serve(stream, message.amendment_request)
         elif (refusal := self._members.check_access(stream.peer_id)) is not None:
             await refuse(stream, refusal)
-        elif message.HasField("offer") and message.offer.peer_id != stream.peer_id:
-            detail = f"the caller's peer id does not match its key, which belongs to {stream.peer_id}"
-            await refuse(stream, Refusal("identity", detail))
         elif message.HasField("inquiry"):
             # Answer inquiries even while inactive, because the partner is waiting for the outcome of an exchange.
             await self._averager.answer_inquiry(stream, message.inquiry)

@@ -105,7 +105,7 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
     yield "exchanges", _exchanges(status)
     yield "traffic", ", ".join(f"{label} {text}" for label, text in traffic(status).items())
     yield "reachable", status.reachability
-    yield "plan", status.plan
+    yield "upload", _upload(status)
     yield "divergence", "not known yet" if status.divergence is None else percent(status.divergence)
 
 
@@ -129,6 +129,16 @@ def _exchanges(status: Status) -> str:
     counts = sorted(status.skipped.items(), key=lambda item: -item[1])
     reasons = f"; reasons: {', '.join(f'{reason} {count}' for reason, count in counts)}" if counts else ""
     return f"{status.exchanges} done, {status.declined} declined, {status.failed} failed{reasons}"
+
+
+def _upload(status: Status) -> str:
+    """Describe what the exchanges of the last round actually sent."""
+    if status.sent_bits_per_s is None or not status.allowance_bits_per_s or not status.exchanges:
+        return ""
+    text = f"sent {rate(status.sent_bits_per_s)} in the last round, of {rate(status.allowance_bits_per_s)} allowed"
+    if status.sweep_s and status.sent_bits_per_s:
+        text += f"; the whole model is averaged once every {duration(status.sweep_s)}"
+    return text
 
 
 def traffic(status: Status) -> dict[str, str]:

@@ -7,10 +7,9 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Message(_message.Message):
-    __slots__ = ("offer", "answer", "layout", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "piece", "summary_request", "summary", "run_request", "amendment_request", "amendment_update")
+    __slots__ = ("offer", "answer", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "piece", "summary_request", "summary", "run_request", "amendment_request", "amendment_update")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
-    LAYOUT_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
     ACK_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
@@ -28,7 +27,6 @@ class Message(_message.Message):
     AMENDMENT_UPDATE_FIELD_NUMBER: _ClassVar[int]
     offer: Offer
     answer: Answer
-    layout: Layout
     frame: Frame
     ack: Ack
     commit: Commit
@@ -44,93 +42,69 @@ class Message(_message.Message):
     run_request: RunRequest
     amendment_request: AmendmentRequest
     amendment_update: AmendmentUpdate
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ...) -> None: ...
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("protocol", "run_id", "init_hash", "peer_id", "round", "exchange_id", "codec", "weight", "compute_ms", "budget_bytes", "summary")
+    __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "summary")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
-    INIT_HASH_FIELD_NUMBER: _ClassVar[int]
-    PEER_ID_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
     EXCHANGE_ID_FIELD_NUMBER: _ClassVar[int]
-    CODEC_FIELD_NUMBER: _ClassVar[int]
-    WEIGHT_FIELD_NUMBER: _ClassVar[int]
     COMPUTE_MS_FIELD_NUMBER: _ClassVar[int]
-    BUDGET_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SLICES_FIELD_NUMBER: _ClassVar[int]
+    MAX_SLICES_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
-    init_hash: str
-    peer_id: str
-    round: int
     exchange_id: bytes
-    codec: str
-    weight: float
     compute_ms: int
-    budget_bytes: int
+    slices: _containers.RepeatedScalarFieldContainer[int]
+    max_slices: int
     summary: Summary
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., init_hash: _Optional[str] = ..., peer_id: _Optional[str] = ..., round: _Optional[int] = ..., exchange_id: _Optional[bytes] = ..., codec: _Optional[str] = ..., weight: _Optional[float] = ..., compute_ms: _Optional[int] = ..., budget_bytes: _Optional[int] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ...) -> None: ...
 
 class Answer(_message.Message):
-    __slots__ = ("accepted", "reason", "detail", "peer_id", "round", "compute_ms", "codec", "weight", "budget_bytes", "retry_after_ms", "records", "work_weight")
-    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("reason", "detail", "round", "compute_ms", "retry_after_ms", "records", "work_weight", "slices")
     REASON_FIELD_NUMBER: _ClassVar[int]
     DETAIL_FIELD_NUMBER: _ClassVar[int]
-    PEER_ID_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     COMPUTE_MS_FIELD_NUMBER: _ClassVar[int]
-    CODEC_FIELD_NUMBER: _ClassVar[int]
-    WEIGHT_FIELD_NUMBER: _ClassVar[int]
-    BUDGET_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     WORK_WEIGHT_FIELD_NUMBER: _ClassVar[int]
-    accepted: bool
+    SLICES_FIELD_NUMBER: _ClassVar[int]
     reason: str
     detail: str
-    peer_id: str
     round: int
     compute_ms: int
-    codec: str
-    weight: float
-    budget_bytes: int
     retry_after_ms: int
     records: _containers.RepeatedScalarFieldContainer[bytes]
     work_weight: float
-    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., detail: _Optional[str] = ..., peer_id: _Optional[str] = ..., round: _Optional[int] = ..., compute_ms: _Optional[int] = ..., codec: _Optional[str] = ..., weight: _Optional[float] = ..., budget_bytes: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., records: _Optional[_Iterable[bytes]] = ..., work_weight: _Optional[float] = ...) -> None: ...
-
-class Layout(_message.Message):
-    __slots__ = ("ranks",)
-    RANKS_FIELD_NUMBER: _ClassVar[int]
-    ranks: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, ranks: _Optional[_Iterable[int]] = ...) -> None: ...
+    slices: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ..., round: _Optional[int] = ..., compute_ms: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., records: _Optional[_Iterable[bytes]] = ..., work_weight: _Optional[float] = ..., slices: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Frame(_message.Message):
-    __slots__ = ("leg", "payload")
-    LEG_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("payload",)
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
-    leg: int
     payload: bytes
-    def __init__(self, leg: _Optional[int] = ..., payload: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, payload: _Optional[bytes] = ...) -> None: ...
 
 class Ack(_message.Message):
-    __slots__ = ("received_bytes",)
+    __slots__ = ("received_bytes", "timed_bytes", "seconds")
     RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TIMED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
     received_bytes: int
-    def __init__(self, received_bytes: _Optional[int] = ...) -> None: ...
+    timed_bytes: int
+    seconds: float
+    def __init__(self, received_bytes: _Optional[int] = ..., timed_bytes: _Optional[int] = ..., seconds: _Optional[float] = ...) -> None: ...
 
 class Commit(_message.Message):
-    __slots__ = ("sample",)
-    SAMPLE_FIELD_NUMBER: _ClassVar[int]
-    sample: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, sample: _Optional[_Iterable[float]] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class Done(_message.Message):
-    __slots__ = ("sample",)
-    SAMPLE_FIELD_NUMBER: _ClassVar[int]
-    sample: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, sample: _Optional[_Iterable[float]] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class Abort(_message.Message):
     __slots__ = ("reason", "detail")

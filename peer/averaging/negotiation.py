@@ -1,0 +1,112 @@
+"""Validation of offers and answers, and the choice of the slices to exchange.
+
+The initiator offers its least recently exchanged slices, and states how many of them its bandwidth allows. The
+responder chooses those that it has exchanged least recently. The checks return None on success, or a `Refusal` that
+states the reason for failure.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from peer.core.summary import StateSummary, check_partner
+from peer.core.version import check_protocol
+from peer.errors import ProtocolError, Refusal, refusal_from_peer
+from peer.wire.peer_pb2 import Answer, Offer
+
+EXCHANGE_ID_BYTES = 16
+
+MAX_COMPUTE_MS = 60_000
+"""Maximum compute time that a partner may announce, in milliseconds.
+
+A partner may remain silent for twice the announced time, and it occupies an exchange slot throughout that period.
+"""
+
+
+def check_offer(offer: Offer, run_id: str, own: StateSummary, max_lag: int, slices: int) -> Refusal | None:
+    """Check that an offer is well formed and comes from a peer whose weights can be averaged with this peer's.
+
+    The refusal reasons are, in order of precedence: "protocol", "run", "malformed", the reasons of
+    `peer.core.summary.check_partner`, and "lag".
+
+    Args:
+        offer: The initiator's offer.
+        run_id: The id of this peer's run.
+        own: This peer's state.
+        max_lag: Maximum difference between the round numbers of two partners.
+        slices: Number of slices of the model.
+    """
+    if refusal := check_protocol(offer.protocol):
+        return refusal
+    if offer.run_id != run_id:
+        detail = f"the offer is for run {offer.run_id[:12]!a}, not run {run_id[:12]!a}; join with the same manifest"
+        return Refusal("run", detail)
+    try:
+        other = StateSummary.from_wire(offer.summary)
+    except ProtocolError as error:
+        return Refusal(error.reason, error.detail)
+    if fault := _find_fault(offer, slices):
+        return Refusal("malformed", f"the offer is malformed: {fault}; upgrade the initiator")
+    return check_partner(own, other) or _check_lag(own.round, other.round, max_lag)
+
+
+def _find_fault(offer: Offer, slices: int) -> str | None:
+    if len(offer.exchange_id) != EXCHANGE_ID_BYTES:
+        return f"exchange_id must have {EXCHANGE_ID_BYTES} bytes, but got {len(offer.exchange_id)}"
+    if offer.compute_ms > MAX_COMPUTE_MS:
+        return f"compute_ms must be at most {MAX_COMPUTE_MS}, but got {offer.compute_ms}"
+    if not offer.summary.init_hash:
+        return "the summary has no init_hash"
+    if not _is_subset(offer.slices, range(slices)) or not 0 < offer.max_slices <= len(offer.slices):
+        return f"it must list at least max_slices distinct slices from 0 to {slices - 1}"
+    return None
+
+
+def _check_lag(own: int, other: int, max_lag: int) -> Refusal | None:
+    if abs(other - own) <= max_lag:
+        return None
+    side = "this peer" if other > own else "the initiator"
+    detail = f"the offer is for round {other}, but this peer is at {own} (max_lag is {max_lag}); {side} has to catch up"
+    return Refusal("lag", detail)
+
+
+def check_answer(offer: Offer, answer: Answer) -> Refusal | None:
+    """Return None if the responder has accepted the offer with a valid choice of slices, or a refusal otherwise."""
+    if not answer.slices:
+        return refusal_from_peer(answer.reason, answer.detail)
+    if len(answer.slices) > offer.max_slices or not _is_subset(answer.slices, offer.slices):
+        return Refusal("malformed", "the answer is malformed: it lists slices that were not offered")
+    return None
+
+
+def _is_subset(slices: Sequence[int], allowed: Sequence[int]) -> bool:
+    """Return whether the slices are distinct and allowed."""
+    return len(slices) <= len(allowed) and len(set(slices).intersection(allowed)) == len(slices)
+
+
+def choose_slices(offered: Sequence[int], free: Sequence[int], count: int) -> list[int]:
+    """Choose up to `count` slices that are free on both sides, preferring those that both have waited for the longest.
+
+    Args:
+        offered: The initiator's free slices, starting with the least recently exchanged one.
+        free: The responder's free slices, in the same kind of order.
+        count: Maximum number of slices.
+    """
+    ranks = {index: rank + free.index(index) for rank, index in enumerate(offered) if index in free}
+    return sorted(ranks, key=ranks.__getitem__)[:count]
+
+
+def check_norm(norm: float, model_norm: float) -> Refusal | None:
+    """Check a delta's L2 norm against the model's norm, returning a refusal if the check fails.
+
+    The reason is "non-finite" if either norm is NaN or infinite. The reason is "proportion" if `norm` exceeds twice
+    `model_norm`, which is the maximum distance between two models of that norm. Neither side applies a
+    refused delta. See also `peer.averaging.clipping`.
+    """
+    if not (math.isfinite(norm) and math.isfinite(model_norm)):
+        return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")
+    if norm > 2 * model_norm:
+        detail = f"discarded a delta whose norm ({norm:.3g}) exceeds twice the model norm ({model_norm:.3g})"
+        return Refusal("proportion", detail)
+    return None
