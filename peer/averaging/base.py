@@ -99,7 +99,7 @@ class BaseAverager(ABC):
         self._members = members
         self._replica = replica
         self._stats = stats
-        self._view = WeightsView(replica.state, replica.lock)
+        self._view = WeightsView(replica.state, replica.lock, lambda: replica.lookahead)
         self._model = SlicedModel(shapes_of(replica.state.weights), replica.run.exchange.codec)
         self._order = SliceOrder(self._model.count)
         self._outcomes = OutcomeCache()

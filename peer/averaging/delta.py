@@ -17,7 +17,7 @@ from torch import Tensor
 
 from peer.averaging.codec import CODECS, Buffer, Codec, Shape
 from peer.averaging.slices import Piece, partition
-from peer.core.state import Tensors, is_statistic
+from peer.core.state import State, Tensors, is_statistic, upload
 
 MAX_BATCH = 2**21
 """Maximum number of elements in a batch. The codec needs about 50 bytes of temporary memory per element."""
@@ -38,6 +38,14 @@ class Batch:
     def gather(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return a copy of the pieces, with one piece per row."""
         return torch.stack([piece.view(tensors) for piece in self.pieces])
+
+    def read(self, state: State, lookahead: float) -> Tensor:
+        """Return the values to average: weights + `lookahead` × (weights − anchor), with one piece per row."""
+        weights = self.gather(state.weights)
+        if not lookahead or is_statistic(self.pieces[0].name):
+            return weights
+        anchor = torch.stack([upload(piece.view(state.anchor), weights.device) for piece in self.pieces])
+        return weights.lerp_(anchor, -lookahead)
 
 
 @dataclass(frozen=True)
@@ -94,14 +102,15 @@ class SlicedModel:
 
     def layout(self, slices: Sequence[int]) -> Layout:
         """Return the layout of an exchange of the given slices."""
-        groups: dict[tuple[str, int], list[Piece]] = defaultdict(list)
+        groups: dict[tuple[bool, int], list[Piece]] = defaultdict(list)
         for index in slices:
             for piece in self._slices[index]:
-                groups["none" if is_statistic(piece.name) else self._codec, piece.size].append(piece)
+                groups[is_statistic(piece.name), piece.size].append(piece)
         batches = []
-        for (codec, size), pieces in groups.items():
+        for (are_statistics, size), pieces in groups.items():
+            codec = CODECS["none" if are_statistics else self._codec]
             rows = MAX_BATCH // size
-            batches += [Batch(CODECS[codec], pieces[first : first + rows]) for first in range(0, len(pieces), rows)]
+            batches += [Batch(codec, pieces[first : first + rows]) for first in range(0, len(pieces), rows)]
         return Layout(batches)
 
 

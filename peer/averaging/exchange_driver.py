@@ -114,7 +114,7 @@ class ExchangeDriver:
     def _compute(self) -> None:
         began_s = time.thread_time()
         with self._view.computing():
-            self._protocol.compute(lambda batch: self._view.read(batch.gather))
+            self._protocol.compute(lambda batch: self._view.read(batch.read))
         self.cpu_s += time.thread_time() - began_s
 
     async def _await_progress(self) -> None:

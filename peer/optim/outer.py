@@ -12,7 +12,9 @@ x ← x + γ (x − x_previous), where γ = 1 − 1/A. This is the outer step of
 PyTorch's SGD(lr=1, momentum=γ, nesterov=True) applied to the change of the weights since the last outer step.
 
 Exchanges run independently of this step. Each exchange adds the same delta to the weights and the anchor, so a delta
-never enters the momentum, and a harmful delta is not multiplied by A.
+never enters the momentum, and a harmful delta is not multiplied by A. Each peer's momentum would then keep pushing it
+away from the others. To compensate, peers average the *lookahead* x + κ d, which is where the momentum will have moved
+the weights by the time they have been averaged.
 """
 
 from __future__ import annotations
@@ -39,6 +41,9 @@ SWEEPS_PER_LAG = 4.0
 
 SETTLING_SHARE = 0.1
 """Maximum fraction of the run that the momentum may take to build up. Its time constant is gain × lag."""
+
+LOOKAHEAD_SWEEPS = 1.75
+"""Mean age of the differences between peers, in sweeps. A lookahead of more than about 2.4 sweeps is unstable."""
 
 GAIN_EXPONENT = 0.6
 STEP_EXPONENT = 0.85
@@ -71,11 +76,13 @@ class OuterSettings:
         gain: The factor A by which a steady movement of the weights is multiplied.
         lag_steps: The time constant T of the anchor, in inner steps.
         lr_scale: Factor applied to the inner learning rate.
+        lookahead: The factor κ.
     """
 
     gain: float = 1.0
     lag_steps: float = MIN_LAG_STEPS
     lr_scale: float = 1.0
+    lookahead: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -107,7 +114,8 @@ class OuterConfig:
         max_gain = max(1.0, SETTLING_SHARE * conditions.run_steps / lag_steps)
         gain = min(peers**GAIN_EXPONENT, max_gain) if self.gain == "auto" else self.gain
         lr_scale = min(self.max_lr_scale, max(1.0, peers**STEP_EXPONENT / gain))
-        return OuterSettings(gain, lag_steps, lr_scale)
+        lookahead = (1 - 1 / gain) * min(1.0, LOOKAHEAD_SWEEPS * conditions.sweep_steps / lag_steps)
+        return OuterSettings(gain, lag_steps, lr_scale, lookahead)
 
     def _lag_steps(self, conditions: Conditions) -> float:
         if self.lag_rounds != "auto":

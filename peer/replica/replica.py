@@ -161,6 +161,11 @@ class Replica:
         self.weights_status = "trained"
 
     @property
+    def lookahead(self) -> float:
+        """The factor κ of `peer.optim.outer`. After the last round, the weights themselves are averaged."""
+        return 0.0 if self.clock.run_is_over else self.outer.lookahead
+
+    @property
     def lr_factor(self) -> float:
         """The learning rate multiplier, determined by the run's schedule, any amendment, and the swarm's state."""
         amended, peak = self.clock.amendment.lr, self.optimizer.defaults.get("lr")

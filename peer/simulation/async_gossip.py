@@ -25,9 +25,9 @@ from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.pacing import BandwidthBudget
-from peer.averaging.protocol import ExchangeProtocol
+from peer.averaging.protocol import ExchangeProtocol, Read
 from peer.core.member import Member
-from peer.core.state import State, Tensors
+from peer.core.state import State
 from peer.errors import ProtocolError, Refusal
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import mean_loss
@@ -135,8 +135,8 @@ class VirtualNode(BaseAverager):
 
     Attributes:
         step_end_s: Virtual time at which the current inner step ends, or infinity if no step is in progress.
-        shown_weights: Function that takes a partner's index and returns the weights to use in exchanges with that
-            partner. Override this attribute to simulate attacks.
+        shown_state: Function that takes a partner's index and returns the state to use in exchanges with that partner.
+            Override this attribute to simulate attacks.
     """
 
     def __init__(self, swarm: AsyncGossip, index: int) -> None:
@@ -156,7 +156,7 @@ class VirtualNode(BaseAverager):
         )
         self._manager, peer.replica.guard = StateManager(validator), LossGuard(validator.batch_losses)
         self.step_end_s, self._validate_at_work = math.inf, 0.0
-        self.shown_weights: Callable[[int], Tensors] = lambda partner: peer.state.weights
+        self.shown_state: Callable[[int], State] = lambda partner: peer.state
         self._download: State | None = None
         self._jobs: list[Future[Any]] = []
 
@@ -264,10 +264,9 @@ class VirtualNode(BaseAverager):
         sent, received = offer.ByteSize(), answer.ByteSize()
         if own.protocol is not None and other is not None and other.protocol is not None:
             own.model_norm, other.model_norm = self._view.norm(), partner._view.norm()
-            shown = self.shown_weights(partner.index), partner.shown_weights(self.index)
             while not (own.protocol.ended and other.protocol.ended):
-                received += _take_turn(other.protocol, own.protocol, shown[1])
-                sent += _take_turn(own.protocol, other.protocol, shown[0])
+                received += _take_turn(other.protocol, own.protocol, partner._reader(self.index))
+                sent += _take_turn(own.protocol, other.protocol, self._reader(partner.index))
             other.bytes = received, sent
         own.bytes = sent, received
         self.peer.sent_bytes += sent
@@ -275,6 +274,9 @@ class VirtualNode(BaseAverager):
         took_s = links.exchange_s(self.index, partner.index, sent, received, TURNS if other else 2)
         self._swarm.call_later(took_s, lambda: self._end_exchange(own))
         return True
+
+    def _reader(self, partner: int) -> Read:
+        return lambda batch: batch.read(self.shown_state(partner), self._replica.lookahead)
 
     def _abandon_exchanges(self) -> None:
         for exchange in list(self._open):
@@ -293,12 +295,12 @@ class VirtualNode(BaseAverager):
         adding.add_done_callback(lambda done: self._deltas.record_result(done, exchange))
 
 
-def _take_turn(sender: ExchangeProtocol, receiver: ExchangeProtocol, weights: Tensors) -> int:
+def _take_turn(sender: ExchangeProtocol, receiver: ExchangeProtocol, read: Read) -> int:
     """Deliver all pending messages from `sender` to `receiver` and return their total size in bytes."""
     sent_bytes = 0
     try:
         if sender.has_work:
-            sender.compute(lambda batch: batch.gather(weights))
+            sender.compute(read)
         while not receiver.ended and (message := sender.next_message()) is not None:
             sent_bytes += message.ByteSize()
             receiver.receive(message)
