@@ -16,12 +16,14 @@ import time
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime
 from multiprocessing import get_context, parent_process
 from pathlib import Path
 from statistics import median
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import psutil
 import torch
@@ -330,6 +332,18 @@ class EmulatedSwarm:
                 process_group=0,
             )
         return ChildProcess(process, path)
+
+
+def padded_steps(step_s: float) -> AbstractContextManager[object]:
+    """Return a context manager in which a daemon's steps take `step_s` seconds, however many peers share its cores."""
+    end_s = 0.0
+
+    def wait(_: object) -> None:
+        nonlocal end_s
+        end_s = max(end_s + step_s, time.monotonic() - step_s) if end_s else time.monotonic() + step_s
+        time.sleep(max(0.0, end_s - time.monotonic()))
+
+    return patch("peer.lm.gradient_accumulation.GradientAccumulator.wait_for_forward", wait)
 
 
 def unix_s(event: Record) -> float:

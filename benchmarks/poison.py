@@ -30,14 +30,13 @@ from torch import Tensor
 
 from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark
 from peer.averaging import clipping
+from peer.averaging.delta import Batch, Delta
 from peer.cli.main import main as run_peer
-from peer.core.compression import ModelDelta
 from peer.core.state import State, Tensors
 from peer.daemon import local_swarm
 from peer.daemon.local_swarm import LocalPeer
 from peer.replica import validator
 from peer.replica.replica import Replica
-from peer.replica.step_queue import WeightsView
 from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import experiment
 from peer.simulation.runner import Simulation, load_corpus
@@ -117,11 +116,19 @@ def simulate(attack: str, rounds: int, seed: int) -> list[float]:
         if attack in FALSE_CLAIMS:
             claim_falsely(node.peer.replica, *FALSE_CLAIMS[attack])
             continue
-        node.shown_weights = partial(SIMULATED_ATTACKS[attack](), states, node.index)
+        node.shown_state = partial(present, SIMULATED_ATTACKS[attack](), states, node.index)
         node.peer.replica.add_delta = lambda delta, factor: None  # type: ignore[method-assign]
     while not simulation.over:
         simulation.advance()
     return list(simulation.measure().heldout_peers[:HONEST])
+
+
+def present(attack: Attack, states: Sequence[State], me: int, partner: int) -> State:
+    """Return the state that an attacker shows. It has the partner's momentum, so the delta is what the attack chose."""
+    weights, other = attack(states, me, partner), states[partner]
+    return State(
+        weights, {name: x - (other.weights[name].detach() - other.anchor[name]) for name, x in weights.items()}
+    )
 
 
 def claim_falsely(replica: Replica, inflation: int, trains: bool) -> None:
@@ -262,13 +269,14 @@ def start_dishonest(attack: str, folder: Path, number: int, bootstrap: str) -> s
 
 def replace_weights(change: Callable[[str, Tensor], Tensor]) -> None:
     """Make this process's exchanges read modified weights and discard deltas."""
-    read = WeightsView.read
 
-    def read_changed(self: WeightsView, name: str, use: Callable[[Tensor], Tensor]) -> Tensor:
-        return read(self, name, lambda tensor: use(change(name, tensor)))
+    def read_changed(self: Batch, state: State, lookahead: float) -> Tensor:
+        return self.gather(
+            {piece.name: change(piece.name, state.weights[piece.name].detach()) for piece in self.pieces}
+        )
 
-    WeightsView.read = read_changed  # type: ignore[assignment, method-assign]
-    ModelDelta.add_ = lambda *_: None  # type: ignore[method-assign]
+    Batch.read = read_changed  # type: ignore[method-assign]
+    Delta.add_ = lambda *_: None  # type: ignore[method-assign]
 
 
 def random_like(name: str, x: Tensor) -> Tensor:

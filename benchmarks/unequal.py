@@ -8,7 +8,6 @@ Steps are paced by sleeping, so that the peers' speeds do not depend on the core
 from __future__ import annotations
 
 import sys
-import time
 from argparse import ArgumentParser, Namespace
 from dataclasses import replace
 from pathlib import Path
@@ -16,10 +15,9 @@ from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
-from benchmarks.harness import ROOT, BenchmarkError, Report, run_benchmark
+from benchmarks.harness import ROOT, BenchmarkError, Report, padded_steps, run_benchmark
 from peer.cli.main import main as run_peer
 from peer.daemon.local_swarm import run_swarm
-from peer.lm.gradient_accumulation import GradientAccumulator
 from peer.simulation.config import Grid
 from peer.system.subprocesses import exit_with_parent
 
@@ -59,15 +57,8 @@ def measure(options: Namespace, folder: Path) -> Report:
 def run_paced(arguments: list[str]) -> None:
     """Run a `peer` command whose last argument is its home, with inner steps of a fixed duration."""
     step_s = STEP_S if arguments[-1].endswith("peer-1") else SLOWDOWN * STEP_S
-    end_s = 0.0
-
-    def wait(_: GradientAccumulator) -> None:
-        nonlocal end_s
-        end_s = max(end_s + step_s, time.monotonic() - step_s) if end_s else time.monotonic() + step_s
-        time.sleep(max(0.0, end_s - time.monotonic()))
-
     exit_with_parent()
-    with patch.object(GradientAccumulator, "wait_for_forward", wait):
+    with padded_steps(step_s):
         run_peer([*arguments, "--no-lan"] if arguments[0] == "join" else arguments)
 
 

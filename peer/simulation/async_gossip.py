@@ -21,6 +21,7 @@ from statistics import fmean, median_low
 from typing import Any
 
 from peer.averaging.base import BaseAverager
+from peer.averaging.delta import Batch
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
 from peer.averaging.outcomes import ExchangeStats
@@ -264,9 +265,10 @@ class VirtualNode(BaseAverager):
         sent, received = offer.ByteSize(), answer.ByteSize()
         if own.protocol is not None and other is not None and other.protocol is not None:
             own.model_norm, other.model_norm = self._view.norm(), partner._view.norm()
+            own_read, other_read = self._reader(partner.index), partner._reader(self.index)
             while not (own.protocol.ended and other.protocol.ended):
-                received += _take_turn(other.protocol, own.protocol, partner._reader(self.index))
-                sent += _take_turn(own.protocol, other.protocol, self._reader(partner.index))
+                received += _take_turn(other.protocol, own.protocol, other_read)
+                sent += _take_turn(own.protocol, other.protocol, own_read)
             other.bytes = received, sent
         own.bytes = sent, received
         self.peer.sent_bytes += sent
@@ -276,7 +278,7 @@ class VirtualNode(BaseAverager):
         return True
 
     def _reader(self, partner: int) -> Read:
-        return lambda batch: batch.read(self.shown_state(partner), self._replica.lookahead)
+        return partial(Batch.read, state=self.shown_state(partner), lookahead=self._replica.lookahead)
 
     def _abandon_exchanges(self) -> None:
         for exchange in list(self._open):

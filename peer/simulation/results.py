@@ -28,6 +28,8 @@ Number = Annotated[float, BeforeValidator(lambda value: math.nan if value is Non
 class Point:
     """A measurement at the end of a round. Losses are in nats per token.
 
+    The time and the traffic of the final averaging are not counted, because it does not change the averaged model.
+
     Attributes:
         seconds: Elapsed simulated time in seconds.
         bytes: Mean number of bytes sent per peer since the start of the simulation.

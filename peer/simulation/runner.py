@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from statistics import fmean
 
 import torch
 
@@ -51,6 +52,8 @@ class Simulation:
         self.world = World(experiment, corpus, links, changes, device)
         self.algorithm = AsyncGossip(self.world) if experiment.algorithm == "peerloom" else Synchronous(self.world)
         self._train_loss: float | None = None
+        self._seconds = 0.0
+        self._sent_bytes = 0.0
         length, batch = run.data.sequence_length, max(1, CHUNK_TOKENS // run.data.sequence_length)
         self._heldout = list(heldout_batches(corpus.heldout, length, batch, HELDOUT_TOKENS // length))
 
@@ -89,6 +92,8 @@ class Simulation:
         """Simulate one round and return its mean training loss. The last round includes the final exchanges."""
         self._train_loss = self.algorithm.simulate_round(self.round)
         self.round += 1
+        self._seconds = self.world.now_s
+        self._sent_bytes = fmean(peer.sent_bytes for peer in self.world.peers)
         if self.over:
             self.algorithm.finish()
         return self._train_loss
@@ -104,8 +109,8 @@ class Simulation:
         model.train()
         return Point(
             round=self.round,
-            seconds=world.now_s,
-            bytes=sum(peer.sent_bytes for peer in world.peers) / len(world.peers),
+            seconds=self._seconds,
+            bytes=self._sent_bytes,
             train_loss=self._train_loss,
             heldout_average=average,
             heldout_peers=losses,

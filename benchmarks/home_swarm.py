@@ -1,0 +1,143 @@
+#!/usr/bin/env python3
+"""Measure how many machines eight real daemons on home connections are worth.
+
+Runs the swarm of grids/home_swarm.toml with `peer join` processes on an emulated network, and in the simulator. Steps
+are padded by sleeping, as if each peer had its own GPU. The baseline is one daemon that is given 1, 2 and 4 times the
+time. Requires Linux and root. Exits with 1 if the two speed-ups differ by more than 20 %.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from argparse import ArgumentParser, Namespace
+from dataclasses import replace
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
+
+import numpy as np
+import torch
+
+from benchmarks.harness import ROOT, EmulatedPeer, EmulatedSwarm, Report, log, padded_steps, run_benchmark
+from peer.cli.main import main as run_peer
+from peer.lm.data.sampler import heldout_batches
+from peer.lm.evaluation import HeldOutComparison
+from peer.lm.models import causal_lm
+from peer.simulation.config import Experiment, Grid
+from peer.simulation.runner import HELDOUT_TOKENS, Simulation, load_corpus
+from peer.storage import checkpoint
+from peer.storage.home import Home
+from tests.wan import Line
+
+GRID = ROOT / "benchmarks" / "grids" / "home_swarm.toml"
+SWARM = "8 peers"
+TIMES = (1, 2, 4)
+DOWNLOAD_RATIO = 5
+"""Download bandwidth of a home connection, as a multiple of its upload bandwidth."""
+
+MAX_DIFFERENCE = 0.2
+TIMEOUT_S = 7200.0
+
+COLUMNS = {
+    "run": ("run", ""),
+    "tokens per peer": ("tokens", ",.0f"),
+    "bits per token": ("bits_per_token", ".0f"),
+    "validation loss": ("loss", ".3f"),
+    "speed-up": ("speedup", ".2f"),
+}
+
+
+def main() -> None:
+    """Run the benchmark."""
+    parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--data", metavar="PATH", help="training text (default: the bundled novel)")
+    run_benchmark(parser, measure)
+
+
+def measure(options: Namespace, folder: Path) -> Report:
+    """Return a row for each baseline, one for the real swarm and one for the simulated swarm."""
+    experiments = {each.label: each for each in Grid.load(GRID, options.data).experiments}
+    real = train_daemons(experiments[SWARM], folder / "swarm")
+    alone = [train_daemons(experiments[f"alone, {times} × the time"], folder / f"alone-{times}") for times in TIMES]
+    simulated = simulate(experiments[SWARM])
+    for row, times in zip(alone, TIMES, strict=True):
+        row["speedup"] = times
+    for row in (real, simulated):
+        row["speedup"] = speedup(row["loss"], [each["loss"] for each in alone])
+    is_close = abs(real["speedup"] / simulated["speedup"] - 1) <= MAX_DIFFERENCE
+    link = experiments[SWARM].load_links().peers[0]
+    title = (
+        f"{real['parameters']:,} parameters; steps of {link.step_s:g} s; {link.up_mbit:.2f} Mbit/s of upload; "
+        f"{2000 * link.latency_s:.0f} ms of one-way delay"
+    )
+    failures = [] if is_close else ["the speed-ups of the daemons and the simulator do not agree"]
+    return Report(title, COLUMNS, [*alone, real, simulated], failures=failures)
+
+
+def speedup(loss: float, baselines: list[float]) -> float:
+    """Interpolate the time that one daemon needs to reach a loss. Returns NaN outside the range of the baselines."""
+    return float(np.exp(np.interp(loss, baselines[::-1], np.log(TIMES[::-1]), left=math.nan, right=math.nan)))
+
+
+def train_daemons(experiment: Experiment, folder: Path) -> dict[str, Any]:
+    """Run an experiment with real daemons, and return its row. The loss is that of the worst peer.
+
+    A daemon that trains alone has no network delays to experience, so its steps are counted instead of padded.
+    """
+    log(f"{experiment.label}: daemons")
+    link = experiment.load_links().peers[0]
+    run = replace(experiment.run, model="qwen3", peers=experiment.peers)
+    step_s = link.step_s if experiment.peers > 1 else 0.0
+    line = Line(up_mbit=link.up_mbit, down_mbit=DOWNLOAD_RATIO * link.up_mbit, latency_ms=1000 * link.latency_s)
+    with EmulatedSwarm(run, folder, [line] * experiment.peers) as swarm:
+        swarm.start_bootstrap()
+        for host in range(1, experiment.peers + 1):
+            program = (sys.executable, __file__, "padded", str(step_s))
+            swarm.start_peer(host, swarm.join_command(host, Home(folder / f"peer-{host}"), program))
+        swarm.wait(lambda: all(peer.events_of("stop") for peer in swarm.peers), TIMEOUT_S)
+    tokens = fmean(sum(event["tokens"] for event in peer.events_of("round")) for peer in swarm.peers)
+    return {
+        "run": experiment.label,
+        "parameters": swarm.peers[0].events_of("start")[0]["parameters"],
+        "tokens": tokens,
+        "bits_per_token": fmean(map(training_bits, swarm.peers)) / tokens,
+        "loss": worst_loss(experiment, run.run_id, swarm.peers),
+    }
+
+
+def training_bits(peer: EmulatedPeer) -> float:
+    """Return the number of bits that a peer uploaded in exchanges between its first and last step."""
+    return float(sum(event["sent_bits_per_s"] * event["seconds"] for event in peer.events_of("round")))
+
+
+def worst_loss(experiment: Experiment, run_id: str, peers: list[EmulatedPeer]) -> float:
+    """Return the highest validation loss of the peers' final checkpoints, measured as in the simulator."""
+    length = experiment.run.data.sequence_length
+    batches = list(heldout_batches(load_corpus(experiment).heldout, length, 64, HELDOUT_TOKENS // length))
+    model = causal_lm.build_model(experiment.run.config, experiment.run.seed)
+    comparison = HeldOutComparison(model, batches, torch.device("cpu"))
+    saved = [checkpoint.load(peer.home.path, run_id) for peer in peers]
+    return max(comparison.add(each.state.weights) if each else math.inf for each in saved)
+
+
+def simulate(experiment: Experiment) -> dict[str, Any]:
+    """Run an experiment in the simulator, and return its row."""
+    log(f"{experiment.label}: simulator")
+    outcome = Simulation(experiment, load_corpus(experiment), torch.device("cpu")).run(lambda _: None).outcome
+    return {
+        "run": f"{experiment.label}, simulated",
+        "tokens": outcome.tokens / outcome.peers,
+        "bits_per_token": outcome.bits_per_token,
+        "loss": max(outcome.heldout_peers),
+    }
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["padded"]:
+        with padded_steps(float(sys.argv[2])):
+            run_peer(sys.argv[3:])
+    else:
+        main()
