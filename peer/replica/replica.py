@@ -131,13 +131,14 @@ class Replica:
                 for group, key, value in scaled:
                     group[key] = value
             self.count_step(result if loss is None else loss, work)
+            self._adapt()
             self._steps_since_outer += 1
             if self._steps_since_outer >= self.outer.lag_steps / OUTER_STEPS_PER_LAG:
                 self._outer_step()
         return result
 
-    def _outer_step(self) -> None:
-        """Adapt the outer settings to the swarm, and apply the momentum for the steps since the last outer step."""
+    def _adapt(self) -> None:
+        """Adapt the outer settings to the swarm. They are not saved, so the first step after a restart sets them."""
         clock = self.clock
         conditions = Conditions(
             peers=1 + self._other_peers if self.run.exchange.equal_weights else 1 / clock.speed_share,
@@ -147,6 +148,9 @@ class Replica:
             inner_momentum=momentum_of(self.optimizer),
         )
         self.outer = self.run.outer.adapt(conditions)
+
+    def _outer_step(self) -> None:
+        """Apply the momentum for the steps since the last outer step."""
         outer_step(self.state, self.outer.gain, min(1.0, self._steps_since_outer / self.outer.lag_steps))
         self._steps_since_outer = 0
 
