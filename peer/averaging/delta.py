@@ -156,7 +156,10 @@ class Delta:
         for batch, part in self.layout.split(3, self._reply):
             device = models[0][batch.pieces[0].name].device
             rows = batch.codec.decode(part, batch.shape, self._seed, device)
+            copies = {rows.device: rows}  # A copy to the CPU blocks the host, so it is made only once per batch.
             for model in models:
-                for piece, row in zip(batch.pieces, rows, strict=True):
+                for index, piece in enumerate(batch.pieces):
                     target = piece.view(model)
-                    target.add_(row.to(target.device), alpha=factor)
+                    if target.device not in copies:
+                        copies[target.device] = rows.to(target.device)
+                    target.add_(copies[target.device][index], alpha=factor)
