@@ -41,7 +41,7 @@ class Progress:
     """A snapshot of a peer's progress. Work is measured in the unit given by `Run.unit`.
 
     Attributes:
-        round: Number of completed outer steps.
+        round: Number of completed rounds.
         rounds: Maximum number of rounds in the run.
         fraction: Completed fraction of the current round, from 0 to 1.
         steps: Number of inner steps taken in the current round.
@@ -52,6 +52,9 @@ class Progress:
         work_per_s: Throughput of this peer, in units of work per second.
         others_per_s: Combined throughput of the other peers, in units of work per second.
         revision: A counter that changes whenever the weights are replaced by those of a checkpoint or another peer.
+        bandwidth_bits_per_s: Upload bandwidth as measured in recent exchanges, or None until it has been measured.
+        allowance_bits_per_s: Rate at which exchanges may upload. Until the bandwidth has been measured, this rate is
+            based on an assumed bandwidth.
     """
 
     round: int
@@ -65,6 +68,8 @@ class Progress:
     work_per_s: float
     others_per_s: float
     revision: int
+    bandwidth_bits_per_s: float | None
+    allowance_bits_per_s: float
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -236,6 +241,7 @@ class Optimizer(torch.optim.Optimizer):
     def progress(self) -> Progress:
         """The current progress of this peer and its swarm."""
         clock = self._replica.clock
+        pacer = self._node.averager.pacer
         return Progress(
             round=clock.round,
             rounds=clock.rounds,
@@ -248,6 +254,8 @@ class Optimizer(torch.optim.Optimizer):
             work_per_s=clock.work_per_s,
             others_per_s=clock.others_per_s,
             revision=self._replica.revision,
+            bandwidth_bits_per_s=pacer.bandwidth.bits_per_s,
+            allowance_bits_per_s=pacer.allowance,
         )
 
     # ------------------------------------------------------------------ the wrapped optimizer

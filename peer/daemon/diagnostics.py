@@ -36,8 +36,8 @@ from peer.system import files
 from peer.system.gpu_usage import installed_gpus
 from peer.units import counted, size
 
-WEIGHTS_BYTES, OPTIMIZER_BYTES = 4, 16
-"""Bytes per parameter in a checkpoint: `WEIGHTS_BYTES` for weights and `OPTIMIZER_BYTES` for AdamW optimizer state."""
+WEIGHTS_BYTES, OPTIMIZER_BYTES = 4, 12
+"""Bytes per parameter in a checkpoint, for the weights and the optimizer state (the anchor and AdamW's moments)."""
 
 DEFAULT_PARAMETERS = 124_000_000
 """Parameter count to assume if the home directory has no model yet. The value corresponds to gpt-125m."""

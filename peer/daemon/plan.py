@@ -11,6 +11,7 @@ from peer.daemon.config import Config
 from peer.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
 from peer.lm.manifest import Manifest
+from peer.optimizer import Progress
 from peer.storage.home import Home
 from peer.storage.retention import default_budget
 from peer.units import counted, duration, quantity, rate, size
@@ -29,17 +30,24 @@ SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
 
 EXAMPLE_BITS_PER_S = 20e6
 
+SCARCE_BITS_PER_TOKEN = 100
+AMPLE_BITS_PER_TOKEN = 600
+"""Upload per trained token below which bandwidth is the main limit, and above which it hardly matters."""
+
 logger = logging.getLogger(__name__)
 
 
 class PlanReporter:
-    """Logs a run's plan at startup, then logs the estimated duration once the training speed is known."""
+    """Logs a run's plan at startup, then the estimated duration and the bits per token once the speed is known."""
 
     def __init__(self, config: Config, run: Manifest, swarm: Swarm, optimizer: Optimizer) -> None:
         self._config, self._run, self._info, self._optimizer = config, run, swarm.info, optimizer
         self._parameters, self._steps = swarm.info.parameters, 0
         self._is_cpu = all(each.is_cpu for group in optimizer.param_groups for each in group["params"])
         self._reported_time = self._warned_of_epochs = False
+        self._round = optimizer.progress.round
+        self._reported_assumed = False
+        self._reported_measured = False
 
     def report_start(self) -> None:
         """Log the run's model, data and length, and the expected disk usage and traffic."""
@@ -48,7 +56,7 @@ class PlanReporter:
         adapters = f" ({quantity(trained)} in LoRA adapters of rank {run.lora.rank})" if run.lora else ""
         weights_bytes, corpus = 4 * trained, self._info.dataset_size
         disk_bytes = (
-            config.max_disk or run.disk_budget(weights_bytes) or default_budget(weights_bytes, 4 * weights_bytes)
+            config.max_disk or run.disk_budget(weights_bytes) or default_budget(weights_bytes, 3 * weights_bytes)
         )
         hourly = size((config.max_upload or config.share * EXAMPLE_BITS_PER_S) * 3600 / 8)
         link = "(--max-upload)" if config.max_upload else f"for every {rate(EXAMPLE_BITS_PER_S)} of upload bandwidth"
@@ -67,7 +75,7 @@ class PlanReporter:
         logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
 
     def update(self) -> None:
-        """Log the estimated remaining time and any warnings.
+        """Log the estimated remaining time, the bits per token and any warnings.
 
         This method is called after every step, but logs each message only once.
         """
@@ -83,6 +91,9 @@ class PlanReporter:
             # The warning suggests a smaller preset, which is not an option for a pretrained model.
             if not self._run.is_pretrained:
                 self._warn_if_slow()
+        if progress.round != self._round:
+            self._round = progress.round
+            self._report_bandwidth(progress)
         epochs = self._forecast(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
         if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):
             self._warned_of_epochs = True
@@ -108,6 +119,16 @@ class PlanReporter:
         done = f"is {progress.fraction:.0%} done ({counted(progress.steps, 'step')})"
         state = done if progress.steps else "is still in its first step"
         return f"round {progress.round + 1} {state}; the run ends in {duration(left_s)}"
+
+    def _report_bandwidth(self, progress: Progress) -> None:
+        """Log the bits per token after a round, and once more if the bandwidth had not been measured by then."""
+        is_measured = progress.bandwidth_bits_per_s is not None
+        was_reported = self._reported_measured if is_measured else self._reported_assumed
+        if was_reported or not self._run.exchange.per_round:
+            return
+        self._reported_assumed = True
+        self._reported_measured = is_measured
+        logger.info(describe_bandwidth(progress.allowance_bits_per_s, progress.work_per_s, is_measured))
 
     def _forecast(self, tokens_per_s: float) -> tuple[float, float]:
         """Estimate the remaining time in seconds and the final token count for the given throughput."""
@@ -135,3 +156,26 @@ class PlanReporter:
                 f"this machine is too slow for {run.model} ({counted(max(1, int(run.round_seconds / step_s)), 'step')} "
                 f"per round, compared with hundreds on a GPU); try a smaller model: {command}"
             )
+
+
+def describe_bandwidth(allowance_bits_per_s: float, tokens_per_s: float, is_measured: bool) -> str:
+    """Describe how many bits a peer may upload per trained token, and whether this limits training.
+
+    Args:
+        allowance_bits_per_s: Rate at which exchanges may upload.
+        tokens_per_s: The peer's training speed.
+        is_measured: Whether the allowance is based on a measured bandwidth instead of an assumed one.
+    """
+    bits = allowance_bits_per_s / tokens_per_s
+    basis = "measured" if is_measured else "assumed until an exchange measures it"
+    remedy = "raise --share or --max-upload if the connection has capacity to spare"
+    if bits < SCARCE_BITS_PER_TOKEN:
+        verdict = f"bandwidth is the main limit on what this peer contributes; {remedy}"
+    elif bits <= AMPLE_BITS_PER_TOKEN:
+        verdict = f"bandwidth is not the main limit, but more of it would speed up training; {remedy}"
+    else:
+        verdict = "bandwidth hardly matters at this training speed"
+    return (
+        f"this peer may upload {bits:,.0f} bits per token ({rate(allowance_bits_per_s)} at {tokens_per_s:,.0f} "
+        f"tokens/s; the bandwidth is {basis}), so {verdict}"
+    )

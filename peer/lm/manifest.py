@@ -351,10 +351,10 @@ class Manifest(Run):
     def disk_budget(self, weights_bytes: int) -> int | None:
         """Return the disk budget in bytes for a LoRA run, or None for other runs.
 
-        The budget covers one full checkpoint (five times the size of the adapters), three more copies of the adapters,
+        The budget covers one full checkpoint (four times the size of the adapters), three more copies of the adapters,
         and file headers.
         """
-        return 8 * weights_bytes + 2**20 if self.lora else None
+        return 7 * weights_bytes + 2**20 if self.lora else None
 
     def with_bundled_text(self) -> Manifest:
         """Return a copy of this run that trains on the bundled text, for offline use."""
