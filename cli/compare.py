@@ -43,7 +43,7 @@ LINES = 10
     epilog=FORMAT
     + examples(
         "peer simulate compare grid.toml",
-        'peer simulate compare grid.toml --out grid --jobs 8 --only DiLoCo --only "4 × rank 4" --seed 0',
+        "peer simulate compare grid.toml --out grid --jobs 8 --only DiLoCo --only peerloom --seed 0",
     ),
 )
 @click.argument("file", metavar="FILE.toml", type=click.Path(path_type=Path))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,13 +15,6 @@ from peer.core.validation import Validation
 
 Tensors = dict[str, Tensor]
 """Mapping from parameter names to tensors, in the order in which the model defines them."""
-
-Read = Callable[[str, Callable[[Tensor], Tensor]], Tensor]
-"""Callable that applies a function to the named parameter and returns the result.
-
-No other thread can modify the parameter during the call.
-"""
-
 
 SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "started_s")
 """Names of the scalar and string fields of `State`."""

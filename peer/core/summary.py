@@ -32,7 +32,7 @@ class StateSummary:
     """The published summary of a peer's training state.
 
     Attributes:
-        round: Number of completed outer steps.
+        round: Number of completed rounds.
         generation: See `peer.core.state.State`.
         age_s: Time in seconds since this model started training, including pauses.
         validation: The latest validation result, if any.

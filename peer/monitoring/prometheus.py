@@ -38,7 +38,7 @@ def _metric(name: str, text: str, value: float | Mapping[str, float] | None, lab
 def _training_metrics(status: Status) -> Iterator[Family]:
     if status.started:
         yield InfoMetricFamily("peerloom_peer", "peer metadata", {name: getattr(status, name) for name in INFO})
-        yield _metric("round", "completed outer steps", status.round)
+        yield _metric("round", "completed rounds", status.round)
     if status.round_s:
         yield _metric("loss_nats", "mean training loss of the last round in nats per token", status.loss)
         yield _metric("epoch", "number of epochs completed by all peers combined", status.epoch)

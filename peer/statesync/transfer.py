@@ -1,8 +1,8 @@
 """Transfer a snapshot of the training state from a donor to a joining peer while the donor continues to train.
 
-A snapshot is a single float32 buffer that is copied under the weights lock. It contains the weights, the
-anchor, and the low-rank part of the inner optimizer's state. The model's tensors are stored first, so a client that
-needs only the weights can read just the beginning of the snapshot.
+A snapshot is a single float32 buffer that is copied under the weights lock. It contains the weights, the anchor, and
+the low-rank part of the inner optimizer's state. The model's tensors are stored first, so a client that needs only the
+weights can read just the beginning of the snapshot.
 
 The data is protected by TLS in transit. The joining peer uses a state only after it has been fully received and
 validated.

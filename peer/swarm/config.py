@@ -97,7 +97,7 @@ class SwarmConfig:
 
     @property
     def bandwidth(self) -> BandwidthBudget:
-        """The bandwidth limits used to plan exchanges."""
+        """The bandwidth limits for exchanges."""
         return BandwidthBudget(self.share, self.max_upload, self.max_download)
 
     @property
