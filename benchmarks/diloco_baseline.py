@@ -3,7 +3,7 @@
     python -m benchmarks.diloco_baseline bootstrap ADDRESS
     python -m benchmarks.diloco_baseline join RUN HOME ADDRESS NUMBER PEERS BOOTSTRAP
 
-Model, data, inner optimizer, steps per round and outer step are those of the run. Prints events like a daemon's, in
+Model, data, inner optimizer and steps per round are those of the run. Prints events like a daemon's, in
 which `stall_s` is the time of the all-reduce and the bytes are those of all packets, and saves a checkpoint every
 round. stall.py and time_to_loss.py start it on emulated hosts; exchange.py uses `HivemindAverager` alone.
 """
@@ -26,9 +26,11 @@ import torch
 from torch import Tensor
 
 from benchmarks.harness import BenchmarkError, EmulatedPeer, EmulatedSwarm
+from peer.core.state import copy_tensors
 from peer.daemon.config import Config
 from peer.daemon.setup import set_up_training
 from peer.lm.manifest import Manifest
+from peer.lm.trainer import Trainer
 from peer.monitoring.events import TaskInfo
 from peer.storage import checkpoint
 from peer.storage.home import Home
@@ -37,6 +39,8 @@ from tests.support.local_training import LocalPeer
 COMMAND = (sys.executable, "-m", "benchmarks.diloco_baseline")
 ALL_REDUCE_TIMEOUT_S = 900.0
 POLL_S = 0.002
+OUTER_LR = 0.8
+OUTER_MOMENTUM = 0.7
 SAMPLES = 2000
 """Number of values printed per average, for `check_averages`."""
 
@@ -160,17 +164,23 @@ class AllReducePeer(LocalPeer):
 
     averager: HivemindAverager
 
+    def __init__(self, run: Manifest, trainer: Trainer) -> None:
+        super().__init__(run, trainer)
+        self._shared = self.copy_weights()  # the weights at the start of the round
+        self._outer = torch.optim.SGD(self._shared.values(), lr=OUTER_LR, momentum=OUTER_MOMENTUM, nesterov=True)
+
     def end_round(self) -> None:
         """Average the local updates and take the outer step."""
-        weights, anchor = self.state.weights, self.state.anchor
+        weights = self.state.weights
         began_s = time.monotonic()
-        self.averager.write([weight.detach() - anchor[name] for name, weight in weights.items()])
+        self.averager.write([weight.detach().cpu() - self._shared[name] for name, weight in weights.items()])
         self.averager.average()
         average = self.averager.read()
         stall_s = time.monotonic() - began_s
-        with torch.no_grad():
-            for (name, weight), update in zip(weights.items(), average, strict=True):
-                weight.copy_(anchor[name] + update)
+        for shared, update in zip(self._shared.values(), average, strict=True):
+            shared.grad = -update
+        self._outer.step()
+        copy_tensors(weights, self._shared)
         stats, round = self.replica.end_round(), self.state.round
         values = torch.cat([update.flatten() for update in average])
         print_event("average", round=round, values=values[:: max(1, len(values) // SAMPLES)].tolist())

@@ -24,7 +24,6 @@ from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import replace
 from functools import partial
-from math import prod
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -38,18 +37,8 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks.harness import Report, log, run_benchmark, run_in_process
 from benchmarks.step import plain_step, trace_pass
-from peer.core.compression import (
-    ModelDelta,
-    TensorDelta,
-    TensorSlice,
-    encode_leg1,
-    encode_leg2,
-    encode_leg3,
-    parse_codec,
-    tensor_slice,
-)
+from peer.averaging.delta import Delta, SlicedModel
 from peer.core.state import State, Tensors, offloaded_copy, shapes_of
-from peer.core.warm_start import Allocation, initial_bases, initial_warm_starts
 from peer.daemon.config import Config
 from peer.daemon.setup import set_up_training
 from peer.lm.device import Backend, choose_backend
@@ -61,12 +50,12 @@ from peer.lm.models.causal_lm import build_model, trained_parameters
 from peer.lm.placement import PartwiseOptimizer
 from peer.monitoring.events import TaskInfo
 from peer.optim.adamw import adamw
-from peer.optim.outer import initial_momentum, outer_step
+from peer.optim.outer import outer_step
 from peer.replica.replica import Replica
 from peer.replica.step_queue import WeightsView
 from peer.storage.home import Home
 from peer.system import gpu_usage
-from peer.units import size
+from peer.units import rate, size
 from tests.support.local_training import LocalPeer
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
@@ -80,17 +69,20 @@ NANO = "gpt-nano"
 MODELS = ("gpt-125m", "gpt-350m", "gpt-720m")
 
 EVALUATED_TOKENS = 2**14
-CODEC = "rank16-int4"
+SEED = bytes(16)
 STEPS = 3
 WINDOW_S = 5.0
 """Minimum number of inner steps for a concurrent check, and minimum duration of a GPU measurement."""
 
-ROUND_S = 120.0
+UPLOAD_BITS_PER_S = 10e6
 MAX_SHARE = 0.01
-"""Maximum fraction of a round by which exchanges may delay training."""
+"""Maximum fraction of the time by which exchanges that upload `UPLOAD_BITS_PER_S` may delay training."""
 
 ROUNDING, MAX_ERROR = 1e-5, 1e-3
-"""Relative float32 tolerances for matrix products, and for gradients summed in a different order."""
+"""Relative float32 tolerances for decoded deltas, and for gradients summed in a different order."""
+
+MAX_DISTANCE_LEFT = 0.6
+"""Largest error of a delta, relative to the difference between the two models."""
 
 TIMEOUT_S = 150.0
 LEARNED, ROUNDS = 0.5, 8
@@ -252,38 +244,44 @@ def wait_for_step(replica: Replica) -> None:
 
 
 def check_reads(replica: Replica) -> dict[str, Any]:
-    """Compare products read during training, and an applied delta, with a CPU reference."""
-    view, state = WeightsView(replica.state, replica.lock), replica.state
-    parts = [tensor_slice(name, shape, parse_codec("rank8"), 8) for name, shape in shapes_of(state.weights).items()]
-    matrices, first_step, errors = [part for part in parts if part.rank], state.step, []
-    while state.step < first_step + STEPS:
-        wait_for_step(replica)
-        for part in matrices:
-            thin = torch.randn(part.columns, part.rank)
-            read = view.read(part.name, lambda x, part=part, thin=thin: _with_product(x, part, thin))  # type: ignore[misc]
-            weight, product = torch.split(read, [prod(part.shape), part.rows * part.rank])
-            errors.append(_distance(product, part.times(weight.view(part.shape), thin).reshape(-1)))
-    factors = [(torch.randn(part.rows, part.rank), torch.randn(part.columns, part.rank)) for part in matrices]
-    delta = ModelDelta(tuple(TensorDelta(part, *each) for part, each in zip(matrices, factors, strict=True)))
+    """Average with a model on the CPU during training, and check that both devices decode the same delta."""
+    view = WeightsView(replica.state, replica.lock)
+    state = replica.state
+    model = SlicedModel(shapes_of(state.weights), replica.run.exchange.codec)
+    layout = model.layout(range(model.count))
+    partner = {name: torch.randn(weight.shape) for name, weight in state.weights.items()}
 
-    def add() -> tuple[Tensors, Tensors]:
-        before = {name: weight.detach().cpu().clone() for name, weight in state.weights.items()}
-        delta.add_(0.01, state.weights, state.anchor)
-        after = {name: weight.detach().cpu().clone() for name, weight in state.weights.items()}
-        return before, after
+    def add(delta: Delta) -> tuple[Tensors, Tensors]:
+        before = _copy_to_cpu(state.weights)
+        replica.add_delta(delta, -0.01)
+        return before, _copy_to_cpu(state.weights)
 
-    before, after = replica.queue.post(add).result(TIMEOUT_S)
-    delta.add_(0.01, before)
-    errors += [_distance(after[name], expected) for name, expected in before.items()]
+    errors = []
+    for _ in range(STEPS):
+        replies = []
+        for batch in layout.batches:
+            theirs = batch.gather(partner)
+            with view.computing():
+                encoded = batch.codec.encode(view.read(batch.gather), batch.codec.sketch(theirs, SEED), SEED)
+            replies.append(batch.codec.reply(theirs, encoded, SEED))
+        delta = Delta(layout, b"".join(replies), SEED)
+        before, after = replica.queue.post(partial(add, delta)).result(TIMEOUT_S)
+        moved = _copy_to_cpu(partner)
+        delta.add_(1.0, moved)
+        left = _distance(_flatten(moved), _flatten(before)) / _distance(_flatten(partner), _flatten(before))
+        assert left < MAX_DISTANCE_LEFT, f"the delta leaves {left:.0%} of the distance"
+        delta.add_(-0.01, before)
+        errors += [_distance(after[name], expected) for name, expected in before.items()]
     assert max(errors) < ROUNDING, f"relative error against the CPU reference is {max(errors):.1e}"
-    return {
-        "error": max(errors),
-        "details": f"{len(errors)} products and sums, max relative error {max(errors):.0e}",
-    }
+    return {"error": max(errors), "details": f"{STEPS} deltas, max relative error {max(errors):.0e}"}
 
 
-def _with_product(x: Tensor, part: TensorSlice, thin: Tensor) -> Tensor:
-    return torch.cat((x.reshape(-1), part.times(x, thin).reshape(-1)))
+def _copy_to_cpu(tensors: Tensors) -> Tensors:
+    return {name: tensor.detach().to("cpu", copy=True) for name, tensor in tensors.items()}
+
+
+def _flatten(tensors: Tensors) -> Tensor:
+    return torch.cat([tensor.flatten() for tensor in tensors.values()])
 
 
 def _distance(found: Tensor, expected: Tensor) -> float:
@@ -297,14 +295,14 @@ def check_placement(device: torch.device, folder: Path) -> dict[str, Any]:
     for moved in (False, True):
         weights = trained_parameters(build_model(run.config, run.seed).to(device))
         anchor = {name: offloaded_copy(each) if moved else each.detach().clone() for name, each in weights.items()}
-        state = State(weights, anchor, initial_momentum(anchor))
+        state = State(weights, anchor)
         offloaded = weights.values() if moved else ()
         steps, draw = PartwiseOptimizer(adamw(weights, run.inner), weights.values(), offloaded), torch.Generator()
         for _ in range(3):
             for weight in weights.values():
                 weight.grad = torch.randn(weight.shape, generator=draw.manual_seed(weight.numel())).to(device)
             steps.step()
-        outer_step(run.outer, state)
+        outer_step(state, gain=2.0, rate=0.5)
         results.append([each.cpu() for each in weights.values()])
     assert all(map(torch.equal, *results)), "the weights differ"
     return {"details": "bitwise identical"}
@@ -401,7 +399,7 @@ def measure_training(model: str, backend: Backend, folder: Path) -> dict[str, An
 
 def tensors_of(state: State) -> list[Tensor]:
     """Return the tensors that can be offloaded, excluding step counters."""
-    slots = (state.anchor, *state.outer.values(), *state.inner.values())
+    slots = (state.anchor, *state.inner.values())
     return [tensor for slot in slots for tensor in slot.values() if tensor.ndim]
 
 
@@ -421,13 +419,13 @@ def matrix_flops(backend: Backend) -> float:
 
 
 def measure_exchange(replica: Replica) -> dict[str, Any]:
-    """Exchange repeatedly with a copy of the model during training, and measure the cost to both."""
-    run, state, device = replica.run, replica.state, replica.device
-    view, seconds = WeightsView(state, replica.lock), defaultdict[str, float](float)
-    allocation = Allocation(shapes_of(state.weights), parse_codec(CODEC))
-    starts, exchanges = initial_warm_starts(shapes_of(state.weights)), 0
-    ranks = allocation.ranks(starts, {})
-    parts = allocation.parts(ranks)
+    """Exchange one slice at a time during training, playing both sides, and measure the cost to training."""
+    state = replica.state
+    device = replica.device
+    view = WeightsView(state, replica.lock)
+    model = SlicedModel(shapes_of(state.weights), replica.run.exchange.codec)
+    seconds = defaultdict[str, float](float)
+    exchanges = 0
 
     def timed(name: str, function: Callable[..., T], *args: Any) -> T:
         began_s = time.perf_counter()
@@ -437,16 +435,16 @@ def measure_exchange(replica: Replica) -> dict[str, Any]:
 
     def exchange() -> None:
         nonlocal exchanges
-        found, codec = [], allocation.codec
-        for part, basis in zip(
-            parts, timed("prepare", initial_bases, parts, starts, 0, view.read_momentum), strict=True
-        ):
-            read = partial(view.read, part.name)
-            leg1 = timed("leg 1", encode_leg1, part, codec, read, basis)
-            leg2, _ = timed("leg 2", encode_leg2, part, codec, read, leg1)
-            found.append(timed("leg 3", encode_leg3, part, codec, read, leg2)[1])
-        delta = ModelDelta(tuple(found))
-        replica.queue.post(lambda: timed("add", delta.add_, 0.5, state.weights, state.anchor)).result(TIMEOUT_S)
+        layout = model.layout([exchanges % model.count])
+        replies = []
+        with view.computing():
+            for batch in layout.batches:
+                sketch = timed("leg 1", batch.codec.sketch, view.read(batch.gather), SEED)
+                encoded = timed("leg 2", batch.codec.encode, 1.01 * view.read(batch.gather), sketch, SEED)
+                replies.append(timed("leg 3", batch.codec.reply, view.read(batch.gather), encoded, SEED))
+        delta = Delta(layout, b"".join(replies), SEED)
+        factor = 0.5 * (-1) ** (exchanges // model.count)  # alternate, so that the weights do not grow
+        replica.queue.post(lambda: timed("add", replica.add_delta, delta, factor)).result(TIMEOUT_S)
         exchanges += 1
 
     def steps_per_s(beside: Callable[[], object]) -> float:
@@ -460,10 +458,10 @@ def measure_exchange(replica: Replica) -> dict[str, Any]:
     seconds.clear()
     exchanges, began_s = 0, time.perf_counter()
     lost_s = (1 - steps_per_s(exchange) / alone) * (time.perf_counter() - began_s) / exchanges
-    share = max(0.0, lost_s) * run.exchange.per_round / (run.round_seconds or ROUND_S)
+    share = max(0.0, lost_s) * UPLOAD_BITS_PER_S / (8 * model.slice_bytes)
     parts_ms = {name: 1e3 * total / exchanges for name, total in seconds.items()}
     details = ", ".join(f"{name} {ms:.0f} ms" for name, ms in parts_ms.items())
-    details += f"; costs training {1e3 * lost_s:.0f} ms, {share:.2%} of a round with {run.exchange.per_round}"
+    details += f"; costs training {1e3 * lost_s:.0f} ms per slice, {share:.2%} at {rate(UPLOAD_BITS_PER_S)}"
     assert device.type == "cpu" or share < MAX_SHARE, f"{details}; the goal is {MAX_SHARE:.0%}"
     return {"parts_ms": parts_ms, "lost_s": lost_s, "share": share, "details": details}
 

@@ -371,5 +371,5 @@ def training_totals(peers: Sequence[EmulatedPeer], skip: int = 1) -> dict[str, A
         "exchanges": len(exchanges) / len(rounds) or None,
         "sent_mb": sent_bytes / len(rounds) / 1e6,
         "received_mb": received_bytes / len(rounds) / 1e6,
-        "codecs": ", ".join(sorted({one["codec"] for one in exchanges})),
+        "slices": sum(one["slices"] for one in exchanges) / len(rounds) or None,
     }

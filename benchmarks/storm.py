@@ -187,7 +187,6 @@ def run_config() -> Manifest:
         round_seconds=ROUND_S,
         inner=replace(run.inner, lr=LR),
         schedule=replace(run.schedule, kind="constant"),
-        exchange=replace(run.exchange, codec="auto"),
     ).check()
 
 

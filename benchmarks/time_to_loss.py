@@ -145,7 +145,7 @@ def time_to_loss(run: Manifest, starts_s: Sequence[float], peers: Sequence[Check
 
 
 def run_config(rounds: int, inner_steps: int | None) -> Manifest:
-    """Return the preset with codec auto and a constant learning rate."""
+    """Return the preset with a constant learning rate."""
     run = Manifest.preset(MODEL)
     return replace(
         run,
@@ -153,7 +153,6 @@ def run_config(rounds: int, inner_steps: int | None) -> Manifest:
         inner_steps=inner_steps or run.inner_steps,
         inner=replace(run.inner, lr=LR),
         schedule=replace(run.schedule, kind="constant"),
-        exchange=replace(run.exchange, codec="auto"),
     ).check()
 
 
