@@ -76,7 +76,7 @@ def test_the_options_reach_the_experiment_and_the_default_folder_is_new(base: Pa
     (base / "links.toml").write_text("step_s = 2.0\n[[peers]]\nup_mbit = 1\n")
     (base / "simulate-peerloom-9").mkdir()
     options = (
-        "--run run.toml --algorithm peerloom --peers 4 --rounds 2 --round-seconds 6 --exchanges 1 --codec rank1-int8 "
+        "--run run.toml --algorithm peerloom --peers 4 --rounds 2 --round-seconds 6 --exchanges 1 --codec none "
         "--links links.toml --churn 0.1 --non-iid --seed 9 --inner adamw --device cpu"
     )
     done = simulate(base, *options.split())
@@ -86,7 +86,7 @@ def test_the_options_reach_the_experiment_and_the_default_folder_is_new(base: Pa
     assert (settings["algorithm"], settings["peers"], settings["graph"]) == ("peerloom", 4, "one-peer")
     assert (Path(settings["links"]).name, settings["churn"], settings["non_iid"]) == ("links.toml", "0.1", True)
     assert (run["rounds"], run["round_seconds"], run["seed"]) == (2, 6, 9)
-    assert (run["exchange"]["per_round"], run["exchange"]["codec"]) == (1, "rank1-int8")
+    assert (run["exchange"]["per_round"], run["exchange"]["codec"]) == (1, "none")
     assert result.outcome.seconds_simulated == (2 + 1) * 3 * 2.0
 
 

@@ -25,7 +25,6 @@ from tests.support.sample_events import (
     EXCHANGE,
     NOON,
     PID,
-    PLAN,
     ROUND,
     SAVED,
     SILENT,
@@ -182,7 +181,8 @@ def run(home: Home, *flags: str) -> Result:
 @pytest.mark.usefixtures("utc", "noon")
 def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) -> None:
     exchange = replace(EXCHANGE, divergence=0.0079)
-    with daemon(home, START, PLAN, exchange, ALARM, replace(ROUND, work_share=0.125), SILENT, BUSY, BUSY, SAVED):
+    last = replace(ROUND, work_share=0.125, sent_bits_per_s=4e6, allowance_bits_per_s=1e7, sweep_s=30.0)
+    with daemon(home, START, exchange, ALARM, last, SILENT, BUSY, BUSY, SAVED):
         lines = run(home).output.splitlines()
     assert lines[0] == f"peer 12D3 is running (PID {PID}, uptime 0 s)"
     assert {line[:15].strip(): line[16:] for line in lines[1:]} == {
@@ -194,7 +194,7 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
         "share": "12 % of the swarm's effective work, with 3 other peers",
         "exchanges": "10 done, 7 declined, 3 failed; reasons: busy 2, silent 1",
         "traffic": "sent 9.0 MB, received 8.0 MB, relayed 0 B, this month 0 B",
-        "plan": "half of 20 Mbit/s",
+        "upload": "sent 4 Mbit/s in the last round, of 10 Mbit/s allowed; the whole model is averaged once every 30 s",
         "divergence": "0.79 %",
         "alarm": ALARM.detail,
         "last failure": "silent with ab, 2026-01-31 12:00:00: no message for 10 s; check the connection",

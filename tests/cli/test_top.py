@@ -29,7 +29,7 @@ from peer.monitoring.events import Event, Round
 from peer.monitoring.status import fold
 from peer.storage.home import Home
 from tests.support.process_swarm import PEER
-from tests.support.sample_events import EXCHANGE, PLAN, ROUND, SAVED, SILENT, START, STOP, records, write_log
+from tests.support.sample_events import EXCHANGE, ROUND, SAVED, SILENT, START, STOP, records, write_log
 
 NOW_S = 1_769_860_860.0  # a minute after stamp(0)
 ME, ANNA, BEN = "m" * 32, "anna" * 8, "benb" * 8
@@ -68,7 +68,7 @@ def row(text: str, name: str) -> str:
 
 def test_screen_shows_the_status_and_a_loss_curve() -> None:
     rounds = [replace(ROUND, round=number, loss=10.0 - number) for number in range(4, 8)]
-    text = render(PLAN, *rounds, SILENT, width=120)
+    text = render(*rounds, SILENT, width=120)
     assert "7 of 200, loss 3.0000" in text
     assert "10 done, 5 declined, 3 failed; reasons: silent 1" in text
     assert " ".join(next(line for line in text.splitlines() if "losses" in line).split()) == "losses █ 6.000"
@@ -110,8 +110,9 @@ def test_chart_bars_grow_with_the_value(values: list[float], rows: list[str]) ->
 
 def test_long_texts_leave_room_for_other_peers_on_a_small_terminal() -> None:
     others = (entry(ANNA, 190, Claims(2.5, 123_456.0, 123e6, ("x" * 32, "y" * 32, "z" * 32))),)
-    plan, failure = replace(PLAN, detail="for a reason " * 20), replace(SILENT, detail="a long sentence " * 20)
-    visible = "\n".join(render(plan, ROUND, EXCHANGE, failure, SAVED, others=others).splitlines()[:24])
+    last = replace(ROUND, sent_bits_per_s=4.5e6, allowance_bits_per_s=12.5e6, sweep_s=100.0)
+    failure = replace(SILENT, detail="a long sentence " * 20)
+    visible = "\n".join(render(last, EXCHANGE, failure, SAVED, others=others).splitlines()[:24])
     assert row(visible, "annaanna").startswith("annaanna 190 2.500 123,456 ")
 
 

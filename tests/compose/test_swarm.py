@@ -39,7 +39,7 @@ def test_peers_find_each_other_exchange_and_learn(containers: Swarm) -> None:
 def test_every_query_of_the_dashboard_has_a_result(containers: Swarm) -> None:
     dashboard = json.loads((COMPOSE / "grafana" / "swarm.json").read_text())
     # These are empty until a matching event occurs.
-    optional = {"Alarms", "Codec", "Paused", "Declined and failed per minute", "State downloads per minute"}
+    optional = {"Alarms", "Paused", "Declined and failed per minute", "State downloads per minute"}
     for panel in dashboard["panels"]:
         for target in panel["targets"]:
             query = target["expr"].replace("$__rate_interval", "1m").replace("$peer", ".*")

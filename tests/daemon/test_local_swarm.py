@@ -113,9 +113,9 @@ def test_every_daemon_reads_the_same_data_and_has_a_shard(tmp_path: Path) -> Non
 
 def test_a_manifest_file_can_replace_the_preset(tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
-    file.write_text('model = "gpt-nano"\nname = "ours"\nrounds = 7\nseed = 5\n[exchange]\ncodec = "int4"\n')
+    file.write_text('model = "gpt-nano"\nname = "ours"\nrounds = 7\nseed = 5\n[exchange]\ncodec = "none"\n')
     run = swarm_manifest("", 2, file=file)
-    assert (run.name, run.rounds, run.seed, run.exchange.codec) == ("swarm-ours", 7, 5, "int4")
+    assert (run.name, run.rounds, run.seed, run.exchange.codec) == ("swarm-ours", 7, 5, "none")
     assert swarm_manifest("", 2, rounds=2, seed=1, file=file).seed == 1
     with pytest.raises(ConfigError, match="omit --model"):
         swarm_manifest("gpt-10m", 2, file=file)

@@ -15,10 +15,10 @@ import pytest
 import torch
 from click.testing import CliRunner
 
+from peer.averaging.codec import CODECS
+from peer.averaging.delta import Delta, SlicedModel
 from peer.cli.main import group
-from peer.core.compression import ModelDelta, TensorDelta, parse_codec
-from peer.core.state import State, all_finite
-from peer.core.warm_start import Allocation, initial_warm_starts
+from peer.core.state import State, Tensors, all_finite, shapes_of
 from peer.daemon.diagnostics import check_device
 from peer.errors import ConfigError
 from peer.lm.device import choose_backend, choose_device
@@ -29,16 +29,19 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.placement import Placement
 from peer.lm.trainer import Trainer
+from peer.optim.outer import outer_step
+from peer.replica.step_queue import WeightsView
 from peer.run import ExchangeConfig
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from tests.support.local_training import LocalPeer, sequences, tiny
+from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD, COUNTS
 from tests.support.simulate_command import write_grid
 
 GPU: Any = twin
+SEED = bytes(16)
 RUN = tiny_run(rounds=10_000, exchange=ExchangeConfig(per_round=0))
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "vocab_size": 257}
 QWEN3 = SMALL | {"model_type": "qwen3", "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 8}
@@ -58,7 +61,7 @@ def trainer(optimizer: str, device: str = "auto", dtype: str = "auto", offloaded
     if optimizer != "adamw":
         run = replace(run, config=QWEN3, inner=Manifest.preset("gpt-125m").with_optimizer(optimizer).inner)
     model = causal_lm.build_model(run.config, run.seed)
-    parts = ("anchor", "momentum") if optimizer == "lordo" else ("anchor", "momentum", "inner")
+    parts = ("anchor",) if optimizer == "lordo" else ("anchor", "inner")
     placement = Placement(dict.fromkeys(parts if offloaded else (), tuple(causal_lm.trained_parameters(model))))
     gradients = GradientAccumulator(model, choose_backend(device, dtype, False), run.data.batch, 16)
     return LocalPeer(run, Trainer(run, gradients, sequences(run), placement))
@@ -85,6 +88,7 @@ def test_device_refuses_what_cuda_refuses_and_detects_races(monkeypatch: pytest.
 def test_a_bfloat16_step_has_one_host_sync_and_one_more_if_offloaded(optimizer: str, offloaded: bool) -> None:
     peer, operations = trainer(optimizer, offloaded=offloaded), set[str]()
     assert peer.train().trainer.gradients.backend.dtype is torch.bfloat16
+    peer.train(2)  # the first step of a round is not followed by an outer step
     COUNTS.clear()
     CARD.before_op = operations.add
     peer.train()
@@ -103,15 +107,61 @@ def test_weights_on_the_cpu_are_compared_on_the_device() -> None:
     )
 
 
-def test_an_offloaded_anchor_is_copied_once_for_all_slices_of_a_delta() -> None:
-    shapes: dict[str, tuple[int, ...]] = {"w": (2048, 1024)}
-    allocation = Allocation(shapes, parse_codec("int8"))
-    parts = allocation.parts(allocation.ranks(initial_warm_starts(shapes), {}))
-    delta = ModelDelta(tuple(TensorDelta(part, torch.ones(part.rows, part.columns), None) for part in parts))
-    anchor = torch.zeros(shapes["w"])
+def exchange(initiator: LocalPeer, responder: LocalPeer, codec: str) -> Delta:
+    """Compute the delta of all slices on the peers' side streams, as the exchange driver does."""
+    model = SlicedModel(shapes_of(initiator.state.weights), codec)
+    layout = model.layout(range(model.count))
+    first, second = (WeightsView(peer.state, peer.replica.lock) for peer in (initiator, responder))
+    reply = b""
+    for batch in layout.batches:
+        with second.computing():
+            sketch = batch.codec.sketch(second.read(batch.gather), SEED)
+        with first.computing():
+            encoded = batch.codec.encode(first.read(batch.gather), sketch, SEED)
+        with second.computing():
+            reply += batch.codec.reply(second.read(batch.gather), encoded, SEED)
+    return Delta(layout, reply, SEED)
+
+
+def flat(tensors: Tensors) -> torch.Tensor:
+    return torch.cat([each.detach().cpu().flatten() for each in tensors.values()])
+
+
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("offloaded", [False, True])
+def test_the_codec_runs_on_the_device_and_a_delta_blocks_the_host_only_to_reach_an_offloaded_anchor(
+    codec: str, offloaded: bool
+) -> None:
+    ahead = trainer("adamw", dtype="fp32", offloaded=offloaded).train(4)
+    behind = trainer("adamw", dtype="fp32", offloaded=offloaded).train(2)
+    before = flat(behind.state.weights)
+    anchor = flat(behind.state.anchor)
     COUNTS.clear()
-    delta.add_(0.5, {"w": anchor.to("twin")}, {"w": anchor})
-    assert len(parts) > 1 and COUNTS["down"].total() == anchor.nbytes and (anchor == 0.5).all()
+    delta = exchange(ahead, behind, codec)
+    assert any(line.startswith("peer.averaging.codec") for line in COUNTS["op"])
+    if codec == "modulo":
+        assert COUNTS["down"].total() < before.nbytes / 2  # the weights themselves do not pass through the host
+
+    COUNTS["sync"].clear()
+    COUNTS["down"].clear()
+    with behind.replica.lock.for_update():
+        behind.replica.add_delta(delta, 1.0)
+    assert COUNTS["sync"].total() == offloaded * len(delta.layout.batches), COUNTS["sync"]
+    assert COUNTS["down"].total() == offloaded * before.nbytes
+
+    after = flat(behind.state.weights)
+    target = flat(ahead.state.weights)
+    assert (after - target).norm() < 0.6 * (before - target).norm()
+    assert_equal(flat(behind.state.anchor) - anchor, after - before, atol=1e-6)
+    behind.train()
+    assert not COUNTS["race"]
+
+
+def test_an_outer_step_does_not_block_the_host() -> None:
+    peer = trainer("adamw").train(2)
+    COUNTS.clear()
+    outer_step(peer.state, gain=2.0, rate=0.5)
+    assert COUNTS["op"] and not COUNTS["sync"]
 
 
 def test_unsupported_gpu_is_skipped_and_the_right_build_is_suggested() -> None:
@@ -161,7 +211,7 @@ def test_training_survives_running_out_of_memory_in_the_optimizer(optimizer: str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", ["rank2-int4", "int8"])
+@pytest.mark.parametrize("codec", CODECS)
 async def test_running_out_of_memory_in_exchanges_only_postpones_them(tmp_path: Path, codec: str) -> None:
     def allocate(name: str) -> None:
         if GPU.current_stream() is not training_stream:
@@ -257,7 +307,7 @@ def test_eval_and_doctor(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_simulate_and_compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    write_grid(tmp_path, 16, 'inner = { optimizer = "muon" }\nexchange = { codec = "rank2-int4" }\n')
+    write_grid(tmp_path, 16, 'inner = { optimizer = "muon" }\n')
     run_command("simulate compare grid.toml --jobs 1")
     Path("run.toml").write_text(RUN.to_toml())
     run_command("simulate --run run.toml --peers 2 --rounds 2 --inner-steps 1")

@@ -1,4 +1,4 @@
-"""`peer.Optimizer` against a plain torch loop, which a single peer without outer momentum must match."""
+"""`peer.Optimizer` against a plain torch loop, which a single peer with default settings must match."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.small_cnn import batch_loss, small_cnn
 from tests.support.waiting import wait_until
 
-RUN = peer.Run("plain", rounds=4, inner_steps=3, outer=peer.OuterConfig(lr=1.0, momentum=0.0))
+RUN = peer.Run("plain", rounds=4, inner_steps=3)
 STEPS = 12
 
 
@@ -123,7 +123,7 @@ def test_an_exception_propagates_and_loses_nothing(tmp_path: Path, error: type[B
     assert_close(model.state_dict(), plainly_trained(5))
 
 
-def test_ctrl_c_waits_for_the_outer_step(tmp_path: Path) -> None:
+def test_ctrl_c_waits_for_the_end_of_the_round(tmp_path: Path) -> None:
     class Interrupted(optim.SGD):
         def end_round(self, local_update: object) -> None:
             signal.raise_signal(signal.SIGINT)

@@ -75,7 +75,7 @@ def test_single_peer_matches_a_plain_peft_loop(
 ) -> None:
     monkeypatch.setattr("peer.lm.models.loss.CHUNK_LOGITS", 16 * 257)
     monkeypatch.setattr("peer.lm.gradient_accumulation.MAX_CPU_ADAPTER_TOKENS", 0)
-    run = lora_run(tiny(lr=1.0, momentum=0.0, inner_steps=1, rounds=8))
+    run = lora_run(tiny(gain=1.0, inner_steps=1, rounds=8))
     peer, config = local_peer(run, dtype), peft.LoraConfig(r=4, lora_alpha=32, target_modules="all-linear")
     assert {each.dtype for each in state_of(peer.trainer.model).fixed.values()} == {dtype}
     assert peer.state.init_hash == hash_model(state_of(run.initial_model(), with_frozen=False))
@@ -200,7 +200,7 @@ def test_a_home_for_smollm2_stays_under_300_mb_for_a_month_even_while_saving() -
     weights, tokenizer_and_data = 19_592_608, 10e6  # bytes, for rank 16
     budget, kept = lora_run(tiny()).disk_budget(4 * 4_884_480), list[CheckpointInfo]()
     for time in range(0, 30 * 86_400, 3600):
-        kept.insert(0, CheckpointInfo(time=time, weights_bytes=weights, optimizer_bytes=78_436_120))
+        kept.insert(0, CheckpointInfo(time=time, weights_bytes=weights, optimizer_bytes=58_843_512))
         assert sum(each.size_bytes for each in kept) + (KEPT_FILES + 1) * LIMIT_BYTES + tokenizer_and_data < 300e6
         plan = zip(kept, plan_retention(kept, budget), strict=True)
         kept = [each if keeps_optimizer(why) else replace(each, optimizer_bytes=0) for each, why in plan if why]

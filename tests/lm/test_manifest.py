@@ -6,7 +6,7 @@ import dataclasses
 import hashlib
 import json
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from hypothesis import given
@@ -113,7 +113,7 @@ def test_a_manifest_contains_the_config_of_its_model(tmp_path: Path) -> None:
 def test_run_id_matches_older_versions(tmp_path: Path) -> None:
     """Otherwise peers of two versions, and existing homes, would belong to different runs."""
     path = write_config(tmp_path, configs.resolve_config("gpt-nano") | {"n_layer": 2, "odd": None})
-    run = dataclasses.replace(Manifest.preset(str(path)), outer=OuterConfig(0.7, 0.65))
+    run = dataclasses.replace(Manifest.preset(str(path)), outer=OuterConfig(gain=2.0))
     older = run.to_toml().replace("max_lr_scale = 1.0\n", "").replace("equal_weights = false\n", "")
     assert Manifest.parse(older.replace("non_iid = false\n", "")).run_id == "9272c2c594559e129113f386edaa8be0"
 
@@ -178,7 +178,7 @@ sources = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="@
     seed=st.integers(0, 2**32 - 1),
     rounds=st.integers(2, 10**9),
     lr=st.floats(1e-9, 10.0),
-    momentum=st.floats(0.0, 0.999),
+    gain=st.just("auto") | st.floats(1.0, 100.0),
     floor=st.floats(0.0, 1.0),
     steps=st.none() | st.integers(1, 10**6),
 )
@@ -188,7 +188,7 @@ def test_a_written_manifest_reads_back_as_the_same_run(
     seed: int,
     rounds: int,
     lr: float,
-    momentum: float,
+    gain: float | Literal["auto"],
     floor: float,
     steps: int | None,
 ) -> None:
@@ -203,7 +203,7 @@ def test_a_written_manifest_reads_back_as_the_same_run(
         data=dataclasses.replace(preset.data, corpus=tuple(corpus)),
         inner=dataclasses.replace(preset.inner, lr=lr),
         schedule=dataclasses.replace(preset.schedule, floor=floor),
-        outer=dataclasses.replace(preset.outer, momentum=momentum),
+        outer=dataclasses.replace(preset.outer, gain=gain),
     ).check()
     again = Manifest.parse(manifest.to_toml())
     assert again == manifest
@@ -275,8 +275,8 @@ REFUSED = [
     (NANO + '[schedule]\nkind = "cos"', "schedule.kind is \"cos\"; the value must be 'cosine', 'wsd' or 'constant'"),
     (NANO + "[schedule]\nwarmup_rounds = 10", "must be less than rounds .10."),
     (NANO + "[schedule]\nfloor = 2", "schedule.floor is 2; "),
-    (NANO + "[outer]\nlr = 0", "outer.lr is 0; "),
-    (NANO + '[exchange]\ncodec = "rank4-int7"', "unknown codec 'rank4-int7'"),
+    (NANO + "[outer]\ngain = 0", "outer.gain is 0; "),
+    (NANO + '[exchange]\ncodec = "int4"', "exchange.codec is \"int4\"; the value must be 'modulo' or 'none'"),
     (NANO + "[exchange]\nper_round = -1", "exchange.per_round is -1"),
     ('model = "gpt-nan"', "unknown model 'gpt-nan'.*gpt-nano"),
     (NANO + "seed = " + "9" * 5000, "invalid TOML"),

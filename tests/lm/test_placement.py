@@ -25,19 +25,18 @@ from tests.support.local_training import (
 )
 
 OPTIMIZERS = ("adamw", "muon", "lordo")
-SIZES = {"momentum": {"a": 32, "b": 8}, "anchor": {"a": 32, "b": 8}, "inner": {"a": 64, "b": 16}}
+SIZES = {"anchor": {"a": 32, "b": 8}, "inner": {"a": 64, "b": 16}}
 
 
 @pytest.mark.parametrize(
     ("gpu", "host", "moved", "missing", "why"),
     [
-        (260, 900, {}, 0, "training needs 260 B, and the GPU has 260 B free"),
-        (259, 900, {"momentum": "a"}, 0, "free; 32 B of momentum state is offloaded to the CPU"),
-        (220, 900, {"momentum": "ab"}, 0, "free; 40 B of momentum state is offloaded to the CPU"),
-        (219, 900, {"momentum": "ab", "anchor": "a"}, 0, "CPU; 32 B of anchor state is offloaded to the CPU"),
-        (179, 900, {"momentum": "ab", "anchor": "ab", "inner": "a"}, 0, "64 B of inner state is offloaded to the CPU"),
-        (90, 900, {"momentum": "ab", "anchor": "ab", "inner": "ab"}, 10, "; 10 B more is needed"),
-        (100, 41, {"momentum": "ab"}, 120, "; 120 B more is needed"),
+        (220, 900, {}, 0, "training needs 220 B, and the GPU has 220 B free"),
+        (219, 900, {"anchor": "a"}, 0, "free; 32 B of anchor state is offloaded to the CPU"),
+        (180, 900, {"anchor": "ab"}, 0, "free; 40 B of anchor state is offloaded to the CPU"),
+        (179, 900, {"anchor": "ab", "inner": "a"}, 0, "CPU; 64 B of inner state is offloaded to the CPU"),
+        (90, 900, {"anchor": "ab", "inner": "ab"}, 10, "; 10 B more is needed"),
+        (100, 41, {"anchor": "ab"}, 80, "; 80 B more is needed"),
     ],
 )
 def test_offloading_is_minimal_and_in_priority_order(
@@ -50,14 +49,14 @@ def test_offloading_is_minimal_and_in_priority_order(
 
 
 def test_offloading_accounts_for_pinned_memory_rounding() -> None:
-    sizes = {"momentum": {"a": 33}}
+    sizes = {"anchor": {"a": 33}}
     assert choose_placement(sizes, 0, gpu_bytes=0, host_bytes=63).missing_bytes == 33
     assert choose_placement(sizes, 0, gpu_bytes=0, host_bytes=64).missing_bytes == 0
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_offloading_gives_bitwise_identical_weights(optimizer: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = tiny(optimizer=optimizer, lr=0.7)
+    run = tiny(optimizer=optimizer)
     here = LocalPeer(run, Trainer(run, gradients(run), sequences(run)))
     here.train(7)
     monkeypatch.setattr(placement, "PART", 1000)  # several chunks, even for such a small model
@@ -73,10 +72,8 @@ def test_offloading_gives_bitwise_identical_weights(optimizer: Any, monkeypatch:
         other.train(4)
         assert_equal(here.state.weights, other.state.weights)
         assert_equal(here.state.anchor, other.state.anchor)
-        assert_equal(here.state.outer["momentum"], other.state.outer["momentum"])
         for slot, tensors in here.replica.inner_state.items():
             assert_equal(tensors, other.replica.inner_state[slot])
-        assert here.replica.sensitivity == other.replica.sensitivity
 
 
 def test_offloaded_tensor_is_updated_through_a_device_copy() -> None:

@@ -21,6 +21,7 @@ from peer.lm.trainer import Trainer, ValidationSet
 from peer.monitoring.events import TaskInfo
 from peer.optim import INNER_OPTIMIZERS
 from peer.optim.inner import lr_factor
+from peer.optim.outer import OuterConfig
 from peer.storage import checkpoint
 from tests.support.local_training import (
     LocalPeer,
@@ -53,8 +54,8 @@ def train_with_torch(run: Manifest, steps: int) -> tuple[nn.Module, list[float]]
     return model, losses
 
 
-def test_single_peer_with_outer_lr_1_and_no_momentum_is_bitwise_plain_training() -> None:
-    run = tiny(lr=1.0, momentum=0.0)
+def test_a_peer_alone_is_bitwise_plain_training() -> None:
+    run = replace(tiny(), outer=OuterConfig(max_lr_scale=4))
     peer = LocalPeer(run).train(12)
     model, losses = train_with_torch(run, 12)
     assert_equal(peer.state.weights, dict(model.named_parameters()))
@@ -65,13 +66,14 @@ def test_single_peer_with_outer_lr_1_and_no_momentum_is_bitwise_plain_training()
 @pytest.mark.parametrize("optimizer", INNER_OPTIMIZERS)
 @pytest.mark.parametrize("cut", [0, 3, 4])
 def test_training_continues_exactly_from_a_checkpoint(optimizer: str, cut: int, tmp_path: Path) -> None:
-    run = tiny(lr=0.7, optimizer=optimizer)
+    run = tiny(optimizer=optimizer)
     uninterrupted, resumed = LocalPeer(run).train(cut), LocalPeer(run)
     checkpoint.save(tmp_path, uninterrupted.capture(), run.run_id)
     loaded = checkpoint.load(tmp_path, run.run_id)
     assert loaded is not None
     resumed.load(loaded.state)
-    resumed.replica.clock.steps = cut % 3  # a checkpoint in mid-round restarts the round
+    # A checkpoint in mid-round restarts the round and the interval between two outer steps.
+    resumed.replica.clock.steps = resumed.replica._steps_since_outer = cut % 3
     assert_equal(uninterrupted.train(9 - cut).state.weights, resumed.train(9 - cut).state.weights)
     assert_equal(uninterrupted.replica.inner_state, resumed.replica.inner_state)
     assert (resumed.state.round, resumed.state.step, resumed.trainer.cursor) == (3, 9, uninterrupted.trainer.cursor)
@@ -90,7 +92,8 @@ def test_a_delta_in_mid_round_changes_the_weights_but_not_the_outer_momentum() -
     run = tiny(inner=replace(tiny().inner, lr=1e-9))
     plain, changed = LocalPeer(run).train(3), LocalPeer(run).train(2)
     changed.replica.add_delta(delta_of_ones(changed.state.weights), 0.125)
-    assert_equal(changed.train().state.outer, plain.state.outer, atol=1e-7)
+    changed.train()
+    assert_equal(changed.state.anchor, {name: each + 0.125 for name, each in plain.state.anchor.items()}, atol=1e-6)
     assert_equal(changed.state.weights, {name: each + 0.125 for name, each in plain.state.weights.items()}, atol=1e-6)
 
 
@@ -157,16 +160,6 @@ def test_a_non_finite_gradient_leaves_the_weights_finite() -> None:
     with weight.register_hook(lambda gradient: gradient * torch.nan):
         peer.train()
     assert all_finite(peer.train(2).state.weights) and peer.state.step == 3
-
-
-@pytest.mark.parametrize("missed", [0, 5, 10**8])
-def test_missed_rounds_are_replayed_with_momentum_only(missed: int) -> None:
-    donor, peer = LocalPeer(tiny(0.7, 0.65)).train(6).state, LocalPeer(tiny(0.7, 0.65))
-    factor = 0.7 * 0.65**2 * (1 - 0.65**missed) / (1 - 0.65)  # Nesterov steps with zero gradients: a geometric series
-    expected = {name: each + factor * donor.outer["momentum"][name] for name, each in donor.anchor.items()}
-    peer.replica.catch_up(replace(donor, round=2 + missed), missed)
-    assert peer.state.round == 2 + missed
-    assert_equal([peer.state.weights, peer.state.anchor], [expected, expected], atol=2e-6)
 
 
 @pytest.mark.parametrize("error", [Unreachable("offline"), ConfigError("too short")])

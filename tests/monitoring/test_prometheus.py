@@ -22,7 +22,6 @@ from tests.support.sample_events import (
     ALARM,
     BUSY,
     EXCHANGE,
-    PLAN,
     ROUND,
     SAVED,
     SILENT,
@@ -57,7 +56,8 @@ def test_the_documentation_lists_all_metrics_and_no_others() -> None:
     page = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
     documented = set(re.findall(r"^\| `(peerloom_\w+)`", page, re.M))
     exchange = replace(EXCHANGE, divergence=0.01)
-    found = scrape_after(START, PLAN, exchange, BUSY, SILENT, ROUND, SAVED, SYNCED, VALIDATED, ALARM, WAITING)
+    last = replace(ROUND, allowance_bits_per_s=1e7, sweep_s=30.0)
+    found = scrape_after(START, exchange, BUSY, SILENT, last, SAVED, SYNCED, VALIDATED, ALARM, WAITING)
     names = {key.partition(" ")[0] for key in found}
     scraped = {re.sub(r"(peerloom_exchange_seconds)_\w+", r"\1", name) for name in names}
     assert scraped == documented

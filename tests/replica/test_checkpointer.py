@@ -81,7 +81,7 @@ def test_gpt_125m_writes_under_150_gb_per_day_although_every_round_is_the_best(
     assert times[0] == 0
     assert len(times) * 24 * parameters < 150e9
     assert max(later - earlier for earlier, later in pairwise(times)) <= 32 * 60
-    assert round(default_budget(4 * parameters, 16 * parameters) / 1e9) == 10
+    assert round(default_budget(4 * parameters, 12 * parameters) / 1e9) == 9
 
     # The same with real files, with model and write rate scaled down alike.
     scale, clock, written = 10_000, Clock(), dict[Path, int]()

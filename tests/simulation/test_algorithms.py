@@ -243,13 +243,13 @@ def test_after_an_all_reduce_all_peers_have_the_same_lordo_bases() -> None:
     assert all(torch.equal(basis, first) for basis in others)
 
 
-def test_a_joiner_downloads_its_donors_anchor_momentum_and_lordo_bases() -> None:
+def test_a_joiner_downloads_its_donors_weights_anchor_and_lordo_bases() -> None:
     world = make_world(replace(lordo("peerloom"), peers=2), changes=(Change(0, 1, False), Change(6, 1, True)))
     simulate_gossip(world, 2)
     donor, joiner = world.peers
     assert (joiner.state.round, joiner.state.step) == (2, 0)
-    assert_close(joiner.state.weights, donor.state.anchor, atol=0)
-    assert_close(joiner.state.outer["momentum"], donor.state.outer["momentum"], atol=0)
+    assert_close(joiner.state.weights, donor.state.weights, atol=0)
+    assert_close(joiner.state.anchor, donor.state.anchor, atol=0)
     assert torch.equal(*bases(world))
     assert 2 * world.model_bytes < donor.sent_bytes < 3 * world.model_bytes
 
@@ -327,7 +327,7 @@ def test_absent_peer_does_not_train_and_exchanges_again_on_return() -> None:
 
 
 def test_no_delta_of_an_honest_peer_is_refused_over_fast_and_slow_connections() -> None:
-    world = make_world(make_experiment("peerloom", 4, "auto", peers=6), Links((Link(0.05, 0.05), Link()) * 3))
+    world = make_world(make_experiment("peerloom", 4, "modulo", peers=6), Links((Link(0.05, 0.05), Link()) * 3))
     counts = [node.counts for node in simulate_gossip(world, 3).nodes.values()]
     assert all(each.exchanges >= 4 and not each.failed for each in counts)
     assert 2 * counts[0].bytes_sent < counts[1].bytes_sent

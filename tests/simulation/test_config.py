@@ -51,7 +51,7 @@ def test_shorter_run_scales_warm_up_and_decay_proportionally() -> None:
 
 
 def test_explicit_outer_constants_override_the_algorithm_defaults() -> None:
-    assert make(outer={"alpha": 0.25}).run.outer == OuterConfig(NANO.outer.lr, NANO.outer.momentum, 0.25)
+    assert make(outer={"gain": 2}).run.outer == replace(NANO.outer, gain=2.0)
     # Data-parallel training has no outer step.
     assert make(algorithm="ddp", outer={"lr": 0.7, "momentum": 0.65}).outer is None
 
@@ -71,11 +71,11 @@ def test_config_overrides_the_models_configuration_before_the_run_is_checked() -
 def test_a_manifest_can_replace_the_preset(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text(
         'model = "gpt-nano"\nseed = 7\nrounds = 20\nround_seconds = 5.0\n'
-        "[outer]\nmomentum = 0.3\n[schedule]\nwarmup_rounds = 4\n[data]\nbatch = 3\n"
+        "[outer]\ngain = 1.5\n[schedule]\nwarmup_rounds = 4\n[data]\nbatch = 3\n"
     )
     run = make(tmp_path, None, run="run.toml", rounds=10, inner_steps=5).run
     assert (run.seed, run.rounds, run.inner_steps, run.round_seconds) == (7, 10, 5, None)
-    assert (run.data.batch, run.schedule.warmup_rounds, run.outer.momentum) == (3, 2.0, 0.3)
+    assert (run.data.batch, run.schedule.warmup_rounds, run.outer.gain) == (3, 2.0, 1.5)
     assert make(tmp_path, 1, run="run.toml", inner_steps=5).run.seed == 1
 
 
@@ -137,14 +137,14 @@ def test_a_runs_own_keys_override_the_common_ones() -> None:
         [[run]]
         label = "b"
         peers = 6
-        exchange = { codec = "int4" }
+        exchange = { codec = "modulo" }
     """)
     assert [(each.label, each.run.seed) for each in found.experiments] == [("a", 3), ("a", 5), ("b", 3), ("b", 5)]
     assert (found.labels, found.reference, found.seeds) == (("a", "b"), "a", (3, 5))
     assert [each.peers for each in found.experiments] == [2, 2, 6, 6]
     assert {each.run.rounds for each in found.experiments} == {4}
     exchanges = [each.run.exchange for each in found.experiments[::2]]
-    assert [(exchange.per_round, exchange.codec) for exchange in exchanges] == [(1, "none"), (1, "int4")]
+    assert [(exchange.per_round, exchange.codec) for exchange in exchanges] == [(1, "none"), (1, "modulo")]
 
 
 def test_vary_gives_a_run_for_each_combination_named_after_its_values() -> None:
@@ -154,16 +154,16 @@ def test_vary_gives_a_run_for_each_combination_named_after_its_values() -> None:
         rounds = 4
         [[run]]
         label = "a"
-        outer = { momentum = 0.1, lr = 0.9 }
-        vary = { "exchange.codec" = ["none", "int4"], "outer.momentum" = [0.5, 0.7], non_iid = [true] }
+        outer = { gain = 1.5, lag_rounds = 4 }
+        vary = { "exchange.codec" = ["none", "modulo"], "outer.gain" = [2, 3], non_iid = [true] }
         [[run]]
         label = "b"
     """)
     assert [(each.label, each.run.exchange.codec, each.run.outer) for each in found.experiments] == [
-        ("a, codec none, momentum 0.5, non_iid true", "none", OuterConfig(lr=0.9, momentum=0.5)),
-        ("a, codec none, momentum 0.7, non_iid true", "none", OuterConfig(lr=0.9, momentum=0.7)),
-        ("a, codec int4, momentum 0.5, non_iid true", "int4", OuterConfig(lr=0.9, momentum=0.5)),
-        ("a, codec int4, momentum 0.7, non_iid true", "int4", OuterConfig(lr=0.9, momentum=0.7)),
+        ("a, codec none, gain 2, non_iid true", "none", OuterConfig(gain=2, lag_rounds=4)),
+        ("a, codec none, gain 3, non_iid true", "none", OuterConfig(gain=3, lag_rounds=4)),
+        ("a, codec modulo, gain 2, non_iid true", "modulo", OuterConfig(gain=2, lag_rounds=4)),
+        ("a, codec modulo, gain 3, non_iid true", "modulo", OuterConfig(gain=3, lag_rounds=4)),
         ("b", NANO.exchange.codec, NANO.outer),
     ]
     assert [each.non_iid for each in found.experiments] == [True] * 4 + [False]

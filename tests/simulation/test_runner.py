@@ -101,7 +101,7 @@ def test_adamws_state_is_two_moments_of_the_model_and_its_counters() -> None:
 
 
 def test_diverged_peer_recovers_without_affecting_other_peers() -> None:
-    simulation = Simulation(make_experiment("peerloom", codec="rank2-int4", exchanges=2), CORPUS, CPU)
+    simulation = Simulation(make_experiment("peerloom", codec="modulo", exchanges=2), CORPUS, CPU)
     simulation.world.peers[1].state.weights["transformer.wte.weight"].detach().fill_(float("nan"))
     for _ in range(2):
         simulation.advance()
@@ -164,3 +164,15 @@ def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
     text = (folder / "text.txt").rename(folder / "there" / "text.txt")
     run = replace(experiment.run, data=replace(experiment.run.data, corpus=(str(text),)))
     assert plan([replace(experiment, links=links, run=run)], folder / "out", CPU)[0].file == before.file
+
+
+@pytest.mark.parametrize("bits_per_token", [130, 600])
+def test_peers_upload_the_requested_bits_per_token(bits_per_token: float) -> None:
+    experiment = make_experiment("peerloom", 64, "modulo", peers=3, bits_per_token=bits_per_token)
+    run = replace(experiment.run, rounds=9, inner_steps=10)
+    simulation = Simulation(replace(experiment, run=run), CORPUS, CPU)
+    for _ in range(8):
+        simulation.advance()
+    peers = simulation.world.peers
+    sent_bits = 8 * sum(peer.sent_bytes for peer in peers)
+    assert sent_bits / sum(peer.state.work for peer in peers) == pytest.approx(bits_per_token, rel=0.1)

@@ -289,7 +289,7 @@ async def test_chunks_of_two_snapshots_are_never_mixed(tmp_path: Path) -> None:
     ann, ben = await start_donors(hub, ann=12, ben=11)
     joiner = await interrupt_download(hub, tmp_path)
     ann.server.snapshots.clear()  # as after a restart of the donor
-    ann.state.weights, ann.state.round = ben.state.outer["momentum"], 13
+    ann.state.weights, ann.state.round = ben.state.anchor, 13
     found = await joiner.fetch()
     assert found.donor.peer_id == "ann" and is_state_of(found.state, ann)
     joiner = await interrupt_download(hub, tmp_path)

@@ -42,7 +42,7 @@ async def test_downloads_of_state_and_of_weights_share_a_snapshot() -> None:
         download = Download(RUN, layout)
         states.append(await download.run(members, donor, lambda *_: None))
     assert len(ann.server.snapshots) == 1
-    assert [list(state.outer) for state in states] == [[], ["momentum"]]
+    assert [list(state.anchor) for state in states] == [[], list(ann.state.weights)]
     assert all((state.weights[name] == weight).all() for state in states for name, weight in ann.state.weights.items())
 
 

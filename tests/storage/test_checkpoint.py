@@ -50,7 +50,7 @@ def a_state(seed: int = 0, round: int = 0, step: int = 0) -> State:
         "unused": {},
     }
     extra = {"data": {"shard": seed, "places": [(1, 0.25), None], 7: "seven"}}
-    state = State(tensors(), tensors(), {"momentum": tensors()}, inner, round, step, 5, 6, "ab12", extra=extra)
+    state = State(tensors(), tensors(), inner, round, step, 5, 6, "ab12", extra=extra)
     return replace(state, validation=Validation(2.5, round, "set"), generation=seed, started_s=1e9)
 
 
@@ -59,11 +59,9 @@ def assert_equal(one: State, other: State) -> None:
     flat = []
     for state in (one, other):
         groups = {"weights": state.weights, "anchor": state.anchor}
-        groups |= {f"outer {slot}": tensors for slot, tensors in state.outer.items()}
         groups |= {f"inner {slot}": tensors for slot, tensors in state.inner.items()}
         flat.append([(group, name, tensor) for group, tensors in groups.items() for name, tensor in tensors.items()])
     assert [item[:2] for item in flat[0]] == [item[:2] for item in flat[1]]
-    assert list(one.outer) == list(other.outer)
     assert list(one.inner) == list(other.inner)
     for (*_, left), (*_, right) in zip(*flat, strict=True):
         assert left.dtype == right.dtype
@@ -145,7 +143,7 @@ def test_only_the_requested_parts_are_loaded(tmp_path: Path) -> None:
     checkpoint.save(tmp_path, a_state(round=3), RUN)
     found = checkpoint.load(tmp_path, RUN, ["weights"])
     assert found is not None
-    assert_equal(found.state, replace(a_state(round=3), anchor={}, outer={}, inner={}, extra={}))
+    assert_equal(found.state, replace(a_state(round=3), anchor={}, inner={}, extra={}))
 
 
 def test_the_two_newest_stay_complete_and_the_last_one_written_is_the_newest(tmp_path: Path) -> None:
@@ -263,10 +261,10 @@ def test_a_checkpoint_of_a_newer_format_is_refused_even_when_an_older_one_could_
 
 
 @pytest.mark.parametrize("value", [torch.nan, -torch.inf])
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", range(3))
 def test_a_non_finite_state_is_not_written(tmp_path: Path, part: int, value: float) -> None:
     state = a_state()
-    (state.weights, state.anchor, state.outer["momentum"], state.inner["exp_avg"])[part]["h.0.bias"][3] = value
+    (state.weights, state.anchor, state.inner["exp_avg"])[part]["h.0.bias"][3] = value
     with pytest.raises(checkpoint.NonFiniteState):
         checkpoint.save(tmp_path, state, RUN)
     assert checkpoint.load(tmp_path, RUN) is None
@@ -297,8 +295,7 @@ def test_corrupted_foreign_renamed_and_restored_checkpoints_are_not_pruned(tmp_p
 def test_a_thinned_checkpoint_yields_a_complete_state(tmp_path: Path) -> None:
     first, *_ = (checkpoint.save(tmp_path, a_state(seed), RUN).path for seed in range(3))
     weights, found = a_state().weights, checkpoint.read(first, RUN).state
-    zeros = {name: torch.zeros_like(weight) for name, weight in weights.items()}
-    assert_equal(found, replace(a_state(), anchor=weights, outer={"momentum": zeros}, inner={}, extra={}))
+    assert_equal(found, replace(a_state(), anchor=weights, inner={}, extra={}))
     assert found.anchor["a"].data_ptr() != found.weights["a"].data_ptr()
 
 

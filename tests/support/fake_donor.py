@@ -53,10 +53,9 @@ class FakeDonor:
         self.network = MemoryNetwork(hub, name)
         self.replica = ManualReplica(run, weights_of(seed), round + 0.99)
         self.state = self.replica.state
-        self.state.outer["momentum"] = {name: 0.1 * weight for name, weight in weights_of(seed + 500).items()}
         self.state.work = 3 * round
         for weight in self.state.weights.values():
-            weight += 1  # joiners get the weights, which differ from the anchor
+            weight += 1  # so that the weights differ from the anchor
         self.members = MemberList(self.network, run)
         self.serve_run(run)
         self.served = 0
@@ -129,9 +128,8 @@ def is_state_of(state: State, donor: FakeDonor) -> bool:
     return (
         state.round == theirs.round
         and state.init_hash == theirs.init_hash
-        and state.weights is state.anchor
-        and all(torch.equal(state.anchor[name], weight) for name, weight in theirs.weights.items())
-        and all(torch.equal(state.outer["momentum"][name], each) for name, each in theirs.outer["momentum"].items())
+        and all(torch.equal(state.weights[name], each) for name, each in theirs.weights.items())
+        and all(torch.equal(state.anchor[name], each) for name, each in theirs.anchor.items())
     )
 
 

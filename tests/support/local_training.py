@@ -12,7 +12,8 @@ import torch
 from torch import nn
 
 from peer import Optimizer, Swarm
-from peer.core.compression import ModelDelta, TensorDelta, parse_codec, tensor_slices
+from peer.averaging.delta import Delta, SlicedModel
+from peer.averaging.pacing import BandwidthBudget, Pacer
 from peer.core.state import State, Tensors, shapes_of
 from peer.lm.data.loader import Mixture, single_source
 from peer.lm.data.sampler import Sequences
@@ -29,12 +30,12 @@ from peer.replica.validator import Validator
 TINY = {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 16}
 
 
-def tiny(lr: float = 1.0, momentum: float = 0.7, optimizer: str = "adamw", **changes: Any) -> Manifest:
-    """Return a run of four three-step rounds; `lr` and `momentum` configure the outer optimizer."""
+def tiny(gain: float = 2.0, optimizer: str = "adamw", **changes: Any) -> Manifest:
+    """Return a run of four three-step rounds with a fixed gain of the outer momentum."""
     run = Manifest.preset("gpt-nano")
     data, inner = replace(run.data, sequence_length=16, batch=4), replace(run.inner, optimizer=optimizer, rank=3)
     run = replace(run, config=run.config | TINY, rounds=4, inner_steps=3, round_seconds=None, data=data, inner=inner)
-    return replace(run, shards=4, outer=OuterConfig(lr, momentum, 0.5), **changes)
+    return replace(run, shards=4, outer=OuterConfig(gain), **changes)
 
 
 def sequences(run: Manifest) -> Mixture:
@@ -55,6 +56,7 @@ class LocalPeer:
     def __init__(self, run: Manifest, trainer: Trainer | None = None) -> None:
         self.trainer = trainer = trainer or Trainer(run, gradients(run), sequences(run))
         self.events, self.rounds = SimpleNamespace(write=lambda event: None), list[RoundStats]()
+        self.averager = SimpleNamespace(pacer=Pacer(BandwidthBudget(), slice_bytes=1, now_s=0))
         swarm = cast(Swarm, SimpleNamespace(run=run, info=TaskInfo(), node=self))
         self.optimizer = Optimizer(
             swarm, trainer.model, trainer.inner, offload=trainer.offload, share_frozen=not run.lora
@@ -89,9 +91,9 @@ def assert_equal(ours: Any, theirs: Any, atol: float = 0.0) -> None:
     torch.testing.assert_close(ours, theirs, rtol=0.0, atol=atol)
 
 
-def delta_of_ones(weights: Tensors) -> ModelDelta:
-    parts = tensor_slices(shapes_of(weights), parse_codec("none"))
-    return ModelDelta(tuple(TensorDelta(part, torch.ones(part.shape), None) for part in parts))
+def delta_of_ones(weights: Tensors) -> Delta:
+    model = SlicedModel(shapes_of(weights), "none")
+    return Delta(model.layout(range(model.count)), np.ones(sum(model.sizes.values()), "<f4").tobytes(), b"")
 
 
 def limit_memory(model: nn.Module, max_sequences: int, error: Exception) -> None:

@@ -33,9 +33,8 @@ START = events.Start(
 ROUND = events.Round(
     4, 16, 2.25, 1e-3, 4096, 8.0, 0.5, 3, 10, 5, 2, 9_000_000, 8_000_000, 0.25, 8, 8_800_000, 0.0, 0, 0
 )
-EXCHANGE = events.ExchangeDone("cd", "initiator", 4, 4, "rank4-int8", 5000, 0.5, 1000, 2000, 0.5, 0.1, 2e7, 0.01)
+EXCHANGE = events.ExchangeDone("cd", "initiator", 4, 4, 2, 0.5, 1000, 2000, 0.5, 0.1, 2e7, 0.01)
 WAITING = events.Pause(4, "hours", "training resumes at 22:00")
-PLAN = events.Plan(3, 8.0, "none", 9_000, 2e7, 0.1, "half of 20 Mbit/s")
 ALARM = events.Alarm("divergence", True, "the peers are 40% apart; give exchanges more bandwidth", 0.4, 0.3)
 BUSY = events.Skip("ef", "declined", "busy", "it is in another exchange; no action is needed")
 SILENT = events.Skip("ab", "failed", "silent", "no message for 10 s; check the connection")

@@ -37,7 +37,7 @@ def tiny_run(**changes: Any) -> Manifest:
 def make_experiment(
     algorithm: str, exchanges: int = 1, codec: str = "none", peers: int = PEERS, **changes: Any
 ) -> Experiment:
-    run = tiny_run(outer=OuterConfig(lr=0.8, momentum=0.7))
+    run = tiny_run(outer=OuterConfig(gain=2.0))
     run = replace(run, exchange=replace(run.exchange, per_round=exchanges, codec=codec))
     return Experiment(label="test", algorithm=algorithm, peers=peers, run=run, evaluations=1, **changes)
 

@@ -29,7 +29,7 @@ FIXED = {
 
 def run_with(kind: str, inner: str = "adamw", **changes: Any) -> Manifest:
     run = tiny_run(config={"model_type": kind} | ARCHITECTURES[kind], **changes)
-    return replace(run, exchange=replace(run.exchange, codec="rank16-int8")).with_optimizer(inner)
+    return run.with_optimizer(inner)
 
 
 def assert_same_logits_when_exported(state: State, run: Manifest, out: Path) -> None:
@@ -100,7 +100,7 @@ async def test_frozen_tensors_are_saved_and_sent_to_joiners_but_not_trained_or_e
     live = swarm.daemons["ann"].swarm.node.replica.state
     (name,) = FIXED[kind]
     assert [*live.fixed, *live.buffers] == [name]
-    kept = [live.weights, live.anchor, *live.outer.values()]
+    kept = [live.weights, live.anchor]
     assert not any(name in tensors for tensors in kept)
     swarm.join("ben")
     await swarm.until(lambda: len(swarm.events("ben", "exchange")) >= 2)

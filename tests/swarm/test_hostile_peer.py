@@ -1,4 +1,4 @@
-"""A malicious peer over gRPC and TLS: impersonation, replayed offers, and stream flooding."""
+"""A malicious peer over gRPC and TLS: invalid requests, replayed offers, and stream flooding."""
 
 from __future__ import annotations
 
@@ -53,30 +53,23 @@ async def refusal(stream: OutboundStream, message: Message) -> str:
     return answer.abort.reason or answer.answer.reason
 
 
-def offer(swarm: MemorySwarm, initiator: Identity) -> Message:
-    """Return an offer that Ann accepts from this peer."""
-    state = swarm.node(ANN.peer_id).replica.state
+def offer(swarm: MemorySwarm) -> Message:
+    """Return an offer that Ann accepts."""
     return Message(
         offer=Offer(
-            peer_id=initiator.peer_id,
             exchange_id=bytes(16),
             protocol=PROTOCOL,
             run_id=swarm.run.run_id,
-            init_hash=state.init_hash,
-            round=state.round,
-            codec="rank-int4",
-            budget_bytes=100_000,
-            weight=0.5,
             compute_ms=100,
+            slices=[0],
+            max_slices=1,
+            summary=swarm.node(ANN.peer_id).replica.summary.to_wire(),
         )
     )
 
 
-async def test_requests_with_a_wrong_peer_id_run_or_protocol_are_refused(
-    swarm: MemorySwarm, eve: GrpcTransport
-) -> None:
+async def test_requests_with_a_wrong_run_or_protocol_are_refused(swarm: MemorySwarm, eve: GrpcTransport) -> None:
     for message, reason in (
-        (offer(swarm, BEN), "identity"),
         (Message(state_request=StateRequest(protocol=PROTOCOL, run_id="other")), "run"),
         (Message(state_request=StateRequest(run_id=swarm.run.run_id)), "protocol"),
     ):
@@ -84,7 +77,7 @@ async def test_requests_with_a_wrong_peer_id_run_or_protocol_are_refused(
 
 
 async def test_offer_cannot_be_replayed(swarm: MemorySwarm, eve: GrpcTransport) -> None:
-    message = offer(swarm, EVE)
+    message = offer(swarm)
     assert await refusal(await dial_ann(eve, swarm), message) == ""
     await swarm.until(lambda: swarm.events(ANN.peer_id, "skip"))
     assert await refusal(await dial_ann(eve, swarm), message) == "replayed"

@@ -96,8 +96,8 @@ async def test_harmful_momentum_is_not_adopted_with_good_weights(swarm: MemorySw
     await swarm.join("ann", rounds=20)
     await swarm.join("ben", rounds=2)
     state, before = saved_state(swarm, "ann"), losses(swarm, "ben")[-1]
-    momentum = {name: 50 * weight.flip(0) for name, weight in state.anchor.items()}
-    await start_donor(swarm, replace(state, outer={"momentum": momentum}))
+    anchor = {name: 50 * weight.flip(0) for name, weight in state.anchor.items()}
+    await start_donor(swarm, replace(state, anchor=anchor))
     assert (await swarm.join("ben", rounds=2)).round == 22
     assert losses(swarm, "ben")[-1] < before
 

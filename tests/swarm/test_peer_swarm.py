@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import gzip
 import json
-import math
 import os
 import re
 import signal
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from peer.lm.manifest import Manifest
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.markdown import ROOT
-from tests.support.process_swarm import DEADLINE_S, Processes, children, gone, run_peer
+from tests.support.process_swarm import Processes, children, gone, run_peer
 
 pytestmark = pytest.mark.slow
 
@@ -77,23 +74,3 @@ def test_non_empty_home_is_left_untouched(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").write_text("dear")
     assert "is not empty; specify a new folder" in run_peer("swarm", "--home", tmp_path, status=1).stderr
     assert [path.name for path in tmp_path.iterdir()] == ["letter.txt"]
-
-
-def test_logged_divergence_matches_the_weights(processes: Processes) -> None:
-    """Rank-1, 4-bit exchanges barely reduce divergence, so its final value matches the last logged one."""
-    run = Manifest.preset("gpt-nano")
-    exchange = replace(run.exchange, codec="rank1-int4", per_round=4)
-    manifest = processes.folder / "run.toml"
-    manifest.write_text(replace(run, rounds=4, inner_steps=None, round_seconds=6.0, exchange=exchange).to_toml())
-    peers, home = 2, processes.folder / "home"
-    swarm = processes.start("swarm", "swarm", "--run", manifest, "--peers", str(peers), "--json", "--home", home)
-    assert swarm.wait(DEADLINE_S) == 0, processes.log("swarm")
-    logged = []
-    for number in (1, 2):
-        last_round = processes.events(f"home/peer-{number}", "round")[-1]["time"]
-        exchanges = processes.events(f"home/peer-{number}", "exchange")
-        logged += [each["divergence"] for each in exchanges if each["time"] > last_round and each["divergence"]]
-    assert len(logged) >= 2
-    mean = math.sqrt(sum(each**2 for each in logged) / len(logged))
-    # two peers log their distance from each other, and an exchange changes it by 6 %
-    assert mean == pytest.approx(report(processes)["divergence"] * math.sqrt(peers / (peers - 1)), rel=0.2)

@@ -16,7 +16,7 @@ from peer.membership import member_list
 from peer.membership.member_list import PeerList
 from peer.storage.home import Home
 from tests.support.process_swarm import Processes, ProcessSwarm
-from tests.support.sample_events import EXCHANGE, PLAN, ROUND, START, STOP, VALIDATED, write_log
+from tests.support.sample_events import EXCHANGE, ROUND, SILENT, START, STOP, VALIDATED, write_log
 
 browsers = pytest.importorskip("tests.support.browser", reason="selenium is missing; the dev extra has it")
 if browsers.MISSING:
@@ -67,9 +67,15 @@ def page(browser: Any, processes: Processes, tmp_path: Path) -> Page:
     home = Home(tmp_path / "home")
     rounds = [replace(ROUND, round=number, loss=9 / number, others_loss=8 / number) for number in range(1, 40)]
     apart = [replace(EXCHANGE, round=number, divergence=0.3 / number) for number in range(1, 40)]
-    plan = replace(PLAN, detail=MARKUP)
+    failure = replace(SILENT, detail=MARKUP)
     write_log(
-        home, replace(START, name=MARKUP, quota=10**9), plan, *rounds, *apart, VALIDATED, replace(STOP, detail=MARKUP)
+        home,
+        replace(START, name=MARKUP, quota=10**9),
+        failure,
+        *rounds,
+        *apart,
+        VALIDATED,
+        replace(STOP, detail=MARKUP),
     )
     claims = Claims(2.5, 5000.0, 2e7, (MARKUP,))
     entries = [Member("9f3a", MARKUP, (), number, 0, 60.0, claims) for number in range(200)]

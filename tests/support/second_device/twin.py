@@ -106,8 +106,6 @@ class Stream:
         here = _caller()
         COUNTS["op"][here] += 1
         self.clock[self] += 1
-        if self is not _default and is_called_from("read_momentum"):  # unordered by design
-            return
         for tensor in used:
             uses, writes = vars(tensor.untyped_storage()).setdefault("uses", {}), id(tensor) in written
             for (other, wrote), (tick, there) in uses.items():

@@ -1,0 +1,98 @@
+"""A replica that believes itself to be in a swarm: the outer rule with a user's optimizer, and the work weight."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor
+
+from peer.core.member import Member
+from peer.core.state import State
+from peer.optim.outer import OuterConfig
+from peer.replica.replica import Replica
+from peer.run import Run
+from peer.storage import checkpoint
+
+RUN = Run("test", rounds=10_000, inner_steps=16)
+
+
+class Peer:
+    """Minimizes Σ curvature · x² / 2 with SGD at one step per second, among equally fast peers that mix at once."""
+
+    def __init__(self, run: Run, curvature: Tensor, peers: int, momentum: float = 0.0) -> None:
+        self.now_s = 0.0
+        self.curvature = curvature
+        self.x = torch.ones_like(curvature)
+        self.optimizer = torch.optim.SGD([self.x], lr=1.0, momentum=momentum)
+        self.replica = Replica(run, State({"x": self.x}), self.optimizer, now=lambda: self.now_s)
+        self.replica.sweep_s = 0.01
+        self._others = [Member(run.run_id, "other", (), 0, 0, math.inf)] * (peers - 1)
+
+    def train(self, steps: int) -> Peer:
+        for _ in range(steps):
+            self.now_s += 1
+            self.x.grad = self.curvature * self.x
+            self.replica.step()
+            self.replica.observe_swarm(self._others, len(self._others))
+            if self.replica.clock.round_is_over:
+                self.replica.end_round()
+        return self
+
+
+@pytest.mark.parametrize("momentum", [0.9, 0.95])
+@pytest.mark.parametrize("peers", [8, 64])
+@pytest.mark.parametrize("inner_steps", [1, 16])
+def test_sgd_that_is_stable_alone_is_stable_in_a_swarm(momentum: float, peers: int, inner_steps: int) -> None:
+    limit = 2 * (1 + momentum)  # the largest stable product of learning rate and curvature
+    curvature = limit * torch.cat([torch.logspace(-4, -1, 100), torch.linspace(0.1, 0.9, 400)])
+    run = replace(RUN, inner_steps=inner_steps)
+    alone = Peer(run, curvature, 1, momentum).train(1500)
+    together = Peer(run, curvature, peers, momentum).train(1500)
+    assert together.replica.outer.gain > 1
+    assert alone.x.abs().max() < 0.1
+    assert together.x.abs().max() < 1
+
+
+def test_a_users_scheduler_is_unaffected_by_the_scaled_learning_rate() -> None:
+    run = replace(RUN, outer=OuterConfig(max_lr_scale=4))
+    rates: dict[int, list[float]] = {}
+    for peers in (1, 16):
+        peer = Peer(run, torch.full((1,), 0.01), peers)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(peer.optimizer, 0.9)  # reads the current rate
+        rates[peers] = []
+        for _ in range(40):
+            peer.train(1)
+            scheduler.step()
+            rates[peers].append(peer.optimizer.param_groups[0]["lr"])
+    assert peer.replica.lr_factor > 1
+    assert rates[16] == rates[1]
+
+
+def test_the_momentum_and_the_gain_survive_a_restart(tmp_path: Path) -> None:
+    curvature = torch.logspace(-4, -2, 8)
+    uninterrupted = Peer(RUN, curvature, 8).train(160)
+    checkpoint.save(tmp_path, uninterrupted.replica.state, RUN.run_id)
+    loaded = checkpoint.load(tmp_path, RUN.run_id)
+    assert loaded is not None
+    restarted = Peer(RUN, curvature, 8)
+    restarted.replica.load_state(loaded.state)
+    assert (restarted.x < restarted.replica.state.anchor["x"]).all()
+    restarted.train(32)
+    uninterrupted.train(32)
+    assert restarted.replica.outer == uninterrupted.replica.outer
+    assert restarted.replica.outer.gain > 1
+    assert torch.equal(restarted.x, uninterrupted.x)
+
+
+@pytest.mark.parametrize("pause_at_s", [5, 60, 115])
+def test_a_pause_lowers_the_work_weight_only_by_its_share_of_the_round(pause_at_s: int) -> None:
+    peer = Peer(Run("test", rounds=99, round_seconds=120), torch.zeros(1), 1).train(120 + pause_at_s)
+    assert peer.replica.work_weight == pytest.approx(1)
+    peer.now_s += 13
+    weights = [peer.replica.work_weight] + [peer.train(1).replica.work_weight for _ in range(360)]
+    assert 1 - 13 / 120 - 1e-9 <= min(weights) < 1
+    assert weights[-1] == pytest.approx(1)
