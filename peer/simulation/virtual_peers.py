@@ -19,6 +19,7 @@ from peer.lm.data.token_files import Corpus
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.trainer import clip_gradients
+from peer.optim.outer import OuterConfig
 from peer.replica.replica import Replica
 from peer.simulation.config import Experiment
 from peer.simulation.gradients import BatchedGradients
@@ -93,6 +94,7 @@ class World:
         self.now_s, self.round_s = 0.0, experiment.round_s(links)
         if experiment.algorithm != "peerloom":
             run = replace(run, round_seconds=None, inner_steps=max(1, round(self.round_s / links.round_s(1))))
+            run = replace(run, outer=OuterConfig(gain=1.0))  # A synchronous algorithm has its own outer step.
         self.experiment, self.run, self.corpus, self.links, self.device = experiment, run, corpus, links, device
         self.presence, self.random = Presence(changes, count), random.Random(run.seed)
         self.model: nn.Module = causal_lm.build_model(run.config, run.seed).to(device)
