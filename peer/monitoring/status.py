@@ -57,7 +57,7 @@ class Status:
         sent_bits_per_s: Rate at which exchanges uploaded during the last round, in bits per second.
         allowance_bits_per_s: Rate at which exchanges may upload, in bits per second.
         sweep_s: Measured time in which the whole model is exchanged once, in seconds.
-        gain: Gain of the outer momentum.
+        gain: Gain of the outer momentum, or None before the first round.
         rtt_s: Most recently measured round-trip time in seconds.
         divergence: Median divergence over the last `RECENT_EXCHANGES` exchanges.
         alarms: Maps the kind of each active alarm to its description.
@@ -137,7 +137,7 @@ class Status:
     sent_bits_per_s: float | None = None
     allowance_bits_per_s: float | None = None
     sweep_s: float | None = None
-    gain: float = 1.0
+    gain: float | None = None
 
     @property
     def invitation(self) -> str:
