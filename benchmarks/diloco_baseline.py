@@ -3,9 +3,9 @@
     python -m benchmarks.diloco_baseline bootstrap ADDRESS
     python -m benchmarks.diloco_baseline join RUN HOME ADDRESS NUMBER PEERS BOOTSTRAP
 
-Model, data, inner optimizer and steps per round are those of the run. Prints events like a daemon's, in
-which `stall_s` is the time of the all-reduce and the bytes are those of all packets, and saves a checkpoint every
-round. stall.py and time_to_loss.py start it on emulated hosts; exchange.py uses `HivemindAverager` alone.
+Model, data, inner optimizer and steps per round are those of the run. Prints events like a daemon's, in which `stall_s`
+is the time of the all-reduce and the bytes are those of all packets, and saves a checkpoint every round. stall.py and
+time_to_loss.py start it on emulated hosts; exchange.py uses `HivemindAverager` alone.
 """
 
 from __future__ import annotations

@@ -262,7 +262,7 @@ def check_reads(replica: Replica) -> dict[str, Any]:
         for batch in layout.batches:
             theirs = batch.gather(partner)
             with view.computing():
-                encoded = batch.codec.encode(view.read(batch.gather), batch.codec.sketch(theirs, SEED), SEED)
+                encoded = batch.codec.encode(view.read(batch.read), batch.codec.sketch(theirs, SEED), SEED)
             replies.append(batch.codec.reply(theirs, encoded, SEED))
         delta = Delta(layout, b"".join(replies), SEED)
         before, after = replica.queue.post(partial(add, delta)).result(TIMEOUT_S)
@@ -422,7 +422,7 @@ def measure_exchange(replica: Replica) -> dict[str, Any]:
     """Exchange one slice at a time during training, playing both sides, and measure the cost to training."""
     state = replica.state
     device = replica.device
-    view = WeightsView(state, replica.lock)
+    view = WeightsView(state, replica.lock, lambda: replica.lookahead)
     model = SlicedModel(shapes_of(state.weights), replica.run.exchange.codec)
     seconds = defaultdict[str, float](float)
     exchanges = 0
@@ -439,9 +439,9 @@ def measure_exchange(replica: Replica) -> dict[str, Any]:
         replies = []
         with view.computing():
             for batch in layout.batches:
-                sketch = timed("leg 1", batch.codec.sketch, view.read(batch.gather), SEED)
-                encoded = timed("leg 2", batch.codec.encode, 1.01 * view.read(batch.gather), sketch, SEED)
-                replies.append(timed("leg 3", batch.codec.reply, view.read(batch.gather), encoded, SEED))
+                sketch = timed("leg 1", batch.codec.sketch, view.read(batch.read), SEED)
+                encoded = timed("leg 2", batch.codec.encode, 1.01 * view.read(batch.read), sketch, SEED)
+                replies.append(timed("leg 3", batch.codec.reply, view.read(batch.read), encoded, SEED))
         delta = Delta(layout, b"".join(replies), SEED)
         factor = 0.5 * (-1) ** (exchanges // model.count)  # alternate, so that the weights do not grow
         replica.queue.post(lambda: timed("add", replica.add_delta, delta, factor)).result(TIMEOUT_S)
