@@ -42,6 +42,7 @@ from tests.support.simulate_command import write_grid
 
 GPU: Any = twin
 SEED = bytes(16)
+LOOKAHEAD = 0.25
 RUN = tiny_run(rounds=10_000, exchange=ExchangeConfig(per_round=0))
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "vocab_size": 257}
 QWEN3 = SMALL | {"model_type": "qwen3", "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 8}
@@ -111,15 +112,15 @@ def exchange(initiator: LocalPeer, responder: LocalPeer, codec: str) -> Delta:
     """Compute the delta of all slices on the peers' side streams, as the exchange driver does."""
     model = SlicedModel(shapes_of(initiator.state.weights), codec)
     layout = model.layout(range(model.count))
-    first, second = (WeightsView(peer.state, peer.replica.lock) for peer in (initiator, responder))
+    first, second = (WeightsView(peer.state, peer.replica.lock, lambda: LOOKAHEAD) for peer in (initiator, responder))
     reply = b""
     for batch in layout.batches:
         with second.computing():
-            sketch = batch.codec.sketch(second.read(batch.gather), SEED)
+            sketch = batch.codec.sketch(second.read(batch.read), SEED)
         with first.computing():
-            encoded = batch.codec.encode(first.read(batch.gather), sketch, SEED)
+            encoded = batch.codec.encode(first.read(batch.read), sketch, SEED)
         with second.computing():
-            reply += batch.codec.reply(second.read(batch.gather), encoded, SEED)
+            reply += batch.codec.reply(second.read(batch.read), encoded, SEED)
     return Delta(layout, reply, SEED)
 
 
@@ -150,8 +151,8 @@ def test_the_codec_runs_on_the_device_and_a_delta_blocks_the_host_only_to_reach_
     assert COUNTS["down"].total() == offloaded * before.nbytes
 
     after = flat(behind.state.weights)
-    target = flat(ahead.state.weights)
-    assert (after - target).norm() < 0.6 * (before - target).norm()
+    difference = flat(ahead.state.weights).lerp(flat(ahead.state.anchor), -LOOKAHEAD) - before.lerp(anchor, -LOOKAHEAD)
+    assert (after - before - difference).norm() < 0.6 * difference.norm()
     assert_equal(flat(behind.state.anchor) - anchor, after - before, atol=1e-6)
     behind.train()
     assert not COUNTS["race"]

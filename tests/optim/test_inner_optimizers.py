@@ -11,13 +11,12 @@ import pytest
 import torch
 from torch import nn
 
-from peer.core.state import State, Tensors
+from peer.core.state import Tensors
 from peer.lm.manifest import Manifest
 from peer.lm.placement import PartwiseOptimizer, state_sizes
 from peer.optim import INNER_OPTIMIZERS
 from peer.optim.inner import InnerConfig
 from peer.optim.muon import COEFFICIENTS, STEPS, orthogonalize
-from peer.replica.replica import Replica
 from tests.support.local_training import (
     LocalPeer,
     assert_equal,
@@ -166,38 +165,3 @@ def test_each_parameter_group_moves_by_its_own_learning_rate(optimizer: Any) -> 
     scales = {"wte.weight": 4, "lm_head.weight": 4, "h.0.wide.bias": 2, "scale": 2}
     for name, initial in parameters().items():
         torch.testing.assert_close(scaled[name] - initial, scales.get(name, 1) * (plain[name] - initial))
-
-
-# ---------------------------------------------------------------- sensitivity
-
-
-def sensitivity(optimizer: torch.optim.Optimizer, weights: Tensors) -> dict[str, float]:
-    replica = Replica(tiny(), State(weights), optimizer)
-    replica.end_round()
-    return replica.sensitivity
-
-
-@pytest.mark.parametrize("name", ["adamw", "lordo"])
-def test_sensitivity_is_the_root_of_the_mean_squared_gradient(name: str) -> None:
-    weights = {"h.0.w.weight": torch.ones(24, 48), "bias": torch.ones(48)}
-    optimizer = InnerConfig(optimizer=name, lr=1e-3, beta2=0.9, rank=24).build(weights)
-    assert len(set(sensitivity(optimizer, weights).values())) <= 1  # all are equal before the first step
-    draw = torch.Generator().manual_seed(0)
-    for _ in range(200):
-        for scale, weight in zip((0.1, 3.0), weights.values(), strict=True):
-            weight.grad = scale * torch.randn(weight.shape, generator=draw)
-        optimizer.step()
-    found = sensitivity(optimizer, weights)
-    assert found["h.0.w.weight"] == pytest.approx(0.1, rel=0.05)
-    assert found["bias"] == pytest.approx(3.0, rel=0.25)
-
-
-def test_sensitivity_is_almost_zero_without_gradients_and_unknown_with_nan() -> None:
-    weights = {"dead": torch.ones(3), "broken": torch.ones(3), "sound": torch.ones(3)}
-    optimizer = InnerConfig(optimizer="adamw", lr=1e-3).build(weights)
-    for name, weight in weights.items():
-        weight.grad = torch.full((3,), {"dead": 0.0, "broken": torch.nan, "sound": 1.0}[name])
-    optimizer.step()
-    found = sensitivity(optimizer, weights)
-    assert set(found) == {"dead", "sound"}
-    assert 0 < found["dead"] < 1e-10 < found["sound"]

@@ -151,7 +151,7 @@ AUTO = OuterConfig(max_lr_scale=4)
 def test_a_peer_that_is_alone_or_does_not_exchange_trains_plainly(conditions: Conditions) -> None:
     for isolated in (replace(conditions, peers=1), replace(conditions, sweep_steps=math.inf)):
         settings = AUTO.adapt(isolated)
-        assert (settings.gain, settings.lr_scale) == (1, 1)
+        assert (settings.gain, settings.lr_scale, settings.lookahead) == (1, 1, 0)
 
 
 @given(CONDITIONS, st.floats(1, 100))
@@ -188,4 +188,4 @@ def test_the_inner_momentum_is_found_in_any_optimizer() -> None:
     assert momentum_of(torch.optim.SGD(weights.values())) == 0
     assert momentum_of(torch.optim.SGD(weights.values(), momentum=0.8)) == 0.8
     assert momentum_of(torch.optim.AdamW(weights.values(), betas=(0.7, 0.999))) == 0.7
-    assert momentum_of(InnerConfig(optimizer="muon", momentum=0.98).build(weights)) == 0.98
+    assert momentum_of(InnerConfig(optimizer="muon", lr=0.01, momentum=0.98).build(weights)) == 0.98

@@ -40,8 +40,8 @@ def events(tmp_path: Path) -> Iterator[EventLog]:
 
 
 def adamw_state(parameters: int = 3) -> State:
-    weights, anchor, momentum, first, second = ({"w": torch.zeros(parameters)} for _ in range(5))
-    return State(weights, anchor, {"momentum": momentum}, {"exp_avg": first, "exp_avg_sq": second})
+    weights, anchor, first, second = ({"w": torch.zeros(parameters)} for _ in range(4))
+    return State(weights, anchor, {"exp_avg": first, "exp_avg_sq": second})
 
 
 def train(checkpointer: Checkpointer, state: State, loss: float, dataset: str = "a") -> None:

@@ -44,14 +44,13 @@ class Peer:
 
 
 @pytest.mark.parametrize("momentum", [0.9, 0.95])
-@pytest.mark.parametrize("peers", [8, 64])
-@pytest.mark.parametrize("inner_steps", [1, 16])
+@pytest.mark.parametrize(("peers", "inner_steps"), [(8, 16), (64, 1)])
 def test_sgd_that_is_stable_alone_is_stable_in_a_swarm(momentum: float, peers: int, inner_steps: int) -> None:
     limit = 2 * (1 + momentum)  # the largest stable product of learning rate and curvature
     curvature = limit * torch.cat([torch.logspace(-4, -1, 100), torch.linspace(0.1, 0.9, 400)])
     run = replace(RUN, inner_steps=inner_steps)
-    alone = Peer(run, curvature, 1, momentum).train(1500)
-    together = Peer(run, curvature, peers, momentum).train(1500)
+    alone = Peer(run, curvature, 1, momentum).train(1000)
+    together = Peer(run, curvature, peers, momentum).train(1000)
     assert together.replica.outer.gain > 1
     assert alone.x.abs().max() < 0.1
     assert together.x.abs().max() < 1

@@ -9,13 +9,14 @@ import numpy as np
 import pytest
 import torch
 
-from peer.core.state import Tensors
+from peer.core.state import State, Tensors
 from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.compressed_updates import sparsify_2bit
 from peer.simulation.config import Experiment, Graph, SynchronousConfig
 from peer.simulation.network_model import Change, Link, Links
 from peer.simulation.synchronous import Synchronous, neighborhoods
 from peer.simulation.virtual_peers import World
+from tests.support.local_training import delta_of_ones
 from tests.support.virtual_swarm import (
     CORPUS,
     CPU,
@@ -304,8 +305,10 @@ def test_with_rounds_counted_in_steps_a_slow_peer_catches_up_from_a_donor() -> N
 
 def test_a_delta_is_applied_by_both_sides_once_it_has_arrived_unless_one_leaves() -> None:
     def simulate(exchanges: int, rounds: int, *changes: Change) -> list[Tensors]:
-        links = Links((Link(latency_s=0.35),) * 2)  # the exchange starts after 2 s and takes 3.5 s
+        links = Links((Link(latency_s=0.45),) * 2)  # the first exchanges start at once and take 5.4 s
         world = make_world(make_experiment("peerloom", exchanges, peers=2), links, changes)
+        replica = world.peers[1].replica
+        replica.add_delta(delta_of_ones(replica.state.weights), 1e-3)
         simulate_gossip(world, rounds)
         return weights(world)
 
@@ -327,17 +330,17 @@ def test_absent_peer_does_not_train_and_exchanges_again_on_return() -> None:
 
 
 def test_no_delta_of_an_honest_peer_is_refused_over_fast_and_slow_connections() -> None:
-    world = make_world(make_experiment("peerloom", 4, "modulo", peers=6), Links((Link(0.05, 0.05), Link()) * 3))
+    world = make_world(make_experiment("peerloom", 16, "modulo", peers=6), Links((Link(0.008, 0.008), Link()) * 3))
     counts = [node.counts for node in simulate_gossip(world, 3).nodes.values()]
     assert all(each.exchanges >= 4 and not each.failed for each in counts)
     assert 2 * counts[0].bytes_sent < counts[1].bytes_sent
 
 
 def test_peers_stay_close_despite_one_that_presents_false_weights() -> None:
-    world = make_world(make_experiment("peerloom", peers=5, exchanges=4))
+    world = make_world(make_experiment("peerloom", peers=5, exchanges=16))
     gossip, flipped = AsyncGossip(world), {name: -x for name, x in weights(world)[4].items()}
     *nodes, liar = gossip.nodes.values()
-    liar.shown_weights = lambda partner: flipped
+    liar.shown_state = lambda partner: State(flipped, anchor=flipped)
     gossip.simulate_round(2)
     assert any(node.counts.failed for node in nodes)
     honest = weights(world)[:4]

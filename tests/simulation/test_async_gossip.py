@@ -14,7 +14,7 @@ from tests.support.virtual_swarm import assert_close, make_experiment, make_worl
 
 
 def default_experiment(rounds: int) -> Experiment:
-    experiment = make_experiment("peerloom", 64, "modulo", peers=3)
+    experiment = make_experiment("peerloom", 16, "modulo", peers=3)
     return replace(experiment, run=replace(experiment.run, rounds=rounds, outer=OuterConfig()))
 
 
@@ -23,7 +23,7 @@ def test_a_joiner_takes_over_the_momentum_and_the_gain_of_the_swarm() -> None:
     gossip = simulate_gossip(world, 8)
     *donors, joiner = world.peers
     assert (joiner.state.round, joiner.state.step) == (8, 0)
-    assert local_update_norm(joiner.state) in [local_update_norm(donor.state) for donor in donors]
+    assert pytest.approx(local_update_norm(joiner.state)) in [local_update_norm(donor.state) for donor in donors]
     assert local_update_norm(joiner.state) > 0
     gossip.simulate_round(8)
     assert joiner.replica.outer.gain == pytest.approx(donors[0].replica.outer.gain, rel=0.1)

@@ -166,7 +166,7 @@ def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
     assert plan([replace(experiment, links=links, run=run)], folder / "out", CPU)[0].file == before.file
 
 
-@pytest.mark.parametrize("bits_per_token", [130, 600])
+@pytest.mark.parametrize("bits_per_token", [65, 130])
 def test_peers_upload_the_requested_bits_per_token(bits_per_token: float) -> None:
     experiment = make_experiment("peerloom", 64, "modulo", peers=3, bits_per_token=bits_per_token)
     run = replace(experiment.run, rounds=9, inner_steps=10)

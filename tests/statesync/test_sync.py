@@ -123,7 +123,7 @@ async def test_joiner_late_in_the_first_round_gets_the_current_weights(tmp_path:
     joiner.replica.weights_status = "initial"
     found = await joiner.sync.fetch()
     assert found is not None and found.state.round == 0
-    assert all(torch.equal(found.state.anchor[name], weight) for name, weight in ann.state.weights.items())
+    assert all(torch.equal(found.state.weights[name], weight) for name, weight in ann.state.weights.items())
 
 
 # ---------------------------------------------------------------- donors that fail

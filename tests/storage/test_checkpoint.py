@@ -107,7 +107,7 @@ def test_a_checkpoint_restores_the_state_bit_for_bit(tmp_path: Path) -> None:
 def test_a_checkpoint_preserves_any_tensor_name_and_counter(shapes: dict[str, int], numbers: tuple[int, ...]) -> None:
     tensors = {name: torch.randn([2] * dimensions) for name, dimensions in shapes.items()}
     copies = {name: tensor.clone() for name, tensor in tensors.items()}
-    state = State(tensors, copies, {}, {}, numbers[0], numbers[1], extra={"": numbers})
+    state = State(tensors, copies, {}, numbers[0], numbers[1], extra={"": numbers})
     with tempfile.TemporaryDirectory() as home:
         checkpoint.save(Path(home), state, RUN)
         assert_equal(load(Path(home)).state, state)
@@ -366,7 +366,7 @@ def test_a_kill_at_any_instant_leaves_the_previous_checkpoint_or_the_new_one(tmp
 
 
 def test_failed_write_leaves_only_the_previous_checkpoints(tmp_path: Path) -> None:
-    state = State({"w": torch.ones(1)}, {}, {}, {})
+    state = State({"w": torch.ones(1)})
     saved = [checkpoint.save(tmp_path, state, RUN).path for _ in range(2)]
     largest = max(path.stat().st_size for path in saved[0].iterdir())
     for size_bytes in range(0, largest, 40):
@@ -378,7 +378,7 @@ def test_failed_write_leaves_only_the_previous_checkpoints(tmp_path: Path) -> No
 
 def save_large(home: Path, round: int) -> Path:
     """Save a state that leaves no disk space for its metadata."""
-    return checkpoint.save(home, State({"w": torch.ones(50_000)}, {}, {}, {}, round), RUN).path
+    return checkpoint.save(home, State({"w": torch.ones(50_000)}, round=round), RUN).path
 
 
 def test_without_room_for_a_third_checkpoint_the_oldest_is_removed_first(small_disk: SmallDisk) -> None:
