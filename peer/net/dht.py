@@ -85,7 +85,7 @@ def sign_record(member: Member, identity: Identity) -> bytes:
         swarm_size=member.swarm_size,
         summary=claims.state.to_wire(),
         **{name: getattr(claims, name) for name in _MEASURES if _is_plausible(name, getattr(claims, name))},
-        partners=[partner for partner in claims.partners if _PEER_ID.fullmatch(partner)],
+        partners=[partner for partner in claims.partners if _PEER_ID.fullmatch(partner)][:MAX_PARTNERS],
     ).SerializeToString()
     signed = SignedRecord(
         record=record, public_key=identity.public_key, signature=identity.sign(RECORD_DOMAIN + record)
