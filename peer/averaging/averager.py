@@ -15,7 +15,7 @@ from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import ExchangeDriver
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
 from peer.averaging.outcomes import ANSWER_S, ExchangeStats, outcome_message, query_outcome
-from peer.averaging.pacing import START_BITS_PER_S, BandwidthBudget
+from peer.averaging.pacing import BandwidthBudget
 from peer.core.member import Member
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
@@ -128,7 +128,8 @@ class Averager(BaseAverager):
         stream: Stream | None = None
         try:
             stream = await self._members.dial(partner)
-            offer = self._make_offer(exchange, stream.is_relayed)
+            if (offer := self._make_offer(exchange, stream.is_relayed)) is None:
+                return
             sent_s = time.monotonic()
             await stream.send(Message(offer=offer), ANSWER_S)
             answer = await _receive_answer(stream)
@@ -178,7 +179,7 @@ class Averager(BaseAverager):
         applied = self._outcomes.get(inquiry.exchange_id)
         for exchange in self._open:
             if exchange.role == "responder" and exchange.exchange_id == inquiry.exchange_id:
-                exchange.mark_lost("lost", "the initiator was disconnected during the exchange")
+                exchange.abandon(Refusal("lost", "the initiator was disconnected during the exchange"))
                 applied = exchange.applied
         await stream.send(outcome_message(applied), ANSWER_S)
 
@@ -193,8 +194,7 @@ class Averager(BaseAverager):
             exchange.abandon(refusal)
         compute_s = max(exchange.partner_compute_ms, self._compute_ms) / 1000
         timeout_s = IDLE_TIMEOUT_S + ROUND_TRIPS * self._rtt_s + 2 * compute_s
-        bits_per_s = self.pacer.bandwidth.bits_per_s or START_BITS_PER_S
-        exchange.driver = ExchangeDriver(protocol, stream, self._view, timeout_s, bits_per_s)
+        exchange.driver = ExchangeDriver(protocol, stream, self._view, timeout_s, self.pacer.allowance)
         await exchange.driver.run()
         if protocol.refusal is not None and protocol.refusal.reason == "non-finite":
             await self._measure_norm(exchange, recompute=True)  # Determine which side is at fault.
@@ -211,8 +211,9 @@ class Averager(BaseAverager):
             exchange.bytes = stream.sent_bytes, stream.received_bytes
         if exchange.protocol is not None:
             self.pacer.bandwidth.add(*exchange.protocol.upload)
-        if exchange.applied and exchange.driver is not None:
-            self._cpu_s = exchange.driver.cpu_s
+        if exchange.driver is not None:
+            # A failed exchange also counts, since the partner may have timed out because this peer computes slowly.
+            self._cpu_s = max(exchange.driver.cpu_s, 0.0 if exchange.applied else self._cpu_s)
         self._conclude(exchange)
 
     def _on_queued(self, exchange: Exchange, adding: Future[Refusal | None]) -> None:

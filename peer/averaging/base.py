@@ -42,15 +42,13 @@ from peer.replica.step_queue import WeightsView
 from peer.units import duration, rate
 from peer.wire.peer_pb2 import Answer, Offer
 
-MAX_ACTIVE = 4
-MAX_PER_PARTNER = 2
-"""Maximum number of concurrent exchanges, in total and with one partner.
+MAX_OPEN = 16
+MAX_PER_PARTNER = 6
+"""Maximum number of open exchanges, in total and with one partner.
 
-Exchanges run concurrently so that the connection is not idle while one of them waits for a distant or slow partner.
+An exchange takes about 20 round trips, most of them in TCP slow start, so a peer with a long delay needs many
+concurrent exchanges to use its allowance. Otherwise, the token bucket keeps their number far below these limits.
 """
-
-MAX_OPEN = 2 * MAX_ACTIVE
-"""Maximum number of open exchanges, including those whose outcome is still being queried."""
 
 MIN_EXCHANGE_S = 0.1
 """A peer takes part in at most one exchange per this many seconds, because each has a fixed cost in CPU time."""
@@ -70,6 +68,8 @@ MIN_RELATIVE_SPEED = 0.01
 
 MAX_SWEEP_ROUNDS = 10
 """Number of rounds needed to exchange the whole model once, above which an alarm is raised."""
+
+BUSY = Refusal("busy", "busy with other exchanges; retry later")
 
 
 class Members(Protocol):
@@ -181,11 +181,23 @@ class BaseAverager(ABC):
 
     @property
     def _is_busy(self) -> bool:
-        is_away = self._suspended or self._replica.clock.is_stalled
-        return is_away or len(self._active) >= MAX_ACTIVE or len(self._open) >= MAX_OPEN
+        return self._suspended or self._replica.clock.is_stalled or len(self._open) >= MAX_OPEN
 
-    def _has_slot_for(self, partner: str) -> bool:
-        return sum(exchange.partner == partner for exchange in self._open) < MAX_PER_PARTNER
+    def _slice_quota(self, partner: str, counted: Sequence[Exchange]) -> int:
+        """Return the maximum number of slices for another exchange with a partner.
+
+        An exchange covers at most half of the model. If there are other peers, so do all exchanges with one partner,
+        because a partner that stalls would otherwise block all averaging.
+        """
+        shared = [each for each in counted if each.partner == partner]
+        if len(shared) >= MAX_PER_PARTNER:
+            return 0
+        held = sum(len(each.slices) for each in shared) if shared and len(self._members.live) > 1 else 0
+        return max(0, math.ceil(self._model.count / 2) - held)
+
+    def _can_offer_to(self, partner: str) -> bool:
+        is_waiting = any(each.partner == partner and each.protocol is None for each in self._open)
+        return not is_waiting and self._slice_quota(partner, self._open) > 0
 
     def _free_slices(self, except_for: Sequence[Exchange] = ()) -> list[int]:
         """Return the slices that are in no exchange and have no pending delta, least recently exchanged first."""
@@ -241,7 +253,7 @@ class BaseAverager(ABC):
         members, now_s = self._members.live, self._members.now()
         members = [member for member in members if is_fresh(member, now_s)] or members
         own = self._replica.summary
-        checked = [(each, check_partner(own, each.summary)) for each in members if self._has_slot_for(each.peer_id)]
+        checked = [(each, check_partner(own, each.summary)) for each in members if self._can_offer_to(each.peer_id)]
         refusals = [refusal for _, refusal in checked if refusal is not None]
         if refusals and len(refusals) == len(checked):
             return refusals[0]
@@ -260,24 +272,30 @@ class BaseAverager(ABC):
     def _open_exchange(self, partner: Member, exchange_id: bytes) -> Exchange:
         exchange = Exchange("initiator", partner.peer_id, exchange_id, record_expires_s=partner.expires_s)
         exchange.has_other_data = validate_on_different_data(self._replica.summary, partner.summary)
-        free = self._free_slices()
-        # Leave half of the model to other exchanges, and let the responder choose from twice as many slices as needed.
-        count = min(self.pacer.slices_to_offer(), len(free), math.ceil(self._model.count / 2))
-        exchange.slices = free[: 2 * count]
-        exchange.max_slices = count
-        self._reserve(exchange, count * self._model.slice_bytes)
+        self._reserve(exchange, self._model.slice_bytes)
+        self.pacer.record_offer(is_accepted=False)
         self._open.append(exchange)
         return exchange
 
-    def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer:
+    def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer | None:
+        """Return the offer, or None if other exchanges have taken all slices while this peer was dialing.
+
+        Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
+        """
         self._stats.scores.record_route(exchange.partner, is_relayed)
+        free = self._free_slices()
+        quota = self._slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
+        if not (count := min(1 + self.pacer.affordable_slices, len(free), quota)):
+            exchange.declined = BUSY
+            return None
+        exchange.slices = free[: 2 * count]  # Let the responder choose from twice as many slices as needed.
         return Offer(
             protocol=PROTOCOL,
             run_id=self._run.run_id,
             exchange_id=exchange.exchange_id,
             compute_ms=self._compute_ms,
             slices=exchange.slices,
-            max_slices=exchange.max_slices,
+            max_slices=count,
             summary=self._replica.summary.to_wire(),
         )
 
@@ -288,8 +306,11 @@ class BaseAverager(ABC):
         exchange.retry_after_s = answer.retry_after_ms / 1000
         exchange.declined = check_answer(offer, answer)
         if exchange.declined is None:
+            is_free = set(answer.slices) <= set(self._free_slices(except_for=[exchange]))
             self._begin(exchange, list(answer.slices), offer.summary.work_weight, answer.work_weight)
-            self.pacer.record_offer()
+            self.pacer.record_offer(is_accepted=True)
+            if not is_free:  # This peer has yielded the slices to a crossing offer.
+                exchange.abandon(BUSY)
 
     # ------------------------------------------------------------------ as responder
 
@@ -302,7 +323,8 @@ class BaseAverager(ABC):
             # Transient refusals and bans are counted by the initiator.
             if slices.reason not in (*PASSING, "banned"):
                 self._stats.declined(partner, slices)
-            retry_after_ms = int(1000 * min(self.pacer.refill_s, LONGEST_REST_S)) if slices.reason == "budget" else 0
+            refill_s = self.pacer.refill_s(self._is_light(offer, own)) if slices.reason == "budget" else 0.0
+            retry_after_ms = int(1000 * min(refill_s, LONGEST_REST_S))
             answer = Answer(reason=slices.reason, detail=slices.detail, round=own.round, retry_after_ms=retry_after_ms)
             return answer, None
         other = StateSummary.from_wire(offer.summary)
@@ -331,16 +353,18 @@ class BaseAverager(ABC):
 
     def _choose_slices(self, partner: str, offer: Offer, own: StateSummary) -> list[int] | Refusal:
         """Return the offered slices that this peer has time and bandwidth for."""
-        is_light = self._pull(own.work_weight, offer.summary.work_weight) < LIGHT_PULL
-        if not (count := min(offer.max_slices, self.pacer.slices_to_accept(is_light))):
+        if not (count := min(offer.max_slices, self.pacer.slices_to_accept(self._is_light(offer, own)))):
             return Refusal("budget", "no bandwidth to spare; retry later")
         # If two offers cross, the peer with the smaller id keeps the slices that it has offered.
         unanswered = [each for each in self._open if each.partner == partner and each.protocol is None]
         free = self._free_slices(except_for=unanswered if partner < self._members.peer_id else ())
-        slices = choose_slices(offer.slices, free, count)
-        if not slices or self._is_busy or not self._has_slot_for(partner):
-            return Refusal("busy", "busy with other exchanges; retry later")
-        return slices
+        # Unanswered offers do not count, because peers that are dialing each other would all decline.
+        accepted = [each for each in self._open if each.protocol is not None]
+        slices = choose_slices(offer.slices, free, min(count, self._slice_quota(partner, accepted)))
+        return slices if slices and not self._is_busy else BUSY
+
+    def _is_light(self, offer: Offer, own: StateSummary) -> bool:
+        return self._pull(own.work_weight, offer.summary.work_weight) < LIGHT_PULL
 
     # ------------------------------------------------------------------ both
 

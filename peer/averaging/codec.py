@@ -149,7 +149,7 @@ class ModuloCodec:
         sample = _sample(_rotate(b, seed), seed)  # (pieces, SKETCH_SIZE)
         scales = np.abs(sample).max(1, keepdims=True) / np.float32(SKETCH_MAX)
         scales = scales.clip(min=np.finfo(np.float32).tiny)
-        return _write_floats(scales) + np.rint(sample / scales).astype("<i2").tobytes()
+        return _write_floats(scales) + np.rint(sample / scales.astype(np.float64)).astype("<i2").tobytes()
 
     def encode(self, a: Tensor, sketch: Buffer, seed: bytes) -> bytes:
         """Return the grid step of each piece, followed by the residues. A step of 0 marks a piece that is equal."""

@@ -24,7 +24,6 @@ class Exchange:
     Attributes:
         role: "initiator" if this peer offered the exchange, otherwise "responder".
         slices: The slices that no other exchange may use: at first the offered ones, then the agreed ones.
-        max_slices: Number of the offered slices that this peer can pay for, if it is the initiator.
         reserved_bytes: Tokens taken from the bucket in advance.
         rtt_s: Round-trip time of the offer in seconds, or None if this peer is the responder.
         protocol: The state machine, or None until the offer has been accepted.
@@ -46,7 +45,6 @@ class Exchange:
     partner: str
     exchange_id: bytes
     slices: Sequence[int] = ()
-    max_slices: int = 0
     reserved_bytes: float = 0.0
     began_s: float = field(default_factory=time.monotonic)
     partner_round: int = 0
@@ -79,9 +77,9 @@ class Exchange:
 
     @property
     def active(self) -> bool:
-        """Whether the exchange counts toward the concurrency limit.
+        """Whether the exchange still holds its slices.
 
-        An exchange no longer counts toward the limit once it has been aborted or its outcome is in doubt.
+        An exchange whose outcome is in doubt releases them, because the partner has usually left for good.
         """
         return self.protocol is None or self.protocol.phase not in (Phase.ABORTED, Phase.IN_DOUBT)
 

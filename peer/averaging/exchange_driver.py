@@ -46,7 +46,7 @@ class ExchangeDriver:
         stream: The stream on which the offer was accepted.
         view: Access to this peer's weights.
         idle_timeout_s: Maximum time to wait for the partner to make progress.
-        bits_per_s: Estimated upload bandwidth, which determines the size of the frames.
+        bits_per_s: This peer's allowance, which determines the size of the frames.
 
     Attributes:
         cpu_s: CPU time used for encoding so far, in seconds.

@@ -8,7 +8,7 @@ exchange is paid for from the buckets of both peers:
 * The responder may go into debt by one interval's worth of tokens, because its bucket is usually close to empty.
 
 If exchanges are delayed, tokens accumulate and the next exchanges are larger, so delay does not lower the throughput.
-The bandwidth is measured from the spacing of frames at the receiver, which does not depend on the delay either.
+The bandwidth is measured from the typical spacing of frames at the receiver, which does not depend on the delay either.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass
+from statistics import median_high
 
 START_BITS_PER_S = 10e6
 """Bandwidth assumed before the first measurement, in bit/s."""
@@ -26,14 +27,20 @@ MEASUREMENTS = 16
 TIMING_ERROR_S = 0.005
 """Time added to each measurement, so that frames that are delivered in one burst do not give an unbounded rate."""
 
+SAMPLE_S = 0.02
+"""Minimum duration of one sample of the arrival rate. Shorter samples would measure the scheduling of threads."""
+
 NEAR_LIMIT = 0.8
-"""A measured rate within this factor of the user's limit is attributed to the limit instead of the connection."""
+"""A measured rate above this fraction of the upload limit is attributed to the limit instead of the connection."""
 
 BURST_S = 15.0
-"""Capacity of the bucket in seconds of allowance. It covers the duration of an exchange at a 4 s round-trip time."""
+"""Capacity of the bucket in seconds of allowance. It covers the time that an offer takes at a 4 s round-trip time."""
 
 MIN_EXCHANGE_BYTES = 2048
 """If slices are tiny, a peer saves up this many tokens before it makes an offer, so that headers do not dominate."""
+
+OFFERS_PER_INTERVAL = 4
+"""Maximum number of offers per interval while none is accepted. Each offer costs a TLS handshake and a log entry."""
 
 TIMED_SWEEPS = 4
 
@@ -57,11 +64,45 @@ class BandwidthBudget:
 
         An exchange downloads about as much as it uploads, so the download limit also applies.
         """
-        limit = min((each for each in (self.max_upload, self.max_download) if each is not None), default=math.inf)
-        # A rate close to the limit was caused by the limit itself, so the connection is faster than it seems.
-        if NEAR_LIMIT * limit <= bandwidth <= limit / NEAR_LIMIT:
-            return limit
-        return min(limit, self.share * bandwidth)
+        max_upload = self.max_upload or math.inf
+        # The measurement passes through the rate limiter, so it cannot show by how much the connection is faster.
+        upload = max_upload if bandwidth >= NEAR_LIMIT * max_upload else self.share * bandwidth
+        return min(upload, self.max_download or math.inf)
+
+
+class ArrivalTimer:
+    """Measures the rate at which the frames of one leg arrive.
+
+    Every exchange has a new TCP connection, which pauses for a round trip after each window during slow start, and
+    delivers a burst after each retransmission. The mean rate would therefore measure the delay. The median of short
+    samples ignores both pauses and bursts.
+
+    Args:
+        now_s: The arrival time of the first frame, which is not timed.
+
+    Attributes:
+        size_bytes: Total size of the timed frames.
+    """
+
+    def __init__(self, now_s: float) -> None:
+        self.size_bytes = 0
+        self._now_s = now_s
+        self._sample_start = (0, now_s)
+        self._rates: list[float] = []  # in bytes per second
+
+    def add(self, size_bytes: int, now_s: float) -> None:
+        """Record the arrival of a frame."""
+        self.size_bytes += size_bytes
+        self._now_s = now_s
+        start_bytes, start_s = self._sample_start
+        if now_s - start_s >= SAMPLE_S:
+            self._rates.append((self.size_bytes - start_bytes) / (now_s - start_s))
+            self._sample_start = (self.size_bytes, now_s)
+
+    @property
+    def seconds(self) -> float:
+        """Time that the timed frames take at the median rate."""
+        return self.size_bytes / median_high(self._rates) if self._rates else self._now_s - self._sample_start[1]
 
 
 class BandwidthEstimator:
@@ -110,7 +151,7 @@ class Pacer:
 
     def advance(self, now_s: float, interval_s: float) -> None:
         """Add the tokens that have accrued until `now_s`, and set the minimum interval between two offers."""
-        capacity_bytes = max(2 * self._min_bytes, self._bytes_in(max(BURST_S, interval_s)))
+        capacity_bytes = max(2 * self._min_bytes, self._bytes_in(max(BURST_S, 2 * interval_s)))
         self._balance_bytes = min(capacity_bytes, self._balance_bytes + self._bytes_in(now_s - self._now_s))
         self._now_s = now_s
         self._interval_s = interval_s
@@ -118,28 +159,35 @@ class Pacer:
     def slices_to_offer(self) -> int:
         """Return the number of slices that this peer can offer now, or 0 if no offer is due."""
         is_due = self._now_s >= self._next_offer_s and self._balance_bytes >= self._min_bytes
-        return self._slices(self._balance_bytes) if is_due else 0
+        return self.affordable_slices if is_due else 0
+
+    @property
+    def affordable_slices(self) -> int:
+        """Number of slices that the bucket holds."""
+        return self._slices(self._balance_bytes)
 
     def slices_to_accept(self, is_light: bool) -> int:
         """Return the number of slices that this peer can accept now.
 
         A partner with a much lower work weight is served only from tokens that this peer has no other use for.
         """
-        credit_bytes = max(self._min_bytes, self._bytes_in(self._interval_s))
-        return self._slices(self._balance_bytes + (-credit_bytes if is_light else credit_bytes))
+        return self._slices(self._balance_bytes + self._credit_bytes(is_light))
 
-    @property
-    def refill_s(self) -> float:
-        """Time until the debt is paid off, in seconds."""
-        return max(0.0, -self._balance_bytes) / self._bytes_in(1.0)
+    def refill_s(self, is_light: bool) -> float:
+        """Return the time until the debt is paid off and this peer can accept a slice, in seconds."""
+        needed_bytes = max(0.0, self._slice_bytes - self._credit_bytes(is_light))
+        return max(0.0, needed_bytes - self._balance_bytes) / self._bytes_in(1.0)
 
-    def record_offer(self) -> None:
-        """Record that an offer of this peer has been accepted."""
-        self._next_offer_s = self._now_s + self._interval_s
+    def record_offer(self, is_accepted: bool) -> None:
+        """Postpone the next offer. Call this method when an offer is made, and again if it is accepted."""
+        self._next_offer_s = self._now_s + self._interval_s / (1 if is_accepted else OFFERS_PER_INTERVAL)
 
     def spend(self, size_bytes: float) -> None:
         """Take tokens from the bucket. A negative size returns tokens that were reserved but not used."""
         self._balance_bytes -= size_bytes
+
+    def _credit_bytes(self, is_light: bool) -> float:
+        return (-1 if is_light else 1) * max(self._min_bytes, self._bytes_in(self._interval_s))
 
     def _bytes_in(self, seconds: float) -> float:
         return self.allowance * seconds / 8

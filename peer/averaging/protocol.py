@@ -27,6 +27,7 @@ from enum import Enum
 from torch import Tensor
 
 from peer.averaging.delta import Batch, Delta, Layout
+from peer.averaging.pacing import ArrivalTimer
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
 from peer.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message
 
@@ -80,8 +81,8 @@ FINAL = frozenset({Phase.APPLIED, Phase.ABORTED, Phase.IN_DOUBT})
 MESSAGE_EVENTS = {event.value: event for event in Event if event not in (Event.COMMIT_SENT, Event.LOST)}
 """Mapping from the name of a message body to the event that it triggers."""
 
-MAX_FRAME_BYTES = 256 * 1024
-"""Maximum payload size of a frame in bytes."""
+MAX_FRAME_BYTES = 64 * 1024
+"""Maximum payload size of a frame in bytes. It takes 2 s at 250 kbit/s, which is well within the idle timeout."""
 
 ACK_S = 0.5
 """Interval between acknowledgments while a leg is arriving. They distinguish a slow transfer from a lost connection."""
@@ -127,7 +128,7 @@ class ExchangeProtocol:
         self._incoming = bytearray()
         self._outgoing = memoryview(b"")
         self._control: list[Message] = []  # Ack or Done messages that are due
-        self._first_frame = (0.0, 0)  # arrival time and size of the first frame of the incoming leg
+        self._timer = ArrivalTimer(0.0)  # of the incoming leg
         self._acked_s = 0.0
 
     @property
@@ -148,19 +149,21 @@ class ExchangeProtocol:
         return not self.ended and self.legs + 1 in self._own_legs and not self._outgoing
 
     def compute(self, read: Read) -> None:
-        """Compute this peer's next leg.
+        """Compute this peer's next leg. If another thread ends the exchange, the remaining batches are skipped.
 
         Raises:
             ProtocolError: If the partner sent invalid data, if the weights are not finite, or if the delta is refused.
         """
         leg = self.legs + 1
-        if leg == 1:
-            parts = [batch.codec.sketch(read(batch), self._seed) for batch in self.layout.batches]
-        else:
-            parts = []
-            for batch, part in self.layout.split(leg - 1, self._legs[-1]):
+        parts = []
+        for batch, previous in self.layout.split(max(1, leg - 1), self._legs[-1] if self._legs else b""):
+            if self.ended:
+                return
+            if leg == 1:
+                parts.append(batch.codec.sketch(read(batch), self._seed))
+            else:
                 answer = batch.codec.encode if leg == 2 else batch.codec.reply
-                parts.append(answer(read(batch), part, self._seed))
+                parts.append(answer(read(batch), previous, self._seed))
         payload = b"".join(parts)
         self._add_leg(payload)
         self._outgoing = memoryview(payload)
@@ -224,17 +227,18 @@ class ExchangeProtocol:
         missing_bytes = self.layout.leg_bytes[leg - 1] - len(self._incoming)
         if not 0 < len(payload) <= min(MAX_FRAME_BYTES, missing_bytes):
             raise ProtocolError("oversized", f"invalid frame size {len(payload)} ({missing_bytes} bytes left)")
-        if not self._incoming:
-            self._first_frame = (now_s, len(payload))
+        if self._incoming:
+            self._timer.add(len(payload), now_s)
+        else:
+            self._timer = ArrivalTimer(now_s)
             self._acked_s = now_s
         self._incoming += payload
         self.received_bytes += len(payload)
         is_complete = len(payload) == missing_bytes
-        first_s, first_bytes = self._first_frame
-        if len(self._incoming) > first_bytes and (is_complete or now_s >= self._acked_s + ACK_S):
+        timer = self._timer
+        if timer.size_bytes and (is_complete or now_s >= self._acked_s + ACK_S):
             self._acked_s = now_s
-            timed_bytes = len(self._incoming) - first_bytes
-            ack = Ack(received_bytes=self.received_bytes, timed_bytes=timed_bytes, seconds=now_s - first_s)
+            ack = Ack(received_bytes=self.received_bytes, timed_bytes=timer.size_bytes, seconds=timer.seconds)
             self._control = [Message(ack=ack)]
         if is_complete:
             self._add_leg(self._incoming)

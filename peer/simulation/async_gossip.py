@@ -260,6 +260,7 @@ class VirtualNode(BaseAverager):
         partner, links = self._swarm.nodes[member.peer_id], self._world.links
         own = self._open_exchange(member, self._world.random.randbytes(EXCHANGE_ID_BYTES))
         offer = self._make_offer(own)
+        assert offer is not None  # Dialing takes no time, so the slices are still free.
         answer, other = partner._answer(self.peer_id, offer)
         self._read_answer(own, offer, answer)
         sent, received = offer.ByteSize(), answer.ByteSize()
