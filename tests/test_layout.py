@@ -45,10 +45,15 @@ LAYERS = [
 """The packages and modules of peer/, top to bottom. Each may import only itself and the entries below it."""
 
 PURE_MODULES = [
-    "peer.averaging.bandwidth",
     "peer.averaging.clipping",
+    "peer.averaging.codec",
+    "peer.averaging.delta",
+    "peer.averaging.divergence",
+    "peer.averaging.negotiation",
+    "peer.averaging.pacing",
     "peer.averaging.partners",
     "peer.averaging.protocol",
+    "peer.averaging.slices",
     "peer.core",
     "peer.membership.sampling",
     "peer.membership.shards",

@@ -5,25 +5,25 @@ from __future__ import annotations
 import asyncio
 import gc
 import math
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 
-from peer.averaging.base import MAX_ACTIVE
-from peer.averaging.exchange import Exchange
-from peer.core.compression import TensorDelta
-from peer.core.framing import FRAME_BYTES
+from peer.averaging.delta import Delta
+from peer.averaging.protocol import MAX_FRAME_BYTES
 from peer.core.version import PROTOCOL
 from peer.errors import Unreachable
 from peer.lm.evaluation import WeightSpread
-from peer.wire.peer_pb2 import Frame, Inquiry, Layout, Message, Offer, Outcome
-from tests.support.exchange_peer import DEADLINE_S, RUN, ExchangePeer, training, until
+from peer.replica.step_queue import StepQueue
+from peer.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
+from tests.support.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, training, until
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
 from tests.support.memory_network import MemoryHub
+from tests.support.shaped_network import ShapedNetwork, Uplink
 from tests.support.virtual_time import use_virtual_time
 
 
@@ -74,15 +74,14 @@ def cut_once(body: str) -> MessageFault:
 async def test_both_sides_apply_the_delta_to_weights_and_anchor_and_preserve_the_mean(tmp_path: Path) -> None:
     async with pair(tmp_path) as (ann, ben):
         mean, before = total(ann, ben), distance(ann, ben)
-        await until(lambda: ann.averager.counts.exchanges == ben.averager.counts.exchanges == RUN.exchange.per_round)
+        await until(lambda: ann.averager.counts.exchanges == ben.averager.counts.exchanges == 4)
         await until(lambda: torch.allclose(total(ann, ben), mean, atol=1e-5))
         assert distance(ann, ben) < 0.3 * before
         for peer, role in ((ann, "initiator"), (ben, "responder")):
             assert torch.equal(peer.state.weights["w"], peer.state.anchor["w"])
-            assert not peer.state.outer["momentum"]["w"].any()
             assert {event["role"] for event in peer.events("exchange")} == {role}
         for ours, theirs in zip(ann.events("exchange"), ben.events("exchange"), strict=True):
-            for key in ("exchange_id", "delta_norm", "divergence"):
+            for key in ("exchange_id", "delta_norm", "slices"):
                 assert ours[key] == theirs[key]
             assert ours["bytes_sent"] == theirs["bytes_received"]
         assert ann.events("exchange")[0]["divergence"] == pytest.approx(before, rel=0.25)
@@ -93,37 +92,106 @@ async def test_deltas_are_freed_without_the_garbage_collector(tmp_path: Path) ->
     gc.freeze()  # hides the objects of earlier tests
     try:
         async with pair(tmp_path) as (ann, ben):
-            await until(
-                lambda: ann.averager.counts.exchanges == ben.averager.counts.exchanges == RUN.exchange.per_round
-            )
-            await until(lambda: not any(type(each) is TensorDelta for each in gc.get_objects()))
+            await until(lambda: ann.averager.counts.exchanges == ben.averager.counts.exchanges == 4)
+            await until(lambda: not any(type(each) is Delta for each in gc.get_objects()))
     finally:
         gc.unfreeze()
         gc.enable()
 
 
 async def test_exchanges_are_spread_over_the_round(tmp_path: Path) -> None:
-    async with pair(tmp_path) as (ann, ben):
-        for done in range(RUN.exchange.per_round):
-            ann.replica.move_to((done + 0.49) / RUN.exchange.per_round)
-            await asyncio.sleep(1)
-            assert ann.averager.counts.exchanges == done
-            ann.replica.move_to((done + 0.51) / RUN.exchange.per_round)
-            await asyncio.sleep(1)
-        assert ann.averager.counts.exchanges == RUN.exchange.per_round
-        ann.state.round = ben.state.round = 1
-        await until(lambda: ann.averager.counts.exchanges > RUN.exchange.per_round)
+    assert RUN.round_seconds is not None
+    async with pair(tmp_path, offering="ann ben") as (ann, _):
+        for quarter in range(1, 5):
+            await asyncio.sleep(RUN.round_seconds / 4)
+            assert 0.4 < ann.averager.counts.exchanges / (quarter / 4 * RUN.exchange.per_round) < 1.2
 
 
-async def test_simultaneous_offers_do_not_deadlock(tmp_path: Path) -> None:
-    async with pair(tmp_path, offering="ann ben") as (ann, ben):
-        mean = total(ann, ben)
-        for round in range(5):
-            ann.state.round = ben.state.round = round
-            for peer in (ann, ben):
-                await until(partial(has_exchanges, peer, (round + 1) * RUN.exchange.per_round))
-        assert ann.averager.counts.failed == ben.averager.counts.failed == 0
-        await until(lambda: torch.allclose(total(ann, ben), mean, atol=1e-4))
+@pytest.mark.parametrize("delays_s", [(0.0, 0.0), (0.3, 0.3), (0.05, 1.0, 0.3)], ids=str)
+async def test_concurrent_exchanges_never_share_a_slice(tmp_path: Path, delays_s: tuple[float, ...]) -> None:
+    """All peers start at the same time, so their offers cross."""
+    hub = MemoryHub()
+    networks = [ShapedNetwork(hub, f"peer{number}", Uplink(delay_s=each)) for number, each in enumerate(delays_s)]
+    peers = [ExchangePeer(network, tmp_path, shapes=SLICED) for network in networks]
+    mean = total(*peers)
+    async with training(*peers, offering=peers):
+        async with asyncio.timeout(10 * DEADLINE_S):
+            while not all(has_exchanges(peer, 12) for peer in peers):
+                await asyncio.sleep(0.02)
+                for peer in peers:
+                    assert_disjoint_slices(peer)
+        await asyncio.gather(*(peer.averager.close(DEADLINE_S) for peer in peers))
+        await until(lambda: all(peer.is_idle for peer in peers))
+    assert not any(peer.averager.counts.failed for peer in peers)
+    torch.testing.assert_close(total(*peers), mean, rtol=0, atol=1e-4)
+
+
+def assert_disjoint_slices(peer: ExchangePeer) -> None:
+    running = [each for each in peer.averager._active if each.protocol is not None]
+    slices = [index for each in (*running, *peer.averager._deltas.pending) for index in each.slices]
+    assert len(slices) == len(set(slices))
+
+
+async def test_a_late_crossing_offer_does_not_reuse_a_slice_whose_delta_is_pending(tmp_path: Path) -> None:
+    """Ben's offer is delayed until Ann has completed her own exchange with him, which Ben has not yet applied."""
+    released = asyncio.Event()
+
+    async def delay(stream: FaultyStream, message: Message, sending: bool) -> Message:
+        if sending and message.HasField("offer"):
+            await released.wait()
+        return message
+
+    async with pair(tmp_path, offering="") as (ann, ben):
+        ben.network.fault = delay
+        queue, ben.replica.queue = ben.replica.queue, StepQueue(ben.replica.lock)
+        ben.replica.queue.serve = queue.serve  # type: ignore[method-assign]  # a step that does not end
+        offering = asyncio.create_task(ben.offer_to("ann"))
+        await until(lambda: ben.averager._open and ben.averager._open[0].slices)
+        await ann.offer_to("ben")
+        await until(lambda: ann.is_idle)
+        released.set()
+        await offering
+        await until(lambda: ann.is_idle)
+        assert (ann.averager.counts.exchanges, ben.averager.counts.exchanges) == (1, 1)
+        assert [event["reason"] for peer in (ann, ben) for event in peer.events("skip")] == ["busy", "busy"]
+
+
+async def test_a_partner_that_stalls_cannot_hold_all_slices(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    ann, ben, eve = (ExchangePeer(FaultyNetwork(hub, name), tmp_path, shapes=SLICED) for name in ("ann", "ben", "eve"))
+    async with training(ann, ben, eve):
+        await asyncio.sleep(5)  # The buckets fill.
+        for number in range(3):
+            await ask(eve, "ann", Message(offer=offer_of(eve, number, range(16))))
+        await ann.offer_to("ben")
+        assert ann.averager.counts.exchanges == 1
+        assert "eve" in ann.averager.partners
+
+
+async def test_a_partner_that_is_being_dialed_holds_no_slices(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    uplinks = {"ann": Uplink(), "ben": Uplink(), "far": Uplink(delay_s=3.0)}
+    ann, ben, far = (ExchangePeer(ShapedNetwork(hub, name, each), tmp_path) for name, each in uplinks.items())
+    async with training(ann, ben, far):
+        dialing = asyncio.create_task(ann.offer_to("far"))
+        await ben.offer_to("ann")
+        assert ben.averager.counts.exchanges == 1 and not dialing.done()
+        dialing.cancel()
+
+
+def offer_of(peer: ExchangePeer, number: int, slices: Sequence[int]) -> Offer:
+    offer = Offer(protocol=PROTOCOL, run_id=RUN.run_id, exchange_id=number.to_bytes(16), compute_ms=60_000)
+    offer.MergeFrom(Offer(slices=slices, max_slices=len(slices), summary=peer.replica.summary.to_wire()))
+    return offer
+
+
+async def ask(peer: ExchangePeer, partner: str, message: Message) -> Message:
+    """Send a message on a new stream, which stays open, and return the response."""
+    stream = await peer.network.dial(f"{partner}:1", DEADLINE_S)
+    await stream.send(message, DEADLINE_S)
+    response = await stream.receive(DEADLINE_S)
+    assert response is not None
+    return response
 
 
 def has_exchanges(peer: ExchangePeer, number: int) -> bool:
@@ -151,8 +219,7 @@ async def test_missing_partner_is_logged_with_the_reason(tmp_path: Path) -> None
         folder.mkdir()
         ann = ExchangePeer(FaultyNetwork(hub, "ann"), folder)
         ben = ExchangePeer(FaultyNetwork(hub, "ben"), folder, init_hash="other" if state == "incompatible" else "same")
-        if state == "busy":
-            ben.averager._deltas.pending = [Exchange("responder", "cat", b"")] * MAX_ACTIVE
+        ben.averager._suspended = state == "busy"
         async with training(ann, *([] if state == "alone" else [ben]), offering=[ann]):
             if state == "blocked":
                 hub.kill("ben")
@@ -201,13 +268,11 @@ async def test_initiator_queries_the_outcome_after_a_lost_done_and_both_apply_th
         ben.network.fault = cut_once("done")
         await until(lambda: ann.events("exchange") and ben.events("exchange"))
         assert ann.averager.counts.failed == 0
-        assert ann.events("exchange")[0]["divergence"] is None  # it was in the lost message
-        assert ben.events("exchange")[0]["divergence"] is not None
         await until(lambda: torch.allclose(total(ann, ben), mean, atol=1e-5))
 
 
 async def test_lost_done_stays_in_doubt_if_the_partner_never_returns(tmp_path: Path) -> None:
-    async with pair(tmp_path) as (ann, ben):
+    async with pair(tmp_path, offering="") as (ann, ben):
         before = ann.weights()
 
         async def vanish(stream: FaultyStream, message: Message, sending: bool) -> Message:
@@ -216,7 +281,7 @@ async def test_lost_done_stays_in_doubt_if_the_partner_never_returns(tmp_path: P
             return message
 
         ben.network.fault = vanish
-        await until(lambda: ann.events("skip"))
+        await ann.offer_to("ben")
         assert ann.events("skip")[0]["reason"] == "in-doubt"
         assert torch.equal(ann.state.weights["w"], before["w"])
 
@@ -232,20 +297,22 @@ async def test_lost_answer_changes_neither_peer_and_the_next_exchange_succeeds(t
         assert ann.averager.counts.exchanges == 1
 
 
-async def test_failed_exchange_counts_toward_the_round_budget(tmp_path: Path) -> None:
-    async with pair(tmp_path, offering="") as (ann, ben):
-        ben.network.fault = cut_once("frame")
-        await ann.offer_to("ben")
-        assert ann.averager.counts.exchanges == 0
-        size_bytes = ann.averager.counts.bytes_sent + ann.averager.counts.bytes_received
-        assert size_bytes > 100
-        assert ann.averager._schedule.spent(size_bytes)
-        assert not ann.averager._schedule.spent(size_bytes + 1)
+async def test_a_peer_whose_partners_are_all_busy_makes_few_offers(tmp_path: Path) -> None:
+    assert RUN.round_seconds is not None
+    hub = MemoryHub()
+    ann, *others = (ExchangePeer(FaultyNetwork(hub, f"peer{number}"), tmp_path) for number in range(9))
+    with ExitStack() as stack:
+        for other in others:
+            stack.enter_context(other.averager.suspend())
+        async with training(ann, *others, offering=[ann]):
+            await asyncio.sleep(RUN.round_seconds)
+    assert 0 < ann.averager.counts.declined <= 3 * RUN.exchange.per_round
+    assert not any(other.events("skip") for other in others)
 
 
 async def test_silent_partner_times_out(tmp_path: Path) -> None:
     async with pair(tmp_path) as (ann, ben):
-        ben.network.fault = stuck("layout")
+        ben.network.fault = stuck("frame")
         await until(lambda: ann.events("skip"))
         assert ann.events("skip")[0]["reason"] == "silent"
 
@@ -253,15 +320,15 @@ async def test_silent_partner_times_out(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("reason", "malformed"),
     [
-        ("malformed", Message(layout=Layout(ranks=[7] * 99))),
-        ("oversized", Message(frame=Frame(leg=1, payload=bytes(FRAME_BYTES)))),
+        ("malformed", Message(ack=Ack(received_bytes=10**9))),
+        ("oversized", Message(frame=Frame(payload=bytes(MAX_FRAME_BYTES)))),
     ],
 )
 async def test_a_message_of_the_wrong_shape_or_length_is_refused_and_counted_on_both_sides(
     tmp_path: Path, reason: str, malformed: Message
 ) -> None:
     async def replace(stream: FaultyStream, message: Message, sending: bool) -> Message:
-        return malformed if not sending and message.WhichOneof("body") == malformed.WhichOneof("body") else message
+        return malformed if not sending and message.HasField("frame") else message
 
     async with pair(tmp_path, offering="") as (ann, ben):
         before = distance(ann, ben)
@@ -275,23 +342,14 @@ async def test_a_message_of_the_wrong_shape_or_length_is_refused_and_counted_on_
 
 
 async def test_inquiry_aborts_an_open_exchange_and_its_offer_cannot_be_replayed(tmp_path: Path) -> None:
-    offer = Offer(protocol=PROTOCOL, run_id=RUN.run_id, init_hash="same", peer_id="ann", exchange_id=bytes(16))
-    offer.codec, offer.budget_bytes, offer.weight, offer.compute_ms = "rank-int4", 10_000, 0.5, 100
     async with pair(tmp_path, offering="") as (ann, ben):
-
-        async def ask(message: Message) -> Message:
-            stream = await ann.network.dial("ben:1", DEADLINE_S)
-            await stream.send(message, DEADLINE_S)
-            answer = await stream.receive(DEADLINE_S)
-            assert answer is not None
-            return answer
-
-        assert (await ask(Message(offer=offer))).answer.accepted
+        offer = Message(offer=offer_of(ann, 0, [0]))
+        assert (await ask(ann, "ben", offer)).answer.slices
         for exchange_id, result in ((bytes(16), Outcome.NOT_APPLIED), (bytes(15) + b"x", Outcome.UNKNOWN)):
-            answer = await ask(Message(inquiry=Inquiry(exchange_id=exchange_id)))
+            answer = await ask(ann, "ben", Message(inquiry=Inquiry(exchange_id=exchange_id)))
             assert answer.outcome.result == result
         await until(lambda: ben.averager.counts.failed == 1)
-        assert (await ask(Message(offer=offer))).answer.reason == "replayed"
+        assert (await ask(ann, "ben", offer)).answer.reason == "replayed"
 
 
 @pytest.mark.parametrize("offering", ["ann", "ben"])

@@ -31,31 +31,30 @@ def peers(folder: Path) -> tuple[ExchangePeer, ExchangePeer, list[ExchangePeer]]
     return ann, eve, others
 
 
-async def exchange(initiator: ExchangePeer, partner: str) -> None:
+async def exchange(initiator: ExchangePeer, partner: ExchangePeer) -> None:
     """Run one exchange and wait until its delta is applied."""
-    await initiator.offer_to(partner)
-    await until(lambda: not initiator.averager._pending)
+    await initiator.offer_to(partner.name)
+    await until(lambda: initiator.is_idle and partner.is_idle)
 
 
 async def is_checked(peer: ExchangePeer, partner: ExchangePeer, loss_after: float = 1.0) -> bool:
     """Have the partner offer an exchange that changes the peer's loss from 1; return whether the peer checks it."""
     losses = [[loss_after], [1.0]]
     peer.replica.guard = LossGuard(losses.pop)
-    await exchange(partner, peer.name)
-    await until(lambda: not peer.averager._pending)
+    await exchange(partner, peer)
     return not losses
 
 
 async def test_partner_with_a_different_model_is_refused_and_banned(tmp_path: Path) -> None:
     ann, eve, others = peers(tmp_path)
     async with training(ann, eve, *others):
-        for name in HONEST:
-            await exchange(ann, name)
+        for other in others:
+            await exchange(ann, other)
         before = ann.weights()
         for seed in range(3):
             for weight in eve.state.weights.values():
                 weight.copy_(torch.randn(weight.shape, generator=torch.Generator().manual_seed(seed)))
-            await exchange(ann, "eve")
+            await exchange(ann, eve)
         assert [event["reason"] for event in ann.events("skip")] == ["proportion"] * 3
         assert "times the outlier threshold" in ann.events("skip")[0]["detail"]
         assert ann.averager.counts.failed == 3
@@ -84,11 +83,13 @@ async def test_every_delta_from_a_distant_model_with_different_validation_data_i
     suspicious = list[bool]()
     ann, eve, _ = peers(tmp_path)
     ann.state.validation = Validation(2.0, 0, "run")
+    initial = ann.weights()
     async with training(ann, eve):
         for dataset in ("run", "run", "other"):
             eve.state.validation = Validation(2.0, 0, dataset)
             for name, weight in eve.state.weights.items():
-                weight.copy_(0.5 * ann.state.weights[name])
+                ann.state.weights[name].copy_(initial[name])
+                weight.copy_(0.5 * initial[name])
             suspicious.append(await is_checked(ann, eve))
     assert suspicious[1:] == [False, True]
 
@@ -97,7 +98,7 @@ async def test_late_delta_does_not_change_the_served_final_model(tmp_path: Path)
     ann, eve, _ = peers(tmp_path)
     async with training(ann, eve):
         before, ann.replica.is_final = ann.weights(), True
-        await exchange(ann, "eve")
+        await exchange(ann, eve)
     assert [event["reason"] for event in ann.events("skip")] == ["finished"]
     assert all(torch.equal(ann.state.weights[name], weight) for name, weight in before.items())
 

@@ -10,21 +10,12 @@ from typing import Any
 import pytest
 import torch
 
+from peer.averaging.delta import SlicedModel
 from peer.averaging.exchange import LEAVING
-from peer.averaging.exchange_driver import (
-    FRAME_S,
-    IN_FLIGHT_S,
-    MIN_FRAME_BYTES,
-    MIN_IN_FLIGHT_BYTES,
-    ExchangeDriver,
-)
-from peer.averaging.protocol import Initiator, Phase, Responder
-from peer.core.compression import parse_codec, tensor_slices
-from peer.core.divergence import WeightSample
+from peer.averaging.exchange_driver import FRAME_S, MIN_FRAME_BYTES, ExchangeDriver
+from peer.averaging.protocol import ExchangeProtocol, Phase
 from peer.core.state import State
-from peer.core.warm_start import initial_bases, initial_warm_starts
 from peer.net.base import Stream
-from peer.optim.outer import initial_momentum
 from peer.replica.step_queue import WeightsLock, WeightsView
 from peer.wire.peer_pb2 import Ack, Frame, Message
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, no_fault, stuck
@@ -34,13 +25,10 @@ from tests.support.virtual_time import use_virtual_time
 Shapes = dict[str, tuple[int, ...]]
 
 SMALL: Shapes = {"w": (160, 128), "bias": (33,)}
-"""82 kB per leg with codec none, or 21 frames of the minimum size."""
+"""82 kB per leg with codec none, or 41 frames of the minimum size."""
 
 LARGE: Shapes = {f"w{number}": (512, 512) for number in range(4)}
-"""4 MiB per leg, several times the in-flight limit."""
-
-HUGE: Shapes = {f"w{number}": (1024, 1024) for number in range(4)}
-"""16 MiB per leg, several times the limit on unprocessed data."""
+"""4 MiB per leg."""
 
 DEADLINE_S = 100.0
 SLOWEST = 1.0
@@ -84,12 +72,12 @@ def useless(replace: Callable[[Frame], Message]) -> MessageFault:
 class Side:
     """One peer of a pair: its weights, its end of the stream, and its running exchange."""
 
-    def __init__(
-        self, network: FaultyNetwork, stream: Stream, protocol: Initiator | Responder, shapes: Shapes, **settings: float
-    ) -> None:
+    def __init__(self, network: FaultyNetwork, stream: Stream, codec: str, shapes: Shapes, **settings: float) -> None:
+        model = SlicedModel(shapes, codec)
+        protocol = ExchangeProtocol(network.peer_id == "ann", model.layout(range(model.count)), b"", lambda norm: None)
         draw = torch.Generator().manual_seed(sum(network.peer_id.encode()))
         weights = {name: torch.randn(shape, generator=draw) for name, shape in shapes.items()}
-        self.state = State(weights, weights, initial_momentum(weights))
+        self.state = State(weights)
         assert isinstance(stream, FaultyStream)
         self.network, self.stream, self.protocol = network, stream, protocol
         self.driver = ExchangeDriver(protocol, stream, WeightsView(self.state, WeightsLock()), **settings)
@@ -97,16 +85,12 @@ class Side:
 
     @property
     def ending(self) -> tuple[Phase, str]:
-        return self.protocol.phase, self.protocol.reason
+        return self.protocol.phase, self.protocol.refusal.reason if self.protocol.refusal else ""
 
     @property
     def frame_bytes(self) -> list[int]:
         """Payload of each frame that this side has sent."""
         return [len(message.frame.payload) for message in self.stream.sent if message.HasField("frame")]
-
-    @property
-    def in_flight_bytes(self) -> int:
-        return self.protocol.sent_bytes - self.protocol.acked_bytes
 
 
 @asynccontextmanager
@@ -120,10 +104,7 @@ async def pair(
     bits_per_s: float = SLOWEST,
 ) -> AsyncIterator[tuple[Side, Side]]:
     """An initiator and a responder that has accepted its offer. Each fault applies to its own side's messages."""
-    hub, parsed, sample = MemoryHub(), parse_codec(codec), WeightSample(shapes, b"")
-    slices = tensor_slices(shapes, parsed)
-    ranks = [parsed.rank or 0] * len(shapes) if parsed.low_rank else []
-    bases = initial_bases(slices, initial_warm_starts(shapes), 0)
+    hub = MemoryHub()
     ann, ben = FaultyNetwork(hub, "ann", initiator_fault), FaultyNetwork(hub, "ben", responder_fault)
     accepted, ended = asyncio.Future[Stream](), asyncio.Event()
 
@@ -134,22 +115,9 @@ async def pair(
     await ann.start(serve)
     await ben.start(serve)
     dialed = await ann.dial("ben:1", DEADLINE_S)
-    initiator = Side(
-        ann,
-        dialed,
-        Initiator(parsed, ranks, slices, bases, lambda norm: None, sample),
-        shapes,
-        idle_timeout_s=idle_timeout_s,
-        bits_per_s=bits_per_s,
-    )
-    responder = Side(
-        ben,
-        await accepted,
-        Responder(parsed, lambda ranks: slices, lambda norm: None, sample),
-        shapes,
-        idle_timeout_s=responder_silence_s or idle_timeout_s,
-        bits_per_s=bits_per_s,
-    )
+    initiator = Side(ann, dialed, codec, shapes, idle_timeout_s=idle_timeout_s, bits_per_s=bits_per_s)
+    timeout_s = responder_silence_s or idle_timeout_s
+    responder = Side(ben, await accepted, codec, shapes, idle_timeout_s=timeout_s, bits_per_s=bits_per_s)
     try:
         yield initiator, responder
     finally:
@@ -176,13 +144,14 @@ async def first_frame(side: Side) -> None:
 # ------------------------------------------------------------------ frames and acknowledgements
 
 
-@pytest.mark.parametrize("codec", ["none", "rank4-int4"])
+@pytest.mark.parametrize("codec", ["none", "modulo"])
 @pytest.mark.parametrize("bits_per_s", [SLOWEST, 1e9])
 async def test_both_sides_end_with_the_same_delta(codec: str, bits_per_s: float) -> None:
     async with pair(codec, bits_per_s=bits_per_s) as (initiator, responder):
         await end(initiator, responder)
         assert initiator.ending == responder.ending == (Phase.APPLIED, "")
-        assert initiator.protocol.delta.norm() == responder.protocol.delta.norm() > 0
+        assert initiator.protocol.delta is not None and responder.protocol.delta is not None
+        assert initiator.protocol.delta.norm == responder.protocol.delta.norm > 0
 
 
 async def test_frames_start_small_and_grow_with_the_bytes_delivered() -> None:
@@ -193,45 +162,26 @@ async def test_frames_start_small_and_grow_with_the_bytes_delivered() -> None:
         assert 8 * MIN_FRAME_BYTES < max(sizes) <= FRAME_S * 16e6 / 8
 
 
-async def test_bytes_in_flight_are_limited_to_one_second_of_bandwidth() -> None:
-    second_bytes = 8 * MIN_IN_FLIGHT_BYTES
-    async with pair(shapes=LARGE, responder_fault=slow(8 * second_bytes)) as (initiator, responder):
-        max_bytes = 0
-        while not initiator.running.done():
-            max_bytes = max(max_bytes, initiator.in_flight_bytes)
-            await asyncio.sleep(0.01)
-        assert responder.ending == (Phase.APPLIED, "")
-        limit_bytes = IN_FLIGHT_S * second_bytes + MIN_IN_FLIGHT_BYTES + max(initiator.frame_bytes)
-        assert 0.5 * IN_FLIGHT_S * second_bytes < max_bytes <= limit_bytes
-
-
-async def test_few_bytes_are_in_flight_before_the_first_acknowledgement() -> None:
-    async with pair(shapes=LARGE, responder_fault=stuck("frame"), bits_per_s=16e6) as (initiator, _):
-        await asyncio.sleep(1)
-        assert MIN_IN_FLIGHT_BYTES < initiator.in_flight_bytes <= MIN_IN_FLIGHT_BYTES + MIN_FRAME_BYTES
-
-
 async def test_received_frames_are_acknowledged_and_measure_bandwidth() -> None:
     bits_per_s = 8 * MIN_FRAME_BYTES / 0.1
-    async with pair(responder_fault=slow(bits_per_s)) as (initiator, responder):
+    async with pair(initiator_fault=slow(bits_per_s), responder_fault=slow(bits_per_s)) as (initiator, responder):
         await end(initiator, responder)
-        acks = [message.ack.received_bytes for message in initiator.stream.received if message.HasField("ack")]
-        sizes = initiator.frame_bytes
-        assert len(acks) >= len(sizes) - 2 > 4  # none for the first bytes, nor after the end
-        assert acks == sorted(set(acks))
-        assert acks[-1] <= sum(sizes)
-        assert initiator.driver.throughput.bits_per_s == pytest.approx(bits_per_s, rel=0.5)
+        for side in (initiator, responder):
+            size_bytes, seconds = side.protocol.upload
+            assert (
+                size_bytes == side.protocol.acked_bytes - MIN_FRAME_BYTES == side.protocol.sent_bytes - MIN_FRAME_BYTES
+            )
+            assert 8 * size_bytes / seconds == pytest.approx(bits_per_s, rel=0.01)
 
 
 # ------------------------------------------------------------------ slow and unresponsive partners
 
 
 async def test_slow_transfer_does_not_time_out() -> None:
-    """Each frame takes a third of the idle timeout."""
+    """Each leg takes more than six times the idle timeout."""
     link = slow(100e3)
     async with pair(initiator_fault=link, responder_fault=link, idle_timeout_s=1.0) as (initiator, responder):
         await end(initiator, responder)
-        assert initiator.driver.transfer_s > 5
         assert initiator.ending == responder.ending == (Phase.APPLIED, "")
 
 
@@ -243,7 +193,7 @@ async def test_first_exchange_survives_much_lower_bandwidth_than_assumed() -> No
 
 
 async def test_responder_with_a_slow_upload_keeps_receiving() -> None:
-    async with pair(shapes=HUGE, initiator_fault=slow(16e6), bits_per_s=10e6, idle_timeout_s=1.0) as sides:
+    async with pair(shapes=LARGE, initiator_fault=slow(16e6), bits_per_s=10e6, idle_timeout_s=1.0) as sides:
         await end(*sides)
         assert {side.ending for side in sides} == {(Phase.APPLIED, "")}
 
@@ -255,7 +205,7 @@ async def test_long_local_computation_does_not_trigger_the_idle_timeout(
         run_at_once = asyncio.to_thread
 
         async def run_slowly(function: Callable[..., Any], *arguments: Any) -> Any:
-            if function == responder.driver._advance:
+            if function == responder.driver._compute:
                 await asyncio.sleep(4.0)
             return await run_at_once(function, *arguments)
 
@@ -275,7 +225,7 @@ async def test_stalled_transfer_times_out(number: int) -> None:
     "replace",
     [
         lambda frame: Message(ack=Ack(received_bytes=0)),
-        lambda frame: Message(frame=Frame(leg=frame.leg, payload=frame.payload[:1])),
+        lambda frame: Message(frame=Frame(payload=frame.payload[:1])),
     ],
     ids=["acknowledgements", "single bytes"],
 )
@@ -291,7 +241,7 @@ async def test_exchange_has_a_maximum_duration(monkeypatch: pytest.MonkeyPatch) 
     async with pair(initiator_fault=slow(50e3), responder_fault=slow(50e3)) as (initiator, responder):
         await end(initiator, responder)
         assert initiator.protocol.phase is responder.protocol.phase is Phase.ABORTED
-        assert "silent" in (initiator.protocol.reason, responder.protocol.reason)
+        assert "silent" in (initiator.ending[1], responder.ending[1])
 
 
 # ------------------------------------------------------------------ other outcomes
@@ -336,6 +286,17 @@ async def test_broken_stream_ends_the_exchange_on_both_sides() -> None:
         responder.network.cut()
         await end(initiator, responder)
         assert initiator.ending == responder.ending == (Phase.ABORTED, "lost")
+
+
+async def test_running_out_of_memory_aborts_the_exchange_without_blaming_either_peer() -> None:
+    class Exhausted(dict[str, torch.Tensor]):
+        def __getitem__(self, name: str) -> torch.Tensor:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+
+    async with pair() as (initiator, responder):
+        responder.state.weights = Exhausted()
+        await end(initiator, responder)
+        assert initiator.ending == responder.ending == (Phase.ABORTED, "busy")
 
 
 async def test_local_error_is_raised() -> None:

@@ -13,9 +13,9 @@ from tests.support.exchange_peer import ExchangePeer, training, until
 from tests.support.faults import (
     DEADLINE_S,
     FAULTS,
-    LOW_RANK,
     PAIR,
     PROTOCOL_STEPS,
+    SHAPES,
     Fault,
     ProtocolStep,
     Scenario,
@@ -27,7 +27,7 @@ from tests.support.memory_network import MemoryHub
 from tests.support.virtual_time import use_virtual_time
 
 GRPC_STEPS = [
-    ProtocolStep(Phase.ACCEPTED, Event.LAYOUT),
+    ProtocolStep(Phase.RESPONDING, Event.FRAME),
     ProtocolStep(Phase.INITIATING, Event.FRAME),
     ProtocolStep(Phase.RESPONDING, Event.COMMIT),
     ProtocolStep(Phase.COMMITTING, Event.DONE),
@@ -104,13 +104,13 @@ async def exchange_until(folder: Path, last_byte: int | None) -> tuple[int, bool
     folder.mkdir()
     hub = MemoryHub()
     networks = [FaultyGrpcNetwork(hub, name) for name in PAIR]
-    ann, ben = (ExchangePeer(network, folder, LOW_RANK) for network in networks)
+    ann, ben = (ExchangePeer(network, folder, shapes=SHAPES) for network in networks)
     before = [peer.weights()["w"] for peer in (ann, ben)]
     async with training(ann, ben):
         proxy = networks[1].proxy
         proxy.last_byte = last_byte
         await ann.offer_to("ben")
-        await until(lambda: not (ann.averager._pending or ben.averager._pending or ben.averager._open))
+        await until(lambda: ann.is_idle and ben.is_idle)
     changes = [peer.state.weights["w"] - old for peer, old in zip((ann, ben), before, strict=True)]
     assert torch.allclose(changes[0], -changes[1], atol=1e-5)
     assert ann.averager.counts.exchanges == ben.averager.counts.exchanges == bool(changes[0].any())

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from peer.averaging.divergence import ALARM_ON
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
-from peer.core.divergence import ALARM_ON
 from peer.errors import Refusal
 from peer.monitoring import event_log, events
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Record
 
-EXCHANGE = events.ExchangeDone("cd", "initiator", 4, 4, "rank4-int8", 5000, 0.5, 1000, 2000, 0.5, 0.1, 2e7, 0.01)
+EXCHANGE = events.ExchangeDone("cd", "initiator", 4, 4, 2, 0.5, 1000, 2000, 0.5, 0.1, 2e7, 0.01)
 BUSY = Refusal("busy", "it is in another exchange")
 
 

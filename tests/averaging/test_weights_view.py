@@ -8,8 +8,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from peer.averaging.codec import CODECS
+from peer.averaging.delta import Batch
+from peer.averaging.slices import Piece
 from peer.core.state import State
-from peer.optim.outer import initial_momentum
 from peer.replica.step_queue import WeightsLock, WeightsView
 
 DEADLINE_S = 20.0
@@ -19,22 +21,31 @@ DEADLINE_S = 20.0
 def state() -> State:
     draw = torch.Generator().manual_seed(3)
     weights = {"w": torch.randn(40, 30, generator=draw), "bias": torch.randn(30, generator=draw)}
-    return State(weights, {name: weight.clone() for name, weight in weights.items()}, initial_momentum(weights))
+    return State(weights)
 
 
 def test_the_live_weight_is_read_without_a_copy(state: State) -> None:
     view, weight = WeightsView(state, WeightsLock()), state.weights["w"]
     weight.add_(1)
-    found = view.read("w", lambda tensor: tensor)
+    found = view.read(lambda live, lookahead: live.weights["w"])
     assert torch.equal(found, weight)
     assert found.data_ptr() == weight.data_ptr()
 
 
-def test_the_result_has_no_gradient(state: State) -> None:
+def test_a_gathered_batch_is_a_copy_without_gradient(state: State) -> None:
     weight = state.weights["w"].requires_grad_()
-    found = WeightsView(state, WeightsLock()).read("w", lambda tensor: 2 * tensor)
-    assert torch.equal(found, 2 * weight)
+    found = WeightsView(state, WeightsLock()).read(Batch(CODECS["none"], [Piece("w", 0, 30, 1)]).read)
+    assert torch.equal(found, weight[:1])
+    assert found.data_ptr() != weight.data_ptr()
     assert not found.requires_grad
+
+
+def test_the_lookahead_extrapolates_weights_but_not_running_statistics() -> None:
+    weights = {"w": torch.full((4,), 3.0), "running_mean": torch.full((4,), 3.0)}
+    view = WeightsView(State(weights, {name: torch.ones(4) for name in weights}), WeightsLock(), lambda: 0.5)
+    found = [view.read(Batch(CODECS["none"], [Piece(name, 0, 4, 1)]).read).tolist() for name in weights]
+    assert found == [[[4.0] * 4], [[3.0] * 4]]
+    assert weights["w"].tolist() == [3.0] * 4
 
 
 def test_training_waits_while_a_weight_is_read(state: State) -> None:
@@ -56,7 +67,7 @@ def test_training_waits_while_a_weight_is_read(state: State) -> None:
         assert torch.equal(tensor, before)
         return before
 
-    before = WeightsView(state, lock).read("w", compare)
+    before = WeightsView(state, lock).read(lambda live, lookahead: compare(live.weights["w"]))
     training.join(DEADLINE_S)
     assert before.any()
     assert not state.weights["w"].any()

@@ -1,4 +1,4 @@
-"""A peer without a model that runs real exchanges on two small tensors."""
+"""A peer without a model that runs real exchanges on a few tensors."""
 
 from __future__ import annotations
 
@@ -10,19 +10,24 @@ from pathlib import Path
 import torch
 
 from peer.averaging.averager import Averager
+from peer.averaging.pacing import BandwidthBudget
 from peer.core.state import Tensors
 from peer.membership.member_list import MemberList
 from peer.monitoring import event_log
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Record
-from peer.net.base import Stream
+from peer.net.base import IncomingStream
 from peer.run import Run
-from peer.swarm.config import SwarmConfig
 from tests.support.faulty_stream import FaultyNetwork
 from tests.support.manual_replica import ManualReplica
 
-SHAPES: dict[str, tuple[int, ...]] = {"w": (48, 32), "bias": (32,)}
-RUN = Run("test", rounds=1000, round_seconds=3600.0)  # long enough that bandwidth never limits the exchanges
+SHAPES: dict[str, tuple[int, ...]] = {"w": (48, 32)}
+"""A model that consists of one slice."""
+
+SLICED: dict[str, tuple[int, ...]] = {"w": (256, 128), "bias": (32,)}
+"""A model that has the maximum number of slices."""
+
+RUN = Run("test", rounds=1000, round_seconds=60.0)
 DEADLINE_S = 100.0
 TICK_S = 0.05
 
@@ -33,20 +38,28 @@ DIFFERENCE = 0.05
 class ExchangePeer:
     """A peer that exchanges deltas. `init_hash` is the hash of its initial weights."""
 
-    def __init__(self, network: FaultyNetwork, folder: Path, run: Run = RUN, init_hash: str = "same") -> None:
+    def __init__(
+        self,
+        network: FaultyNetwork,
+        folder: Path,
+        run: Run = RUN,
+        init_hash: str = "same",
+        shapes: dict[str, tuple[int, ...]] = SHAPES,
+        budget: BandwidthBudget | None = None,
+    ) -> None:
         self.name, self.network = network.peer_id, network
         weights = {
             key: torch.randn(shape, generator=_seeded("all"))
             + DIFFERENCE * torch.randn(shape, generator=_seeded(self.name))
-            for key, shape in SHAPES.items()
+            for key, shape in shapes.items()
         }
         self.replica = ManualReplica(run, weights, 0.99, init_hash)
         self.state = self.replica.state
         self.members = MemberList(self.network, run)
         self._log = folder / f"{self.name}.jsonl"
-        self.averager = Averager(SwarmConfig().bandwidth, self.members, self.replica, EventLog(self._log))
+        self.averager = Averager(budget or BandwidthBudget(), self.members, self.replica, EventLog(self._log))
 
-    async def serve(self, stream: Stream) -> None:
+    async def serve(self, stream: IncomingStream) -> None:
         """Answer an offer or an inquiry."""
         message = await stream.receive(DEADLINE_S)
         if message is None:
@@ -66,6 +79,11 @@ class ExchangePeer:
     async def offer_to(self, partner: str) -> None:
         """Offer one exchange to a peer."""
         await self.averager.offer(next(member for member in self.members.live if member.peer_id == partner))
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no exchange is open and no delta is waiting to be applied."""
+        return not (self.averager._open or self.averager._deltas.pending)
 
     def weights(self) -> Tensors:
         """Return a copy of the weights."""

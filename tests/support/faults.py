@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +13,12 @@ import torch
 from peer.averaging.exchange import Exchange
 from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, Phase
 from peer.wire.peer_pb2 import Message, Outcome
-from tests.support.exchange_peer import RUN, ExchangePeer
+from tests.support.exchange_peer import ExchangePeer
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 from tests.support.memory_network import MemoryHub
 
-LOW_RANK = replace(RUN, exchange=replace(RUN.exchange, codec="rank4-int4"))
-"""A codec for which all three legs contain frames."""
+SHAPES: dict[str, tuple[int, ...]] = {"w": (256, 128), **{f"v{number}": (96, 128) for number in range(16)}}
+"""A model with several slices, each of which takes several frames, so that both sides send acknowledgments."""
 
 STEP_S = 0.05
 FROZEN_S = 3.0
@@ -83,7 +83,7 @@ class Scenario:
         folder.mkdir()
         hub = MemoryHub()
         self.peers = {
-            name: ExchangePeer(network(hub, name, self._on_message), folder, LOW_RANK) for name in (*PAIR, "cat")
+            name: ExchangePeer(network(hub, name, self._on_message), folder, shapes=SHAPES) for name in (*PAIR, "cat")
         }
         self.exchanges: dict[str, Exchange] = {}
         self._protocols: dict[str, ExchangeProtocol] = {}
@@ -108,7 +108,6 @@ class Scenario:
     async def _exchange(self) -> bool:
         """Have Ann offer Ben an exchange; return False if it ended before reaching the step."""
         self._happened = self._prepared = False
-        self._ack: Message | None = None
         self._endings = {name: len(self.peers[name].events("exchange", "skip")) for name in PAIR}
         self._weights = {name: self.peers[name].weights() for name in PAIR}
         offering = self._run("ann", self.peers["ann"].offer_to("ben"))
@@ -122,7 +121,7 @@ class Scenario:
         """Wait until the exchange ends for the survivors; a frozen peer resumes after its partner times out."""
         if self.frozen:
             await asyncio.sleep(FROZEN_S)
-            while self.peers[_other(self.frozen)].averager._pending:
+            while self.peers[_other(self.frozen)].averager._deltas.pending:
                 await asyncio.sleep(STEP_S)
             self.peers[self.frozen].network.freezer.thaw()
         while any(self._is_busy(name) for name in self.survivors):
@@ -150,16 +149,15 @@ class Scenario:
         (ending,) = peer.events("exchange", "skip")[self._endings[name] :]
         applied: bool = ending["event"] == "exchange"
         if applied:
-            assert exchange.terms is not None
-            sign = 1 if exchange.role == "responder" else -1
-            self._protocols[name].delta.add_(sign * exchange.terms.weight, expected)
+            delta = self._protocols[name].delta
+            assert delta is not None
+            delta.add_(0.5 if exchange.role == "responder" else -0.5, expected)
         for weights in (peer.state.weights, peer.state.anchor):
             assert all(torch.equal(weights[key], expected[key]) for key in expected)
         return applied
 
     def _is_busy(self, name: str) -> bool:
-        averager = self.peers[name].averager
-        return bool(averager._pending or averager._open)
+        return not self.peers[name].is_idle
 
     def _run(self, name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         self._tasks.append(task := asyncio.create_task(self.peers[name].network.freezer.run(work)))
@@ -170,7 +168,7 @@ class Scenario:
     async def _on_message(self, stream: FaultyStream, message: Message, sending: bool) -> Message | None:
         """Inject the fault once the exchange reaches the step, and return the message to deliver."""
         open_exchanges = self.peers[stream.owner].averager._open
-        exchange = next((each for each in open_exchanges if each.stream is stream or each.in_doubt), None)
+        exchange = next((each for each in open_exchanges if each.partner in PAIR), None)
         if self._happened or exchange is None or exchange.protocol is None:
             return message
         self.exchanges[stream.owner], self._protocols[stream.owner] = exchange, exchange.protocol
@@ -179,19 +177,12 @@ class Scenario:
             phase = Phase.INITIATING
         if (phase, event) == (self._step.phase, self._step.event):
             return await self._inject(stream, message, sending)
-        if phase is self._step.phase and self._ack is not None:
-            stream.postponed.append(message)
-            return await self._inject(stream, self._ack, sending)
         if self._prepared or not self._prepare(stream.owner, exchange.protocol.phase, event, sending):
             return message
-        if event is Event.ACK is self._step.event:
-            self._ack = message
         return await self._inject(stream, message, sending) if self._step.event is Event.LOST else None
 
     def _prepare(self, name: str, phase: Phase, event: Event | None, sending: bool) -> bool:
         """Force a step that exchanges do not normally reach; return False if it is too early."""
-        if event is Event.ACK is self._step.event:  # valid until a newer one is received
-            return True
         if self._step in LOST_BEFORE:
             self._prepared = event is LOST_BEFORE[self._step]
         elif phase is self._step.phase and (event is Event.COMMIT_SENT or not sending):
@@ -206,10 +197,7 @@ class Scenario:
         self._happened = True
         passes = self._break(stream.owner, sending)
         await asyncio.sleep(0)  # a frozen peer stops here
-        if passes:
-            return message
-        stream.postponed.clear()
-        return None
+        return message if passes else None
 
     def _break(self, name: str, sending: bool) -> bool:
         """Apply the fault to the peer at the step or to its partner; return whether the message is delivered."""

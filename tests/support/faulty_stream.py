@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable
 from itertools import count
 
@@ -40,8 +39,7 @@ def stuck(body: str, number: int = 0) -> MessageFault:
 class FaultyStream(ForwardingStream):
     """The end of a stream that belongs to the peer `owner`.
 
-    `sent` and `received` record the messages. `muted` drops outgoing messages and `deaf` drops incoming ones. Messages
-    in `postponed` are received before all others.
+    `sent` and `received` record the messages. `muted` drops outgoing messages and `deaf` drops incoming ones.
     """
 
     def __init__(self, stream: Stream, fault: MessageFault = no_fault, owner: str = "") -> None:
@@ -49,7 +47,6 @@ class FaultyStream(ForwardingStream):
         self.owner, self.muted, self.deaf = owner, False, False
         self.sent: list[Message] = []
         self.received: list[Message] = []
-        self.postponed: deque[Message] = deque()
         self._fault = fault
 
     async def send(self, message: Message, timeout_s: float) -> None:
@@ -60,8 +57,6 @@ class FaultyStream(ForwardingStream):
 
     async def receive(self, timeout_s: float) -> Message | None:
         while not self.deaf:
-            if self.postponed:
-                return self.postponed.popleft()
             message = await self._stream.receive(timeout_s)
             if message is not None:
                 self.received.append(message)

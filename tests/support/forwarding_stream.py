@@ -9,10 +9,10 @@ from peer.wire.peer_pb2 import Message
 class ForwardingStream:
     """One side of a stream."""
 
-    peer_id = ""
     is_relayed = False
 
     def __init__(self, stream: Stream) -> None:
+        self.peer_id: str = getattr(stream, "peer_id", "")
         self._stream = stream
 
     @property

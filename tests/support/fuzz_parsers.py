@@ -18,11 +18,13 @@ from google.protobuf.message import DecodeError, Message
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
+from peer.averaging.codec import CODECS
+from peer.averaging.delta import SlicedModel
+from peer.averaging.negotiation import check_answer, check_offer
 from peer.core.amendment import AccessRules, Amendment, signed_content
-from peer.core.compression import parse_codec
-from peer.core.negotiation import LADDER, LocalState, Terms, agree_on_terms, check_answer, check_offer
+from peer.core.summary import StateSummary
+from peer.core.token_count import partner_pull
 from peer.core.version import PROTOCOL
-from peer.core.warm_start import Allocation
 from peer.errors import ConfigError, ProtocolError, Unreachable, refusal_from_peer
 from peer.identity import Identity, issue_certificate, signer_of
 from peer.lm.manifest import Manifest
@@ -32,7 +34,7 @@ from peer.net.addresses import PREFIX, JoinLink, parse_address, parse_multiaddr,
 from peer.net.dht import RECORD_DOMAIN, open_record
 from peer.statesync import run_config
 from peer.wire import peer_pb2 as wire
-from tests.support.fuzz_exchange import SPECS, exchange_twice
+from tests.support.fuzz_exchange import corrupt_exchange
 from tests.support.fuzz_input import SEEDS, damaged, worded
 from tests.support.fuzz_statesync import ANSWERS, REQUEST, ask_donor, download
 
@@ -102,34 +104,23 @@ RECORD = wire.Record(
     expires_s=1.8e9,
     swarm_size=1,
 )
-OFFER = wire.Offer(
-    protocol=PROTOCOL,
-    run_id="run",
-    init_hash="same",
-    peer_id="eve",
-    round=7,
-    exchange_id=bytes(16),
-    codec="int8",
-    weight=0.5,
-)
-OFFER.budget_bytes = 10**6
-ANSWER = wire.Answer(accepted=True, peer_id="eve", round=7, codec="int8", weight=0.5, budget_bytes=10**6)
-LOCAL = LocalState("run", "same", "me", 7, 5, LADDER)
-MINE = Terms("none", 10**7, 0.5)
+SUMMARY = wire.Summary(round=7, init_hash="same", work_weight=1.0)
+OFFER = wire.Offer(protocol=PROTOCOL, run_id="run", exchange_id=bytes(16), slices=[3, 0], max_slices=1, summary=SUMMARY)
+ANSWER = wire.Answer(round=7, slices=[3], work_weight=1.0)
 MESSAGES = tuple(
     message.SerializeToString()
     for message in (
         wire.Message(offer=OFFER),
         wire.Message(answer=ANSWER),
-        wire.Message(layout=wire.Layout(ranks=[1, 2, 300])),
-        wire.Message(commit=wire.Commit(sample=[1.0] * 9)),
+        wire.Message(ack=wire.Ack(received_bytes=300, timed_bytes=200, seconds=0.5)),
+        wire.Message(commit=wire.Commit()),
         wire.Message(abort=wire.Abort(reason="busy", detail="ask another peer")),
         wire.Message(piece=wire.Piece(payload=b"x" * 50)),
         wire.Message(state_header=wire.StateHeader(tensors=[wire.TensorEntry(name="weights/w", shape=[4, 3])])),
-        wire.Message(frame=wire.Frame(leg=2, payload=b"payload" * 9)),
+        wire.Message(frame=wire.Frame(payload=b"payload" * 9)),
     )
 )
-ALLOCATION = Allocation({"w": (96, 64), "bias": (40,), "v": (32, 96)}, parse_codec("rank-int4"))
+MODEL = SlicedModel({"w": (96, 64), "bias": (40,), "v": (32, 96)}, "modulo")
 LEAF = load_pem_x509_certificate(issue_certificate(ME).leaf).public_bytes(Encoding.DER)
 ADDRESSES = tuple(
     text.encode()
@@ -148,7 +139,7 @@ LLAMA = """{"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 2, "v
 MANIFESTS = (
     Manifest.preset("gpt-nano").to_toml().encode(),
     f"model = '''{LLAMA}'''\ntokenizer = \"bytes\"\n[data]\ncorpus = [\"a@2\", \"hf:a/b:c#text\"]\n".encode(),
-    b'model = "gpt-10m"\nrounds = 9\nround_seconds = 2.5\n[inner]\noptimizer = "lordo"\n[exchange]\ncodec = "auto"\n',
+    b'model = "gpt-10m"\nrounds = 9\nround_seconds = 2.5\n[inner]\noptimizer = "lordo"\n[exchange]\ncodec = "none"\n',
 )
 
 # ------------------------------------------------------------------ readers
@@ -177,20 +168,17 @@ def _pem(der: bytes) -> bytes:
 
 
 def _read_offer(offer: wire.Offer) -> None:
-    if (refusal := check_offer(offer, LOCAL, False, False)) is not None:
+    if (refusal := check_offer(offer, "run", StateSummary.from_wire(SUMMARY), 5, MODEL.count)) is not None:
         raise ProtocolError(refusal.reason, refusal.detail)
-    assert agree_on_terms(MINE, Terms(offer.codec, offer.budget_bytes, offer.weight), LADDER).budget_bytes > 0
+    assert MODEL.layout(offer.slices).batches
 
 
 def _read_answer(answer: wire.Answer) -> None:
-    if (refusal := check_answer(answer, LADDER)) is not None:
+    if (refusal := check_answer(OFFER, answer)) is not None:
         assert len(refusal.detail) < 400 and refusal.detail.isprintable()
         raise ProtocolError(refusal.reason, refusal.detail)
-    assert agree_on_terms(MINE, Terms(answer.codec, answer.budget_bytes, answer.weight), LADDER).budget_bytes > 0
-
-
-def _read_layout(ranks: list[int]) -> None:
-    assert sum(sum(part.leg_bytes) for part in ALLOCATION.parts(ranks, 9000)) <= max(9000, ALLOCATION.min_bytes)
+    assert MODEL.layout(answer.slices).batches
+    assert 0 <= partner_pull(1.0, answer.work_weight) <= 1
 
 
 def _read_address(text: str) -> None:
@@ -231,11 +219,10 @@ PARSERS = (
     Parser("offer", worded(OFFER), _read_offer),
     Parser("answer", worded(ANSWER), _read_answer),
     Parser("refusal", worded(wire.Abort(reason="busy")), _read_refusal, ()),
-    Parser("layout", st.lists(st.integers(0, 2**32 - 1) | st.integers(0, 9), min_size=2, max_size=4), _read_layout),
     Parser(
         "exchange",
-        st.tuples(st.sampled_from(SPECS), st.integers(0, 12), SEEDS),
-        lambda drawn: exchange_twice(*drawn),
+        st.tuples(st.sampled_from(list(CODECS)), st.integers(0, 12), SEEDS),
+        lambda drawn: corrupt_exchange(*drawn),
         (ProtocolError, DecodeError),
         cost=15,
     ),

@@ -1,40 +1,89 @@
-"""Random tensors, and the three legs of an exchange for a single tensor."""
+"""Random tensors, and exchanges between two dictionaries of tensors without a network."""
 
 from __future__ import annotations
+
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
-from peer.core.compression import (
-    Codec,
-    ReadTensor,
-    TensorDelta,
-    TensorSlice,
-    encode_leg1,
-    encode_leg2,
-    encode_leg3,
-    reconstruct_delta,
-)
-from peer.core.warm_start import WarmStarts, initial_bases
+from peer.averaging.delta import Delta, SlicedModel
+from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol, Phase
+from peer.core.state import Tensors, shapes_of
+from peer.errors import Refusal
+from peer.wire.peer_pb2 import Message
 
-COUNT = 200_000
+Tamper = Callable[[Message], list[Message]]
+"""Maps a sent message to the messages that are delivered."""
 
 
 def normal(*shape: int, seed: int = 0) -> Tensor:
-    return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
-def reader(x: Tensor) -> ReadTensor:
-    return lambda product: product(x)
+def squared_distance(one: Tensors, other: Tensors) -> float:
+    return sum(float((one[name].double() - other[name]).square().sum()) for name in one)
 
 
-def exchange(
-    part: TensorSlice, codec: Codec, x_a: Tensor, x_b: Tensor, warm_starts: WarmStarts
-) -> tuple[TensorDelta, TensorDelta]:
-    """Pass a tensor through all three legs, and return the initiator's and the responder's delta."""
-    (start,) = initial_bases([part], warm_starts, 0)
-    leg1 = encode_leg1(part, codec, reader(x_a), start)
-    leg2, partial = encode_leg2(part, codec, reader(x_b), bytearray(leg1))
-    leg3, delta = encode_leg3(part, codec, reader(x_a), bytearray(leg2))
-    assert (len(leg1), len(leg2), len(leg3)) == part.leg_bytes
-    return delta, reconstruct_delta(part, codec, partial, bytearray(leg3))
+def dense(delta: Delta, like: Tensors) -> Tensors:
+    """Return a delta as tensors of the model's shapes."""
+    tensors = {name: torch.zeros_like(tensor) for name, tensor in like.items()}
+    delta.add_(1.0, tensors)
+    return tensors
+
+
+class Pair:
+    """Both sides of an exchange between the initiator's weights `a` and the responder's weights `b`.
+
+    By default, the exchange covers all slices.
+    """
+
+    def __init__(
+        self,
+        a: Tensors,
+        b: Tensors,
+        codec: str = "modulo",
+        slices: Sequence[int] | None = None,
+        seed: int = 0,
+        check_norm: Callable[[float], Refusal | None] = lambda norm: None,
+    ) -> None:
+        self.a = a
+        self.b = b
+        model = SlicedModel(shapes_of(a), codec)
+        self.layout = model.layout(range(model.count) if slices is None else slices)
+        self.initiator = ExchangeProtocol(True, self.layout, seed.to_bytes(16), check_norm)
+        self.responder = ExchangeProtocol(False, self.layout, seed.to_bytes(16), check_norm)
+
+    @property
+    def phases(self) -> tuple[Phase, Phase]:
+        return self.initiator.phase, self.responder.phase
+
+    @property
+    def deltas(self) -> tuple[Delta, Delta]:
+        """The initiator's and the responder's delta."""
+        assert self.initiator.delta is not None and self.responder.delta is not None
+        return self.initiator.delta, self.responder.delta
+
+    def take_turns(self, tamper: Tamper = lambda message: [message], max_bytes: int = MAX_FRAME_BYTES) -> bool:
+        """Let each side compute and send whatever is due, and return whether any message was sent."""
+        has_sent = False
+        for side, other in ((self.responder, self.initiator), (self.initiator, self.responder)):
+            if side.has_work:
+                side.compute(lambda batch, side=side: batch.gather(self.a if side is self.initiator else self.b))  # type: ignore[misc]
+            while (message := side.next_message(max_bytes)) is not None:
+                has_sent = True
+                for arriving in tamper(message):
+                    other.receive(arriving)
+        return has_sent
+
+    def run(self, tamper: Tamper = lambda message: [message], max_bytes: int = MAX_FRAME_BYTES) -> Pair:
+        """Pass messages until there are none left. Errors of either side are raised."""
+        while self.take_turns(tamper, max_bytes):
+            pass
+        return self
+
+    def apply(self) -> None:
+        """Move both sides by half of the delta."""
+        assert self.phases == (Phase.APPLIED, Phase.APPLIED)
+        self.deltas[0].add_(-0.5, self.a)
+        self.deltas[1].add_(0.5, self.b)

@@ -1,0 +1,201 @@
+"""Deltas between known weights: an exchange never increases the expected distance, and preserves the mean."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from random import Random
+from statistics import fmean
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from peer.averaging.codec import CODECS
+from peer.averaging.delta import SlicedModel
+from peer.averaging.protocol import Phase
+from peer.core.state import Tensors
+from peer.core.token_count import partner_pull
+from peer.errors import ProtocolError, Refusal
+from tests.support.tensors import Pair, dense, normal, squared_distance
+
+SHAPE = (64, 64)
+MODULO = CODECS["modulo"]
+
+
+def one_outlier(seed: int) -> Tensor:
+    difference = 1e-4 * normal(*SHAPE, seed=seed)
+    difference[seed % 64, 7] = 10.0
+    return difference
+
+
+DIFFERENCES: dict[str, Callable[[int], Tensor]] = {
+    "normal": lambda seed: 0.01 * normal(*SHAPE, seed=seed),
+    "heavy tails": lambda seed: 0.01 * normal(*SHAPE, seed=seed) / normal(*SHAPE, seed=seed + 999),  # Cauchy
+    "one outlier": one_outlier,
+    "rows of very different size": lambda seed: normal(*SHAPE, seed=seed) * torch.logspace(-6, 0, 64)[:, None],
+    "constant": lambda seed: torch.full(SHAPE, 0.01),
+    "distant peers": lambda seed: 100 * normal(*SHAPE, seed=seed),
+    "convolution": lambda seed: 0.01 * normal(24, 17, 3, 3, seed=seed),
+    "prime size": lambda seed: 0.01 * normal(4099, seed=seed),
+}
+
+
+def remaining(difference: Tensor, seed: int) -> float:
+    """Return the fraction of the squared distance that is left after one exchange."""
+    b = {"w": normal(*difference.shape, seed=seed + 5000)}
+    a = {"w": b["w"] + difference}
+    before = squared_distance(a, b)
+    Pair(a, b, seed=seed).run().apply()
+    return squared_distance(a, b) / before
+
+
+@pytest.mark.parametrize("kind", DIFFERENCES)
+def test_an_exchange_removes_most_of_any_difference(kind: str) -> None:
+    fractions = [remaining(DIFFERENCES[kind](seed), seed) for seed in range(20)]
+    assert max(fractions) < 1.01
+    assert fmean(fractions) == pytest.approx(1 - MODULO.captured, abs=0.1)
+
+
+@pytest.mark.parametrize("shape", [(), (1,), (2,), (3,), (5, 1), (16,), (17,), (40,)], ids=str)
+def test_an_exchange_lowers_the_expected_distance_of_tiny_tensors(shape: tuple[int, ...]) -> None:
+    assert fmean(remaining(0.01 * normal(*shape, seed=seed), seed) for seed in range(50)) < 0.6
+
+
+@pytest.mark.parametrize("growth", [0.1, 1.5, 2, 2.5, 3, 5, 100, 1e4])
+def test_a_stale_sketch_does_not_increase_the_expected_distance(growth: float) -> None:
+    """The difference changes by the factor `growth` after the initiator has chosen the grid."""
+    fractions = []
+    for seed in range(20):
+        a = normal(2, 2048, seed=seed)
+        difference = 0.01 * normal(2, 2048, seed=seed + 100)
+        key = seed.to_bytes(16)
+        encoded = MODULO.encode(a, MODULO.sketch(a - difference, key), key)
+        delta = MODULO.decode(MODULO.reply(a - growth * difference, encoded, key), (2, 2048), key, a.device)
+        fractions.append(float((growth * difference - delta).norm() / (growth * difference).norm()) ** 2)
+    assert fmean(fractions) <= 1.001
+
+
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize("scale", [0.0, 1e-30, 1.0, 1e20])
+def test_equal_weights_give_a_delta_of_exactly_zero(codec: str, scale: float) -> None:
+    weights = {f"w{seed}": scale * normal(100, seed=seed) for seed in range(1000)} | {"scalar": scale * normal()}
+    delta, _ = Pair(weights, weights, codec).run().deltas
+    assert delta.norm == 0
+    assert not any(each.any() for each in dense(delta, weights).values())
+
+
+def test_running_statistics_are_averaged_exactly() -> None:
+    variances = torch.logspace(-8, 4, 64)
+    a = {"norm.running_var": variances.clone(), "w": normal(64)}
+    b = {"norm.running_var": 3 * variances, "w": normal(64, seed=1)}
+    Pair(a, b).run().apply()
+    for side in (a, b):
+        torch.testing.assert_close(side["norm.running_var"], 2 * variances, rtol=1e-6, atol=0)
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_the_stated_norms_are_those_of_the_decoded_delta(codec: str) -> None:
+    a, b = ({"w": normal(128, 96, seed=seed), "bias": 0.1 * normal(9, seed=seed)} for seed in (1, 2))
+    delta, _ = Pair(a, b, codec).run().deltas
+    assert delta.norms == pytest.approx({name: float(each.norm()) for name, each in dense(delta, a).items()}, rel=1e-4)
+    assert delta.distance == pytest.approx(math.sqrt(squared_distance(a, b)), rel=0.05)
+
+
+@pytest.mark.parametrize(("value", "reason"), [(-1.0, "malformed"), (math.nan, "non-finite"), (math.inf, "non-finite")])
+def test_an_invalid_scale_is_refused_in_every_leg(value: float, reason: str) -> None:
+    x = normal(1, 64)
+    legs = [torch.tensor([value]).numpy().tobytes().ljust(size, b"\0") for size in MODULO.leg_bytes((1, 64))]
+    with pytest.raises(ProtocolError, match=reason):
+        MODULO.encode(x, legs[0], b"")
+    with pytest.raises(ProtocolError, match=reason):
+        MODULO.reply(x, legs[1], b"")
+    with pytest.raises(ProtocolError, match=reason):
+        MODULO.norms(legs[2], (1, 64))
+
+
+def test_the_delta_of_a_slice_has_low_rank() -> None:
+    a, b = ({"w": normal(256, 256, seed=seed)} for seed in (1, 2))
+    delta, _ = Pair(a, b, slices=[3]).run().deltas
+    assert torch.linalg.matrix_rank(dense(delta, a)["w"]) == 256 // SlicedModel({"w": (256, 256)}, "modulo").count
+
+
+def test_repeated_exchanges_end_on_one_model() -> None:
+    models = [{"w": normal(*SHAPE, seed=seed), "bias": normal(5, seed=seed)} for seed in range(3)]
+    mean = {name: torch.stack([model[name] for model in models]).mean(0) for name in models[0]}
+    for seed in range(45):
+        Pair(models[seed % 3], models[(seed + 1) % 3], seed=seed).run().apply()
+    for model in models:
+        torch.testing.assert_close(model, mean, rtol=0, atol=5e-4)
+
+
+class LargestTensor(TorchDispatchMode):
+    """Records the size of the largest storage that an operation returns, other than that of the given models."""
+
+    def __init__(self, *models: Tensors) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.size_bytes = 0
+        self._known = {each.untyped_storage().data_ptr() for model in models for each in model.values()}
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):  # type: ignore[no-untyped-def]
+        result = function(*args, **(kwargs or {}))
+        if isinstance(result, Tensor) and result.untyped_storage().data_ptr() not in self._known:
+            self.size_bytes = max(self.size_bytes, result.untyped_storage().nbytes())
+        return result
+
+
+def test_an_exchange_holds_no_dense_copy_of_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peer.averaging.slices.MAX_PIECE", 2**12)
+    monkeypatch.setattr("peer.averaging.delta.MAX_BATCH", 2**13)
+    a, b = ({"w": normal(512, 512, seed=seed)} for seed in (1, 2))
+    with LargestTensor(a, b) as largest:
+        pair = Pair(a, b).run()
+        pair.apply()
+    assert 0 < largest.size_bytes <= a["w"].nbytes / 16
+    assert sum(pair.layout.leg_bytes) < a["w"].nbytes / 6
+    assert not any(isinstance(each, Tensor) for each in vars(pair.deltas[0]).values())
+
+
+@settings(max_examples=25, deadline=None)
+@given(
+    work=st.lists(st.floats(0.01, 100), min_size=3, max_size=3),
+    plans=st.lists(st.tuples(st.permutations(range(3)), st.integers(0, 1), st.integers(0, 12)), min_size=1, max_size=6),
+    random=st.randoms(use_true_random=False),
+    codec=st.sampled_from(list(CODECS)),
+)
+def test_the_weighted_mean_is_preserved_by_late_lossy_and_concurrent_exchanges(
+    work: list[float], plans: list[tuple[list[int], int, int]], random: Random, codec: str
+) -> None:
+    """Turns, local updates and the application of deltas are interleaved at random, and some connections break."""
+    models = [{"w": normal(*SHAPE, seed=seed)} for seed in range(3)]
+    shares = [each / sum(work) for each in work]
+    expected = sum(share * model["w"].double() for share, model in zip(shares, models, strict=True))
+
+    def exchange(one: int, other: int, index: int, turns: int) -> Iterator[None]:
+        pair = Pair(models[one], models[other], codec, [index], seed=turns)
+        for _ in range(turns):
+            if not pair.take_turns():
+                break
+            yield
+        for side in (pair.initiator, pair.responder):
+            side.connection_lost(Refusal("lost", ""))
+        if pair.initiator.phase is Phase.IN_DOUBT:
+            pair.initiator.resolve(pair.responder.phase is Phase.APPLIED)
+        for side, own, partner, sign in ((pair.initiator, one, other, -1), (pair.responder, other, one, 1)):
+            yield
+            if side.phase is Phase.APPLIED and side.delta is not None:
+                side.delta.add_(sign * partner_pull(work[own], work[partner]), models[own])
+
+    running = [exchange(peers[0], peers[1], index, turns) for peers, index, turns in plans]
+    while running:
+        if next(chosen := random.choice(running), "ended") == "ended":
+            running.remove(chosen)
+        trained = random.randrange(3)
+        update = 0.01 * normal(*SHAPE, seed=random.randrange(100))
+        models[trained]["w"] += update
+        expected = expected + shares[trained] * update
+    found = sum(share * model["w"].double() for share, model in zip(shares, models, strict=True))
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)

@@ -1,0 +1,74 @@
+"""Averagers on shaped connections in virtual time: a peer uploads its allowance, regardless of the delay."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+from peer.averaging.pacing import BandwidthBudget
+from tests.support.exchange_peer import RUN, ExchangePeer, training
+from tests.support.memory_network import MemoryHub
+from tests.support.shaped_network import ShapedNetwork, Uplink
+from tests.support.virtual_time import use_virtual_time
+
+UNCOMPRESSED = replace(RUN, round_seconds=120.0, exchange=replace(RUN.exchange, codec="none"))
+LARGE: dict[str, tuple[int, ...]] = {"w": (2048, 2400)}
+"""Without compression, a sweep uploads 20 MB, which is half as much as for gpt-125m but takes far less CPU time."""
+
+WARM_UP_S = 60.0
+MEASURED_S = 240.0
+
+HOME = Uplink(5e6)
+DELAYED = Uplink(5e6, delay_s=1.5)
+QUEUED = Uplink(5e6, delay_s=2.0)
+"""Another upload keeps the queue full. See tests/wan/test_throughput.py for a real competing TCP connection."""
+
+
+async def measure(folder: Path, *uplinks: Uplink) -> tuple[float, float]:
+    """Return the upload rate and the median bandwidth estimate of the first peer, in bit/s."""
+    hub = MemoryHub()
+    networks = [ShapedNetwork(hub, f"peer{number}", uplink) for number, uplink in enumerate(uplinks)]
+    peers = [
+        ExchangePeer(each, folder, UNCOMPRESSED, shapes=LARGE, budget=BandwidthBudget(0.5, each.uplink.max_upload))
+        for each in networks
+    ]
+    async with training(*peers, offering=peers):
+        await asyncio.sleep(WARM_UP_S)
+        before_bytes = networks[0].sent_bytes
+        await asyncio.sleep(MEASURED_S)
+        bits_per_s = 8 * (networks[0].sent_bytes - before_bytes) / MEASURED_S
+        assert not [event for peer in peers for event in peer.events("skip") if event["outcome"] == "failed"]
+    estimate = median(event["up_bits_per_s"] or 0.0 for event in peers[0].events("exchange"))
+    return bits_per_s, estimate
+
+
+@pytest.fixture(autouse=True)
+async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_virtual_time(monkeypatch)
+
+
+@pytest.mark.parametrize(
+    "uplinks",
+    [
+        pytest.param([DELAYED, HOME], id="delay, one partner"),
+        pytest.param([HOME, HOME], id="no delay, one partner", marks=pytest.mark.slow),
+        pytest.param([QUEUED, HOME], id="queue, one partner", marks=pytest.mark.slow),
+        pytest.param([DELAYED, HOME, HOME, HOME], id="delay, three partners", marks=pytest.mark.slow),
+        pytest.param([QUEUED, HOME, HOME, HOME], id="queue, three partners", marks=pytest.mark.slow),
+        pytest.param([Uplink(5e6, delay_s=0.75)] * 4, id="delay between all peers", marks=pytest.mark.slow),
+    ],
+)
+async def test_a_peer_uploads_its_allowance_and_knows_its_bandwidth(tmp_path: Path, uplinks: list[Uplink]) -> None:
+    bits_per_s, estimate = await measure(tmp_path, *uplinks)
+    assert 0.8 * 2.5e6 < bits_per_s < 1.1 * 2.5e6
+    assert estimate == pytest.approx(5e6, rel=0.2)
+
+
+@pytest.mark.slow
+async def test_a_peer_on_a_fast_connection_uploads_as_much_as_its_limit_allows(tmp_path: Path) -> None:
+    bits_per_s, _ = await measure(tmp_path, Uplink(100e6, max_upload=2e6), Uplink(20e6))
+    assert 0.8 * 2e6 < bits_per_s < 1.01 * 2e6
