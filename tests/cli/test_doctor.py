@@ -67,7 +67,7 @@ def test_device_check_reports_missing_devices_and_unused_gpus(monkeypatch: pytes
 def test_home_check_requires_disk_space_and_creates_nothing(
     missing_bytes: int, level: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    blocks = 100 * DEFAULT_PARAMETERS
+    blocks = (3 * 16 + 10 * 4) * DEFAULT_PARAMETERS  # three full checkpoints and ten copies of the weights
     disk = os.statvfs_result((1, 1, blocks, blocks, blocks - missing_bytes, 9, 9, 9, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
     home = Home(tmp_path / "new" / "home")

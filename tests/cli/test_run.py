@@ -195,7 +195,7 @@ def test_invalid_arguments_are_refused_with_advice(folder: Path, arguments: list
 def test_modified_manifest_fails_signature_verification(folder: Path) -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     signed = (folder / "a.toml").read_text()
-    (folder / "a.toml").write_text(signed.replace("rounds = ", "rounds = 1"))
+    (folder / "a.toml").write_text(signed.replace("\nrounds = ", "\nrounds = 1"))
     with pytest.raises(ConfigError, match=r"a.toml': the organizer's signature is invalid .* remove the keys"):
         run("show", "--run", "a.toml")
     own = "".join(line for line in signed.splitlines(True) if not line.startswith(("organizer", "signature")))

@@ -87,7 +87,7 @@ def test_the_options_reach_the_experiment_and_the_default_folder_is_new(base: Pa
     assert (Path(settings["links"]).name, settings["churn"], settings["non_iid"]) == ("links.toml", "0.1", True)
     assert (run["rounds"], run["round_seconds"], run["seed"]) == (2, 6, 9)
     assert (run["exchange"]["per_round"], run["exchange"]["codec"]) == (1, "none")
-    assert result.outcome.seconds_simulated == (2 + 1) * 3 * 2.0
+    assert result.outcome.seconds_simulated == 2 * 3 * 2.0  # the final averaging is not counted
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import fields
 
-from peer.averaging import averager, exchange_driver, outcomes, partners
+from peer.averaging import averager, exchange_driver, outcomes, partners, protocol
 from peer.core.liveness import LIFE_S, LONGEST_INTERVAL_S, SHORTEST_INTERVAL_S
 from peer.daemon import daemon
 from peer.daemon.config import Config
@@ -20,7 +20,7 @@ def test_no_timeout_is_configurable() -> None:
 
 
 def test_frames_are_acknowledged_before_the_idle_timeout() -> None:
-    assert exchange_driver.ACK_S < exchange_driver.FRAME_S < exchange_driver.IN_FLIGHT_S < averager.IDLE_TIMEOUT_S
+    assert exchange_driver.FRAME_S < protocol.ACK_S < averager.IDLE_TIMEOUT_S
 
 
 def test_the_outcome_is_queried_for_longer_than_the_partner_needs_to_notice_a_lost_stream() -> None:

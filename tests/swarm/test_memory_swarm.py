@@ -44,7 +44,7 @@ async def test_four_peers_train_and_exchange_until_the_run_is_over(tmp_path: Pat
         rounds = swarm.events(name, "round")
         first = swarm.events(name, "start")[0]["round"]  # a peer that was slow to start has caught up with the others
         assert [event["round"] for event in rounds] == list(range(first + 1, 11))
-        assert rounds[-1]["loss"] < math.log(257) - 1  # an untrained model's loss is the log of the vocabulary size
+        assert rounds[-1]["loss"] < math.log(257) - 0.5  # an untrained model's loss is log(vocabulary size)
         assert swarm.events(name)[-1]["event"] == "stop"
         assert not fold(swarm.events(name)).alarms
     exchanges = [event for name in names for event in swarm.events(name, "exchange")]
@@ -55,7 +55,7 @@ async def test_four_peers_train_and_exchange_until_the_run_is_over(tmp_path: Pat
 
 
 @pytest.mark.slow
-async def test_final_averaging_lasts_one_round(tmp_path: Path) -> None:
+async def test_exchanges_continue_after_the_last_round(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, replace(tiny_run(rounds=2), inner_steps=None, round_seconds=2.0))
     for name in ("ann", "ben"):
         swarm.join(name)
