@@ -148,7 +148,7 @@ def join(run: Manifest, home: Home, host: str, number: int, peers: int, bootstra
     averager = HivemindAverager([x.shape for x in state.weights.values()], host, peers, [bootstrap], run.run_id)
     (home.path / "started").touch()
     wait_for_file("started", home, peers)
-    state.shard, peer.averager = number % run.shards, averager
+    state.shard, peer.all_reduce = number % run.shards, averager
     print_event("start")
     peer.replica.clock.begin_round()
     while not peer.replica.clock.run_is_over:
@@ -162,7 +162,7 @@ def join(run: Manifest, home: Home, host: str, number: int, peers: int, bootstra
 class AllReducePeer(LocalPeer):
     """A peer whose rounds end with a blocking all-reduce."""
 
-    averager: HivemindAverager
+    all_reduce: HivemindAverager
 
     def __init__(self, run: Manifest, trainer: Trainer) -> None:
         super().__init__(run, trainer)
@@ -173,9 +173,9 @@ class AllReducePeer(LocalPeer):
         """Average the local updates and take the outer step."""
         weights = self.state.weights
         began_s = time.monotonic()
-        self.averager.write([weight.detach().cpu() - self._shared[name] for name, weight in weights.items()])
-        self.averager.average()
-        average = self.averager.read()
+        self.all_reduce.write([weight.detach().cpu() - self._shared[name] for name, weight in weights.items()])
+        self.all_reduce.average()
+        average = self.all_reduce.read()
         stall_s = time.monotonic() - began_s
         for shared, update in zip(self._shared.values(), average, strict=True):
             shared.grad = -update

@@ -37,7 +37,7 @@ from tests.support.process_swarm import ProcessSwarm
 
 ROOT = Path(__file__).resolve().parents[1]
 TIMEOUT_S = 60.0
-FRAME = Message(frame=Frame(leg=1, payload=bytes(1 << 20)))
+FRAME = Message(frame=Frame(payload=bytes(1 << 20)))
 MB = len(FRAME.frame.payload) / 1e6
 REPETITIONS = 5
 
@@ -156,7 +156,7 @@ async def _call(network: InternetNetwork, address: str, mb: int) -> dict[str, fl
         began_s = time.monotonic()
         stream = await network.dial(address, TIMEOUT_S)
         connects.append(time.monotonic() - began_s)
-        await stream.send(Message(frame=Frame(leg=1, payload=b"?")), TIMEOUT_S)
+        await stream.send(Message(frame=Frame(payload=b"?")), TIMEOUT_S)
         await stream.receive(TIMEOUT_S)
         answers.append(time.monotonic() - began_s)
         began_s = time.monotonic()

@@ -213,7 +213,7 @@ def test_training_survives_running_out_of_memory_in_the_optimizer(optimizer: str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
-async def test_running_out_of_memory_in_exchanges_only_postpones_them(tmp_path: Path, codec: str) -> None:
+async def test_running_out_of_memory_in_exchanges_only_postpones_them(tmp_path: Path, codec: Any) -> None:
     def allocate(name: str) -> None:
         if GPU.current_stream() is not training_stream:
             raise torch.OutOfMemoryError

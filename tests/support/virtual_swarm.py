@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -35,7 +35,7 @@ def tiny_run(**changes: Any) -> Manifest:
 
 
 def make_experiment(
-    algorithm: str, exchanges: int = 1, codec: str = "none", peers: int = PEERS, **changes: Any
+    algorithm: str, exchanges: int = 1, codec: Literal["modulo", "none"] = "none", peers: int = PEERS, **changes: Any
 ) -> Experiment:
     run = tiny_run(outer=OuterConfig(gain=2.0))
     run = replace(run, exchange=replace(run.exchange, per_round=exchanges, codec=codec))

@@ -307,7 +307,7 @@ async def test_an_offer_to_a_paused_peer_is_refused_with_that_reason(swarm: Memo
     await swarm.until(lambda: swarm.events("ann", "pause"))
     eve = await start_client(swarm.hub, "eve")
     stream = await eve.dial("ann:1", 5)
-    await stream.send(Message(offer=Offer(peer_id="eve")), 5)
+    await stream.send(Message(offer=Offer()), 5)
     answer = await stream.receive(5)
     assert answer is not None and answer.abort.reason == "paused"
     await stream.close()

@@ -37,7 +37,9 @@ async def test_dead_peer_is_reported_once(tmp_path: Path) -> None:
     ann, record = swarm.node("ann"), (RUN.run_id, "ben")
     # not during an exchange, which would fail once more
     await swarm.until(
-        lambda: swarm.hub.records[record] in ann.members.live and not (ann.averager._pending or ann.averager._open)
+        lambda: (
+            swarm.hub.records[record] in ann.members.live and not (ann.averager._deltas.pending or ann.averager._open)
+        )
     )
     swarm.hub.kill("ben")
     swarm.daemons["ben"].stop()
