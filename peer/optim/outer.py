@@ -45,7 +45,7 @@ SETTLING_SHARE = 0.1
 LOOKAHEAD_SWEEPS = 1.75
 """Mean age of the differences between peers, in sweeps. A lookahead of more than about 2.4 sweeps is unstable."""
 
-GAIN_EXPONENT = 0.6
+GAIN_EXPONENT = 0.5
 STEP_EXPONENT = 0.85
 
 
