@@ -149,7 +149,8 @@ class ModuloCodec:
         sample = _sample(_rotate(b, seed), seed)  # (pieces, SKETCH_SIZE)
         scales = np.abs(sample).max(1, keepdims=True) / np.float32(SKETCH_MAX)
         scales = scales.clip(min=np.finfo(np.float32).tiny)
-        return _write_floats(scales) + np.rint(sample / scales.astype(np.float64)).astype("<i2").tobytes()
+        rounded: NDArray[np.int16] = np.rint(sample / scales.astype(np.float64)).astype("<i2")
+        return _write_floats(scales) + rounded.tobytes()
 
     def encode(self, a: Tensor, sketch: Buffer, seed: bytes) -> bytes:
         """Return the grid step of each piece, followed by the residues. A step of 0 marks a piece that is equal."""
@@ -257,7 +258,7 @@ def _unpack(payload: Buffer, bits: int, shape: Shape, device: torch.device) -> T
     """Invert `_pack`, returning an int32 tensor of the given shape."""
     packed = _to_device(np.frombuffer(payload, np.uint8), device).view(-1, bits).int()
     words = (packed << _shifts(bits, 8, device)).sum(1, keepdim=True, dtype=torch.int32)
-    codes = (words >> _shifts(8, bits, device)) & (2**bits - 1)
+    codes: Tensor = (words >> _shifts(8, bits, device)) & (2**bits - 1)
     return codes.flatten()[: math.prod(shape)].view(shape)
 
 

@@ -18,8 +18,11 @@ from collections import deque
 from dataclasses import dataclass
 from statistics import median_high
 
-START_BITS_PER_S = 10e6
-"""Bandwidth assumed before the first measurement, in bit/s."""
+START_BITS_PER_S = 1e6
+"""Bandwidth assumed before the first measurement, in bit/s.
+
+The value is low, because exchanges that pile up on a slower connection would each measure only a part of its bandwidth.
+"""
 
 MEASUREMENTS = 16
 """Number of recent exchanges from which the bandwidth is estimated."""
