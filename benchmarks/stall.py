@@ -42,7 +42,6 @@ COLUMNS = {
     "exchanges": ("exchanges", ".1f"),
     "up MB": ("sent_mb", ".2f"),
     "down MB": ("received_mb", ".2f"),
-    "codec": ("codecs", ""),
 }
 
 
@@ -105,7 +104,6 @@ def run_config(round_s: float) -> Manifest:
         inner_steps=None,
         data=replace(run.data, batch=2, sequence_length=128),
         schedule=replace(run.schedule, kind="constant", warmup_rounds=1.0),
-        exchange=replace(run.exchange, codec="auto"),
     ).check()
 
 

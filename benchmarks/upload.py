@@ -8,6 +8,7 @@ sleeping. README.md in this folder says exactly what is replaced.
 from __future__ import annotations
 
 import itertools
+import math
 import random
 import sys
 import time
@@ -24,7 +25,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 
 from benchmarks.harness import STARTUP_TIMEOUT_S, EmulatedPeer, EmulatedSwarm, Report, log, run_benchmark, unix_s
 from peer import Optimizer
-from peer.core.negotiation import CPU_SHARE_WITH_GPU
 from peer.daemon.config import Config
 from peer.lm.manifest import Manifest
 from peer.lm.trainer import Trainer
@@ -50,7 +50,7 @@ COLUMNS = {
     "exchanges": ("exchanges", ".1f"),
     "memory GB": ("memory_gb", ".1f"),
     "failed": ("failed", ""),
-    "codecs": ("codecs", ""),
+    "estimated Mbit/s": ("estimated_mbit", ".1f"),
 }
 
 
@@ -71,7 +71,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     run = replace(run, data=offline_data, rounds=100_000, inner_steps=None, round_seconds=options.round_seconds)
     rows = [measure_rate(run, mbit, options.rounds, folder / f"{mbit:g}") for mbit in options.mbit or RATES_MBIT]
     title = f"2 peers of {options.model} without training, rounds of {options.round_seconds:g} s; per peer and round"
-    return Report(title, COLUMNS, rows, [row["plan"] for row in rows])
+    return Report(title, COLUMNS, rows)
 
 
 def measure_rate(run: Manifest, mbit: float, rounds: int, folder: Path) -> dict[str, Any]:
@@ -101,8 +101,7 @@ def measure_rate(run: Manifest, mbit: float, rounds: int, folder: Path) -> dict[
         "exchanges": sum(share for _, share in shares[0]) / rounds,
         "memory_gb": memory_bytes / 1e9,
         "failed": sum(each["outcome"] == "failed" for each in peers[0].events_of("skip")),
-        "codecs": ", ".join(sorted({each["codec"] for each, share in shares[0] if share})),
-        "plan": peers[0].events_of("plan")[-1]["detail"],
+        "estimated_mbit": (peers[0].events_of("exchange")[-1]["up_bits_per_s"] or 0.0) / 1e6,
     }
 
 
@@ -147,8 +146,7 @@ def run_daemon(ready: str) -> None:
         patch("peer.lm.trainer.ValidationSet.windows", lambda *_: None),
         patch("peer.replica.checkpointer.Checkpointer.is_due", False),
         patch("peer.daemon.daemon.lower_priority", lambda: None),
-        patch("peer.averaging.planner.CPU_SHARE", CPU_SHARE_WITH_GPU),
-        patch("peer.averaging.planner.Planner.note_stall", lambda *_: None),
+        patch("peer.averaging.base.CPU_SHARE", math.inf),
     ):
         peer_main()
 

@@ -13,10 +13,6 @@ import pytest
 
 from benchmarks import gpu
 from benchmarks.harness import Report, alternate, ratio_with_spread
-from peer.core.compression import parse_codec, tensor_slices
-from peer.core.divergence import MAX_SAMPLES
-from peer.lm.models.causal_lm import build_on_meta
-from peer.lm.models.configs import resolve_config
 from peer.simulation.config import Grid
 from peer.simulation.network_model import Links
 from tests.support import browser
@@ -42,9 +38,6 @@ COMMANDS = (
     "unequal",
     "upload",
 )
-CODEC = "rank4-int8"
-OVERHEAD_BYTES = 2048 + 4 * MAX_SAMPLES
-"""Offer, answer, Commit, Done, frame headers, and the sample used to estimate divergence."""
 
 
 def run(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -129,36 +122,14 @@ def test_lora_of_a_3b_model_fits_12_gb() -> None:
     assert json.loads(run("memory", "--lora", "16", "--json").stdout)["rows"][-1]["gb"] < 12
 
 
-@pytest.fixture(scope="module")
-def exchange() -> dict[str, Any]:
-    ended = run("exchange", "--quick", "--codec", CODEC, "--json")
+@pytest.mark.slow
+def test_the_yield_reaches_its_goal_and_stays_below_the_theoretical_limit() -> None:
+    """With R bits per element, no code removes more than 1 − 2^(−2R) of a normal difference."""
+    ended = run("exchange", "--steps", "4", "--model", "gpt-nano", "--json")
     assert ended.returncode == 0, ended.stderr
-    ours, hivemind = json.loads(ended.stdout)["rows"]
-    assert (ours["codec"], hivemind["codec"]) == (CODEC, "hivemind, fp16")
-    return {"ours": ours, "hivemind": hivemind}
-
-
-@pytest.mark.slow
-def test_exchange_respects_its_codec_budget(exchange: dict[str, Any]) -> None:
-    shapes = {name: tuple(weight.shape) for name, weight in build_on_meta(resolve_config("gpt-10m")).named_parameters()}
-    cut = tensor_slices(shapes, parse_codec(CODEC))
-    budget = sum(sum(part.leg_bytes) * (1 if len(part.shape) > 1 else 0.25) for part in cut)
-    sent_bytes = 1e6 * (exchange["ours"]["sent_mb"] + exchange["ours"]["received_mb"])
-    assert 0.95 * budget < sent_bytes < budget + 2 * OVERHEAD_BYTES
-
-
-@pytest.mark.slow
-def test_an_exchange_and_hivemind_both_average_the_models(exchange: dict[str, Any]) -> None:
-    assert 0 < exchange["ours"]["distance_left"] < 0.11
-    assert 0 < exchange["hivemind"]["distance_left"] < 0.2
-
-
-@pytest.mark.slow
-def test_an_unknown_codec_is_refused_in_one_sentence() -> None:
-    ended = run("exchange", "--codec", "rank0")
-    assert ended.returncode == 1
-    assert ended.stderr.startswith("exchange.py: unknown codec 'rank0'")
-    assert ended.stdout == ""
+    found = [row for row in json.loads(ended.stdout)["rows"] if "yield" in row]
+    assert len(found) == 3
+    assert all(row["bits"] > 2.5 and row["removed"] < 1 - 2**-4 and row["yield"] >= 0.28 for row in found)
 
 
 @pytest.mark.slow
