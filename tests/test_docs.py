@@ -18,7 +18,7 @@ from peer.simulation.network_model import Links
 from peer.simulation.results import Outcome
 from tests.support.markdown import ROOT, rows, section
 
-REASON_POSITIONS = {"Refusal": 0, "ProtocolError": 0, "mark_lost": 0, "connection_lost": 0, "abort": 0, "Skip": 2}
+REASON_POSITIONS = {"Refusal": 0, "ProtocolError": 0, "mark_lost": 0, "Skip": 2}
 """Functions and classes that take a reason, and its argument position."""
 
 
