@@ -69,6 +69,13 @@ async def test_a_peer_uploads_its_allowance_and_knows_its_bandwidth(tmp_path: Pa
 
 
 @pytest.mark.slow
+async def test_the_first_exchanges_do_not_congest_a_slow_connection(tmp_path: Path) -> None:
+    bits_per_s, estimate = await measure(tmp_path, Uplink(2e6), Uplink(2e6))
+    assert bits_per_s > 0.8 * 1e6
+    assert estimate == pytest.approx(2e6, rel=0.2)
+
+
+@pytest.mark.slow
 async def test_a_peer_on_a_fast_connection_uploads_as_much_as_its_limit_allows(tmp_path: Path) -> None:
     bits_per_s, _ = await measure(tmp_path, Uplink(100e6, max_upload=2e6), Uplink(20e6))
     assert 0.8 * 2e6 < bits_per_s < 1.01 * 2e6

@@ -98,6 +98,7 @@ class Scenario:
             await peer.network.start(peer.serve)
             await peer.members.publish(0, 0)
             self._run(name, peer.replica.serve_queue(STEP_S))
+            self._run(name, peer.renew_records())  # After a failed offer, a peer waits for a newer record.
         for peer in self.peers.values():
             await peer.members.refresh()
         for _ in range(ATTEMPTS):
@@ -252,6 +253,9 @@ async def _run_scenario(scenario: Scenario, turn: asyncio.Lock) -> None:
             applied = {name: scenario.has_delta(name) for name in scenario.survivors}
             assert len(set(applied.values())) == 1, f"one side alone has the delta: {applied}"
             await scenario.exchange_with_cat(*scenario.survivors)
+        except asyncio.CancelledError:
+            print({name: peer.events("skip") for name, peer in scenario.peers.items()})  # pytest shows it on failure
+            raise
         finally:
             await scenario.end()
 

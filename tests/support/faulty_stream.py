@@ -113,7 +113,8 @@ class FaultyGrpcNetwork(FaultyNetwork):
 
     def __init__(self, hub: MemoryHub, peer_id: str, fault: MessageFault = no_fault) -> None:
         super().__init__(hub, peer_id, fault)
-        self._rpc, self._port = GrpcTransport(Identity.generate()), 0
+        self.identity = Identity.generate()
+        self._rpc, self._port = GrpcTransport(self.identity), 0
 
     async def start(self, serve: Serve) -> None:
         await super().start(serve)
@@ -127,6 +128,14 @@ class FaultyGrpcNetwork(FaultyNetwork):
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         return self._faulty(await self._rpc.dial(address, timeout_s))
+
+    def _faulty(self, stream: Stream) -> FaultyStream:
+        """Identify the caller by its name on the hub instead of its key."""
+        faulty = super()._faulty(stream)
+        for name, network in self._hub.up.items():
+            if isinstance(network, FaultyGrpcNetwork) and network.identity.peer_id == faulty.peer_id:
+                faulty.peer_id = name
+        return faulty
 
     def cut(self) -> None:
         self.proxy.reset()

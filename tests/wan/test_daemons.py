@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from statistics import median
 
 import pytest
 
@@ -103,7 +102,7 @@ def test_swarm_merges_after_a_partition_that_outlasts_its_records(tmp_path: Path
         reasons = {event["reason"] for peer in peers for event in since(peer, "skip", began)}
         assert reasons <= {
             *("silent", "lost", "unreachable", "in-doubt"),
-            *("backoff", "alone", "busy", "collision", "stopping"),
+            *("backoff", "alone", "busy", "budget", "stopping"),
             "lag",  # using records from before the partition
             "harmful",  # the halves have diverged, so the loss guard may revert an early delta between them
         }
@@ -119,12 +118,10 @@ def test_exchanges_adapt_to_a_slow_lossy_connection(tmp_path: Path) -> None:
         swarm.wait(lambda: len(slow.events_of("exchange")) >= 12 and len(fast.events_of("exchange")) >= 24, DEADLINE_S)
         slow_id = slow.events_of("start")[0]["peer_id"]
         swarm.wait(lambda: sum(event["partner"] == slow_id for event in fast.events_of("exchange")) > 4, DEADLINE_S)
-        with_slow = [event["budget_bytes"] for event in fast.events_of("exchange") if event["partner"] == slow_id]
-        with_fast = [event["budget_bytes"] for event in fast.events_of("exchange") if event["partner"] != slow_id]
-        # The bandwidth is unknown during the first exchanges. A delay on a busy CPU can shrink a single later one.
-        assert 10 * max(with_slow[4:]) < median(with_fast[8:])
-        chosen = slow.events_of("plan")[-1]
-        assert chosen["up_bits_per_s"] < 0.4e6, chosen["detail"]
+        with_slow = [event for event in fast.events_of("exchange") if event["partner"] == slow_id]
+        others = [event for event in since(fast, "exchange", with_slow[0]["time"]) if event["partner"] != slow_id]
+        assert 3 * sum(event["bytes_sent"] for event in with_slow) < sum(event["bytes_sent"] for event in others)
+        assert slow.events_of("exchange")[-1]["up_bits_per_s"] < 0.4e6
         rounds = since(slow, "round", slow.events_of("exchange")[6]["time"])
         firsts = {event["partner"]: event for event in reversed(slow.events_of("exchange"))}.values()  # may end late
         planned = [event for event in since(slow, "exchange", rounds[0]["time"]) if event not in firsts]

@@ -1,0 +1,64 @@
+"""Exchanges over gRPC and real TCP: delay is not mistaken for low bandwidth."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+from peer.monitoring import event_log
+from tests.wan import Line, Lines, Wan
+from tests.wan.exchanging_peer import identity_of
+from tests.wan.test_daemons import DRAIN, FLOOD
+from tests.wan.wan import ROOT
+
+pytestmark = [pytest.mark.usefixtures("emulation"), pytest.mark.slow]
+
+BITS_PER_S = 5e6
+SHARE = 0.5
+PARTNER = Line(up_mbit=20, latency_ms=10, queue_ms=500)
+WARM_UP_S = 70.0
+MEASURED_S = 150.0
+
+
+def start(stack: ExitStack, wan: Wan, host: int, *arguments: str) -> subprocess.Popen[bytes]:
+    """Run Python on a host until the stack is closed."""
+    process = wan.popen(host, [sys.executable, *arguments], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    stack.enter_context(process)
+    stack.callback(process.kill)
+    return process
+
+
+@pytest.mark.parametrize("cause", ["latency", "another upload"])
+def test_a_delayed_peer_uploads_its_allowance_and_knows_its_bandwidth(tmp_path: Path, cause: str) -> None:
+    line = Line(up_mbit=BITS_PER_S / 1e6, latency_ms=750 if cause == "latency" else 10, queue_ms=2000)
+    with ExitStack() as stack:
+        wan = stack.enter_context(Wan(Lines((line, PARTNER, Line()))))
+        program = ("-m", "tests.wan.exchanging_peer", str(tmp_path))
+        peers = [start(stack, wan, host, *program, str(host), wan.address(0), wan.address(1)) for host in (0, 1)]
+        drain = start(stack, wan, 2, "-c", DRAIN)
+        assert all(each.stdout is not None and each.stdout.readline() for each in (*peers, drain))
+        if cause == "another upload":
+            start(stack, wan, 0, "-c", FLOOD, wan.address(2), "inf")
+        for peer in peers:
+            assert peer.stdin is not None
+            peer.stdin.close()  # starts the exchanges
+        delivered_bytes = []
+        for period_s in (WARM_UP_S, MEASURED_S):
+            with pytest.raises(subprocess.TimeoutExpired):
+                peers[0].wait(period_s)
+            delivered_bytes.append(wan.traffic(1).received_bytes)
+    events = list(event_log.read(tmp_path / f"{identity_of(0).peer_id}.jsonl"))
+    estimate = median(event["up_bits_per_s"] for event in events if event["event"] == "exchange")
+    bits_per_s = 8 * (delivered_bytes[1] - delivered_bytes[0]) / MEASURED_S
+    print(f"uploaded {bits_per_s / 1e6:.2f} Mbit/s, estimated a bandwidth of {estimate / 1e6:.2f} Mbit/s")
+    # A handshake can time out if the full queue drops its packets.
+    assert {event["reason"] for event in events if event.get("outcome") == "failed"} <= {"unreachable"}
+    # The other upload's packets are interleaved with this peer's, so the peer measures its fair share, which is half.
+    available = BITS_PER_S if cause == "latency" else BITS_PER_S / 2
+    assert 0.75 * available < estimate < 1.25 * BITS_PER_S
+    assert bits_per_s > 0.8 * SHARE * available
