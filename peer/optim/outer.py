@@ -157,7 +157,8 @@ def outer_step(state: State, gain: float, rate: float) -> None:
 def local_update_norm(state: State) -> float:
     """Return the L2 norm of the weights minus the anchor, excluding running statistics."""
     trained = {name: weight for name, weight in state.weights.items() if not is_statistic(name)}
-    return math.hypot(*(l2_norm(weight - state.anchor[name].to(weight.device)) for name, weight in trained.items()))
+    norms = [l2_norm(weight - state.anchor[name].to(weight.device)) for name, weight in trained.items()]
+    return math.hypot(*norms)
 
 
 def reset_to_anchor(state: State) -> State:
