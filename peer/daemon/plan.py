@@ -164,10 +164,13 @@ def describe_bandwidth(allowance_bits_per_s: float, tokens_per_s: float, is_meas
     Args:
         allowance_bits_per_s: Rate at which exchanges may upload.
         tokens_per_s: The peer's training speed.
-        is_measured: Whether the allowance is based on a measured bandwidth instead of an assumed one.
+        is_measured: Whether the allowance is based on a measured bandwidth instead of an assumed one. An assumed
+            bandwidth is deliberately low, so no conclusion is drawn from it.
     """
     bits = allowance_bits_per_s / tokens_per_s
-    basis = "measured" if is_measured else "assumed until an exchange measures it"
+    figure = f"{bits:,.0f} bits per token ({rate(allowance_bits_per_s)} at {tokens_per_s:,.0f} tokens/s)"
+    if not is_measured:
+        return f"with an assumed bandwidth, this peer may upload {figure}; the first exchanges will measure it"
     remedy = "raise --share or --max-upload if the connection has capacity to spare"
     if bits < SCARCE_BITS_PER_TOKEN:
         verdict = f"bandwidth is the main limit on what this peer contributes; {remedy}"
@@ -175,7 +178,4 @@ def describe_bandwidth(allowance_bits_per_s: float, tokens_per_s: float, is_meas
         verdict = f"bandwidth is not the main limit, but more of it would speed up training; {remedy}"
     else:
         verdict = "bandwidth hardly matters at this training speed"
-    return (
-        f"this peer may upload {bits:,.0f} bits per token ({rate(allowance_bits_per_s)} at {tokens_per_s:,.0f} "
-        f"tokens/s; the bandwidth is {basis}), so {verdict}"
-    )
+    return f"with the measured bandwidth, this peer may upload {figure}, so {verdict}"
