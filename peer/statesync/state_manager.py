@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from peer.core.member import Member
-from peer.core.state import State, all_finite
+from peer.core.state import State, all_finite, is_statistic
 from peer.core.summary import CLEAR_MARGIN, StateSummary
 from peer.core.validation import Validation, ValidationMonitor, with_margin
 from peer.errors import Cancelled
@@ -150,11 +150,10 @@ class StateManager:
         return replace(self.replica.summary, validation=validation)
 
     def _check_anchor(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
-        """Discard a donor's outer momentum if the loss of its anchor exceeds `max_loss`.
-
-        An honest anchor is an average of recent weights. Any other anchor would push the weights away from it.
-        """
-        measured = self.validator.measure(state.model_tensors | state.anchor, cancelled)
+        """Discard a donor's outer momentum if following it for one local update raises the loss above `max_loss`."""
+        trained = {name: weight for name, weight in state.weights.items() if not is_statistic(name)}
+        ahead = {name: weight.lerp(state.anchor[name], -1.0) for name, weight in trained.items()}
+        measured = self.validator.measure(state.model_tensors | ahead, cancelled)
         # The negated comparison is also true if the loss is NaN.
         if measured is None or not measured.loss <= max_loss:
             state.anchor = state.weights
