@@ -42,11 +42,8 @@ SWEEPS_PER_LAG = 4.0
 SETTLING_SHARE = 0.1
 """Maximum fraction of the run that the momentum may take to build up. Its time constant is gain × lag."""
 
-LOOKAHEAD_SWEEPS = 1.75
-"""Mean age of the differences between peers, in sweeps. A lookahead of more than about 2.4 sweeps is unstable."""
-
-GAIN_EXPONENT = 0.5
-STEP_EXPONENT = 0.85
+LOOKAHEAD_SWEEPS = 1.7
+"""Time until a difference between equal peers has been averaged out, in sweeps."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +56,7 @@ class Conditions:
         round_steps: Length of a round.
         run_steps: Length of the run.
         inner_momentum: Momentum factor (or β₁) of the inner optimizer.
+        max_pull: Fraction of the way that this peer moves toward the partner with the highest work weight.
     """
 
     peers: float
@@ -66,6 +64,7 @@ class Conditions:
     round_steps: float
     run_steps: float
     inner_momentum: float = 0.0
+    max_pull: float = 0.5
 
 
 @dataclass(frozen=True)
@@ -112,9 +111,12 @@ class OuterConfig:
         mixing = min(1.0, lag_steps / (SWEEPS_PER_LAG * conditions.sweep_steps))
         peers = 1 + mixing * (conditions.peers - 1)
         max_gain = max(1.0, SETTLING_SHARE * conditions.run_steps / lag_steps)
-        gain = min(peers**GAIN_EXPONENT, max_gain) if self.gain == "auto" else self.gain
-        lr_scale = min(self.max_lr_scale, max(1.0, peers**STEP_EXPONENT / gain))
-        lookahead = (1 - 1 / gain) * min(1.0, LOOKAHEAD_SWEEPS * conditions.sweep_steps / lag_steps)
+        gain = min(math.sqrt(peers), max_gain) if self.gain == "auto" else self.gain
+        lr_scale = min(self.max_lr_scale, max(1.0, peers**0.75 / gain))
+        # Looking too far ahead is unstable. Differences disappear sooner if there are few peers or heavier partners.
+        momentum = 1 - 1 / min(gain, math.sqrt(peers))
+        horizon_steps = LOOKAHEAD_SWEEPS * conditions.sweep_steps / max(1.0, 2 * conditions.max_pull)
+        lookahead = momentum * min(1.0, horizon_steps / lag_steps)
         return OuterSettings(gain, lag_steps, lr_scale, lookahead)
 
     def _lag_steps(self, conditions: Conditions) -> float:

@@ -18,7 +18,7 @@ from torch import Tensor
 from peer.core.member import Claims, Member
 from peer.core.state import SCALARS, State, Tensors, copy_tensors, offloaded_copy
 from peer.core.summary import StateSummary, WeightsStatus
-from peer.core.token_count import combined_speed, max_plausible_weight
+from peer.core.token_count import combined_speed, max_plausible_weight, partner_pull
 from peer.optim.outer import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, local_update_norm, momentum_of, outer_step
 from peer.replica.round_clock import RoundClock
 from peer.replica.step_queue import StepQueue, WeightsLock
@@ -146,6 +146,7 @@ class Replica:
             round_steps=clock.round_steps,
             run_steps=clock.run_steps,
             inner_momentum=momentum_of(self.optimizer),
+            max_pull=partner_pull(self.work_weight, max(self._other_weights, default=0.0)),
         )
         self.outer = self.run.outer.adapt(conditions)
 
