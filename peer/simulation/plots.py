@@ -91,6 +91,7 @@ def _speedup_figure(speedups: Mapping[str, float]) -> Figure:
 def bandwidth_figure(curves: Mapping[str, Sequence[Row]]) -> Figure:
     """Return a plot of the speed-up against the bits uploaded per token, with one line per algorithm."""
     from matplotlib.figure import Figure
+    from matplotlib.ticker import LogLocator, NullFormatter
 
     first = next(iter(curves.values()))[0]
     picture = Figure(figsize=(7, 4.4), layout="constrained")
@@ -102,7 +103,9 @@ def bandwidth_figure(curves: Mapping[str, Sequence[Row]]) -> Figure:
     )
     for algorithm, rows in curves.items():
         axes.plot([row.bits_per_token for row in rows], [row.speedup or 0.0 for row in rows], "o-", label=algorithm)
+    axes.xaxis.set_major_locator(LogLocator(subs=(1, 3)))
     axes.xaxis.set_major_formatter("{x:,g}")
+    axes.xaxis.set_minor_formatter(NullFormatter())
     axes.set_ylim(bottom=0)
     axes.grid(alpha=0.3, which="both")
     axes.legend(loc="lower right")
