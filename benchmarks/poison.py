@@ -52,7 +52,7 @@ NONE, CAPPED = "none", "inflated weight, max_speed"
 
 SETTINGS = toml.merge(
     toml.parse(toml.read(ROOT / "benchmarks" / "speedup.toml"))["common"],
-    {"round_seconds": 8, "data": {"corpus": "moby-dick"}, "inner": {"lr": 0.015}, "exchange": {"per_round": 8}},
+    {"round_seconds": 8, "data": {"corpus": "moby-dick"}, "inner": {"lr": 0.015}, "exchange": {"per_round": 16}},
 )
 
 COLUMNS = {

@@ -112,7 +112,7 @@ class OuterConfig:
         peers = 1 + mixing * (conditions.peers - 1)
         max_gain = max(1.0, SETTLING_SHARE * conditions.run_steps / lag_steps)
         gain = min(math.sqrt(peers), max_gain) if self.gain == "auto" else self.gain
-        lr_scale = min(self.max_lr_scale, max(1.0, peers**0.75 / gain))
+        lr_scale = min(self.max_lr_scale, math.sqrt(peers), max(1.0, peers**0.75 / gain))
         # Looking too far ahead is unstable. Differences disappear sooner if there are few peers or heavier partners.
         momentum = 1 - 1 / min(gain, math.sqrt(peers))
         horizon_steps = LOOKAHEAD_SWEEPS * conditions.sweep_steps / max(1.0, 2 * conditions.max_pull)
