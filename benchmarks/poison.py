@@ -23,8 +23,6 @@ from peer.system import toml
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
-from functools import partial
-
 import torch
 from torch import Tensor
 
@@ -37,7 +35,7 @@ from peer.daemon import local_swarm
 from peer.daemon.local_swarm import LocalPeer
 from peer.replica import validator
 from peer.replica.replica import Replica
-from peer.simulation.async_gossip import AsyncGossip
+from peer.simulation.async_gossip import AsyncGossip, VirtualNode
 from peer.simulation.config import experiment
 from peer.simulation.runner import Simulation, load_corpus
 from peer.storage.home import Home
@@ -115,20 +113,25 @@ def simulate(attack: str, rounds: int, seed: int) -> list[float]:
     for node in list(simulation.algorithm.nodes.values())[HONEST:]:
         if attack in FALSE_CLAIMS:
             claim_falsely(node.peer.replica, *FALSE_CLAIMS[attack])
-            continue
-        node.shown_state = partial(present, SIMULATED_ATTACKS[attack](), states, node.index)
-        node.peer.replica.add_delta = lambda delta, factor: None  # type: ignore[method-assign]
+        else:
+            make_dishonest(node, SIMULATED_ATTACKS[attack](), states)
     while not simulation.over:
         simulation.advance()
     return list(simulation.measure().heldout_peers[:HONEST])
 
 
-def present(attack: Attack, states: Sequence[State], me: int, partner: int) -> State:
-    """Return the state that an attacker shows. It has the partner's momentum, so the delta is what the attack chose."""
-    weights, other = attack(states, me, partner), states[partner]
-    return State(
-        weights, {name: x - (other.weights[name].detach() - other.anchor[name]) for name, x in weights.items()}
-    )
+def make_dishonest(node: VirtualNode, attack: Attack, states: Sequence[State]) -> None:
+    """Make a simulated peer present the weights that an attack chooses, and ignore all deltas."""
+
+    def shown_state(partner: int) -> State:
+        # Copy the partner's momentum, so that the delta is exactly the difference that the attack chose.
+        weights = attack(states, node.index, partner)
+        other = states[partner]
+        updates = {name: other.weights[name].detach() - other.anchor[name] for name in weights}
+        return State(weights, anchor={name: weights[name] - updates[name] for name in weights})
+
+    node.shown_state = shown_state
+    node.peer.replica.add_delta = lambda delta, factor: None  # type: ignore[method-assign]
 
 
 def claim_falsely(replica: Replica, inflation: int, trains: bool) -> None:
@@ -271,9 +274,8 @@ def replace_weights(change: Callable[[str, Tensor], Tensor]) -> None:
     """Make this process's exchanges read modified weights and discard deltas."""
 
     def read_changed(self: Batch, state: State, lookahead: float) -> Tensor:
-        return self.gather(
-            {piece.name: change(piece.name, state.weights[piece.name].detach()) for piece in self.pieces}
-        )
+        names = {piece.name for piece in self.pieces}
+        return self.gather({name: change(name, state.weights[name].detach()) for name in names})
 
     Batch.read = read_changed  # type: ignore[method-assign]
     Delta.add_ = lambda *_: None  # type: ignore[method-assign]

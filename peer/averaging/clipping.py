@@ -6,6 +6,7 @@ network partition. The weights of such a peer can therefore move toward those of
 that peer's effect on the others.
 
 Exchanges cover different parts of the model, so deltas are compared by the root mean square (RMS) of each tensor.
+Distances between peers grow with the learning rate, so recorded values are scaled up as the learning rate warms up.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ class DeltaClipper:
 
     def __init__(self) -> None:
         self._recent: dict[str, dict[str, float]] = defaultdict(dict)  # tensor name → partner → RMS, oldest first
+        self._peak_lr = 0.0
 
     def judge(self, partner: str, norms: Mapping[str, float], sizes: Mapping[str, int], model_rms: float) -> Verdict:
         """Compare a delta with recent ones, and record it.
@@ -91,6 +93,16 @@ class DeltaClipper:
         tensor_ratio = max(rms[name] / max(usual[name], whole_usual) for name in norms)
         excess = max(whole_rms / whole_usual / MAX_RATIO, tensor_ratio / MAX_TENSOR_RATIO)
         return Verdict(1 / max(1.0, excess), excess > 1, excess > REFUSAL_RATIO)
+
+    def follow_lr(self, lr: float) -> None:
+        """Scale the recorded deltas if the learning rate has reached a new maximum."""
+        if lr > self._peak_lr:
+            if self._peak_lr:
+                for recent in self._recent.values():
+                    recent.update({partner: rms * lr / self._peak_lr for partner, rms in recent.items()})
+            else:
+                self._recent.clear()  # Deltas from before the first step say nothing about those that follow.
+            self._peak_lr = lr
 
     def _usual_rms(self, name: str) -> float:
         values = self._recent[name].values()

@@ -47,6 +47,7 @@ class DeltaQueue:
         """
         delta = exchange.delta
         model_rms = exchange.model_norm / math.sqrt(self._size)
+        self._clipper.follow_lr(self._replica.lr)
         verdict = self._clipper.judge(exchange.partner, delta.norms, delta.layout.sizes, model_rms)
         offended = self._stats.scores.backoff(exchange.partner).offenses > 0
         is_foreign = exchange.has_other_data and exchange.divergence > ALARM_ON

@@ -91,6 +91,7 @@ class Replica:
         self.weights_status: WeightsStatus = "initial" if run.init_hash in ("", state.init_hash) else "missing"
         self.revision, self.is_active, self.is_final = 0, False, False
         self.sweep_s = math.inf
+        self._lr: Tensor | float = 0.0
         self.outer = OuterSettings()
         self._steps_since_outer = 0
         self._names = {weight: name for name, weight in state.weights.items()}
@@ -125,6 +126,7 @@ class Replica:
             try:
                 for group, key, value in scaled:
                     group[key] = value * factors[key]
+                self._lr = groups[0].get("lr") or 0.0
                 result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
             finally:
                 # Restore the unscaled values, because PyTorch schedulers use them to compute the next learning rate.
@@ -166,6 +168,11 @@ class Replica:
         self.weights_status = "trained"
 
     @property
+    def lr(self) -> float:
+        """The learning rate of the first parameter group in the last inner step, or 0 before the first step."""
+        return float(self._lr)
+
+    @property
     def lookahead(self) -> float:
         """The factor κ of `peer.optim.outer`. After the last round, the weights themselves are averaged."""
         return 0.0 if self.clock.run_is_over else self.outer.lookahead
@@ -189,7 +196,8 @@ class Replica:
     def end_round(self) -> RoundStats:
         """Finish the round and begin the next one."""
         state, clock, losses = self.state, self.clock, self._round_losses()
-        lr, seconds = float(self.optimizer.param_groups[0].get("lr") or 0.0) * self.lr_factor, clock.elapsed_s
+        lr = float(self.optimizer.param_groups[0].get("lr") or 0.0) * self.lr_factor
+        seconds = clock.elapsed_s
         with self.lock.for_update():
             if self._steps_since_outer:
                 self._outer_step()
