@@ -39,7 +39,7 @@ class DeltaQueue:
     def clip(self, exchange: Exchange) -> Refusal | None:
         """Scale down or refuse a delta that is much larger than recent deltas.
 
-        A delta that is scaled down is also kept only if it lowers the validation loss. Otherwise, an attacker could
+        An outlier that is scaled down is also kept only if it lowers the validation loss. Otherwise, an attacker could
         push this peer by the maximum amount in every exchange.
 
         Each peer clips the delta independently of its partner. Clipping therefore shifts the mean of the swarm's
@@ -53,7 +53,7 @@ class DeltaQueue:
         is_foreign = exchange.has_other_data and exchange.divergence > ALARM_ON
         exchange.suspicious = offended or is_foreign or verdict.is_outlier
         exchange.clipping = verdict.factor
-        exchange.must_improve |= verdict.factor < 1
+        exchange.must_improve |= verdict.is_outlier and verdict.factor < 1
         # The weights of a much faster peer can legitimately differ from those of a slow majority. Its deltas are
         # therefore clipped but not refused, so that the peer is not banned.
         if verdict.is_excessive and exchange.pull <= 1 - LIGHT_PULL:
