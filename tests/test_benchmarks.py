@@ -64,7 +64,7 @@ def test_two_variants_run_in_alternating_order() -> None:
     assert ratio_with_spread(pairs) == {"ratio": 0.5, "lowest_ratio": 0.5, "highest_ratio": 0.5}
 
 
-@pytest.mark.parametrize("name", ["speedup", "grids/large", "grids/long", "grids/published"])
+@pytest.mark.parametrize("name", ["speedup", "grids/home_swarm", "grids/published"])
 def test_the_simulator_accepts_the_experiments(name: str) -> None:
     grid = Grid.load(ROOT / "benchmarks" / f"{name}.toml")
     for experiment in grid.experiments:

@@ -102,7 +102,7 @@ def run_id() -> str:
 
 
 def frame(number: int, size_bytes: int = 1) -> Message:
-    return Message(frame=Frame(leg=1, payload=number.to_bytes(4) * (size_bytes // 4 + 1)))
+    return Message(frame=Frame(payload=number.to_bytes(4) * (size_bytes // 4 + 1)))
 
 
 # ---------------------------------------------------------------- member records

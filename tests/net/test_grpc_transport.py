@@ -58,11 +58,11 @@ async def test_cancelled_send_keeps_messages_intact_and_in_order() -> None:
 
     async def serve(stream: Stream) -> None:
         while (message := await stream.receive(S)) is not None:
-            received.append(message.frame.leg)
+            received.append(message.frame.payload[0])
             await stream.send(Message(), S)
 
     def chunk(number: int) -> Message:
-        return Message(frame=Frame(leg=number, payload=bytes(10_000)))
+        return Message(frame=Frame(payload=bytes([number]) * 10_000))
 
     async with transport(serve) as rpc:
         stream = await rpc.dial(rpc.address(), S)

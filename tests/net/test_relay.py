@@ -21,7 +21,7 @@ from peer.net.relay import RelayServer, seen_address
 from peer.wire.peer_pb2 import Frame, Invitation, Message
 from tests.net.streams import HELLO, S, ask, echo
 
-LARGE = Message(frame=Frame(leg=1, payload=bytes(range(256)) * 4096))
+LARGE = Message(frame=Frame(payload=bytes(range(256)) * 4096))
 
 
 @dataclass

@@ -100,7 +100,7 @@ def test_modified_byte_is_detected(position: int, change: int) -> None:
         (signed_record(round=2**63), "round"),
         (signed_record(tokens_per_s=-1.0), "tokens_per_s"),
         (signed_record(up_bits_per_s=math.inf), "up_bits_per_s"),
-        (signed_record(partners=[OTHER.peer_id] * 4), "partners"),
+        (signed_record(partners=[OTHER.peer_id] * 5), "partners"),
         (signed_record(partners=["x\n" * 16]), "partners"),
         (signed_record(addresses=["x" * 250 + ":1"] * 6 + ["y" * 900]), "exceeds 2048"),
         (

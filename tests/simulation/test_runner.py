@@ -54,7 +54,7 @@ def test_measurements_match_measure_losses() -> None:
     assert point.heldout_peers == pytest.approx(truth.peers, abs=1e-5)
     assert point.divergence == pytest.approx(truth.divergence, rel=1e-5)
     outcome = simulation._outcome(point)
-    assert (outcome.rounds, outcome.peers, outcome.seconds_simulated) == (4, 4, 15.0)  # with the final exchanges
+    assert (outcome.rounds, outcome.peers, outcome.seconds_simulated) == (4, 4, 12.0)  # without the final averaging
 
 
 def test_peers_converge_without_training_after_the_last_round() -> None:
@@ -69,11 +69,12 @@ def test_peers_converge_without_training_after_the_last_round() -> None:
     assert [(state.step, state.round) for state in states] == progress
     assert_close(mean(weights(simulation.world)), mean(before), atol=1e-6)
     assert simulation.measure().divergence < 0.5 * point.divergence
-    assert simulation.measure().bytes > point.bytes
+    assert (simulation.measure().bytes, simulation.measure().seconds) == (point.bytes, point.seconds)
+    assert simulation.world.now_s > point.seconds
 
 
 def test_without_exchanges_the_simulation_ends_with_the_last_round() -> None:
-    assert finished(make_experiment("peerloom", 0)).measure().seconds == 12.0
+    assert finished(make_experiment("peerloom", 0)).world.now_s == 12.0
 
 
 def test_measuring_has_no_side_effects() -> None:
@@ -116,7 +117,7 @@ def test_links_and_churn_are_read_from_files(tmp_path: Path) -> None:
     trace.write_text("2.0 1 leave\n")
     simulation = finished(replace(make_experiment("peerloom"), links=links, churn=str(trace)))
     point = simulation.measure()
-    assert (4 + 1) * 3 * 0.5 <= point.seconds < (4 + 1) * 3 * 0.5 + 0.1  # and until the last delta has arrived
+    assert point.seconds == 4 * 3 * 0.5
     assert len(point.heldout_peers) == 3
 
 
