@@ -15,6 +15,7 @@ from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import create_run, organizer_key, present_round, sign_and_save, with_finish
 from peer.monitoring.status import read_status
 from peer.optim.inner import Kind, ScheduleConfig, amended_lr_factor
+from peer.optim.outer import OuterConfig
 from peer.storage.home import Home
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
