@@ -50,6 +50,12 @@ An exchange takes about 20 round trips, most of them in TCP slow start, so a pee
 concurrent exchanges to use its allowance. Otherwise, the token bucket keeps their number far below these limits.
 """
 
+RELAYED_BITS_PER_S = 1e6
+"""Maximum upload rate of the exchanges that a peer offers through relays, which are other volunteers' connections.
+
+These exchanges also run one at a time, because a relay accepts only two connections per peer.
+"""
+
 MIN_EXCHANGE_S = 0.1
 """A peer takes part in at most one exchange per this many seconds, because each has a fixed cost in CPU time."""
 
@@ -107,6 +113,7 @@ class BaseAverager(ABC):
         self._random = random.Random(members.peer_id)
         self._open: list[Exchange] = []
         self._leaving = self._suspended = False
+        self._relay_free_s = -math.inf  # earliest time of the next offer through a relay
         self._cpu_s = 0.0  # CPU time of the last exchange
         self.pacer = Pacer(budget, self._model.slice_bytes, stats.now())
         self._sweep = SweepTimer(self._model.count, stats.now())
@@ -196,6 +203,9 @@ class BaseAverager(ABC):
         return max(0, math.ceil(self._model.count / 2) - held)
 
     def _can_offer_to(self, partner: str) -> bool:
+        is_relayed = self._stats.scores.is_relayed
+        if is_relayed(partner):
+            return self._stats.now() >= self._relay_free_s and not any(is_relayed(each.partner) for each in self._open)
         is_waiting = any(each.partner == partner and each.protocol is None for each in self._open)
         return not is_waiting and self._slice_quota(partner, self._open) > 0
 
@@ -374,6 +384,8 @@ class BaseAverager(ABC):
         if exchange.role == "responder":
             self._outcomes.add(exchange.exchange_id, exchange.applied)
         self._reserve(exchange, exchange.bytes[0])
+        if exchange.role == "initiator" and self._stats.scores.is_relayed(exchange.partner):
+            self._relay_free_s = self._stats.now() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
         if exchange.applied:
             fraction = exchange.delta.layout.sizes.total() / sum(self._model.sizes.values())
             exchange.divergence = estimate_divergence(exchange.delta.distance, fraction, exchange.model_norm)

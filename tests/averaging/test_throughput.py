@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import pytest
 
@@ -28,10 +29,17 @@ QUEUED = Uplink(5e6, delay_s=2.0)
 """Another upload keeps the queue full. See tests/wan/test_throughput.py for a real competing TCP connection."""
 
 
-async def measure(folder: Path, *uplinks: Uplink) -> tuple[float, float]:
+class RelayedNetwork(ShapedNetwork):
+    async def dial(self, address: str, timeout_s: float) -> Any:
+        stream: Any = await super().dial(address, timeout_s)
+        stream.is_relayed = True
+        return stream
+
+
+async def measure(folder: Path, *uplinks: Uplink, kind: type[ShapedNetwork] = ShapedNetwork) -> tuple[float, float]:
     """Return the upload rate and the median bandwidth estimate of the first peer, in bit/s."""
     hub = MemoryHub()
-    networks = [ShapedNetwork(hub, f"peer{number}", uplink) for number, uplink in enumerate(uplinks)]
+    networks = [kind(hub, f"peer{number}", uplink) for number, uplink in enumerate(uplinks)]
     peers = [
         ExchangePeer(each, folder, UNCOMPRESSED, shapes=LARGE, budget=BandwidthBudget(0.5, each.uplink.max_upload))
         for each in networks
@@ -79,3 +87,9 @@ async def test_the_first_exchanges_do_not_congest_a_slow_connection(tmp_path: Pa
 async def test_a_peer_on_a_fast_connection_uploads_as_much_as_its_limit_allows(tmp_path: Path) -> None:
     bits_per_s, _ = await measure(tmp_path, Uplink(100e6, max_upload=2e6), Uplink(20e6))
     assert 0.8 * 2e6 < bits_per_s < 1.01 * 2e6
+
+
+@pytest.mark.slow
+async def test_exchanges_through_a_relay_are_limited_far_below_the_allowance(tmp_path: Path) -> None:
+    bits_per_s, _ = await measure(tmp_path, Uplink(20e6), Uplink(20e6), kind=RelayedNetwork)
+    assert 0.5e6 < bits_per_s < 2.2e6  # the offers of both peers
