@@ -235,9 +235,10 @@ async def test_grpc_prints_nothing_for_a_port_in_use() -> None:
 async def test_a_full_server_refuses_streams_until_one_closes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_transport, "MAX_STREAMS", 2)
     async with transport(echo) as rpc:
-        first, second, third = [await rpc.dial(rpc.address(), S) for _ in range(3)]
+        first, second = [await rpc.dial(rpc.address(), S) for _ in range(2)]
         for stream in (first, second):
             assert await ask(stream) == HELLO
+        third = await rpc.dial(rpc.address(), S)  # only now, or it could reach the server before the second stream
         with pytest.raises(Unreachable):
             await ask(third)
         await first.close()
