@@ -23,22 +23,19 @@ from peer.system import toml
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
-from functools import partial
-
 import torch
 from torch import Tensor
 
 from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark
 from peer.averaging import clipping
+from peer.averaging.delta import Batch, Delta
 from peer.cli.main import main as run_peer
-from peer.core.compression import ModelDelta
 from peer.core.state import State, Tensors
 from peer.daemon import local_swarm
 from peer.daemon.local_swarm import LocalPeer
 from peer.replica import validator
 from peer.replica.replica import Replica
-from peer.replica.step_queue import WeightsView
-from peer.simulation.async_gossip import AsyncGossip
+from peer.simulation.async_gossip import AsyncGossip, VirtualNode
 from peer.simulation.config import experiment
 from peer.simulation.runner import Simulation, load_corpus
 from peer.storage.home import Home
@@ -53,7 +50,7 @@ NONE, CAPPED = "none", "inflated weight, max_speed"
 
 SETTINGS = toml.merge(
     toml.parse(toml.read(ROOT / "benchmarks" / "speedup.toml"))["common"],
-    {"round_seconds": 8, "data": {"corpus": "moby-dick"}, "inner": {"lr": 0.015}, "exchange": {"per_round": 4}},
+    {"round_seconds": 8, "data": {"corpus": "moby-dick"}, "inner": {"lr": 0.015}, "exchange": {"per_round": 16}},
 )
 
 COLUMNS = {
@@ -116,12 +113,25 @@ def simulate(attack: str, rounds: int, seed: int) -> list[float]:
     for node in list(simulation.algorithm.nodes.values())[HONEST:]:
         if attack in FALSE_CLAIMS:
             claim_falsely(node.peer.replica, *FALSE_CLAIMS[attack])
-            continue
-        node.shown_weights = partial(SIMULATED_ATTACKS[attack](), states, node.index)
-        node.peer.replica.add_delta = lambda delta, factor: None  # type: ignore[method-assign]
+        else:
+            make_dishonest(node, SIMULATED_ATTACKS[attack](), states)
     while not simulation.over:
         simulation.advance()
     return list(simulation.measure().heldout_peers[:HONEST])
+
+
+def make_dishonest(node: VirtualNode, attack: Attack, states: Sequence[State]) -> None:
+    """Make a simulated peer present the weights that an attack chooses, and ignore all deltas."""
+
+    def shown_state(partner: int) -> State:
+        # Copy the partner's momentum, so that the delta is exactly the difference that the attack chose.
+        weights = attack(states, node.index, partner)
+        other = states[partner]
+        updates = {name: other.weights[name].detach() - other.anchor[name] for name in weights}
+        return State(weights, anchor={name: weights[name] - updates[name] for name in weights})
+
+    node.shown_state = shown_state
+    node.peer.replica.add_delta = lambda delta, factor: None  # type: ignore[method-assign]
 
 
 def claim_falsely(replica: Replica, inflation: int, trains: bool) -> None:
@@ -262,13 +272,13 @@ def start_dishonest(attack: str, folder: Path, number: int, bootstrap: str) -> s
 
 def replace_weights(change: Callable[[str, Tensor], Tensor]) -> None:
     """Make this process's exchanges read modified weights and discard deltas."""
-    read = WeightsView.read
 
-    def read_changed(self: WeightsView, name: str, use: Callable[[Tensor], Tensor]) -> Tensor:
-        return read(self, name, lambda tensor: use(change(name, tensor)))
+    def read_changed(self: Batch, state: State, lookahead: float) -> Tensor:
+        names = {piece.name for piece in self.pieces}
+        return self.gather({name: change(name, state.weights[name].detach()) for name in names})
 
-    WeightsView.read = read_changed  # type: ignore[assignment, method-assign]
-    ModelDelta.add_ = lambda *_: None  # type: ignore[method-assign]
+    Batch.read = read_changed  # type: ignore[method-assign]
+    Delta.add_ = lambda *_: None  # type: ignore[method-assign]
 
 
 def random_like(name: str, x: Tensor) -> Tensor:

@@ -26,7 +26,7 @@ File format:
   algorithm = "diloco"
   [[run]]
   label = "peerloom"
-  vary = { "exchange.codec" = ["rank4-int4", "none"] }    # one run per combination
+  vary = { bits_per_token = [30, 130, 600] }              # one run per combination
 
 Relative paths are resolved against the folder that contains the file.
 
@@ -43,7 +43,7 @@ LINES = 10
     epilog=FORMAT
     + examples(
         "peer simulate compare grid.toml",
-        'peer simulate compare grid.toml --out grid --jobs 8 --only DiLoCo --only "4 × rank 4" --seed 0',
+        "peer simulate compare grid.toml --out grid --jobs 8 --only DiLoCo --only peerloom --seed 0",
     ),
 )
 @click.argument("file", metavar="FILE.toml", type=click.Path(path_type=Path))

@@ -41,7 +41,7 @@ class Progress:
     """A snapshot of a peer's progress. Work is measured in the unit given by `Run.unit`.
 
     Attributes:
-        round: Number of completed outer steps.
+        round: Number of completed rounds.
         rounds: Maximum number of rounds in the run.
         fraction: Completed fraction of the current round, from 0 to 1.
         steps: Number of inner steps taken in the current round.
@@ -52,6 +52,9 @@ class Progress:
         work_per_s: Throughput of this peer, in units of work per second.
         others_per_s: Combined throughput of the other peers, in units of work per second.
         revision: A counter that changes whenever the weights are replaced by those of a checkpoint or another peer.
+        bandwidth_bits_per_s: Upload bandwidth as measured in recent exchanges, or None until it has been measured.
+        allowance_bits_per_s: Rate at which exchanges may upload. Until the bandwidth has been measured, this rate is
+            based on an assumed bandwidth.
     """
 
     round: int
@@ -65,6 +68,8 @@ class Progress:
     work_per_s: float
     others_per_s: float
     revision: int
+    bandwidth_bits_per_s: float | None
+    allowance_bits_per_s: float
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -85,7 +90,7 @@ class Optimizer(torch.optim.Optimizer):
             deltas, and to ensure that trained weights are never replaced by worse weights. If omitted, this peer trusts
             the progress reported by other peers. If all peers use the same validation set, set ``eval_fn.dataset`` to
             the name of that dataset so that peers can compare their losses.
-        offload: Whether to offload the outer optimizer's state (two copies of the parameters) to the CPU.
+        offload: Whether to offload the outer optimizer's state (one copy of the parameters) to the CPU.
         share_frozen: Whether to include frozen parameters in checkpoints and downloads. Set to False if every peer
             loads the frozen parameters itself, as with the base model of a LoRA adapter. In that case, the frozen
             parameters are not verified.
@@ -125,7 +130,7 @@ class Optimizer(torch.optim.Optimizer):
         state = state_of(model, share_frozen)
         state.init_hash = hash_model(state)
         if isinstance(offload, bool):
-            offload = dict.fromkeys(("anchor", "momentum"), state.weights) if offload else {}
+            offload = {"anchor": state.weights} if offload else {}
         self._replica = replica = Replica(swarm.run, state, optimizer, offload)
         swarm.info.model = swarm.info.model or type(model).__name__
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
@@ -140,7 +145,7 @@ class Optimizer(torch.optim.Optimizer):
     ) -> Any:
         """Perform an inner optimization step and apply the deltas received from other peers.
 
-        At the end of a round, this method also performs the outer step and saves a checkpoint if one is due.
+        This method also performs an outer step and saves a checkpoint whenever they are due.
 
         This method never waits for another peer during training. However, it does block while this peer is paused and
         during the final averaging after the last round. Once `finished` is True, this method is a no-op.
@@ -172,7 +177,7 @@ class Optimizer(torch.optim.Optimizer):
                 with defer_interrupt():
                     self._check_unchanged()
                     # If the peer is pausing or leaving, a queued job may save a checkpoint here. In that case, the
-                    # outer step is skipped.
+                    # round is not completed.
                     replica.queue.serve()
                     if replica.is_active and replica.clock.round_is_over and replica.check_finite():
                         self._node.end_round()
@@ -236,6 +241,7 @@ class Optimizer(torch.optim.Optimizer):
     def progress(self) -> Progress:
         """The current progress of this peer and its swarm."""
         clock = self._replica.clock
+        pacer = self._node.averager.pacer
         return Progress(
             round=clock.round,
             rounds=clock.rounds,
@@ -248,6 +254,8 @@ class Optimizer(torch.optim.Optimizer):
             work_per_s=clock.work_per_s,
             others_per_s=clock.others_per_s,
             revision=self._replica.revision,
+            bandwidth_bits_per_s=pacer.bandwidth.bits_per_s,
+            allowance_bits_per_s=pacer.allowance,
         )
 
     # ------------------------------------------------------------------ the wrapped optimizer

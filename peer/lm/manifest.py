@@ -320,7 +320,7 @@ class Manifest(Run):
         width = self.config.get("n_embd") or self.config.get("hidden_size") or 4096
         inner = InnerConfig(lr=round(1 / max(512, width), 5), beta1=0.5, weight_decay=0.0)  # see docs/fine-tuning.md
         run = replace(
-            self, lora=lora, init_hash="", data=data, inner=inner, outer=OuterConfig(momentum=0.0, max_lr_scale=1.5)
+            self, lora=lora, init_hash="", data=data, inner=inner, outer=OuterConfig(gain=1.0, max_lr_scale=1.5)
         )
         run = replace(run, exchange=replace(run.exchange, non_iid=True))
         return replace(run, round_seconds=LORA_ROUND_S, inner_steps=None).with_length(None, LORA_EPOCHS, None)
@@ -351,10 +351,10 @@ class Manifest(Run):
     def disk_budget(self, weights_bytes: int) -> int | None:
         """Return the disk budget in bytes for a LoRA run, or None for other runs.
 
-        The budget covers one full checkpoint (five times the size of the adapters), three more copies of the adapters,
+        The budget covers one full checkpoint (four times the size of the adapters), three more copies of the adapters,
         and file headers.
         """
-        return 8 * weights_bytes + 2**20 if self.lora else None
+        return 7 * weights_bytes + 2**20 if self.lora else None
 
     def with_bundled_text(self) -> Manifest:
         """Return a copy of this run that trains on the bundled text, for offline use."""

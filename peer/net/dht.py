@@ -53,7 +53,7 @@ and `MAX_ADDRESSES`.
 RECORD_DOMAIN = b"peerloom record v1\0"
 MAX_RECORD_BYTES = 2048
 MAX_ADDRESSES = 8
-MAX_PARTNERS = 3
+MAX_PARTNERS = 4
 _MEASURES = {"loss": 1e4, "tokens_per_s": 1e12, "up_bits_per_s": 1e15}
 """Mapping from each numeric field of `Claims` to its highest plausible value."""
 
@@ -85,7 +85,7 @@ def sign_record(member: Member, identity: Identity) -> bytes:
         swarm_size=member.swarm_size,
         summary=claims.state.to_wire(),
         **{name: getattr(claims, name) for name in _MEASURES if _is_plausible(name, getattr(claims, name))},
-        partners=[partner for partner in claims.partners if _PEER_ID.fullmatch(partner)],
+        partners=[partner for partner in claims.partners if _PEER_ID.fullmatch(partner)][:MAX_PARTNERS],
     ).SerializeToString()
     signed = SignedRecord(
         record=record, public_key=identity.public_key, signature=identity.sign(RECORD_DOMAIN + record)

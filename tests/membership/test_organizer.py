@@ -15,6 +15,7 @@ from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import create_run, organizer_key, present_round, sign_and_save, with_finish
 from peer.monitoring.status import read_status
 from peer.optim.inner import Kind, ScheduleConfig, amended_lr_factor
+from peer.optim.outer import OuterConfig
 from peer.storage.home import Home
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
@@ -55,7 +56,8 @@ async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offl
     tmp_path: Path,
 ) -> None:
     home = Home(tmp_path / "ann")
-    run = create_run(tiny_run(rounds=2, schedule=ScheduleConfig("constant", 0, 0, 0.1)), home.path, closed=False)
+    definition = tiny_run(rounds=2, schedule=ScheduleConfig("constant", 0, 0, 0.1), outer=OuterConfig(max_lr_scale=1))
+    run = create_run(definition, home.path, closed=False)
     swarm, store, key = (
         MemorySwarm(tmp_path, run),
         AmendmentStore(run, home.amendment(run.run_id)),

@@ -58,11 +58,11 @@ async def test_cancelled_send_keeps_messages_intact_and_in_order() -> None:
 
     async def serve(stream: Stream) -> None:
         while (message := await stream.receive(S)) is not None:
-            received.append(message.frame.leg)
+            received.append(message.frame.payload[0])
             await stream.send(Message(), S)
 
     def chunk(number: int) -> Message:
-        return Message(frame=Frame(leg=number, payload=bytes(10_000)))
+        return Message(frame=Frame(payload=bytes([number]) * 10_000))
 
     async with transport(serve) as rpc:
         stream = await rpc.dial(rpc.address(), S)
@@ -235,9 +235,10 @@ async def test_grpc_prints_nothing_for_a_port_in_use() -> None:
 async def test_a_full_server_refuses_streams_until_one_closes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_transport, "MAX_STREAMS", 2)
     async with transport(echo) as rpc:
-        first, second, third = [await rpc.dial(rpc.address(), S) for _ in range(3)]
+        first, second = [await rpc.dial(rpc.address(), S) for _ in range(2)]
         for stream in (first, second):
             assert await ask(stream) == HELLO
+        third = await rpc.dial(rpc.address(), S)  # only now, or it could reach the server before the second stream
         with pytest.raises(Unreachable):
             await ask(third)
         await first.close()

@@ -54,7 +54,7 @@ def test_measurements_match_measure_losses() -> None:
     assert point.heldout_peers == pytest.approx(truth.peers, abs=1e-5)
     assert point.divergence == pytest.approx(truth.divergence, rel=1e-5)
     outcome = simulation._outcome(point)
-    assert (outcome.rounds, outcome.peers, outcome.seconds_simulated) == (4, 4, 15.0)  # with the final exchanges
+    assert (outcome.rounds, outcome.peers, outcome.seconds_simulated) == (4, 4, 12.0)  # without the final averaging
 
 
 def test_peers_converge_without_training_after_the_last_round() -> None:
@@ -69,11 +69,12 @@ def test_peers_converge_without_training_after_the_last_round() -> None:
     assert [(state.step, state.round) for state in states] == progress
     assert_close(mean(weights(simulation.world)), mean(before), atol=1e-6)
     assert simulation.measure().divergence < 0.5 * point.divergence
-    assert simulation.measure().bytes > point.bytes
+    assert (simulation.measure().bytes, simulation.measure().seconds) == (point.bytes, point.seconds)
+    assert simulation.world.now_s > point.seconds
 
 
 def test_without_exchanges_the_simulation_ends_with_the_last_round() -> None:
-    assert finished(make_experiment("peerloom", 0)).measure().seconds == 12.0
+    assert finished(make_experiment("peerloom", 0)).world.now_s == 12.0
 
 
 def test_measuring_has_no_side_effects() -> None:
@@ -101,7 +102,7 @@ def test_adamws_state_is_two_moments_of_the_model_and_its_counters() -> None:
 
 
 def test_diverged_peer_recovers_without_affecting_other_peers() -> None:
-    simulation = Simulation(make_experiment("peerloom", codec="rank2-int4", exchanges=2), CORPUS, CPU)
+    simulation = Simulation(make_experiment("peerloom", codec="modulo", exchanges=2), CORPUS, CPU)
     simulation.world.peers[1].state.weights["transformer.wte.weight"].detach().fill_(float("nan"))
     for _ in range(2):
         simulation.advance()
@@ -116,7 +117,7 @@ def test_links_and_churn_are_read_from_files(tmp_path: Path) -> None:
     trace.write_text("2.0 1 leave\n")
     simulation = finished(replace(make_experiment("peerloom"), links=links, churn=str(trace)))
     point = simulation.measure()
-    assert (4 + 1) * 3 * 0.5 <= point.seconds < (4 + 1) * 3 * 0.5 + 0.1  # and until the last delta has arrived
+    assert point.seconds == 4 * 3 * 0.5
     assert len(point.heldout_peers) == 3
 
 
@@ -164,3 +165,15 @@ def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
     text = (folder / "text.txt").rename(folder / "there" / "text.txt")
     run = replace(experiment.run, data=replace(experiment.run.data, corpus=(str(text),)))
     assert plan([replace(experiment, links=links, run=run)], folder / "out", CPU)[0].file == before.file
+
+
+@pytest.mark.parametrize("bits_per_token", [65, 130])
+def test_peers_upload_the_requested_bits_per_token(bits_per_token: float) -> None:
+    experiment = make_experiment("peerloom", 64, "modulo", peers=3, bits_per_token=bits_per_token)
+    run = replace(experiment.run, rounds=9, inner_steps=10)
+    simulation = Simulation(replace(experiment, run=run), CORPUS, CPU)
+    for _ in range(8):
+        simulation.advance()
+    peers = simulation.world.peers
+    sent_bits = 8 * sum(peer.sent_bytes for peer in peers)
+    assert sent_bits / sum(peer.state.work for peer in peers) == pytest.approx(bits_per_token, rel=0.1)

@@ -123,7 +123,7 @@ async def test_joiner_late_in_the_first_round_gets_the_current_weights(tmp_path:
     joiner.replica.weights_status = "initial"
     found = await joiner.sync.fetch()
     assert found is not None and found.state.round == 0
-    assert all(torch.equal(found.state.anchor[name], weight) for name, weight in ann.state.weights.items())
+    assert all(torch.equal(found.state.weights[name], weight) for name, weight in ann.state.weights.items())
 
 
 # ---------------------------------------------------------------- donors that fail
@@ -289,7 +289,7 @@ async def test_chunks_of_two_snapshots_are_never_mixed(tmp_path: Path) -> None:
     ann, ben = await start_donors(hub, ann=12, ben=11)
     joiner = await interrupt_download(hub, tmp_path)
     ann.server.snapshots.clear()  # as after a restart of the donor
-    ann.state.weights, ann.state.round = ben.state.outer["momentum"], 13
+    ann.state.weights, ann.state.round = ben.state.anchor, 13
     found = await joiner.fetch()
     assert found.donor.peer_id == "ann" and is_state_of(found.state, ann)
     joiner = await interrupt_download(hub, tmp_path)

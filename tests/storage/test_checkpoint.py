@@ -50,7 +50,7 @@ def a_state(seed: int = 0, round: int = 0, step: int = 0) -> State:
         "unused": {},
     }
     extra = {"data": {"shard": seed, "places": [(1, 0.25), None], 7: "seven"}}
-    state = State(tensors(), tensors(), {"momentum": tensors()}, inner, round, step, 5, 6, "ab12", extra=extra)
+    state = State(tensors(), tensors(), inner, round, step, 5, 6, "ab12", extra=extra)
     return replace(state, validation=Validation(2.5, round, "set"), generation=seed, started_s=1e9)
 
 
@@ -59,11 +59,9 @@ def assert_equal(one: State, other: State) -> None:
     flat = []
     for state in (one, other):
         groups = {"weights": state.weights, "anchor": state.anchor}
-        groups |= {f"outer {slot}": tensors for slot, tensors in state.outer.items()}
         groups |= {f"inner {slot}": tensors for slot, tensors in state.inner.items()}
         flat.append([(group, name, tensor) for group, tensors in groups.items() for name, tensor in tensors.items()])
     assert [item[:2] for item in flat[0]] == [item[:2] for item in flat[1]]
-    assert list(one.outer) == list(other.outer)
     assert list(one.inner) == list(other.inner)
     for (*_, left), (*_, right) in zip(*flat, strict=True):
         assert left.dtype == right.dtype
@@ -109,7 +107,7 @@ def test_a_checkpoint_restores_the_state_bit_for_bit(tmp_path: Path) -> None:
 def test_a_checkpoint_preserves_any_tensor_name_and_counter(shapes: dict[str, int], numbers: tuple[int, ...]) -> None:
     tensors = {name: torch.randn([2] * dimensions) for name, dimensions in shapes.items()}
     copies = {name: tensor.clone() for name, tensor in tensors.items()}
-    state = State(tensors, copies, {}, {}, numbers[0], numbers[1], extra={"": numbers})
+    state = State(tensors, copies, {}, numbers[0], numbers[1], extra={"": numbers})
     with tempfile.TemporaryDirectory() as home:
         checkpoint.save(Path(home), state, RUN)
         assert_equal(load(Path(home)).state, state)
@@ -145,7 +143,7 @@ def test_only_the_requested_parts_are_loaded(tmp_path: Path) -> None:
     checkpoint.save(tmp_path, a_state(round=3), RUN)
     found = checkpoint.load(tmp_path, RUN, ["weights"])
     assert found is not None
-    assert_equal(found.state, replace(a_state(round=3), anchor={}, outer={}, inner={}, extra={}))
+    assert_equal(found.state, replace(a_state(round=3), anchor={}, inner={}, extra={}))
 
 
 def test_the_two_newest_stay_complete_and_the_last_one_written_is_the_newest(tmp_path: Path) -> None:
@@ -263,10 +261,10 @@ def test_a_checkpoint_of_a_newer_format_is_refused_even_when_an_older_one_could_
 
 
 @pytest.mark.parametrize("value", [torch.nan, -torch.inf])
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", range(3))
 def test_a_non_finite_state_is_not_written(tmp_path: Path, part: int, value: float) -> None:
     state = a_state()
-    (state.weights, state.anchor, state.outer["momentum"], state.inner["exp_avg"])[part]["h.0.bias"][3] = value
+    (state.weights, state.anchor, state.inner["exp_avg"])[part]["h.0.bias"][3] = value
     with pytest.raises(checkpoint.NonFiniteState):
         checkpoint.save(tmp_path, state, RUN)
     assert checkpoint.load(tmp_path, RUN) is None
@@ -297,8 +295,7 @@ def test_corrupted_foreign_renamed_and_restored_checkpoints_are_not_pruned(tmp_p
 def test_a_thinned_checkpoint_yields_a_complete_state(tmp_path: Path) -> None:
     first, *_ = (checkpoint.save(tmp_path, a_state(seed), RUN).path for seed in range(3))
     weights, found = a_state().weights, checkpoint.read(first, RUN).state
-    zeros = {name: torch.zeros_like(weight) for name, weight in weights.items()}
-    assert_equal(found, replace(a_state(), anchor=weights, outer={"momentum": zeros}, inner={}, extra={}))
+    assert_equal(found, replace(a_state(), anchor=weights, inner={}, extra={}))
     assert found.anchor["a"].data_ptr() != found.weights["a"].data_ptr()
 
 
@@ -369,7 +366,7 @@ def test_a_kill_at_any_instant_leaves_the_previous_checkpoint_or_the_new_one(tmp
 
 
 def test_failed_write_leaves_only_the_previous_checkpoints(tmp_path: Path) -> None:
-    state = State({"w": torch.ones(1)}, {}, {}, {})
+    state = State({"w": torch.ones(1)})
     saved = [checkpoint.save(tmp_path, state, RUN).path for _ in range(2)]
     largest = max(path.stat().st_size for path in saved[0].iterdir())
     for size_bytes in range(0, largest, 40):
@@ -381,7 +378,7 @@ def test_failed_write_leaves_only_the_previous_checkpoints(tmp_path: Path) -> No
 
 def save_large(home: Path, round: int) -> Path:
     """Save a state that leaves no disk space for its metadata."""
-    return checkpoint.save(home, State({"w": torch.ones(50_000)}, {}, {}, {}, round), RUN).path
+    return checkpoint.save(home, State({"w": torch.ones(50_000)}, round=round), RUN).path
 
 
 def test_without_room_for_a_third_checkpoint_the_oldest_is_removed_first(small_disk: SmallDisk) -> None:

@@ -1,0 +1,224 @@
+"""Decides when a peer starts an exchange and how many slices the exchange covers.
+
+Each peer has a token bucket that fills at the peer's *allowance*, which is a share of its upload bandwidth. Every
+exchange is paid for from the buckets of both peers:
+
+* A peer offers an exchange as soon as its bucket holds one slice, but not more often than a minimum interval allows. It
+  offers as many slices as the bucket holds.
+* The responder may go into debt by one interval's worth of tokens, because its bucket is usually close to empty.
+
+If exchanges are delayed, tokens accumulate and the next exchanges are larger, so delay does not lower the throughput.
+The bandwidth is measured from the typical spacing of frames at the receiver, which does not depend on the delay either.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass
+from statistics import median_high
+
+START_BITS_PER_S = 1e6
+"""Bandwidth assumed before the first measurement, in bit/s.
+
+The value is low, because exchanges that pile up on a slower connection would each measure only a part of its bandwidth.
+"""
+
+MEASUREMENTS = 16
+"""Number of recent exchanges from which the bandwidth is estimated."""
+
+TIMING_ERROR_S = 0.005
+"""Time added to each measurement, so that frames that are delivered in one burst do not give an unbounded rate."""
+
+SAMPLE_S = 0.02
+"""Minimum duration of one sample of the arrival rate. Shorter samples would measure the scheduling of threads."""
+
+NEAR_LIMIT = 0.8
+"""A measured rate above this fraction of the upload limit is attributed to the limit instead of the connection."""
+
+BURST_S = 15.0
+"""Capacity of the bucket in seconds of allowance. It covers the time that an offer takes at a 4 s round-trip time."""
+
+MIN_EXCHANGE_BYTES = 2048
+"""If slices are tiny, a peer saves up this many tokens before it makes an offer, so that headers do not dominate."""
+
+OFFERS_PER_INTERVAL = 4
+"""Maximum number of offers per interval while none is accepted. Each offer costs a TLS handshake and a log entry."""
+
+TIMED_SWEEPS = 4
+
+
+@dataclass(frozen=True)
+class BandwidthBudget:
+    """The user's bandwidth limits for exchanges.
+
+    Attributes:
+        share: Fraction of the measured bandwidth that exchanges may use.
+        max_upload: Maximum upload rate in bit/s, or None for no limit.
+        max_download: Maximum download rate in bit/s, or None for no limit.
+    """
+
+    share: float = 0.5
+    max_upload: float | None = None
+    max_download: float | None = None
+
+    def allowance(self, bandwidth: float) -> float:
+        """Return the rate at which exchanges may upload, given the measured bandwidth. Both are in bit/s.
+
+        An exchange downloads about as much as it uploads, so the download limit also applies.
+        """
+        max_upload = self.max_upload or math.inf
+        # The measurement passes through the rate limiter, so it cannot show by how much the connection is faster.
+        upload = max_upload if bandwidth >= NEAR_LIMIT * max_upload else self.share * bandwidth
+        return min(upload, self.max_download or math.inf)
+
+
+class ArrivalTimer:
+    """Measures the rate at which the frames of one leg arrive.
+
+    Every exchange has a new TCP connection, which pauses for a round trip after each window during slow start, and
+    delivers a burst after each retransmission. The mean rate would therefore measure the delay. The median of short
+    samples ignores both pauses and bursts.
+
+    Args:
+        now_s: The arrival time of the first frame, which is not timed.
+
+    Attributes:
+        size_bytes: Total size of the timed frames.
+    """
+
+    def __init__(self, now_s: float) -> None:
+        self.size_bytes = 0
+        self._now_s = now_s
+        self._sample_start = (0, now_s)
+        self._rates: list[float] = []  # in bytes per second
+
+    def add(self, size_bytes: int, now_s: float) -> None:
+        """Record the arrival of a frame."""
+        self.size_bytes += size_bytes
+        self._now_s = now_s
+        start_bytes, start_s = self._sample_start
+        if now_s - start_s >= SAMPLE_S:
+            self._rates.append((self.size_bytes - start_bytes) / (now_s - start_s))
+            self._sample_start = (self.size_bytes, now_s)
+
+    @property
+    def seconds(self) -> float:
+        """Time that the timed frames take at the median rate."""
+        return self.size_bytes / median_high(self._rates) if self._rates else self._now_s - self._sample_start[1]
+
+
+class BandwidthEstimator:
+    """Estimates the upload bandwidth from the rates at which partners received recent legs. No probes are sent."""
+
+    def __init__(self) -> None:
+        self._rates: deque[float] = deque(maxlen=MEASUREMENTS)
+        self.bits_per_s: float | None = None
+
+    def add(self, size_bytes: int, seconds: float) -> None:
+        """Record that a partner received `size_bytes` bytes within `seconds`, and update `bits_per_s`.
+
+        The estimate is the upper quartile, because slow partners and concurrent uploads lower some of the rates.
+        """
+        if size_bytes:
+            self._rates.append(8 * size_bytes / (seconds + TIMING_ERROR_S))
+            self.bits_per_s = sorted(self._rates)[3 * len(self._rates) // 4]
+
+
+class Pacer:
+    """The token bucket of one peer. Call `advance` before asking for a decision.
+
+    Args:
+        budget: The user's bandwidth limits.
+        slice_bytes: Number of bytes that each side uploads per slice.
+        now_s: The current monotonic time.
+
+    Attributes:
+        bandwidth: The estimate of the upload bandwidth. The caller adds the measurements.
+    """
+
+    def __init__(self, budget: BandwidthBudget, slice_bytes: float, now_s: float) -> None:
+        self.bandwidth = BandwidthEstimator()
+        self._budget = budget
+        self._slice_bytes = slice_bytes
+        self._min_bytes = slice_bytes * math.ceil(MIN_EXCHANGE_BYTES / slice_bytes)
+        self._balance_bytes = self._min_bytes
+        self._now_s = now_s
+        self._next_offer_s = now_s
+        self._interval_s = 0.0
+
+    @property
+    def allowance(self) -> float:
+        """The rate at which exchanges may upload, in bit/s."""
+        return self._budget.allowance(self.bandwidth.bits_per_s or START_BITS_PER_S)
+
+    def advance(self, now_s: float, interval_s: float) -> None:
+        """Add the tokens that have accrued until `now_s`, and set the minimum interval between two offers."""
+        capacity_bytes = max(2 * self._min_bytes, self._bytes_in(max(BURST_S, 2 * interval_s)))
+        self._balance_bytes = min(capacity_bytes, self._balance_bytes + self._bytes_in(now_s - self._now_s))
+        self._now_s = now_s
+        self._interval_s = interval_s
+
+    def slices_to_offer(self) -> int:
+        """Return the number of slices that this peer can offer now, or 0 if no offer is due."""
+        is_due = self._now_s >= self._next_offer_s and self._balance_bytes >= self._min_bytes
+        return self.affordable_slices if is_due else 0
+
+    @property
+    def affordable_slices(self) -> int:
+        """Number of slices that the bucket holds."""
+        return self._slices(self._balance_bytes)
+
+    def slices_to_accept(self, is_light: bool) -> int:
+        """Return the number of slices that this peer can accept now.
+
+        A partner with a much lower work weight is served only from tokens that this peer has no other use for.
+        """
+        return self._slices(self._balance_bytes + self._credit_bytes(is_light))
+
+    def refill_s(self, is_light: bool) -> float:
+        """Return the time until the debt is paid off and this peer can accept a slice, in seconds."""
+        needed_bytes = max(0.0, self._slice_bytes - self._credit_bytes(is_light))
+        return max(0.0, needed_bytes - self._balance_bytes) / self._bytes_in(1.0)
+
+    def record_offer(self, is_accepted: bool) -> None:
+        """Postpone the next offer. Call this method when an offer is made, and again if it is accepted."""
+        self._next_offer_s = self._now_s + self._interval_s / (1 if is_accepted else OFFERS_PER_INTERVAL)
+
+    def spend(self, size_bytes: float) -> None:
+        """Take tokens from the bucket. A negative size returns tokens that were reserved but not used."""
+        self._balance_bytes -= size_bytes
+
+    def _credit_bytes(self, is_light: bool) -> float:
+        return (-1 if is_light else 1) * max(self._min_bytes, self._bytes_in(self._interval_s))
+
+    def _bytes_in(self, seconds: float) -> float:
+        return self.allowance * seconds / 8
+
+    def _slices(self, size_bytes: float) -> int:
+        return max(0, math.floor(size_bytes / self._slice_bytes + 1e-9))
+
+
+class SweepTimer:
+    """Measures the duration of a *sweep*, which is the time in which a peer exchanges as many slices as the model has.
+
+    Args:
+        slices: Number of slices of the model.
+        now_s: The time at which the peer starts to exchange.
+    """
+
+    def __init__(self, slices: int, now_s: float) -> None:
+        self._slices = slices
+        self._times_s = deque([now_s], maxlen=TIMED_SWEEPS * slices)
+
+    def record(self, slices: int, now_s: float) -> None:
+        """Record a completed exchange."""
+        self._times_s.extend([now_s] * slices)
+
+    def estimate(self, now_s: float, allowed_s: float) -> float:
+        """Return the duration of a sweep in seconds.
+
+        The estimate starts at `allowed_s`, the duration that the allowance permits, so that a peer does not lose its
+        outer momentum when it joins or restarts. It grows without limit while no exchange succeeds.
+        """
+        return max(allowed_s, (now_s - self._times_s[0]) * self._slices / len(self._times_s))

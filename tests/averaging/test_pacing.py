@@ -1,0 +1,143 @@
+"""The token bucket, the allowance and the bandwidth estimate, tested against rates that are known exactly."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from peer.averaging.pacing import BURST_S, ArrivalTimer, BandwidthBudget, BandwidthEstimator, Pacer, SweepTimer
+
+rates = st.floats(4, 10).map(lambda exponent: 10**exponent)
+
+
+def pacer_with(allowance: float, slice_bytes: float) -> Pacer:
+    pacer = Pacer(BandwidthBudget(share=0.5), slice_bytes, 0.0)
+    pacer.bandwidth.bits_per_s = 2 * allowance
+    return pacer
+
+
+@settings(max_examples=30, deadline=None)
+@given(
+    allowance=st.floats(1e5, 1e9),
+    slice_s=st.floats(0.01, 60),
+    interval_s=st.floats(0.2, 60),
+    offered_every=st.sampled_from([1, 7, 10**9]),
+)
+def test_the_long_run_rate_equals_the_allowance(
+    allowance: float, slice_s: float, interval_s: float, offered_every: int
+) -> None:
+    """The peer makes every offer that is due, and regularly accepts as much as it can."""
+    slice_bytes = allowance * slice_s / 8
+    pacer = pacer_with(allowance, slice_bytes)
+    tick_s = max(slice_s, interval_s, BURST_S) / 50
+    sent_bytes = 0.0
+    for tick in range(1, 5001):
+        pacer.advance(tick * tick_s, interval_s)
+        if count := pacer.slices_to_offer():
+            pacer.record_offer(is_accepted=True)
+        elif tick % offered_every == 0:
+            count = pacer.slices_to_accept(is_light=False)
+        pacer.spend(count * slice_bytes)
+        sent_bytes += count * slice_bytes
+    assert 8 * sent_bytes / (5000 * tick_s) == pytest.approx(allowance, rel=0.03)
+
+
+def test_an_idle_period_allows_only_a_bounded_burst() -> None:
+    pacer = pacer_with(8e6, 1e5)
+    pacer.advance(86_400.0, 1.0)
+    assert pacer.slices_to_offer() * 1e5 == pytest.approx(BURST_S * 1e6, abs=1e5)
+
+
+def test_a_declined_offer_is_repeated_sooner_than_an_accepted_one_but_not_immediately() -> None:
+    waits = []
+    for is_accepted in (False, True):
+        pacer = pacer_with(8e6, 1e4)
+        pacer.advance(0.0, 100.0)
+        pacer.record_offer(is_accepted)
+        now_s = 0
+        while not pacer.slices_to_offer():
+            now_s += 1
+            pacer.advance(now_s, 100.0)
+        waits.append(now_s)
+    assert 10 <= waits[0] < waits[1] == 100
+
+
+@pytest.mark.parametrize("is_light", [False, True])
+@pytest.mark.parametrize("interval_s", [0.2, 5.0, 100.0])
+def test_an_offer_that_is_repeated_after_the_refill_time_is_accepted(is_light: bool, interval_s: float) -> None:
+    pacer = pacer_with(8e6, 1e6)
+    pacer.advance(0.0, interval_s)
+    pacer.spend(1e9)
+    assert not pacer.slices_to_accept(is_light)
+    pacer.advance(pacer.refill_s(is_light), interval_s)
+    assert pacer.slices_to_accept(is_light)
+
+
+def test_a_light_partner_gets_only_spare_tokens() -> None:
+    pacer = pacer_with(8e6, 1e6)
+    pacer.advance(0.0, 2.0)
+    assert pacer.slices_to_accept(is_light=False) > 0 == pacer.slices_to_accept(is_light=True)
+
+
+@pytest.mark.parametrize(
+    ("budget", "bandwidth", "allowance"),
+    [
+        (BandwidthBudget(0.5), 20e6, 10e6),
+        (BandwidthBudget(0.5, max_upload=100e6), 20e6, 10e6),
+        (BandwidthBudget(0.5, max_upload=2e6), 20e6, 2e6),
+        (BandwidthBudget(0.5, max_upload=2e6), 1.9e6, 2e6),  # the limiter determines the measurement
+        (BandwidthBudget(0.5, max_download=2e6), 20e6, 2e6),
+        (BandwidthBudget(0.5, max_download=20e6), 20e6, 10e6),  # a download limit does not slow down uploads
+    ],
+)
+def test_the_allowance_is_a_share_of_the_bandwidth_within_the_limits(
+    budget: BandwidthBudget, bandwidth: float, allowance: float
+) -> None:
+    assert budget.allowance(bandwidth) == allowance
+
+
+@given(rates, rates, rates, st.floats(1, 4))
+def test_more_bandwidth_never_lowers_the_allowance(up: float, down: float, bandwidth: float, times: float) -> None:
+    budget = BandwidthBudget(0.5, up, down)
+    assert budget.allowance(bandwidth) <= budget.allowance(times * bandwidth) <= min(up, down)
+
+
+@pytest.mark.parametrize(
+    "gaps_s",
+    [
+        pytest.param([0.025] * 60, id="steady"),
+        pytest.param([gap for window in (1, 2, 4, 8, 16) for gap in (1.5, *[0.025] * window)], id="slow start"),
+        pytest.param([*[0.025] * 10, 2.0, *[0.0] * 80, *[0.025] * 10], id="retransmission"),
+    ],
+)
+def test_pauses_and_bursts_do_not_change_the_measured_rate(gaps_s: list[float]) -> None:
+    now_s = 0.0
+    timer = ArrivalTimer(now_s)
+    for gap_s in gaps_s:
+        now_s += gap_s
+        timer.add(15_625, now_s)
+    assert 8 * timer.size_bytes / timer.seconds == pytest.approx(5e6)
+
+
+def test_a_few_slow_or_dishonest_partners_do_not_change_the_estimate() -> None:
+    estimator = BandwidthEstimator()
+    for seconds in [8.0] * 8 + [80.0] * 6 + [0.0] * 2:
+        estimator.add(5_000_000, seconds)
+    assert estimator.bits_per_s == pytest.approx(5e6, rel=0.01)
+
+
+def test_the_estimate_follows_a_lasting_change() -> None:
+    estimator = BandwidthEstimator()
+    for seconds in [1.0] * 100 + [8.0] * 100:
+        estimator.add(5_000_000, seconds)
+    assert estimator.bits_per_s == pytest.approx(5e6, rel=0.01)
+
+
+def test_the_sweep_time_is_measured_and_grows_without_exchanges() -> None:
+    timer = SweepTimer(16, 0.0)
+    assert timer.estimate(0.0, allowed_s=3.0) == 3.0
+    for now_s in range(1, 101):
+        timer.record(2, now_s)
+    assert timer.estimate(100.5, allowed_s=3.0) == pytest.approx(8.0, rel=0.05)
+    assert timer.estimate(10_000.0, allowed_s=3.0) > 1000
