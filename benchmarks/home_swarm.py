@@ -104,7 +104,7 @@ def train_daemons(experiment: Experiment, folder: Path) -> dict[str, Any]:
         "parameters": swarm.peers[0].events_of("start")[0]["parameters"],
         "tokens": tokens,
         "bits_per_token": fmean(map(training_bits, swarm.peers)) / tokens,
-        "loss": worst_loss(experiment, run.run_id, swarm.peers),
+        "loss": worst_loss(experiment, swarm.peers),
     }
 
 
@@ -113,13 +113,13 @@ def training_bits(peer: EmulatedPeer) -> float:
     return float(sum(event["sent_bits_per_s"] * event["seconds"] for event in peer.events_of("round")))
 
 
-def worst_loss(experiment: Experiment, run_id: str, peers: list[EmulatedPeer]) -> float:
+def worst_loss(experiment: Experiment, peers: list[EmulatedPeer]) -> float:
     """Return the highest validation loss of the peers' final checkpoints, measured as in the simulator."""
     length = experiment.run.data.sequence_length
     batches = list(heldout_batches(load_corpus(experiment).heldout, length, 64, HELDOUT_TOKENS // length))
     model = causal_lm.build_model(experiment.run.config, experiment.run.seed)
     comparison = HeldOutComparison(model, batches, torch.device("cpu"))
-    saved = [checkpoint.load(peer.home.path, run_id) for peer in peers]
+    saved = [checkpoint.load(peer.home.path, peer.events_of("start")[0]["run_id"]) for peer in peers]
     return max(comparison.add(each.state.weights) if each else math.inf for each in saved)
 
 
