@@ -61,12 +61,11 @@ class ExchangeConfig:
         max_lag: Maximum number of rounds by which two peers may differ and still average their weights.
         equal_weights: Whether to weight all peers equally when averaging, instead of by their throughput. Enable this
             option if slow peers have data that fast peers do not have.
-        max_speed: Cap on the self-reported speed (work per second) that determines a peer's averaging weight. In an
-            open run, set this cap to the speed of the fastest device that you expect, in order to limit the effect of
-            false reports.
-        non_iid: Whether each peer trains and validates on different data, in which case even a delta from an honest
-            partner may increase a peer's loss. Deltas are still clipped, but they are checked on the validation set
-            only by peers that enable ``guard``.
+        max_speed: Cap on each peer's self-reported speed (work per second), which determines its averaging weight and
+            its share of a token budget. In an open run, set this cap to the speed of the fastest device that you
+            expect, in order to limit the effect of false reports.
+        non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
+            increase a peer's loss. Deltas are still clipped, but partners are not scored by their effect on the loss.
     """
 
     per_round: Annotated[int, Field(ge=0, le=1000)] = 64
@@ -75,6 +74,10 @@ class ExchangeConfig:
     equal_weights: bool = False
     max_speed: Annotated[float, Field(ge=1e-6, le=1e15)] | None = None
     non_iid: bool = False
+
+    def speed(self, claimed: float | None) -> float | None:
+        """Return a self-reported speed, capped at `max_speed`."""
+        return claimed and min(claimed, self.max_speed or math.inf)
 
     def work_weight(self, work_per_s: float) -> float:
         """Return the averaging weight of a peer that reports the given speed."""

@@ -14,7 +14,6 @@ from collections.abc import Iterable, Sequence
 from statistics import fmean, median_low
 
 MAX_TOKENS = 10**18
-MIN_CLAIMS = 3
 LIGHT_PULL = 0.25
 """Value of `partner_pull` below which a partner is considered to have a low work weight.
 
@@ -22,15 +21,18 @@ The work weight of such a partner is less than one third of this peer's work wei
 """
 
 MIN_WORK_WEIGHT, MAX_WORK_WEIGHT = 1e-12, 1e15
-MAX_SPEED_RATIO = 10.0
-"""Cap on another peer's self-reported speed, as a multiple of the median speed.
+MAX_SPEED_RATIO = 4.0
+"""Cap on another peer's self-reported speed, as a multiple of the fastest speed outside the fastest quarter of peers.
 
-The cap is never lower than this peer's own speed. The ratio is large enough to cover typical speed differences between
-GPUs. If a correctly reported speed were capped, the peers would compute different learning rates.
+A peer that is honestly faster than this is undercounted by the others, which then finish a token budget after it.
 """
 
+MIN_VOTERS = 4
+SMALL_SWARM_SPEED_RATIO = 10.0
+"""The ratio for fewer than `MIN_VOTERS` peers. Such a swarm often consists of one fast and one or two slow devices."""
 
-def combined_speed(own: float, claims: Sequence[float | None], peers: int) -> float:
+
+def combined_speed(own: float, claims: Sequence[float | None], peers: int, is_trusted: bool = False) -> float:
     """Return the combined throughput of all other peers in tokens per second.
 
     Args:
@@ -38,15 +40,15 @@ def combined_speed(own: float, claims: Sequence[float | None], peers: int) -> fl
         claims: Self-reported speeds of a random sample of the other peers. A peer reports None during its first round,
             in which case the median speed is used instead.
         peers: Number of other peers.
+        is_trusted: Whether all peers were invited. Otherwise, the claims are capped, but never below `own`.
     """
-    typical = median_low([own, *(own if claim is None else claim for claim in claims)])
-    cap = max(own, MAX_SPEED_RATIO * typical)
-    return peers * fmean(typical if claim is None else min(claim, cap) for claim in claims) if claims else 0.0
-
-
-def max_plausible_weight(own: float, claims: Sequence[float]) -> float:
-    """Return the largest plausible work weight, or infinity if too few peers are known."""
-    return MAX_SPEED_RATIO * max(own, median_low([own, *claims])) if len(claims) >= MIN_CLAIMS else math.inf
+    if not claims:
+        return 0.0
+    speeds = sorted([own, *(own if claim is None else claim for claim in claims)])
+    typical = median_low(speeds)
+    ratio = MAX_SPEED_RATIO if len(speeds) >= MIN_VOTERS else SMALL_SWARM_SPEED_RATIO
+    cap = math.inf if is_trusted else max(own, ratio * speeds[3 * len(speeds) // 4 - 1])
+    return peers * fmean(typical if claim is None else min(claim, cap) for claim in claims)
 
 
 def bound_weight(claimed: float) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import shlex
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +15,7 @@ from click.testing import CliRunner
 
 from peer.cli import run as run_commands
 from peer.core.amendment import Amendment
-from peer.core.member import Claims
+from peer.core.member import Claims, Member
 from peer.core.summary import RoundLimits, StateSummary
 from peer.core.token_count import combined_speed
 from peer.daemon.plan import PlanReporter
@@ -101,13 +102,29 @@ def test_the_budget_is_spent_and_the_decay_complete_at_any_speed(step_s: float, 
 
 
 def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
-    assert combined_speed(100, [*[100] * 8, 1e12], 9) + 100 == pytest.approx(1900)
+    assert combined_speed(100, [*[100] * 5, 1e12, 1e12], 7) + 100 == pytest.approx(1.75 * 800)
+    assert combined_speed(100, [1e12], 1) == 1000
+    assert combined_speed(100, [1e12], 1, is_trusted=True) == 1e12
     assert combined_speed(100, [100, 1, 1, 1, 1], 5) == pytest.approx(104)
     honest = StateSummary(10, age_s=100, tokens=1000)
     view = SwarmView(honest, {"liar": replace(honest, tokens=10**15)}, 0, RoundLimits(2, 1))
     assert vote_on_tokens(view, 12) == 1200
     rolled_back = replace(view, others={"liar": replace(honest, tokens=10**15, generation=1)}, generation=1)
     assert vote_on_tokens(rolled_back, 5) == 500
+
+
+@pytest.mark.parametrize("claimed", [128.0, 12_800.0])
+def test_a_claim_above_max_speed_spends_no_more_of_the_budget_than_an_honest_peer(claimed: float) -> None:
+    run = tiny_run(inner_steps=None, round_seconds=20.0).with_length(400 * 128, None, None)
+    replica = ManualReplica(replace(run, exchange=replace(run.exchange, max_speed=128)), {"w": torch.zeros(1)})
+    liar = Member(run.run_id, "liar", ("address",), 0, 0, math.inf, Claims(tokens_per_s=claimed))
+    while not replica.clock.run_is_over:
+        replica.now_s += 1.0
+        replica.step(work=128)
+        replica.observe_swarm([liar], 1)
+        if replica.clock.round_is_over:
+            replica.end_round()
+    assert replica.state.step == pytest.approx(200, abs=2)
 
 
 def test_peers_with_different_gpus_agree_on_the_speed_of_the_swarm() -> None:
