@@ -64,7 +64,7 @@ KILL_MARGIN_S = 15.0
 """Exchanges within this time of a partner's death or the run's end may be missing from its events."""
 
 APPLIED = "applied"
-CHOICES = ("proportion", "harmful")
+CHOICES = ("proportion",)
 """Reasons for which one side may refuse a delta that the other applies."""
 
 CLONE_NEWNS = 0x00020000

@@ -91,7 +91,6 @@ SETTINGS = {
         "--port-mapping/--no-port-mapping": "Ask the router to forward a port (UPnP) if necessary.  [default: on]",
         "--relay/--no-relay": "Relay traffic for peers behind NAT, using up to 25% of the upload limit.  [default: on]",
         "--lan/--no-lan": "Discover peers on the local network (mDNS).  [default: on]",
-        "--guard": "Revert any delta that raises the validation loss by over 5%.  [default: check outliers only]",
     },
     "Limits": {
         "--max-upload RATE": "Upload limit in bit/s, such as 20Mbit or 800kbit.  [default: none]",

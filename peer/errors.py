@@ -15,8 +15,8 @@ import re
 from dataclasses import dataclass
 
 _REASONS = """
-    address alone backoff banned blocked budget busy checksum diverged finished gpu harmful hours
-    identity in-doubt init-hash lag late lost malformed no-gain non-finite oversized paused proportion protocol
+    address alone backoff banned blocked budget busy checksum diverged finished gpu hours
+    identity in-doubt init-hash lag late lost malformed non-finite oversized paused proportion protocol
     quality quota replayed rollback run self shapes silent starting state-sync stopping too-many truncated uninvited
     unreachable
 """

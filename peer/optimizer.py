@@ -86,8 +86,8 @@ class Optimizer(torch.optim.Optimizer):
             normalization layers are averaged across peers.
         optimizer: The optimizer to wrap. The wrapper shares its parameter groups and state instead of copying them.
         eval_fn: A function that returns the model's validation loss, or yields one loss per batch. It is called in eval
-            mode with gradients disabled. If provided, it is used to select the best checkpoint, to check suspicious
-            deltas, and to ensure that trained weights are never replaced by worse weights. If omitted, this peer trusts
+            mode with gradients disabled. If provided, it is used to select the best checkpoint, and to
+            ensure that trained weights are never replaced by worse weights. If omitted, this peer trusts
             the progress reported by other peers. If all peers use the same validation set, set ``eval_fn.dataset`` to
             the name of that dataset so that peers can compare their losses.
         offload: Whether to offload the outer optimizer's state (one copy of the parameters) to the CPU.

@@ -46,6 +46,7 @@ LAYERS = [
 
 PURE_MODULES = [
     "peer.averaging.clipping",
+    "peer.averaging.trust",
     "peer.averaging.codec",
     "peer.averaging.delta",
     "peer.averaging.divergence",

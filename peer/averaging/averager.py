@@ -58,7 +58,6 @@ class Averager(BaseAverager):
         Any exception that occurs while a delta is applied is re-raised here.
         """
         self._leaving = False
-        self._deltas.check = True
         self._start_period()
         checked_round = self._replica.clock.round
         try:
@@ -68,6 +67,7 @@ class Averager(BaseAverager):
                 if checked_round != self._replica.clock.round:
                     checked_round = self._replica.clock.round
                     self._check_contribution()
+                    self._stats.report_distrusted({each.peer_id for each in self._members.live}, self._run)
                 await asyncio.sleep(IDLE_S if isinstance(partner, Refusal) else TICK_S)
             raise self._deltas.fault
         finally:
@@ -76,7 +76,6 @@ class Averager(BaseAverager):
     async def close(self, grace_s: float) -> None:
         """Stop accepting offers and abort any exchanges that are still open after `grace_s / 2` seconds."""
         self._leaving = True
-        self._deltas.check = False
         for _ in range(2):
             end_s = time.monotonic() + grace_s / 2
             while self._open and (left_s := end_s - time.monotonic()) > 0:
@@ -210,13 +209,13 @@ class Averager(BaseAverager):
         if stream is not None:
             exchange.bytes = stream.sent_bytes, stream.received_bytes
         if exchange.protocol is not None:
-            self.pacer.bandwidth.add(*exchange.protocol.upload)
+            self.pacer.bandwidth.add(exchange.partner, *exchange.protocol.upload)
         if exchange.driver is not None:
             # A failed exchange also counts, since the partner may have timed out because this peer computes slowly.
             self._cpu_s = max(exchange.driver.cpu_s, 0.0 if exchange.applied else self._cpu_s)
         self._conclude(exchange)
 
-    def _on_queued(self, exchange: Exchange, adding: Future[Refusal | None]) -> None:
+    def _on_queued(self, exchange: Exchange, adding: Future[None]) -> None:
         asyncio.wrap_future(adding).add_done_callback(lambda done: self._deltas.record_result(done, exchange))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:

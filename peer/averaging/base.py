@@ -7,7 +7,7 @@ Either both sides of an exchange apply the same delta with opposite signs, or ne
 * `BaseAverager` selects a partner and makes an offer, or responds to an offer. A slice takes part in only one exchange
   at a time, so concurrent exchanges are independent.
 * Subclasses implement the transport. `Averager` uses the network, whereas the simulator passes messages in memory.
-* `DeltaQueue` clips the delta and queues it for the training thread to apply between steps.
+* `DeltaQueue` scales the delta by the trust in the partner and queues it for the training thread.
 """
 
 from __future__ import annotations
@@ -23,17 +23,18 @@ from typing import Protocol
 from peer.averaging.delta import SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.divergence import estimate_divergence
-from peer.averaging.exchange import Exchange
+from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.negotiation import MAX_COMPUTE_MS, check_answer, check_offer, choose_slices
 from peer.averaging.outcomes import PASSING, Counts, ExchangeStats, OutcomeCache
 from peer.averaging.pacing import BandwidthBudget, Pacer, SweepTimer
-from peer.averaging.partners import LONGEST_REST_S, choose_partner
+from peer.averaging.partners import LONGEST_REST_S, MAX_PREFERENCE, PeerScores, choose_partner
 from peer.averaging.protocol import ExchangeProtocol
 from peer.averaging.slices import SliceOrder
+from peer.averaging.trust import Effect, PartnerTrust
 from peer.core.liveness import is_fresh
 from peer.core.member import Member
 from peer.core.state import shapes_of
-from peer.core.summary import StateSummary, check_partner, validate_on_different_data
+from peer.core.summary import StateSummary, check_partner
 from peer.core.token_count import LIGHT_PULL, partner_pull
 from peer.core.version import PROTOCOL
 from peer.errors import Refusal
@@ -49,6 +50,15 @@ MAX_PER_PARTNER = 6
 An exchange takes about 20 round trips, most of them in TCP slow start, so a peer with a long delay needs many
 concurrent exchanges to use its allowance. Otherwise, the token bucket keeps their number far below these limits.
 """
+
+MIN_HOLD_S = 10.0
+"""An exchange holds its slices for at most one round or this many seconds, so that a stalling partner blocks nothing.
+
+If a slower exchange completes after all, its delta is outdated but still preserves the mean of the weights.
+"""
+
+MAX_TURNS = 4
+"""A partner's offers have low priority until this many other exchanges, or one per two live peers, have completed."""
 
 RELAYED_BITS_PER_S = 1e6
 """Maximum upload rate of the exchanges that a peer offers through relays, which are other volunteers' connections.
@@ -124,6 +134,16 @@ class BaseAverager(ABC):
         return self._stats.counts
 
     @property
+    def trust(self) -> PartnerTrust:
+        """The trust in each partner."""
+        return self._stats.trust
+
+    @property
+    def scores(self) -> PeerScores:
+        """The partners' failures and bans."""
+        return self._stats.scores
+
+    @property
     def partners(self) -> tuple[str, ...]:
         """Peer ids of the partners in the active exchanges."""
         return tuple(dict.fromkeys(exchange.partner for exchange in self._active if exchange.protocol is not None))
@@ -133,6 +153,12 @@ class BaseAverager(ABC):
         """Duration of the averaging that follows the last round, in seconds."""
         round_s = min(self._replica.clock.round_s, self._run.round_seconds or math.inf)
         return min(max(round_s, FINAL_SWEEPS * self._allowed_sweep_s), MAX_FINAL_ROUNDS * round_s)
+
+    def observe_swarm(self, peers: int) -> None:
+        """Update the replica's estimate of the work of `peers` other peers. Distrusted peers count as idle."""
+        live = self._members.live
+        idle = {each.peer_id for each in live if not self.trust.is_trusted(each.peer_id)}
+        self._replica.observe_swarm(live, peers, idle)
 
     @property
     def _allowed_sweep_s(self) -> float:
@@ -156,9 +182,17 @@ class BaseAverager(ABC):
     def _advance(self) -> None:
         """Refill the token bucket, and tell the replica how fast its weights are being mixed."""
         now_s = self._stats.now()
+        self._deltas.update_trust()
+        self._evict_stalled()
         self.pacer.advance(now_s, self._interval_s)
         if self._run.exchange.per_round:
             self._replica.sweep_s = self._sweep.estimate(now_s, self._allowed_sweep_s)
+
+    def _evict_stalled(self) -> None:
+        """If all slots are taken, abort the oldest exchange that no longer holds its slices."""
+        overdue = [each for each in self._active if each.held_until_s <= self._stats.now()]
+        if overdue and len(self._active) >= MAX_OPEN:
+            overdue[0].abandon(Refusal("silent", "the exchange was too slow, and its slot was needed"))
 
     def _check_contribution(self) -> None:
         """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""
@@ -210,26 +244,26 @@ class BaseAverager(ABC):
         return not is_waiting and self._slice_quota(partner, self._open) > 0
 
     def _free_slices(self, except_for: Sequence[Exchange] = ()) -> list[int]:
-        """Return the slices that are in no exchange and have no pending delta, least recently exchanged first."""
-        pending = [each for each in self._active + self._deltas.pending if each not in except_for]
-        return self._order.stalest(excluded={index for exchange in pending for index in exchange.slices})
+        """Return the slices that no exchange holds and that have no pending delta, least recently exchanged first."""
+        holding = [each for each in self._active if each.held_until_s > self._stats.now()] + self._deltas.pending
+        return self._order.stalest({index for each in holding if each not in except_for for index in each.slices})
 
     def _pull(self, own: float, claimed: float) -> float:
         return partner_pull(own, self._run.exchange.work_weight(claimed))
 
     def _begin(self, exchange: Exchange, slices: Sequence[int], own_weight: float, claimed_weight: float) -> None:
-        """Start the protocol of an accepted exchange.
-
-        If the partner reports an implausibly high work weight, the delta is kept only if it improves the model.
-        """
+        """Start the protocol of an accepted exchange."""
         exchange.pull = self._pull(own_weight, claimed_weight)
-        exchange.must_improve = self._run.exchange.work_weight(claimed_weight) > self._replica.max_plausible_weight
         exchange.slices = slices
         layout = self._model.layout(slices)
+        exchange.sweeps = layout.sizes.total() / sum(self._model.sizes.values())
         is_initiator = exchange.role == "initiator"
         exchange.protocol = ExchangeProtocol(is_initiator, layout, exchange.exchange_id, exchange.check_norm)
         self._reserve(exchange, len(slices) * self._model.slice_bytes)
-        self._order.record(slices)
+        exchange.held_until_s = self._stats.now()
+        if self.trust.is_trusted(exchange.partner):  # Other deltas are mostly discarded, so they replace no exchange.
+            exchange.held_until_s += max(MIN_HOLD_S, self._replica.clock.round_s)
+            self._order.record(slices)
 
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
         """Change the number of tokens that an exchange has taken from the bucket."""
@@ -276,12 +310,16 @@ class BaseAverager(ABC):
             self._stats.scores,
             self._stats.now(),
             self._random,
-            lambda member: self._run.exchange.work_weight(member.claims.state.work_weight) / own.work_weight,
+            lambda member: self._relative_weight(member.peer_id, member.claims.state.work_weight, own),
         )
+
+    def _relative_weight(self, partner: str, claimed: float, own: StateSummary) -> float:
+        """Return the ratio of a partner's work weight to this peer's, capped and multiplied by the trust in it."""
+        ratio = self._run.exchange.work_weight(claimed) / own.work_weight
+        return self.trust.trust(partner) * min(ratio, MAX_PREFERENCE)
 
     def _open_exchange(self, partner: Member, exchange_id: bytes) -> Exchange:
         exchange = Exchange("initiator", partner.peer_id, exchange_id, record_expires_s=partner.expires_s)
-        exchange.has_other_data = validate_on_different_data(self._replica.summary, partner.summary)
         self._reserve(exchange, self._model.slice_bytes)
         self.pacer.record_offer(is_accepted=False)
         self._open.append(exchange)
@@ -333,7 +371,7 @@ class BaseAverager(ABC):
             # Transient refusals and bans are counted by the initiator.
             if slices.reason not in (*PASSING, "banned"):
                 self._stats.declined(partner, slices)
-            refill_s = self.pacer.refill_s(self._is_light(offer, own)) if slices.reason == "budget" else 0.0
+            refill_s = self.pacer.refill_s(self._is_light(partner, offer, own)) if slices.reason == "budget" else 0.0
             retry_after_ms = int(1000 * min(refill_s, LONGEST_REST_S))
             answer = Answer(reason=slices.reason, detail=slices.detail, round=own.round, retry_after_ms=retry_after_ms)
             return answer, None
@@ -341,7 +379,6 @@ class BaseAverager(ABC):
         exchange = Exchange("responder", partner, offer.exchange_id)
         exchange.partner_round = other.round
         exchange.partner_compute_ms = offer.compute_ms
-        exchange.has_other_data = validate_on_different_data(own, other)
         self._begin(exchange, slices, own.work_weight, other.work_weight)
         self._open.append(exchange)
         answer = Answer(round=own.round, compute_ms=self._compute_ms, work_weight=own.work_weight, slices=slices)
@@ -363,7 +400,7 @@ class BaseAverager(ABC):
 
     def _choose_slices(self, partner: str, offer: Offer, own: StateSummary) -> list[int] | Refusal:
         """Return the offered slices that this peer has time and bandwidth for."""
-        if not (count := min(offer.max_slices, self.pacer.slices_to_accept(self._is_light(offer, own)))):
+        if not (count := min(offer.max_slices, self.pacer.slices_to_accept(self._is_light(partner, offer, own)))):
             return Refusal("budget", "no bandwidth to spare; retry later")
         # If two offers cross, the peer with the smaller id keeps the slices that it has offered.
         unanswered = [each for each in self._open if each.partner == partner and each.protocol is None]
@@ -373,8 +410,14 @@ class BaseAverager(ABC):
         slices = choose_slices(offer.slices, free, min(count, self._slice_quota(partner, accepted)))
         return slices if slices and not self._is_busy else BUSY
 
-    def _is_light(self, offer: Offer, own: StateSummary) -> bool:
-        return self._pull(own.work_weight, offer.summary.work_weight) < LIGHT_PULL
+    def _is_light(self, partner: str, offer: Offer, own: StateSummary) -> bool:
+        """Return whether a partner is served only from spare bandwidth, so that it cannot crowd out the others.
+
+        This applies if the partner contributes little, or if it has just had its turn.
+        """
+        pull = partner_pull(1.0, self._relative_weight(partner, offer.summary.work_weight, own))
+        turns = min(MAX_TURNS, len(self._members.live) // 2, self.counts.exchanges)
+        return pull < LIGHT_PULL or self.scores.exchanges_since(partner) < turns
 
     # ------------------------------------------------------------------ both
 
@@ -387,13 +430,13 @@ class BaseAverager(ABC):
         if exchange.role == "initiator" and self._stats.scores.is_relayed(exchange.partner):
             self._relay_free_s = self._stats.now() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
         if exchange.applied:
-            fraction = exchange.delta.layout.sizes.total() / sum(self._model.sizes.values())
-            exchange.divergence = estimate_divergence(exchange.delta.distance, fraction, exchange.model_norm)
-        refusal = self._deltas.clip(exchange) if exchange.applied else exchange.refusal()
+            exchange.divergence = estimate_divergence(exchange.delta.distance, exchange.sweeps, exchange.model_norm)
+        refusal = None if exchange.applied else exchange.refusal()
         if refusal is None and (adding := self._deltas.add(exchange)) is not None:
-            self._sweep.record(len(exchange.slices), self._stats.now())
+            is_trusted = self.trust.is_trusted(exchange.partner)
+            self._sweep.record(len(exchange.slices) if is_trusted else 0, self._stats.now())
             event = exchange.event(self._replica.clock.round, self.pacer.bandwidth.bits_per_s)
-            self._stats.done(event, exchange.pull < LIGHT_PULL)
+            self._stats.done(event, is_light=exchange.pull < LIGHT_PULL or not is_trusted)
             self._on_queued(exchange, adding)
         elif refusal is None:
             detail = "this peer stopped before the partner confirmed the exchange"
@@ -402,12 +445,15 @@ class BaseAverager(ABC):
             self._stats.declined(exchange.partner, refusal, *exchange.bytes, exchange.retry_after_s)
         else:
             self._stats.failed(exchange, refusal)
+        # An exchange that fails after it has been accepted has wasted its slices, whatever reason the partner gives.
+        if refusal is not None and refusal not in (BUSY, LEAVING) and exchange.sweeps:
+            self.trust.record_effect(exchange.partner, Effect(0.0, exchange.sweeps, exchange.pull))
         # Break the reference cycle between the protocol and the exchange. Otherwise, the delta would stay in memory
         # until the next full garbage collection.
         exchange.protocol = exchange.driver = None
 
     @abstractmethod
-    def _on_queued(self, exchange: Exchange, adding: Future[Refusal | None]) -> None:
+    def _on_queued(self, exchange: Exchange, adding: Future[None]) -> None:
         """Handle a completed exchange whose delta has been queued.
 
         Implementations must call `DeltaQueue.record_result` once the `adding` future completes.

@@ -1,12 +1,11 @@
-"""Norm clipping of deltas, with a limit derived from the deltas of recent exchanges.
+"""Clipping of deltas to a radius that follows from the distances to recent partners.
 
-Honest partners have similar delta norms. Deltas above the limit are scaled down, and deltas far above the limit are
-refused. A peer observes a large median norm if it has been offline for a long time or was on the smaller side of a
-network partition. The weights of such a peer can therefore move toward those of the majority, while clipping limits
-that peer's effect on the others.
+This is centered clipping (Karimireddy et al., arXiv:2012.10333) with an adaptive radius. Honest partners are at similar
+distances, so a minority cannot move a peer much farther than an honest partner does. A peer that has been offline, or
+on the smaller side of a network partition, is far from most partners. Its radius therefore grows until it can move
+toward the majority, while its effect on the others remains limited.
 
-Exchanges cover different parts of the model, so deltas are compared by the root mean square (RMS) of each tensor.
-Distances between peers grow with the learning rate, so recorded values are scaled up as the learning rate warms up.
+Exchanges cover different parts of the model, so distances are measured as the root mean square (RMS) of each tensor.
 """
 
 from __future__ import annotations
@@ -15,102 +14,58 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping
 from statistics import median_low
-from typing import NamedTuple
 
 MAX_PARTNERS = 9
-"""Number of recent partners whose deltas determine the limit. Only the latest delta from each partner is kept."""
-
-MIN_PARTNERS = 4
-"""Minimum number of partners required to compute a median.
-
-With fewer partners, the smallest delta serves as the reference, the limit is `REFUSAL_RATIO` times as high, and no
-delta is refused.
-"""
-
-FIRST_SHARE = 1 / 4
-"""Maximum RMS of a delta as a fraction of the RMS of the weights, used until `MIN_PARTNERS` partners are known."""
-
-NEAR_SHARE = 1 / 64
-"""Deltas whose RMS is at most this fraction of the RMS of the weights are never clipped."""
+"""Number of recent partners that determine the radius. Only the latest delta from each partner counts."""
 
 MAX_RATIO = 2.0
-"""Maximum ratio of a delta's norm to the typical norm. Larger deltas are scaled down to this limit.
+"""Ratio of the radius to the median distance."""
 
-The limit is deliberately low. With a ratio of 4, an attacker who controls a quarter of the swarm could cause the honest
-peers to diverge, which would inflate the typical norm.
-"""
-
-MAX_TENSOR_RATIO = 16.0
-"""Maximum ratio of a single tensor's delta to its typical delta, which keeps an attack from focusing on one tensor."""
-
-REFUSAL_RATIO = 2.0
-"""Maximum factor by which a delta is scaled down. Deltas that would require a larger factor are refused."""
-
-
-class Verdict(NamedTuple):
-    """How a delta compares with recent deltas.
-
-    Attributes:
-        factor: The factor in (0, 1] by which the delta has to be scaled down.
-        is_outlier: Whether the delta should be checked on the validation set.
-        is_excessive: Whether the delta is so large that it should be refused.
-    """
-
-    factor: float
-    is_outlier: bool
-    is_excessive: bool
+FIRST_RADIUS = 1 / 4
+MIN_RADIUS = 1 / 32
+"""The radius for a tensor's first delta and the smallest radius, as fractions of the RMS of the model."""
 
 
 class DeltaClipper:
-    """Clips each delta based on recent deltas of the same tensors."""
+    """Tracks the radius of each tensor."""
 
     def __init__(self) -> None:
         self._recent: dict[str, dict[str, float]] = defaultdict(dict)  # tensor name → partner → RMS, oldest first
         self._peak_lr = 0.0
 
-    def judge(self, partner: str, norms: Mapping[str, float], sizes: Mapping[str, int], model_rms: float) -> Verdict:
-        """Compare a delta with recent ones, and record it.
+    def clip(self, rms: Mapping[str, float], model_rms: float) -> dict[str, float]:
+        """Return the factor in (0, 1] that limits each tensor of a delta to its radius.
 
         Args:
-            partner: Peer id of the partner.
-            norms: L2 norm of the delta of each tensor.
-            sizes: Number of exchanged elements of each tensor.
+            rms: RMS of the delta of each tensor, keyed by name.
             model_rms: RMS of all of this peer's weights.
         """
-        known = min(len(self._recent[name]) for name in norms)
-        root_size = math.sqrt(sum(sizes.values()))
-        rms = {name: norm / math.sqrt(sizes[name]) for name, norm in norms.items()}
-        whole_rms = math.hypot(*norms.values()) / root_size
-        usual = {name: self._usual_rms(name) for name in norms}
-        whole_usual = math.hypot(*(usual[name] * math.sqrt(sizes[name]) for name in norms)) / root_size
-        whole_usual = max(whole_usual, NEAR_SHARE * model_rms) or 1.0
-        for name, value in rms.items():
-            self._record(name, partner, value)
+        return {name: 1 / max(1.0, value / self._radius(name, model_rms or 1.0)) for name, value in rms.items()}
 
-        if known < MIN_PARTNERS:
-            limit = min(FIRST_SHARE * model_rms, REFUSAL_RATIO * MAX_RATIO * whole_usual) or 1.0
-            return Verdict(1 / max(1.0, whole_rms / limit), not known or whole_rms > MAX_RATIO * whole_usual, False)
-        tensor_ratio = max(rms[name] / max(usual[name], whole_usual) for name in norms)
-        excess = max(whole_rms / whole_usual / MAX_RATIO, tensor_ratio / MAX_TENSOR_RATIO)
-        return Verdict(1 / max(1.0, excess), excess > 1, excess > REFUSAL_RATIO)
+    def relative_distance(self, rms: Mapping[str, float], sizes: Mapping[str, int], model_rms: float) -> float:
+        """Return the norm of a delta as a multiple of the median partner's, given the size of each of its tensors."""
+        radii = math.hypot(*(self._radius(name, model_rms or 1.0) * math.sqrt(sizes[name]) for name in rms))
+        return MAX_RATIO * math.hypot(*(value * math.sqrt(sizes[name]) for name, value in rms.items())) / radii
+
+    def record(self, partner: str, rms: Mapping[str, float]) -> None:
+        """Record the RMS of each tensor of a clipped delta. One delta can therefore at most double a radius."""
+        for name, value in rms.items():
+            recent = self._recent[name]
+            recent.pop(partner, None)
+            recent[partner] = value
+            if len(recent) > MAX_PARTNERS:
+                del recent[next(iter(recent))]
 
     def follow_lr(self, lr: float) -> None:
-        """Scale the recorded deltas if the learning rate has reached a new maximum."""
+        """Scale up the recorded distances if the learning rate has reached a new maximum, as during the warm-up."""
         if lr > self._peak_lr:
-            if self._peak_lr:
-                for recent in self._recent.values():
-                    recent.update({partner: rms * lr / self._peak_lr for partner, rms in recent.items()})
-            else:
-                self._recent.clear()  # Deltas from before the first step say nothing about those that follow.
+            if not self._peak_lr:
+                self._recent.clear()  # Distances from before the first step say nothing about those that follow.
+            for recent in self._recent.values():
+                recent.update({partner: rms * lr / self._peak_lr for partner, rms in recent.items()})
             self._peak_lr = lr
 
-    def _usual_rms(self, name: str) -> float:
-        values = self._recent[name].values()
-        return median_low(values) if len(values) >= MIN_PARTNERS else min(values, default=math.inf)
-
-    def _record(self, name: str, partner: str, rms: float) -> None:
-        recent = self._recent[name]
-        recent.pop(partner, None)
-        recent[partner] = rms
-        if len(recent) > MAX_PARTNERS:
-            del recent[next(iter(recent))]
+    def _radius(self, name: str, model_rms: float) -> float:
+        if not (recent := self._recent[name]):
+            return FIRST_RADIUS * model_rms
+        return max(MAX_RATIO * median_low(recent.values()), MIN_RADIUS * model_rms)

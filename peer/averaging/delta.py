@@ -7,6 +7,7 @@ bounded size, and a delta stays encoded until it is applied, so an exchange neve
 from __future__ import annotations
 
 import math
+import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,6 +22,9 @@ from peer.core.state import State, Tensors, is_statistic, upload
 
 MAX_BATCH = 2**21
 """Maximum number of elements in a batch. The codec needs about 50 bytes of temporary memory per element."""
+
+MAX_SAMPLE = 2**22
+"""Maximum number of elements of a delta that are kept to measure its effect."""
 
 
 @dataclass(frozen=True)
@@ -114,6 +118,36 @@ class SlicedModel:
         return Layout(batches)
 
 
+class DeltaSample:
+    """Randomly chosen batches of a decoded delta, with at most `MAX_SAMPLE` elements. `Delta.add_` fills the sample."""
+
+    def __init__(self, layout: Layout, generator: random.Random) -> None:
+        self._rows: list[tuple[Batch, Tensor]] = []
+        self._chosen: set[int] = set()
+        size = 0
+        for index in generator.sample(range(len(layout.batches)), len(layout.batches)):
+            if size + math.prod(layout.batches[index].shape) > MAX_SAMPLE:
+                break
+            self._chosen.add(index)
+            size += math.prod(layout.batches[index].shape)
+        self._scale = len(layout.batches) / len(self._chosen)
+
+    def keep(self, index: int, batch: Batch, rows: Tensor) -> None:
+        """Store the decoded rows of the layout's batch at `index`, if that batch has been chosen."""
+        if index in self._chosen:
+            self._rows.append((batch, rows))
+
+    def slope(self, weights: Tensors) -> float:
+        """Estimate the dot product of the delta and the weights' gradients. Returns NaN if there are no gradients."""
+        products = [
+            torch.dot(row, gradient.reshape(-1)[piece.start : piece.stop : piece.step])
+            for batch, rows in self._rows
+            for piece, row in zip(batch.pieces, rows, strict=True)
+            if (gradient := weights[piece.name].grad) is not None and not gradient.is_sparse
+        ]
+        return self._scale * float(torch.stack(products).sum().detach()) if products else math.nan
+
+
 class Delta:
     """The encoded difference between the initiator's and the responder's weights on some slices.
 
@@ -136,6 +170,8 @@ class Delta:
         self.layout = layout
         self._reply = reply
         self._seed = seed
+        self._factors: Mapping[str, float] = {}
+        self._sample: DeltaSample | None = None
         self.norms = dict.fromkeys(layout.sizes, 0.0)
         self.distance = 0.0
         for batch, part in layout.split(3, reply):
@@ -148,14 +184,28 @@ class Delta:
         """L2 norm of the delta."""
         return math.hypot(*self.norms.values())
 
+    def scale_(self, factors: Mapping[str, float]) -> None:
+        """Multiply tensors of the delta by the given factors, keyed by name. `norms` and `distance` do not change."""
+        self._factors = {name: factor for name, factor in factors.items() if factor != 1}
+
+    def take_sample(self, generator: random.Random) -> DeltaSample:
+        """Return a sample that the next call to `add_` fills."""
+        self._sample = DeltaSample(self.layout, generator)
+        return self._sample
+
     def add_(self, factor: float, *models: Tensors) -> None:
         """Add `factor` times the delta in place to each model, such as the weights and the anchor.
 
         The delta is decoded on the device of the first model. The other models may be offloaded to the CPU.
         """
-        for batch, part in self.layout.split(3, self._reply):
+        for number, (batch, part) in enumerate(self.layout.split(3, self._reply)):
             device = models[0][batch.pieces[0].name].device
             rows = batch.codec.decode(part, batch.shape, self._seed, device)
+            for row, piece in zip(rows, batch.pieces, strict=True):
+                if piece.name in self._factors:
+                    row.mul_(self._factors[piece.name])
+            if self._sample is not None:
+                self._sample.keep(number, batch, rows)
             copies = {rows.device: rows}  # A copy to the CPU blocks the host, so it is made only once per batch.
             for model in models:
                 for index, piece in enumerate(batch.pieces):

@@ -1,107 +1,136 @@
-"""Clips deltas and queues them for the training thread, which applies them between inner steps."""
+"""Scales deltas, queues them for the training thread, and measures their effect on the loss.
+
+event loop        clip, multiply by the partner's influence ─┐                                ┌─► update the trust
+training thread              ─ step ─► g_before ─────────────┴─► apply ─► step ─► g_after ────┘
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
+import random
 import time
+from collections import deque
 from concurrent.futures import Future
+from typing import NamedTuple
 
 from peer.averaging.clipping import DeltaClipper
-from peer.averaging.divergence import ALARM_ON
+from peer.averaging.delta import DeltaSample
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
-from peer.core.token_count import LIGHT_PULL
-from peer.errors import Refusal
+from peer.averaging.trust import Effect
 from peer.replica.replica import Replica
-from peer.replica.validator import LossGuard
+
+
+class Measurement(NamedTuple):
+    """A delta that has been applied and is waiting for the next gradient.
+
+    Attributes:
+        exchange: The exchange that produced the delta.
+        sample: Part of the clipped delta.
+        slope_before: Derivative of the loss along the delta, before the delta was applied.
+    """
+
+    exchange: Exchange
+    sample: DeltaSample
+    slope_before: float
 
 
 class DeltaQueue:
-    """Deltas that are waiting to be applied.
+    """Deltas that are waiting to be applied or measured.
 
     Attributes:
         pending: The exchanges whose deltas have not been applied yet.
         fault: The exception raised while applying a delta, if any.
-        check: Whether the loss guard checks deltas. The checks are disabled during shutdown to save time.
     """
 
     def __init__(self, replica: Replica, stats: ExchangeStats) -> None:
         self.pending: list[Exchange] = []
         self.fault: BaseException | None = None
-        self.check = True
         self._replica = replica
         self._stats = stats
         self._size = sum(weight.numel() for weight in replica.state.weights.values())
         self._clipper = DeltaClipper()
+        self._random = random.Random()  # Partners must not be able to predict which part of a delta is measured.
+        self._measurements: list[Measurement] = []  # used only by the training thread
+        self._effects: deque[tuple[str, Effect]] = deque()  # from the training thread to the event loop
         self._stall_s = 0.0
+        replica.step_hooks.append(self._finish_measurements)
 
-    def clip(self, exchange: Exchange) -> Refusal | None:
-        """Scale down or refuse a delta that is much larger than recent deltas.
+    # ------------------------------------------------------------------ on the event loop
 
-        An outlier that is scaled down is also kept only if it lowers the validation loss. Otherwise, an attacker could
-        push this peer by the maximum amount in every exchange.
+    def add(self, exchange: Exchange) -> Future[None] | None:
+        """Scale a delta and queue it to be applied between two inner steps.
 
-        Each peer clips the delta independently of its partner. Clipping therefore shifts the mean of the swarm's
-        weights, but by less than an unclipped outlier would.
-        """
-        delta = exchange.delta
-        model_rms = exchange.model_norm / math.sqrt(self._size)
-        self._clipper.follow_lr(self._replica.lr)
-        verdict = self._clipper.judge(exchange.partner, delta.norms, delta.layout.sizes, model_rms)
-        offended = self._stats.scores.backoff(exchange.partner).offenses > 0
-        is_foreign = exchange.has_other_data and exchange.divergence > ALARM_ON
-        exchange.suspicious = offended or is_foreign or verdict.is_outlier
-        exchange.clipping = verdict.factor
-        exchange.must_improve |= verdict.is_outlier and verdict.factor < 1
-        # The weights of a much faster peer can legitimately differ from those of a slow majority. Its deltas are
-        # therefore clipped but not refused, so that the peer is not banned.
-        if verdict.is_excessive and exchange.pull <= 1 - LIGHT_PULL:
-            detail = f"the delta was discarded because its norm is {1 / verdict.factor:.0f} times the outlier threshold"
-            return Refusal("proportion", detail)
-        return None
-
-    def add(self, exchange: Exchange) -> Future[Refusal | None] | None:
-        """Queue a delta to be applied between two inner steps.
+        Each peer scales the delta independently of its partner. Scaling can therefore shift the mean of the swarm's
+        weights, but only toward a peer that applies less.
 
         Returns:
-            A future for the result, or None if this peer has left the swarm.
+            A future that completes when the delta has been applied, or None if this peer has left the swarm.
         """
-        delta = exchange.delta
-        replica, check = self._replica, self.check
-        if not replica.is_active:
+        if not self._replica.is_active:
             return None
+        self.update_trust()
+        distance = self._clip(exchange)
+        trust = self._stats.trust
+        # Without measurements, a distant partner could never show that it is honest.
+        trust.record_distance(exchange.partner, 1.0 if self._replica.run.exchange.non_iid else distance)
+        exchange.influence = trust.influence(exchange.partner)
+        trust.record_delta(exchange.partner, exchange.sweeps)
+        self.pending.append(exchange)
+        delta, step = exchange.delta, self._replica.state.step
 
-        def add(times: float) -> None:
-            replica.add_delta(delta, times * exchange.factor)
-
-        def add_delta() -> Refusal | None:
+        def apply() -> None:
+            replica, began_s = self._replica, time.perf_counter()
             # The final model has already been saved, and the served weights must remain identical to it.
             if replica.is_final:
-                return Refusal("finished", "the run ended before the delta could be applied")
-            began_s, guard = time.perf_counter(), replica.guard if check else LossGuard()
-            refusal = guard.apply(add, exchange.suspicious, exchange.must_improve)
+                return
+            # An older gradient has already changed the weights from which the delta was computed.
+            is_measured = replica.state.step > step and not replica.run.exchange.non_iid
+            sample = delta.take_sample(self._random) if is_measured else None
+            replica.add_delta(delta, exchange.factor)
+            if sample is not None:
+                self._measurements.append(Measurement(exchange, sample, sample.slope(replica.state.weights)))
             self._stall_s += time.perf_counter() - began_s
-            return refusal
 
-        self.pending.append(exchange)
-        return replica.queue.post(add_delta)
+        return self._replica.queue.post(apply)
+
+    def update_trust(self) -> None:
+        """Record the effects that the training thread has measured."""
+        while self._effects:
+            self._stats.trust.record_effect(*self._effects.popleft())
+
+    def record_result(self, adding: Future[None] | asyncio.Future[None], exchange: Exchange) -> None:
+        """Record that a queued delta has been applied, or that applying it has failed."""
+        self.pending.remove(exchange)
+        if not adding.cancelled():
+            self.fault = self.fault or adding.exception()
+
+    def _clip(self, exchange: Exchange) -> float:
+        """Clip a delta, and return its former norm as a multiple of the median partner's."""
+        delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
+        rms = {name: norm / math.sqrt(delta.layout.sizes[name]) for name, norm in delta.norms.items()}
+        self._clipper.follow_lr(self._replica.lr)
+        distance = self._clipper.relative_distance(rms, delta.layout.sizes, model_rms)
+        factors = self._clipper.clip(rms, model_rms)
+        delta.scale_(factors)
+        if self._stats.trust.has_vote(exchange.partner):
+            self._clipper.record(exchange.partner, {name: factors[name] * rms[name] for name in rms})
+        return distance
+
+    # ------------------------------------------------------------------ on the training thread
 
     def take_stall_s(self) -> float:
-        """Return the number of seconds that the training thread has spent applying deltas since the last call."""
+        """Return the time spent applying and measuring deltas since the last call, in seconds."""
         stall_s, self._stall_s = self._stall_s, 0.0
         return stall_s
 
-    def record_result(
-        self, adding: Future[Refusal | None] | asyncio.Future[Refusal | None], exchange: Exchange
-    ) -> None:
-        """Record whether a queued delta was kept or reverted."""
-        self.pending.remove(exchange)
-        if adding.cancelled():
-            return
-        if (fault := adding.exception()) is not None:
-            self.fault = self.fault or fault
-        elif (refusal := adding.result()) is None:
-            self._stats.scores.reset_failures(exchange.partner)
-        else:
-            self._stats.taken_back(exchange, refusal)
+    def _finish_measurements(self) -> None:
+        began_s = time.perf_counter()
+        for exchange, sample, slope_before in self._measurements:
+            slope = (slope_before + sample.slope(self._replica.state.weights)) / 2
+            if math.isfinite(slope):
+                benefit = -exchange.sign * slope / exchange.sweeps
+                self._effects.append((exchange.partner, Effect(benefit, exchange.sweeps, exchange.pull)))
+        self._measurements.clear()
+        self._stall_s += time.perf_counter() - began_s

@@ -24,19 +24,17 @@ class Exchange:
     Attributes:
         role: "initiator" if this peer offered the exchange, otherwise "responder".
         slices: The slices that no other exchange may use: at first the offered ones, then the agreed ones.
+        sweeps: Fraction of the model that the agreed slices contain.
         reserved_bytes: Tokens taken from the bucket in advance.
+        held_until_s: Time at which the slices become available to other exchanges, even if this one has not ended.
         rtt_s: Round-trip time of the offer in seconds, or None if this peer is the responder.
         protocol: The state machine, or None until the offer has been accepted.
         declined: The partner's refusal of the offer. No new offer is sent for `retry_after_s` seconds.
         failed: The reason for the failure, if the exchange failed before its protocol started.
         model_norm: L2 norm of this peer's weights.
         record_expires_s: Expiry time of the record used to dial the partner, or 0 if this peer is the responder.
-        has_other_data: Whether the partner uses a different validation set, in which case the losses are not
-            comparable.
-        suspicious: Whether the delta has to be checked on the validation set.
-        must_improve: Whether the delta is kept only if it lowers the validation loss.
         pull: The fraction of the way that this peer moves toward its partner (see `peer.core.token_count`).
-        clipping: Factor by which the delta is scaled down because it is unusually large.
+        influence: Factor by which this peer scales the delta (see `peer.averaging.trust`). Set when the exchange ends.
         divergence: See `peer.averaging.divergence`. Set when the exchange ends.
         bytes: Number of bytes sent and received. Set when the exchange ends.
     """
@@ -45,7 +43,9 @@ class Exchange:
     partner: str
     exchange_id: bytes
     slices: Sequence[int] = ()
+    sweeps: float = 0.0
     reserved_bytes: float = 0.0
+    held_until_s: float = math.inf
     began_s: float = field(default_factory=time.monotonic)
     partner_round: int = 0
     partner_compute_ms: int = 0
@@ -57,11 +57,8 @@ class Exchange:
     failed: Refusal | None = None
     model_norm: float = 0.0
     record_expires_s: float = 0.0
-    has_other_data: bool = False
-    suspicious: bool = False
-    must_improve: bool = False
     pull: float = 0.5
-    clipping: float = 1.0
+    influence: float = 1.0
     divergence: float = 0.0
     bytes: tuple[int, int] = (0, 0)
 
@@ -77,9 +74,9 @@ class Exchange:
 
     @property
     def active(self) -> bool:
-        """Whether the exchange still holds its slices.
+        """Whether the exchange can still produce a delta.
 
-        An exchange whose outcome is in doubt releases them, because the partner has usually left for good.
+        An exchange whose outcome is in doubt does not count, because the partner has usually left for good.
         """
         return self.protocol is None or self.protocol.phase not in (Phase.ABORTED, Phase.IN_DOUBT)
 
@@ -90,9 +87,14 @@ class Exchange:
         return self.protocol.delta
 
     @property
+    def sign(self) -> int:
+        """-1 if this peer subtracts the delta, or 1 if it adds the delta."""
+        return -1 if self.role == "initiator" else 1
+
+    @property
     def factor(self) -> float:
-        """The multiple of the delta that this peer adds to its weights."""
-        return self.clipping * (-self.pull if self.role == "initiator" else self.pull)
+        """The multiple of the clipped delta that this peer adds to its weights."""
+        return self.sign * self.pull * self.influence
 
     def check_norm(self, norm: float) -> Refusal | None:
         """Return a refusal if the given delta norm is unacceptable, or None otherwise."""

@@ -5,25 +5,30 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
 
 from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
 from peer.averaging.exchange import Exchange
-from peer.averaging.partners import PeerScores
+from peer.averaging.partners import OFFENSES_UNTIL_BAN, PeerScores
+from peer.averaging.trust import PartnerTrust
 from peer.core.member import Member
 from peer.errors import Refusal, Unreachable
 from peer.membership.member_list import MemberList
 from peer.monitoring import events
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Skip
+from peer.run import Run
 from peer.wire.peer_pb2 import Inquiry, Message, Outcome
 
 PASSING = ("busy", "starting", "stopping", "budget")
 """Refusal reasons that indicate a transient condition. The partner is not penalized for them."""
 
-OFFENSES = ("harmful", "malformed", "non-finite", "oversized", "proportion", "replayed")
+OFFENSES = ("malformed", "non-finite", "oversized", "proportion", "replayed")
 """Refusal reasons for which the partner is penalized more heavily than for a lost connection."""
+
+MAX_LISTED = 8
+"""Maximum number of peers that an alarm names."""
 
 MAX_OUTCOMES = 256
 ANSWER_S = 10.0
@@ -54,29 +59,25 @@ class ExchangeStats:
     def __init__(self, events: EventLog | None, now: Callable[[], float] = lambda: time.monotonic()) -> None:
         self.counts = Counts()
         self.scores = PeerScores()
+        self.trust = PartnerTrust()
         self._log, self.now = events.write if events else lambda _: None, now
         self._divergence = DivergenceMonitor()
         self._no_partner = ""
         self._alarms: set[str] = set()
+        self._reported: dict[str, str] = {}
 
     def done(self, exchange: events.ExchangeDone, is_light: bool = False) -> None:
         """Record a completed exchange. The divergence alarm ignores partners with a low work weight."""
         self._count(exchange.bytes_sent, exchange.bytes_received)
         self.counts.exchanges += 1
         self.scores.record_exchange(exchange.partner)
+        self.scores.reset_failures(exchange.partner)
         self._no_partner = ""
         self._log(exchange)
         if self._divergence.add(None if is_light else exchange.divergence):
             warning, divergence = self._divergence.warning, self._divergence.median or 0.0
             detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"
             self._log(Alarm("divergence", warning is not None, detail, divergence, ALARM_ON))
-
-    def taken_back(self, exchange: Exchange, refusal: Refusal) -> None:
-        """Record that the loss guard reverted a delta.
-
-        The bytes transferred in the exchange have already been counted.
-        """
-        self._fail(exchange, refusal, 0, 0)
 
     def declined(
         self, partner: str, refusal: Refusal, bytes_sent: int = 0, bytes_received: int = 0, retry_after_s: float = 0.0
@@ -89,7 +90,11 @@ class ExchangeStats:
 
     def failed(self, exchange: Exchange, refusal: Refusal) -> None:
         """Record an exchange that failed or whose outcome is unknown."""
-        self._fail(exchange, refusal, *exchange.bytes)
+        self._count(*exchange.bytes)
+        self.counts.failed += 1
+        self._score(exchange.partner, refusal, record_expires_s=exchange.record_expires_s)
+        exchange_id = exchange.exchange_id.hex()
+        self._log(Skip(exchange.partner, "failed", refusal.reason, refusal.detail, *exchange.bytes, exchange_id))
 
     def no_partner(self, refusal: Refusal) -> None:
         """Log that no partner is available. The same reason is not logged repeatedly."""
@@ -104,12 +109,15 @@ class ExchangeStats:
             self._alarms ^= {what}
             self._log(Alarm(what, is_on, detail if is_on else f"the {what} alarm has been cleared"))
 
-    def _fail(self, exchange: Exchange, refusal: Refusal, bytes_sent: int, bytes_received: int) -> None:
-        self._count(bytes_sent, bytes_received)
-        self.counts.failed += 1
-        self._score(exchange.partner, refusal, record_expires_s=exchange.record_expires_s)
-        size_bytes, exchange_id = (bytes_sent, bytes_received), exchange.exchange_id.hex()
-        self._log(Skip(exchange.partner, "failed", refusal.reason, refusal.detail, *size_bytes, exchange_id))
+    def report_distrusted(self, live: Set[str], run: Run) -> None:
+        """Raise, update or clear the alarm that lists the live partners that are distrusted or banned."""
+        reasons = dict.fromkeys(live & self.trust.distrusted, "its deltas raise the training loss and are discarded")
+        for partner in live:
+            if self.scores.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:
+                reasons[partner] = "it keeps sending invalid data and is banned"
+        if reasons != self._reported:
+            self._reported = reasons
+            self._log(Alarm("distrust", bool(reasons), _describe_distrust(reasons, run)))
 
     def _count(self, bytes_sent: int, bytes_received: int) -> None:
         self.counts.bytes_sent += bytes_sent
@@ -122,6 +130,20 @@ class ExchangeStats:
             self.scores.record_offense(partner, self.now())
         else:
             self.scores.record_failure(partner, self.now(), record_expires_s)
+
+
+def _describe_distrust(reasons: Mapping[str, str], run: Run) -> str:
+    if not reasons:
+        return "no partner is distrusted any longer"
+    listed = sorted(reasons)[:MAX_LISTED]
+    detail = "; ".join(f"peer {partner[:8]} is distrusted: {reasons[partner]}" for partner in listed)
+    if len(reasons) > len(listed):
+        detail += f"; and {len(reasons) - len(listed)} more"
+    if not run.exchange.non_iid:
+        detail += ". If peers are meant to train on different data, use a run with exchange.non_iid = true"
+    if run.organizer:
+        detail += f". The organizer can exclude them with: peer run block {' '.join(listed)}"
+    return detail
 
 
 class OutcomeCache(OrderedDict[bytes, bool]):

@@ -14,7 +14,7 @@ The bandwidth is measured from the typical spacing of frames at the receiver, wh
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import defaultdict, deque
 from dataclasses import dataclass
 from statistics import median_high
 
@@ -112,17 +112,23 @@ class BandwidthEstimator:
     """Estimates the upload bandwidth from the rates at which partners received recent legs. No probes are sent."""
 
     def __init__(self) -> None:
-        self._rates: deque[float] = deque(maxlen=MEASUREMENTS)
+        self._rates: deque[tuple[str, float]] = deque(maxlen=MEASUREMENTS)
         self.bits_per_s: float | None = None
 
-    def add(self, size_bytes: int, seconds: float) -> None:
+    def add(self, partner: str, size_bytes: int, seconds: float) -> None:
         """Record that a partner received `size_bytes` bytes within `seconds`, and update `bits_per_s`.
 
-        The estimate is the upper quartile, because slow partners and concurrent uploads lower some of the rates.
+        Slow partners and concurrent uploads lower some of the rates, so each partner votes with its upper quartile. The
+        estimate is the highest rate that more than a third of the partners confirm.
         """
-        if size_bytes:
-            self._rates.append(8 * size_bytes / (seconds + TIMING_ERROR_S))
-            self.bits_per_s = sorted(self._rates)[3 * len(self._rates) // 4]
+        if not size_bytes:
+            return
+        self._rates.append((partner, 8 * size_bytes / (seconds + TIMING_ERROR_S)))
+        by_partner: dict[str, list[float]] = defaultdict(list)
+        for name, rate in self._rates:
+            by_partner[name].append(rate)
+        votes = sorted(sorted(rates)[3 * len(rates) // 4] for rates in by_partner.values())
+        self.bits_per_s = votes[(2 * len(votes) - 1) // 3]
 
 
 class Pacer:

@@ -26,10 +26,7 @@ OFFENSES_UNTIL_BAN = 3
 """Number of consecutive offenses after which a peer is banned."""
 
 FIRST_BAN_S, LONGEST_BAN_S = 30.0, 86_400.0
-"""Duration of the first ban and maximum duration of a ban, in seconds.
-
-The first ban is short because an honest peer can also send harmful deltas after training in isolation for some time.
-"""
+"""Duration of the first ban and maximum duration of a ban, in seconds."""
 
 MIN_PREFERENCE, MAX_PREFERENCE = 1 / 64, 4.0
 """Bounds on a partner's relative selection weight.
@@ -83,13 +80,15 @@ class PeerScores:
         self._capacity = capacity
         self._backoffs: dict[str, Backoff] = {}
         self._exchanges = 0
+        self._last_new_partner = 0
         self._last_exchanges: dict[str, int] = {}
         self._relayed: dict[str, None] = {}  # an ordered set
 
     def record_exchange(self, peer_id: str) -> None:
-        """Record a completed exchange. The exchange counts even if its delta is later reverted."""
-        self._last_exchanges.pop(peer_id, None)
+        """Record a completed exchange."""
         self._exchanges += 1
+        if self._last_exchanges.pop(peer_id, None) is None:
+            self._last_new_partner = self._exchanges
         self._last_exchanges[peer_id] = self._exchanges
         if len(self._last_exchanges) > self._capacity:
             del self._last_exchanges[next(iter(self._last_exchanges))]
@@ -113,12 +112,12 @@ class PeerScores:
     def exchanges_since(self, peer_id: str) -> int:
         """Return the number of exchanges completed since the last exchange with the given peer.
 
-        If there has been no exchange with that peer, the total number of exchanges is returned.
+        Peers without an exchange take turns as if they were one peer, so new identities bring no additional turns.
         """
-        return self._exchanges - self.last_exchange(peer_id)
+        return self._exchanges - (self.last_exchange(peer_id) or self._last_new_partner)
 
     def reset_failures(self, peer_id: str) -> None:
-        """Reset the failure and offense counts of a peer after one of its deltas has been applied and kept."""
+        """Reset the failure and offense counts of a peer after a completed exchange."""
         self._backoffs.pop(peer_id, None)
 
     def record_busy(self, peer_id: str, now_s: float, rest_s: float = 0.0) -> None:

@@ -123,15 +123,6 @@ def have_different_inits(one: StateSummary, other: StateSummary) -> bool:
     return bool(one.init_hash and other.init_hash) and one.init_hash != other.init_hash
 
 
-def validate_on_different_data(one: StateSummary, other: StateSummary) -> bool:
-    """Return whether two peers use different validation sets.
-
-    If the sets differ, `check_partner` cannot compare the peers' losses and therefore cannot detect a difference in
-    model quality.
-    """
-    return bool(one.validation and other.validation) and not are_comparable(one.validation, other.validation)
-
-
 def are_comparable(one: Validation | None, other: Validation | None) -> bool:
     """Return whether both losses exist and were measured on the same validation set."""
     return one is not None and other is not None and one.dataset == other.dataset

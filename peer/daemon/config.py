@@ -28,7 +28,7 @@ from peer.system import files, toml
 
 MODEL = "gpt-125m"
 REMEMBERED = (
-    *("data", "bootstrap", "port", "announce", "relay", "lan", "guard", "max_upload", "max_download", "share"),
+    *("data", "bootstrap", "port", "announce", "relay", "lan", "max_upload", "max_download", "share"),
     *("quota", "max_disk", "hours", "device", "dtype", "compile", "metrics", "log", "listen", "port_mapping"),
 )
 """Options of `peer join` that are saved in the home folder and reused the next time the peer starts."""

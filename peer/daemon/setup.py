@@ -39,11 +39,8 @@ The size depends only on the run, so that validation losses are comparable acros
 """
 
 CORPUS_SIZE_WAIT_S = 5.0
-NEW_WAIT_S, RESUMED_WAIT_S, GUARD_WAIT_S = 5.0, 30.0, 300.0
-"""Time, in seconds, to wait for the validation set at startup.
-
-`GUARD_WAIT_S` applies with --guard, `RESUMED_WAIT_S` when resuming from a checkpoint, and `NEW_WAIT_S` otherwise.
-"""
+NEW_WAIT_S, RESUMED_WAIT_S = 5.0, 30.0
+"""Time, in seconds, to wait for the validation set when starting without and with a checkpoint."""
 
 logger = logging.getLogger(__name__)
 
@@ -92,9 +89,7 @@ def set_up_training(
         trainer,
         lambda: _validation_windows(reader if data.validation == data.train else loader.open(data.validation), length),
     )
-    wait_s = GUARD_WAIT_S if config.guard else RESUMED_WAIT_S if checkpoint.newest(home.path) else NEW_WAIT_S
-    if validation_set.windows(wait_s) is None and config.guard:
-        raise validation_set.error or ConfigError("--guard needs a validation set; add more data, or omit --guard")
+    validation_set.windows(RESUMED_WAIT_S if checkpoint.newest(home.path) else NEW_WAIT_S)
     return trainer, validation_set
 
 

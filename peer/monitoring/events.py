@@ -270,8 +270,8 @@ class Alarm(Event):
 
     what: "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
         "slow-device" and "slow-upload" (a slow device or upload limits this peer's contribution), "waiting" (too few
-        peers to start), "overfitting" (validation loss rises while training loss falls) or "loss-spike" (validation
-        loss has jumped)
+        peers to start), "overfitting" (validation loss rises while training loss falls), "loss-spike" (validation
+        loss has jumped) or "distrust" (partners send harmful or invalid deltas)
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action
     value: median divergence over the last 8 exchanges, or null for alarms other than "divergence"

@@ -18,11 +18,10 @@ from torch import Tensor
 from peer.core.member import Claims, Member
 from peer.core.state import SCALARS, State, Tensors, copy_tensors, offloaded_copy
 from peer.core.summary import StateSummary, WeightsStatus
-from peer.core.token_count import combined_speed, max_plausible_weight, partner_pull
+from peer.core.token_count import combined_speed, partner_pull
 from peer.optim.outer import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, local_update_norm, momentum_of, outer_step
 from peer.replica.round_clock import RoundClock
 from peer.replica.step_queue import StepQueue, WeightsLock
-from peer.replica.validator import LossGuard
 from peer.run import Run
 
 Offload = Mapping[str, Collection[str]]
@@ -63,7 +62,7 @@ class Replica:
         now: Function that returns virtual time in seconds (see `RoundClock`).
 
     Attributes:
-        guard: The loss guard, which reverts deltas that increase the validation loss.
+        step_hooks: Functions that are called after each inner step, while its gradients are available.
         weights_status: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).
         revision: Number of times the state has been replaced.
         sweep_s: Time in which this peer exchanges the whole model once, in seconds. The averager updates this value.
@@ -84,7 +83,9 @@ class Replica:
     ) -> None:
         self.run, self.state, self.optimizer, self._offload = run, state, optimizer, offload or {}
         self.device = next(iter(state.weights.values())).device
-        self.clock, self.lock, self.guard = RoundClock(run, state, now), WeightsLock(self.device), LossGuard()
+        self.clock = RoundClock(run, state, now)
+        self.lock = WeightsLock(self.device)
+        self.step_hooks: list[Callable[[], None]] = []
         self.queue = StepQueue(self.lock)
         state.started_s = self.clock.unix_time()
         state.anchor = {name: self._place("anchor", name, each.detach()) for name, each in state.weights.items()}
@@ -132,6 +133,8 @@ class Replica:
                 # Restore the unscaled values, because PyTorch schedulers use them to compute the next learning rate.
                 for group, key, value in scaled:
                     group[key] = value
+            for hook in self.step_hooks:
+                hook()
             self.count_step(result if loss is None else loss, work)
             self._adapt()
             self._steps_since_outer += 1
@@ -207,8 +210,6 @@ class Replica:
         norm = local_update_norm(state)
         stats = RoundStats(clock.steps, float(losses.nanmean()), lr, clock.work, seconds, norm, self.optimizer_bytes)
         clock.next_round()
-        if len(losses):
-            self.guard.record_loss(stats.loss)
         self._last_round = stats
         return stats
 
@@ -256,11 +257,6 @@ class Replica:
         return self.work_weight / (self.work_weight + self._other_peers * fmean(self._other_weights or [0.0]))
 
     @property
-    def max_plausible_weight(self) -> float:
-        """The largest work weight that this peer accepts without validating the partner's delta."""
-        return max_plausible_weight(self.run.exchange.work_weight(self.clock.work_per_s), self._other_weights)
-
-    @property
     def claims(self) -> Claims:
         """The training statistics that this peer publishes."""
         stats = self._last_round
@@ -268,8 +264,14 @@ class Replica:
         loss = stats.loss if stats and 0 <= stats.loss < math.inf else None
         return Claims(loss, 0.0 if self.clock.is_stalled or self.clock.run_is_over else speed, state=self.summary)
 
-    def observe_swarm(self, sample: Sequence[Member], peers: int) -> None:
-        """Update the estimate of the swarm's work using records sampled at random from the other peers."""
+    def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
+        """Update the estimate of the swarm's work.
+
+        Args:
+            sample: Records that were sampled at random from the other peers.
+            peers: Number of other peers.
+            idle: Ids of the peers whose work does not reach this peer, whatever they claim.
+        """
         revision, own, clock = self.revision, self.summary, self.clock
 
         def tokens_of(other: StateSummary) -> int:
@@ -278,7 +280,8 @@ class Replica:
 
         self._other_weights = [self.run.exchange.work_weight(each.summary.work_weight) for each in sample]
         self._other_peers = peers
-        clock.others_per_s = combined_speed(clock.work_per_s, [each.claims.tokens_per_s for each in sample], peers)
+        speeds = [0.0 if each.peer_id in idle else self.run.exchange.speed(each.claims.tokens_per_s) for each in sample]
+        clock.others_per_s = combined_speed(clock.work_per_s, speeds, peers, is_trusted=self.run.closed)
         self._min_tokens = median_low([own.tokens, *(tokens_of(each.summary) for each in sample)]), revision
 
     # ------------------------------------------------------------------ saving and replacing the state
@@ -316,7 +319,6 @@ class Replica:
                 self.optimizer.state[own.weights[name]][slot] = self._place_inner(name, value)
         self.weights_status, self.revision = "trained", self.revision + 1
         self._steps_since_outer = 0
-        self.guard.forget_losses()
         self.clock.begin_round(keep_deadline=True)
 
     def catch_up(self, state: State) -> None:

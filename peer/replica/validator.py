@@ -1,13 +1,10 @@
-"""Measure the validation loss to monitor training and to check the weights and deltas received from other peers."""
+"""Measure the validation loss to monitor training and to check the weights received from other peers."""
 
 from __future__ import annotations
 
-import logging
 import math
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from itertools import islice
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
@@ -16,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from peer.core.state import copy_tensors
-from peer.core.validation import Validation, ValidationMonitor, with_margin
-from peer.errors import Cancelled, ConfigError, Refusal
+from peer.core.validation import Validation, ValidationMonitor
+from peer.errors import Cancelled, ConfigError
 from peer.monitoring.events import Alarm, Evaluation, Event
 from peer.system.progress import activity
 
@@ -81,8 +78,8 @@ class Validator:
         """Whether another measurement can run without exceeding the time budget `VALIDATION_SHARE`."""
         return (self._now() - self._ended_s) * VALIDATION_SHARE >= self._took_s
 
-    def batch_losses(self, max_batches: int | None = None, cancelled: Callable[[], bool] = bool) -> list[float]:
-        """Return the model's losses on the first `max_batches` validation batches.
+    def _batch_losses(self, cancelled: Callable[[], bool]) -> list[float]:
+        """Return the model's loss on each validation batch.
 
         Raises:
             Cancelled: If `cancelled` returns True.
@@ -96,7 +93,7 @@ class Validator:
             if not isinstance(result, Real | Tensor | np.ndarray | list | Iterator):
                 raise ConfigError(f"eval_fn returned a {type(result).__name__}; return only the loss")
             batches: Iterable[Any] = result if isinstance(result, list | Iterator) else [result]
-            for loss in islice(batches, max_batches):
+            for loss in batches:
                 if cancelled():
                     raise Cancelled
                 losses.append(float(loss.mean() if isinstance(loss, Tensor | np.ndarray) else loss))
@@ -117,7 +114,7 @@ class Validator:
             return None
         began_s, dataset = self._now(), self.dataset
         with activity("measuring the validation loss"), _swap_tensors(self.replica.state.model_tensors, tensors):
-            losses = self.batch_losses(cancelled=cancelled)
+            losses = self._batch_losses(cancelled)
         self._ended_s = self._now()
         self._took_s = self._ended_s - began_s
         if not losses or dataset != self.dataset:
@@ -164,93 +161,3 @@ def _swap_tensors(own: Mapping[str, Tensor], other: Mapping[str, Tensor]) -> Ite
     finally:
         copy_tensors(own, kept)
         torch.clear_autocast_cache()
-
-
-# ---------------------------------------------------------------- checking deltas
-
-GUARD_BATCHES = 8
-"""Number of validation batches on which deltas are checked."""
-
-DELTA_TOLERANCE = 0.05
-"""Maximum tolerated increase in the loss per delta.
-
-A tolerance is needed because even a delta from an honest partner can increase the loss if that partner is a few rounds
-behind.
-"""
-
-LOSS_JUMP = 0.2
-"""Relative increase in the training loss that counts as a spike.
-
-All deltas are checked once a round's training loss is more than 20% above the lowest loss in recent rounds.
-"""
-
-ROUNDS = 16
-"""Number of recent rounds used to detect a loss spike. After a spike, all deltas are checked for this many rounds."""
-
-logger = logging.getLogger(__name__)
-
-
-class LossGuard:
-    """Reverts deltas that raise the loss.
-
-    Outlier deltas are always checked. For several rounds after a loss spike, all deltas are checked.
-
-    Args:
-        measure: Function that returns the model's losses on a few validation batches. Checks are skipped if it returns
-            an empty list.
-        always: If True, check every delta.
-    """
-
-    def __init__(self, measure: Callable[[], list[float]] = list, always: bool = False) -> None:
-        self._measure, self._always = measure, always
-        self._losses: deque[float] = deque(maxlen=ROUNDS)
-        self._rounds_left = 0
-
-    def forget_losses(self) -> None:
-        """Clear the history of training losses. Call this method after the state has been replaced."""
-        self._losses.clear()
-
-    def record_loss(self, loss: float) -> None:
-        """Record a round's training loss."""
-        lowest = min(self._losses, default=math.inf)
-        self._losses.append(loss if math.isfinite(loss) else math.inf)
-        if self._always:
-            return
-        # The negated comparison is also true if the loss is NaN.
-        if not loss <= with_margin(lowest, LOSS_JUMP):
-            if not self._rounds_left:
-                logger.info(
-                    "the loss rose from %.3f to %.3f; checking all deltas if validation is available", lowest, loss
-                )
-            self._rounds_left = ROUNDS
-        elif self._rounds_left:
-            self._rounds_left -= 1
-            if not self._rounds_left:
-                logger.info("the loss has recovered; from now on, only outlier deltas are checked")
-
-    def apply(self, add: Callable[[float], None], is_outlier: bool, must_improve: bool = False) -> Refusal | None:
-        """Apply a delta and revert it if the loss increases significantly.
-
-        An increase is significant if it exceeds both `DELTA_TOLERANCE` and three standard errors.
-
-        Args:
-            add: Function that adds a multiple of the delta to the weights.
-            is_outlier: Whether the delta is an outlier. Outliers are always checked.
-            must_improve: If True, revert the delta if the loss increases at all.
-
-        Returns:
-            The reason for reverting the delta, or None if it was kept.
-        """
-        before = np.array(self._measure() if is_outlier or must_improve or self._always or self._rounds_left else [])
-        add(1.0)
-        if not len(before) or not np.isfinite(before).all():
-            return None
-        rises = np.array(self._measure()) - before
-        loss, rise = float(before.mean()), float(rises.mean())
-        noise = 3 * float(rises.std(ddof=1)) / math.sqrt(len(rises)) if len(rises) > 1 and math.isfinite(rise) else 0.0
-        is_tolerable = loss + rise <= max(with_margin(loss, DELTA_TOLERANCE), loss + noise)
-        if is_tolerable and not (must_improve and rise > 0):
-            return None
-        add(-1.0)
-        detail = f"the delta raised the validation loss from {loss:.3f} by {rise:.3f}, and was reverted"
-        return Refusal("no-gain", detail) if is_tolerable else Refusal("harmful", detail)

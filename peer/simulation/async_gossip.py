@@ -34,7 +34,7 @@ from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import mean_loss
 from peer.lm.trainer import MIN_VALIDATION_BATCHES
 from peer.optim.outer import reset_to_anchor
-from peer.replica.validator import VALIDATION_SHARE, LossGuard, Validator, in_eval_mode
+from peer.replica.validator import VALIDATION_SHARE, Validator, in_eval_mode
 from peer.simulation.virtual_peers import World
 from peer.statesync.donors import rank_donors
 from peer.statesync.state_manager import StateManager
@@ -44,7 +44,7 @@ TURNS = 6
 
 UNLIMITED_BITS_PER_S = 1e12
 VALIDATION_TOKENS = 1024
-"""Number of validation tokens that a peer uses to evaluate deltas and downloaded states."""
+"""Number of validation tokens that a peer uses to evaluate downloaded states."""
 
 POLLS = 4
 """Number of times per round that the peer records are refreshed."""
@@ -138,6 +138,7 @@ class VirtualNode(BaseAverager):
         step_end_s: Virtual time at which the current inner step ends, or infinity if no step is in progress.
         shown_state: Function that takes a partner's index and returns the state to use in exchanges with that partner.
             Override this attribute to simulate attacks.
+        validate_at_work: Amount of work after which the validation loss is next measured and published.
     """
 
     def __init__(self, swarm: AsyncGossip, index: int) -> None:
@@ -155,8 +156,8 @@ class VirtualNode(BaseAverager):
             lambda event: None,
             lambda: in_eval_mode(peer.model),
         )
-        self._manager, peer.replica.guard = StateManager(validator), LossGuard(validator.batch_losses)
-        self.step_end_s, self._validate_at_work = math.inf, 0.0
+        self._manager = StateManager(validator)
+        self.step_end_s, self.validate_at_work = math.inf, 0.0
         self.shown_state: Callable[[int], State] = lambda partner: peer.state
         self._download: State | None = None
         self._jobs: list[Future[Any]] = []
@@ -193,6 +194,15 @@ class VirtualNode(BaseAverager):
         self._replica.is_active, self.step_end_s, self.peer.loss, self._download = False, math.inf, None, None
         self._abandon_exchanges()
 
+    def change_identity(self) -> None:
+        """Continue under a new peer id, as if this peer had replaced its key. Its old record disappears at once."""
+        swarm = self._swarm
+        was_active = swarm.records.pop(self.peer_id, None) is not None
+        self.peer_id = self._world.random.randbytes(16).hex()
+        swarm.nodes = {node.peer_id: node for node in swarm.nodes.values()}
+        if was_active:
+            swarm.records[self.peer_id] = self.record
+
     def end_step(self) -> float:
         """Simulate `peer.Optimizer.step` and return the loss."""
         replica, loss = self._replica, self.peer.step()
@@ -201,9 +211,9 @@ class VirtualNode(BaseAverager):
             self._manager.replace_state(reset_to_anchor(replica.state))
         elif replica.clock.round_is_over:
             stats = replica.end_round()
-            if replica.state.work >= self._validate_at_work:
+            if replica.state.work >= self.validate_at_work:
                 self._manager.validate(stats.loss)
-                self._validate_at_work = replica.state.work + VALIDATION_TOKENS / VALIDATION_SHARE
+                self.validate_at_work = replica.state.work + VALIDATION_TOKENS / VALIDATION_SHARE
         self._begin_step()
         return loss
 
@@ -228,7 +238,7 @@ class VirtualNode(BaseAverager):
     def follow_swarm(self) -> None:
         """Read the other peers' records and start a state download if this peer needs to catch up."""
         live = self.live
-        self._replica.observe_swarm(live, len(live))
+        self.observe_swarm(len(live))
         if self._download is None and (donors := self._manager.find_donors(live)):
             ranked = rank_donors(
                 (each for each in live if each.peer_id in donors), self.peer_id, self._run.exchange.max_lag
@@ -287,13 +297,13 @@ class VirtualNode(BaseAverager):
 
     def _end_exchange(self, exchange: Exchange, is_abandoned: bool = False) -> None:
         """Finish an exchange on both peers, unless the exchange was already aborted."""
-        for node in (self, self._swarm.nodes[exchange.partner]):
+        for node in self._swarm.nodes.values():
             for side in [each for each in node._open if each.exchange_id == exchange.exchange_id]:
                 if is_abandoned:
                     side.protocol, side.failed = None, LEAVING
                 node._conclude(side)
 
-    def _on_queued(self, exchange: Exchange, adding: Future[Refusal | None]) -> None:
+    def _on_queued(self, exchange: Exchange, adding: Future[None]) -> None:
         self._jobs.append(adding)
         adding.add_done_callback(lambda done: self._deltas.record_result(done, exchange))
 

@@ -50,7 +50,6 @@ class SwarmConfig:
         max_disk: Disk budget for checkpoints, in bytes. The default depends on the model size.
         hours: Hours during which to train, in local time.
         share: Fraction of the measured bandwidth that exchanges may use.
-        guard: Whether to evaluate every delta on the validation set, rather than only suspicious ones.
         relay: Whether to relay traffic for peers behind NAT.
         serve: Whether to keep serving the model after the run has ended.
         checkpoint: Checkpoint to resume from, such as "best". Defaults to the latest checkpoint.
@@ -75,7 +74,6 @@ class SwarmConfig:
     max_disk: Annotated[int, BeforeValidator(toml.from_text(units.parse_size))] | None = None
     hours: Annotated[DailyHours, BeforeValidator(toml.from_text(DailyHours.parse))] | None = None
     share: Annotated[float, Field(ge=0.01, le=1)] = 0.5
-    guard: bool = False
     relay: bool = True
     serve: bool = False
     checkpoint: str | None = None

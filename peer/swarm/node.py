@@ -42,7 +42,7 @@ from peer.net.dht_time import clock_warning
 from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import Replica
-from peer.replica.validator import GUARD_BATCHES, LossGuard, Validator
+from peer.replica.validator import Validator
 from peer.run import Run
 from peer.statesync.run_config import RunConfigServer
 from peer.statesync.state_manager import StateManager
@@ -117,13 +117,7 @@ class Node:
         if self._has_replica:
             raise ConfigError("this swarm already has an optimizer; create a new peer.Swarm for each optimizer")
         config, run, home, events = self._config, self.run, self._home, self.events
-        if config.guard and validator.eval_fn is None:
-            raise ConfigError("the guard setting needs a validation loss; pass eval_fn to peer.Optimizer")
         self.replica, self._has_replica = validator.replica, True
-        if config.guard or not run.exchange.non_iid:
-            self.replica.guard = LossGuard(
-                lambda: validator.batch_losses(GUARD_BATCHES) if validator.dataset else [], config.guard
-            )
         validator.default_dataset = self.members.peer_id
         validator.epoch = lambda: self._info.epoch(self.replica.state.tokens)
         if config.yield_gpu and (gpu := gpu_usage.open_gpu(str(self.replica.device))):
@@ -192,7 +186,7 @@ class Node:
         )
         self.events.write(event)
         info.data_wait_s = 0.0
-        replica.observe_swarm(self.members.live, self.members.count)
+        self._call_soon(self._observe_swarm)
         if self.manager.validator.is_due and not replica.clock.run_is_over:
             self.manager.validate(stats.loss, self._gate.closed.is_set)
         if self.checkpoints.is_due:
@@ -414,7 +408,7 @@ class Node:
         first = (self._supervise(not replica.clock.run_is_over), self.state_server.run(), self._follow())
         last = (self.averager.run(), self.members.run(lambda: (state.round, state.shard), self._claims))
         tasks = [asyncio.create_task(each) for each in (*first, *last, self._gate.closed.wait())]
-        replica.observe_swarm(self.members.live, self.members.count)
+        self._observe_swarm()
         self._is_training = replica.is_active = True
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -533,6 +527,9 @@ class Node:
         taken = {member.shard for member in self.members.live}
         return choose_shard(self.members.peer_id, self.run.shards, taken)
 
+    def _observe_swarm(self) -> None:
+        self.averager.observe_swarm(self.members.count)
+
     def _claims(self) -> Claims:
         return replace(
             self.replica.claims, up_bits_per_s=self.averager.pacer.bandwidth.bits_per_s, partners=self.averager.partners
@@ -561,7 +558,7 @@ class Node:
                     reachability = self._network.reachability
                     self._report_reachability(reachability)
                 if self._is_training:
-                    self.replica.observe_swarm(self.members.live, self.members.count)
+                    self._observe_swarm()
                 self._gate.update()
         finally:
             self._traffic.flush()

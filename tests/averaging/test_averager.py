@@ -20,7 +20,7 @@ from peer.errors import Unreachable
 from peer.lm.evaluation import WeightSpread
 from peer.replica.step_queue import StepQueue
 from peer.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
-from tests.support.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, training, until
+from tests.support.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, acquaint, training, until
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
 from tests.support.memory_network import MemoryHub
 from tests.support.shaped_network import ShapedNetwork, Uplink
@@ -114,6 +114,7 @@ async def test_concurrent_exchanges_never_share_a_slice(tmp_path: Path, delays_s
     networks = [ShapedNetwork(hub, f"peer{number}", Uplink(delay_s=each)) for number, each in enumerate(delays_s)]
     peers = [ExchangePeer(network, tmp_path, shapes=SLICED) for network in networks]
     mean = total(*peers)
+    acquaint(*peers)
     async with training(*peers, offering=peers):
         async with asyncio.timeout(10 * DEADLINE_S):
             while not all(has_exchanges(peer, 12) for peer in peers):
@@ -166,6 +167,23 @@ async def test_a_partner_that_stalls_cannot_hold_all_slices(tmp_path: Path) -> N
         await ann.offer_to("ben")
         assert ann.averager.counts.exchanges == 1
         assert "eve" in ann.averager.partners
+
+
+async def test_partners_that_stall_together_block_the_slices_for_at_most_a_round(tmp_path: Path) -> None:
+    assert RUN.round_seconds is not None
+    hub = MemoryHub()
+    names = ("ann", "ben", "eve", "mallory")
+    ann, ben, *stalling = (ExchangePeer(FaultyNetwork(hub, name), tmp_path, shapes=SLICED) for name in names)
+    async with training(ann, ben, *stalling):
+        for number, peer in enumerate(stalling):
+            await asyncio.sleep(5)  # The buckets fill.
+            await ask(peer, "ann", Message(offer=offer_of(peer, number, range(16))))
+        await ben.offer_to("ann")
+        assert ben.events("skip")[0]["reason"] == "busy"
+        await asyncio.sleep(RUN.round_seconds)
+        await ben.offer_to("ann")
+        assert ann.averager.counts.exchanges == 1
+        assert set(ann.averager.partners) == {"eve", "mallory"}
 
 
 async def test_a_partner_that_is_being_dialed_holds_no_slices(tmp_path: Path) -> None:

@@ -1,17 +1,19 @@
-"""Oversized and harmful deltas are refused or reverted, and counted against the partner."""
+"""Deltas are clipped, scaled by the partner's influence, and measured with the gradients of the surrounding steps."""
 
 from __future__ import annotations
 
-import time
+from dataclasses import replace
 from pathlib import Path
-from statistics import median
+from random import Random
 
 import pytest
 import torch
 
-from peer.core.validation import Validation
-from peer.replica.validator import LossGuard
-from tests.support.exchange_peer import ExchangePeer, training, until
+from peer.averaging import delta as delta_module
+from peer.averaging.delta import Delta, SlicedModel
+from peer.averaging.trust import NEWCOMER_SHARE, Effect
+from peer.run import ExchangeConfig
+from tests.support.exchange_peer import RUN, ExchangePeer, training, until
 from tests.support.faulty_stream import FaultyNetwork
 from tests.support.memory_network import MemoryHub
 from tests.support.virtual_time import use_virtual_time
@@ -24,98 +26,88 @@ async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
     use_virtual_time(monkeypatch)
 
 
-def peers(folder: Path) -> tuple[ExchangePeer, ExchangePeer, list[ExchangePeer]]:
+def peers(folder: Path, non_iid: bool = False) -> tuple[ExchangePeer, ExchangePeer, list[ExchangePeer]]:
     """Return Ann, Eve, and four others."""
-    hub = MemoryHub()
-    ann, eve, *others = (ExchangePeer(FaultyNetwork(hub, name), folder) for name in ("ann", "eve", *HONEST))
+    hub, run = MemoryHub(), replace(RUN, exchange=ExchangeConfig(non_iid=non_iid))
+    ann, eve, *others = (ExchangePeer(FaultyNetwork(hub, name), folder, run) for name in ("ann", "eve", *HONEST))
     return ann, eve, others
 
 
-async def exchange(initiator: ExchangePeer, partner: ExchangePeer) -> None:
-    """Run one exchange and wait until its delta is applied."""
+async def exchange(initiator: ExchangePeer, partner: ExchangePeer) -> float:
+    """Run one exchange, wait until its delta is applied, and return how far the initiator has moved."""
+    before = initiator.weights()["w"]
     await initiator.offer_to(partner.name)
     await until(lambda: initiator.is_idle and partner.is_idle)
+    return float((initiator.state.weights["w"] - before).norm())
 
 
-async def is_checked(peer: ExchangePeer, partner: ExchangePeer, loss_after: float = 1.0) -> bool:
-    """Have the partner offer an exchange that changes the peer's loss from 1; return whether the peer checks it."""
-    losses = [[loss_after], [1.0]]
-    peer.replica.guard = LossGuard(losses.pop)
-    await exchange(partner, peer)
-    return not losses
-
-
-async def test_partner_with_a_different_model_is_refused_and_banned(tmp_path: Path) -> None:
+async def test_a_partner_with_a_different_model_moves_a_peer_less_than_an_honest_one(tmp_path: Path) -> None:
     ann, eve, others = peers(tmp_path)
     async with training(ann, eve, *others):
-        for other in others:
-            await exchange(ann, other)
-        before = ann.weights()
-        for seed in range(3):
-            for weight in eve.state.weights.values():
-                weight.copy_(torch.randn(weight.shape, generator=torch.Generator().manual_seed(seed)))
-            await exchange(ann, eve)
-        assert [event["reason"] for event in ann.events("skip")] == ["proportion"] * 3
-        assert "times the outlier threshold" in ann.events("skip")[0]["detail"]
-        assert ann.averager.counts.failed == 3
+        honest = max([await exchange(ann, other) for other in others])
+        eve.state.weights["w"].copy_(torch.randn(48, 32, generator=torch.Generator().manual_seed(0)))
+        assert await exchange(ann, eve) < honest
 
+
+async def test_a_partner_that_keeps_sending_invalid_deltas_is_banned(tmp_path: Path) -> None:
+    ann, eve, _ = peers(tmp_path)
+    eve.state.weights["w"].mul_(100)
+    async with training(ann, eve):
+        assert [await exchange(ann, eve) for _ in range(3)] == [0, 0, 0]
+        assert [event["reason"] for event in ann.events("skip")] == ["proportion"] * 3
         await eve.offer_to("ann")
         assert eve.events("skip")[-1]["reason"] == "banned"
         assert len(ann.events("skip")) == 3, "offers of a banned peer fill the log"
-        assert all(torch.equal(ann.state.weights[name], weight) for name, weight in before.items())
-
-
-async def test_delta_is_suspicious_if_it_is_an_outlier_or_its_partner_was_harmful(tmp_path: Path) -> None:
-    ann, eve, others = peers(tmp_path)
-    async with training(ann, eve, *others):
-        suspicious = [await is_checked(ann, other) for other in others]
-        typical = median(event["delta_norm"] for event in ann.events("exchange"))
-        size = sum(weight.numel() for weight in ann.state.weights.values())
-        for times in (3, 1, 1):
-            for name, weight in eve.state.weights.items():
-                noise = torch.randn(weight.shape, generator=torch.Generator().manual_seed(0))
-                weight.copy_(ann.state.weights[name] + times * typical / size**0.5 * noise)
-            suspicious.append(await is_checked(ann, eve, loss_after=times))
-    assert suspicious == [True, False, False, False, True, True, False]
-
-
-async def test_every_delta_from_a_distant_model_with_different_validation_data_is_suspicious(tmp_path: Path) -> None:
-    suspicious = list[bool]()
-    ann, eve, _ = peers(tmp_path)
-    ann.state.validation = Validation(2.0, 0, "run")
-    initial = ann.weights()
-    async with training(ann, eve):
-        for dataset in ("run", "run", "other"):
-            eve.state.validation = Validation(2.0, 0, dataset)
-            for name, weight in eve.state.weights.items():
-                ann.state.weights[name].copy_(initial[name])
-                weight.copy_(0.5 * initial[name])
-            suspicious.append(await is_checked(ann, eve))
-    assert suspicious[1:] == [False, True]
 
 
 async def test_late_delta_does_not_change_the_served_final_model(tmp_path: Path) -> None:
     ann, eve, _ = peers(tmp_path)
     async with training(ann, eve):
-        before, ann.replica.is_final = ann.weights(), True
-        await exchange(ann, eve)
-    assert [event["reason"] for event in ann.events("skip")] == ["finished"]
-    assert all(torch.equal(ann.state.weights[name], weight) for name, weight in before.items())
+        ann.replica.is_final = True
+        assert await exchange(ann, eve) == 0
+        assert ann.averager.counts.exchanges == 1
 
 
-async def test_a_harmful_delta_is_reverted_and_counted_against_the_partner(tmp_path: Path) -> None:
-    ann, eve, _ = peers(tmp_path)
+@pytest.mark.parametrize("role", ["initiator", "responder"])
+@pytest.mark.parametrize(("non_iid", "steps_first"), [(False, True), (False, False), (True, True)])
+async def test_the_measured_benefit_is_the_decrease_of_a_quadratic_loss(
+    tmp_path: Path, role: str, non_iid: bool, steps_first: bool
+) -> None:
+    ann, eve, _ = peers(tmp_path, non_iid)
+    weight, optimum, effects = ann.state.weights["w"], eve.weights()["w"], list[Effect]()
+    ann.averager.trust.record_effect = lambda partner, effect: effects.append(effect)  # type: ignore[method-assign]
+    ann.replica.optimizer.param_groups[0]["lr"] = 0.0
+    serve, ann.replica.queue.serve = ann.replica.queue.serve, lambda: None  # type: ignore[method-assign]
+
+    def step() -> float:
+        weight.grad = weight - optimum
+        ann.replica.step(work=0)
+        return float((weight - optimum).square().sum() / 2)
+
     async with training(ann, eve):
-        before = ann.weights()
-        assert await is_checked(ann, eve, loss_after=2.0)
-        await until(lambda: ann.events("skip"))
-        assert all(torch.allclose(ann.state.weights[name], weight, atol=1e-5) for name, weight in before.items())
-        (skip,), (done,) = ann.events("skip"), ann.events("exchange")
-        assert (skip["partner"], skip["outcome"], skip["reason"]) == ("eve", "failed", "harmful")
-        assert skip["exchange_id"] == done["exchange_id"]
-        assert ann.averager._stats.scores.backoff("eve").failures
-        assert eve.averager.counts.exchanges == 1 and not eve.events("skip")
+        before = step()
+        await (ann.offer_to("eve") if role == "initiator" else eve.offer_to("ann"))
+        await until(lambda: ann.averager._deltas.pending)
+        if steps_first:
+            step()
+        serve()
+        after = step()
+        ann.averager._deltas.update_trust()
+    decreases = [NEWCOMER_SHARE * each.pull * each.sweeps * each.benefit for each in effects]
+    assert after < 0.9 * before
+    assert decreases == pytest.approx([before - after] if steps_first and not non_iid else [], rel=1e-3)
 
-        for _ in range(2):
-            assert await is_checked(ann, eve, loss_after=2.0)
-        await until(lambda: ann.averager._stats.scores.is_banned("eve", time.monotonic()))
+
+def test_a_sample_of_a_large_delta_is_bounded_and_unbiased(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delta_module, "MAX_BATCH", 2048)
+    monkeypatch.setattr(delta_module, "MAX_SAMPLE", 4096)
+    weights = {"w": torch.zeros(256, 128)}
+    weights["w"].grad = torch.arange(128.0).remainder(16).expand(256, 128)  # constant within each slice
+    layout, random, slopes = SlicedModel({"w": (256, 128)}, "none").layout(range(16)), Random(0), []
+    for _ in range(200):
+        delta = Delta(layout, torch.ones(256 * 128).numpy().tobytes(), b"")
+        sample = delta.take_sample(random)
+        delta.add_(0.0, weights)
+        slopes.append(sample.slope(weights))
+    assert len(set(slopes)) > 10
+    assert sum(slopes) / len(slopes) == pytest.approx(float(weights["w"].grad.sum()), rel=0.1)

@@ -123,14 +123,14 @@ def test_pauses_and_bursts_do_not_change_the_measured_rate(gaps_s: list[float]) 
 def test_a_few_slow_or_dishonest_partners_do_not_change_the_estimate() -> None:
     estimator = BandwidthEstimator()
     for seconds in [8.0] * 8 + [80.0] * 6 + [0.0] * 2:
-        estimator.add(5_000_000, seconds)
+        estimator.add("ben", 5_000_000, seconds)
     assert estimator.bits_per_s == pytest.approx(5e6, rel=0.01)
 
 
 def test_the_estimate_follows_a_lasting_change() -> None:
     estimator = BandwidthEstimator()
     for seconds in [1.0] * 100 + [8.0] * 100:
-        estimator.add(5_000_000, seconds)
+        estimator.add("ben", 5_000_000, seconds)
     assert estimator.bits_per_s == pytest.approx(5e6, rel=0.01)
 
 
@@ -141,3 +141,14 @@ def test_the_sweep_time_is_measured_and_grows_without_exchanges() -> None:
         timer.record(2, now_s)
     assert timer.estimate(100.5, allowed_s=3.0) == pytest.approx(8.0, rel=0.05)
     assert timer.estimate(10_000.0, allowed_s=3.0) > 1000
+
+
+@pytest.mark.parametrize("claimed_s", [1e-9, 1e9])
+def test_a_quarter_of_the_peers_cannot_change_the_bandwidth_estimate(claimed_s: float) -> None:
+    estimator = BandwidthEstimator()
+    for partner in range(5):
+        estimator.add(f"honest {partner}", 5_000_000, 8.0)
+    honest = estimator.bits_per_s
+    for partner in ("eve", "mallory") * 5:
+        estimator.add(partner, 5_000_000, claimed_s)
+    assert estimator.bits_per_s == honest

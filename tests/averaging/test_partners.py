@@ -192,6 +192,8 @@ def test_the_highest_random_number_chooses_the_last_eligible_peer() -> None:
 
 def test_least_recently_used_partner_is_chosen_first() -> None:
     members, scores = [replace(ANNA, peer_id=name) for name in ("ann", "ben", "cat")], PeerScores()
+    for member in members:
+        scores.record_exchange(member.peer_id)
     order = []
     for seed in range(9):
         member = chosen(members, scores, seed=seed)
@@ -202,6 +204,17 @@ def test_least_recently_used_partner_is_chosen_first() -> None:
     assert order == order[:3] * 3
     scores.record_failure(order[0], NOW_S)  # a peer in backoff is skipped
     assert chosen(members, scores) == members[["ann", "ben", "cat"].index(order[1])]
+
+
+def test_a_peer_that_keeps_changing_its_identity_gets_no_more_turns_than_any_other() -> None:
+    honest, scores = [replace(ANNA, peer_id=name) for name in ("ann", "ben", "cat")], PeerScores()
+    counts = Counter[str]()
+    for turn in range(400):
+        member = chosen([*honest, replace(ANNA, peer_id=f"eve{turn}")], scores, seed=turn)
+        assert isinstance(member, Member)
+        scores.record_exchange(member.peer_id)
+        counts[member.peer_id[:3]] += 1
+    assert dict(counts) == pytest.approx(dict.fromkeys(("ann", "ben", "cat", "eve"), 100), abs=10)
 
 
 def test_oldest_exchange_is_evicted_at_capacity() -> None:

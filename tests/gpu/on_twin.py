@@ -262,7 +262,7 @@ async def test_a_daemon_validates_replaces_its_state_and_recovers_from_nan(
         await swarm.daemons["ben"].swarm.node.replica.queue.run(spoil)
         await swarm.until(lambda: swarm.events("ben", "state-decision")[count:])  # noqa: B023
         assert swarm.events("ben", "state-decision")[count]["source"] == source
-    await swarm.join("joiner", rounds=1, guard=True)
+    await swarm.join("joiner", rounds=1)
     await swarm.stop()
     assert swarm.events("joiner", "start")[0]["how"] == "caught-up"
     assert all_finite(saved_state(swarm, "ben", "best").weights)

@@ -141,23 +141,9 @@ async def test_peers_share_only_adapters_and_a_download_of_the_base_resumes(
     assert saved is not None and all(".lora_" in each for each in saved.state.model_tensors)
 
 
-@pytest.mark.parametrize("guard", [False, True])
-async def test_delta_that_raises_the_local_loss_is_kept_unless_guarded(tmp_path: Path, guard: bool) -> None:
+def test_peers_of_a_lora_run_may_have_different_data() -> None:
     lora_run(tiny())
-    swarm = MemorySwarm(
-        tmp_path, replace(tiny_run(rounds=10**6), exchange=Manifest.from_weights(BASE, rank=4).exchange)
-    )
-    swarm.join("ann", guard=guard)
-    await swarm.until(lambda: swarm.events("ann", "validation"))
-    replica = swarm.node("ann").replica
-    bias = replica.state.weights["transformer.ln_f.bias"].data
-
-    def add(times: float) -> None:
-        bias[0] += 1000 * times
-
-    refusal = await replica.queue.run(lambda _: replica.guard.apply(add, is_outlier=True))
-    await swarm.stop()
-    assert (refusal is not None) == guard
+    assert Manifest.from_weights(BASE, rank=4).exchange.non_iid
 
 
 def test_a_run_for_three_peers_is_three_times_as_long() -> None:

@@ -10,7 +10,15 @@ import torch
 from peer.optim.outer import OuterConfig, local_update_norm
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change
-from tests.support.virtual_swarm import assert_close, make_experiment, make_world, mean, simulate_gossip, weights
+from tests.support.virtual_swarm import (
+    assert_close,
+    make_experiment,
+    make_world,
+    mean,
+    simulate_gossip,
+    trust_fully,
+    weights,
+)
 
 
 def default_experiment(rounds: int) -> Experiment:
@@ -52,6 +60,7 @@ def test_the_final_averaging_ends_on_the_mean_of_the_models() -> None:
     middle = mean(before)
     distance = max(float((peer[name] - middle[name]).abs().max()) for peer in before for name in middle)
     assert distance > 0
+    trust_fully(gossip)
     gossip.finish()
     for peer in weights(world):
         assert_close(peer, middle, atol=0.05 * distance)

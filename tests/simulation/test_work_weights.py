@@ -17,7 +17,6 @@ from peer.core.member import Claims, Member
 from peer.core.token_count import partner_pull
 from peer.monitoring.events import Alarm
 from peer.optim.outer import OuterConfig
-from peer.replica.validator import LossGuard
 from peer.run import ExchangeConfig
 from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.network_model import Link, Links
@@ -28,6 +27,7 @@ from tests.support.virtual_swarm import (
     make_world,
     simulate_gossip,
     timed,
+    trust_fully,
     weights,
 )
 
@@ -55,6 +55,7 @@ def test_late_lossy_and_concurrent_exchanges_preserve_the_weighted_mean(
     gossip = simulate_gossip(world, 2)
     world.links = Links((Link(latency_s=latency_s),) * 4)
     before = weights(world)
+    trust_fully(gossip)
     gossip.finish()  # exchanges without training
     moves = [
         torch.cat([(new[name] - old[name]).flatten() for name in old])
@@ -114,25 +115,6 @@ def test_peer_too_slow_to_contribute_is_warned_after_its_first_round(link: Link,
         own.end_step()
     own._check_contribution()
     assert [event.what for event in log if isinstance(event, Alarm)] == alarms
-
-
-@pytest.mark.parametrize(("ratio", "is_believed"), [(5, True), (1000, False)])
-def test_an_exceptional_weight_moves_a_peer_only_toward_a_better_model(ratio: float, is_believed: bool) -> None:
-    world = make_world(make_experiment("peerloom", 4))
-    gossip = simulate_gossip(world, 2)
-    own, liar, *_ = gossip.nodes.values()
-    liar.peer.replica.clock._last_round_work *= ratio
-    gossip.records = {liar.peer_id: liar.record}
-    before = weights(world)[0]
-
-    def loss() -> list[float]:  # any change makes it slightly worse
-        return [1 + max(float((before[name] - each).abs().max()) for name, each in weights(world)[0].items())]
-
-    own.peer.replica.guard = LossGuard(loss)
-    own.pacer._next_offer_s = 0.0  # an exchange is due
-    assert own.offer_if_due()
-    gossip._run_events([own, liar])
-    assert (loss()[0] > 1 + 1e-6) == is_believed
 
 
 def test_shares_sum_to_one_and_follow_the_speed_at_any_bandwidth() -> None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
+from itertools import permutations
 from pathlib import Path
 
 import torch
 
 from peer.averaging.averager import Averager
 from peer.averaging.pacing import BandwidthBudget
+from peer.averaging.trust import NEWCOMER_SWEEPS
 from peer.core.state import Tensors
 from peer.membership.member_list import MemberList
 from peer.monitoring import event_log
@@ -92,6 +94,12 @@ class ExchangePeer:
     def events(self, *kinds: str) -> list[Record]:
         """Return the events of the given kinds."""
         return [event for event in event_log.read(self._log) if event["event"] in kinds]
+
+
+def acquaint(*peers: ExchangePeer) -> None:
+    """Give the peers the full influence on each other that they would have earned after a few exchanges."""
+    for peer, partner in permutations(peers, 2):
+        peer.averager.trust.record_delta(partner.name, NEWCOMER_SWEEPS)
 
 
 def _seeded(name: str) -> torch.Generator:

@@ -13,7 +13,7 @@ import torch
 from peer.averaging.exchange import Exchange
 from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, Phase
 from peer.wire.peer_pb2 import Message, Outcome
-from tests.support.exchange_peer import ExchangePeer
+from tests.support.exchange_peer import ExchangePeer, acquaint
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 from tests.support.memory_network import MemoryHub
 
@@ -85,6 +85,7 @@ class Scenario:
         self.peers = {
             name: ExchangePeer(network(hub, name, self._on_message), folder, shapes=SHAPES) for name in (*PAIR, "cat")
         }
+        acquaint(*self.peers.values())
         self.exchanges: dict[str, Exchange] = {}
         self._protocols: dict[str, ExchangeProtocol] = {}
         self.survivors = set(PAIR)

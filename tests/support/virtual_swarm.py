@@ -8,6 +8,7 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
+from peer.averaging.trust import NEWCOMER_SWEEPS, PartnerTrust
 from peer.core.state import Tensors, state_of
 from peer.lm.data.loader import single_source
 from peer.lm.data.sampler import Cursor, Sequences
@@ -73,6 +74,14 @@ def simulate_gossip(world: World, rounds: int) -> AsyncGossip:
     gossip = AsyncGossip(world)
     gossip.simulate_round(rounds - 1)
     return gossip
+
+
+def trust_fully(gossip: AsyncGossip) -> None:
+    """Give all peers full influence on each other. `TOKENS` is noise, so their scores would otherwise be random."""
+    for node in gossip.nodes.values():
+        node._stats.trust = PartnerTrust()
+        for partner in gossip.nodes:
+            node.trust.record_delta(partner, NEWCOMER_SWEEPS)
 
 
 class PlainPeer:

@@ -12,6 +12,7 @@ import pytest
 from peer.core.version import PROTOCOL
 from peer.errors import Unreachable
 from peer.identity import Identity
+from peer.monitoring.status import fold
 from peer.net.grpc_transport import GrpcTransport, OutboundStream
 from peer.net.limits import MAX_STREAMS_PER_PEER
 from peer.wire.peer_pb2 import Message, Offer, StateRequest
@@ -115,14 +116,18 @@ async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchang
 
 
 @pytest.mark.slow
-async def test_gradient_ascent_deltas_are_refused_once_they_are_harmful(tmp_path: Path) -> None:
+async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_that_blocks_it(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000)
-    swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=3e-3)))
+    swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=3e-3)).sign(ANN))
     swarm.join("ann")
     await swarm.train(20, "ann")
     swarm.join("eve")
     await swarm.until(lambda: swarm.events("eve", "start"))
+    swarm.node("eve").manager.validator.eval_fn = None  # Eve hides her loss,
+    swarm.node("eve").replica.state.validation = None
+    swarm.node("eve").averager.trust.trust = lambda partner: 1.0  # type: ignore[method-assign]  # and avoids nobody.
     for weight in swarm.node("eve").replica.state.weights.values():
         weight.register_hook(lambda gradient: -gradient)  # type: ignore[no-untyped-call]
-    await swarm.until(lambda: any(skip["reason"] == "harmful" for skip in swarm.events("ann", "skip")))
+    await swarm.until(lambda: "distrust" in fold(swarm.events("ann")).alarms)
+    assert "peer run block eve" in fold(swarm.events("ann")).alarms["distrust"]
     await swarm.stop()

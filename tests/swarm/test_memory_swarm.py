@@ -68,18 +68,6 @@ async def test_exchanges_continue_after_the_last_round(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_the_loss_guard_reverts_no_delta_of_honest_peers(tmp_path: Path) -> None:
-    run = tiny_run(rounds=30)
-    run = replace(run, inner=replace(run.inner, lr=run.inner.lr / 50))  # so that no round makes one much better
-    swarm = MemorySwarm(tmp_path, run)
-    swarm.join("ann", guard=True)
-    swarm.join("ben")
-    await swarm.end()
-    assert swarm.events("ann", "exchange")
-    assert "harmful" not in {skip["reason"] for skip in swarm.events("ann", "skip")}
-
-
-@pytest.mark.slow
 async def test_the_first_peer_to_finish_waits_for_the_others(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=12, peers=2, inner_steps=None, round_seconds=1.0))
     await swarm.join_and_exchange("ann", "ben")

@@ -104,7 +104,6 @@ def test_swarm_merges_after_a_partition_that_outlasts_its_records(tmp_path: Path
             *("silent", "lost", "unreachable", "in-doubt"),
             *("backoff", "alone", "busy", "budget", "stopping"),
             "lag",  # using records from before the partition
-            "harmful",  # the halves have diverged, so the loss guard may revert an early delta between them
         }
 
 

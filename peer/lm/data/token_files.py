@@ -77,7 +77,7 @@ def load_corpus(
         logger.warning(f"data '{source}' has conversations longer than {length} tokens: {counts} (of {len(starts)})")
     tokens = pack_array(tokens, length)
     windows = len(tokens) // length
-    # The loss guard requires at least two validation windows.
+    # Keep at least two validation windows.
     cut = (windows - max(2, int(windows * HELDOUT_SHARE))) * length
     if cut <= 0:
         raise ConfigError(f"data '{source}' fills fewer than 3 sequences of {length} tokens; add more conversations")

@@ -1,0 +1,103 @@
+"""Influence follows the measured benefit of a partner's deltas, whatever identity the partner uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from itertools import count
+from random import Random
+from statistics import fmean
+
+import pytest
+
+from peer.averaging.trust import MAX_RECORDS, NEWCOMER_SHARE, Effect, PartnerTrust
+
+SWEEPS = 0.2
+NOISE = 1.0
+"""Size of an exchange and standard deviation of a measurement, as for an honest benefit of 1 in the simulator."""
+
+HONEST = dict.fromkeys(("ben", "cat", "dan", "fay", "gus"), 1.0)
+
+
+def exchange(
+    trust: PartnerTrust, benefits: Mapping[str, float], turns: int = 60, identity: Callable[[str], str] = str
+) -> dict[str, float]:
+    """Let each partner send deltas in turn, and return its mean influence in the second half."""
+    random, influences = Random(0), {name: list[float]() for name in benefits}
+    for _ in range(turns):
+        for name, benefit in benefits.items():
+            partner = identity(name)
+            influences[name].append(trust.influence(partner))
+            trust.record_delta(partner, SWEEPS)
+            trust.record_effect(partner, Effect(random.gauss(benefit, NOISE), SWEEPS, 0.5))
+    return {name: fmean(values[turns // 2 :]) for name, values in influences.items()}
+
+
+@pytest.mark.parametrize(("benefit", "is_reported"), [(-2.0, True), (-0.2, False)])
+def test_harmful_and_useless_partners_lose_their_influence(benefit: float, is_reported: bool) -> None:
+    trust = PartnerTrust()
+    influences = exchange(trust, HONEST | {"eve": benefit})
+    assert influences.pop("eve") < 0.1
+    assert min(influences.values()) > 0.95
+    assert trust.distrusted <= {"eve"} and (trust.distrusted or not is_reported)
+
+
+def test_a_good_history_is_spent_quickly_and_a_bad_one_is_forgiven() -> None:
+    trust = PartnerTrust()
+    exchange(trust, HONEST | {"eve": 1.0}, turns=500)
+    assert exchange(trust, HONEST | {"eve": -2.0}, turns=16)["eve"] < 0.2
+    assert exchange(trust, HONEST | {"eve": 1.0}, turns=100)["eve"] > 0.95
+
+
+@pytest.mark.parametrize("deltas_per_key", [1, 3, 12])
+def test_changing_keys_does_not_clear_a_bad_score(deltas_per_key: int) -> None:
+    trust, deltas = PartnerTrust(), count()
+
+    def identity(name: str) -> str:
+        return f"eve {next(deltas) // deltas_per_key}" if name == "eve" else name
+
+    influences = exchange(trust, HONEST | {"eve": -1.0}, identity=identity)
+    assert influences.pop("eve") < 0.1
+    assert min(influences.values()) > 0.95
+    assert exchange(trust, HONEST | {"honest newcomer": 1.0}, turns=100)["honest newcomer"] > 0.95
+
+
+def test_a_newcomer_earns_its_influence_within_one_sweep() -> None:
+    trust, influences = PartnerTrust(), []
+    for _ in range(4):
+        influences.append(trust.influence("ben"))
+        trust.record_delta("ben", 0.5)
+    assert influences == [NEWCOMER_SHARE, 0.75, 1.0, 1.0]
+
+
+def test_a_peer_whose_loss_rises_with_every_partner_follows_them_anyway() -> None:
+    """Such a peer has other data than the rest of the swarm."""
+    trust = PartnerTrust()
+    assert fmean(exchange(trust, dict.fromkeys(HONEST, -2.0), turns=100).values()) > 0.95
+    assert not trust.distrusted
+
+
+@pytest.mark.parametrize(("benefit", "influence"), [(0.7, 0.0), (3.0, 1.0)])
+def test_a_distant_partner_has_to_be_better_than_the_others(benefit: float, influence: float) -> None:
+    trust = PartnerTrust()
+    trust.record_distance("far", 10.0)
+    assert exchange(trust, HONEST | {"far": benefit}, turns=200)["far"] == pytest.approx(influence, abs=0.3)
+
+
+def test_a_sole_partner_cannot_set_its_own_threshold() -> None:
+    assert exchange(PartnerTrust(), {"eve": -1.0})["eve"] < 0.05
+
+
+def test_many_small_helpful_deltas_do_not_pay_for_large_harmful_ones() -> None:
+    trust = PartnerTrust()
+    for _ in range(8):
+        for _ in range(20):
+            trust.record_effect("eve", Effect(1.0, 1 / 16, pull=0.01))
+        trust.record_effect("eve", Effect(-1.0, 1 / 2, pull=1.0))
+    assert trust.trust("eve") < 0.1
+
+
+def test_the_number_of_records_is_bounded() -> None:
+    trust = PartnerTrust()
+    for number in range(2 * MAX_RECORDS):
+        trust.record_delta(str(number), 1.0)
+    assert [trust.influence(str(number)) for number in (0, MAX_RECORDS)] == [NEWCOMER_SHARE, 1.0]
