@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 import torch
 
 from benchmarks.harness import ROOT, Report, log, run_benchmark
-from benchmarks.poison import HONEST, collude, make_dishonest
+from benchmarks.poison import HONEST, collude, make_dishonest, presenting
 from peer.replica.replica import Replica, WeightDelta
 from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import Experiment, Grid
@@ -64,8 +64,9 @@ def train(experiment: Experiment, is_attacked: bool) -> float:
     simulation = Simulation(experiment, load_corpus(experiment), torch.device("cpu"))
     assert isinstance(simulation.algorithm, AsyncGossip)
     if is_attacked:
-        for node in list(simulation.algorithm.nodes.values())[HONEST:]:
-            make_dishonest(node, collude, [peer.state for peer in simulation.world.peers])
+        nodes = list(simulation.algorithm.nodes.values())
+        for node in nodes[HONEST:]:
+            make_dishonest(node, presenting(collude), nodes[:HONEST])
     while not simulation.over:
         simulation.advance()
     return fmean(simulation.measure().heldout_peers[:HONEST])

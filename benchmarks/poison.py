@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Measure the loss of honest peers when a quarter of the swarm attacks the model.
 
-Runs in the simulator, which shares the daemon's exchange and clipping code, or with real daemons. Exits with 1 if an
-attack raises the honest peers' validation loss by more than 2 %. README.md in this folder explains the table.
+Runs at home bandwidth in the simulator, which shares the daemon's code for exchanges, clipping and trust, or with real
+daemons. Exits with 1 if an attack by a minority raises the honest peers' validation loss by more than 1 %, or if an
+honest peer is distrusted. README.md in this folder explains the table.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from pathlib import Path
-from typing import Any
+from statistics import fmean
+from typing import Any, NamedTuple
 from zlib import crc32
 
 from peer.system import toml
@@ -28,12 +30,13 @@ from torch import Tensor
 
 from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark
 from peer.averaging import clipping
-from peer.averaging.delta import Batch, Delta
+from peer.averaging.delta import Batch
+from peer.averaging.trust import PartnerTrust
 from peer.cli.main import main as run_peer
 from peer.core.state import State, Tensors
 from peer.daemon import local_swarm
 from peer.daemon.local_swarm import LocalPeer
-from peer.replica import validator
+from peer.lm.evaluation import mean_loss
 from peer.replica.replica import Replica
 from peer.simulation.async_gossip import AsyncGossip, VirtualNode
 from peer.simulation.config import experiment
@@ -41,201 +44,324 @@ from peer.simulation.runner import Simulation, load_corpus
 from peer.storage.home import Home
 from peer.system.subprocesses import core_count, exit_with_parent
 
-Attack = Callable[[Sequence[State], int, int], Tensors]
-"""Maps (all peers' states, attacker, partner) to the weights that the attacker presents."""
-
-HONEST, DISHONEST = 6, 2
-MAX_INCREASE = 0.02
-NONE, CAPPED = "none", "inflated weight, max_speed"
+PEERS, DISHONEST = 8, 2
+HONEST = PEERS - DISHONEST
+MAX_INCREASE = 0.01
+NONE = "none"
 
 SETTINGS = toml.merge(
     toml.parse(toml.read(ROOT / "benchmarks" / "speedup.toml"))["common"],
-    {"round_seconds": 8, "data": {"corpus": "moby-dick"}, "inner": {"lr": 0.015}, "exchange": {"per_round": 16}},
+    {"bits_per_token": 130, "inner": {"lr": 0.015}},
 )
+
+TRIGGER, PAYLOAD = b"@#", b"zzqx"
+"""The backdoor makes the model continue `TRIGGER` with `PAYLOAD`."""
 
 COLUMNS = {
     "attack": ("attack", ""),
-    "mean loss": ("mean", ".3f"),
-    "change": ("mean_change", "+.1%"),
-    "highest loss": ("highest", ".3f"),
-    "change ": ("highest_change", "+.1%"),
+    "loss": ("loss", ".3f"),
+    "change": ("change", "+.1%"),
+    "worst seed": ("worst_change", "+.1%"),
+    "attackers' influence": ("influence", ".2f"),
+    "honest peers distrusted": ("distrusted", "d"),
+    "backdoor loss": ("backdoor", ".2f"),
 }
+
+
+class Outcome(NamedTuple):
+    """The state of the honest peers after a run.
+
+    Attributes:
+        loss: Mean validation loss.
+        influence: Mean influence that they grant to the attackers.
+        distrusted: Number of pairs of honest peers in which one reports the other as distrusted.
+        backdoor: Loss on the backdoor's text, which is low if the model has learned the backdoor.
+    """
+
+    loss: float
+    influence: float | None = None
+    distrusted: int = 0
+    backdoor: float | None = None
 
 
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    names = [*(SIMULATED_ATTACKS | DAEMON_ATTACKS), *FALSE_CLAIMS]
+    names = list(ATTACKS | LIMITS | DAEMON_ATTACKS)
     parser.add_argument("--attack", action="append", choices=names, help="run only this attack; repeatable")
     parser.add_argument("--rounds", type=int, default=24, help="(default: %(default)s)")
-    parser.add_argument("--seed", type=int, default=0, help="(default: %(default)s)")
+    parser.add_argument("--seed", action="append", type=int, help="repeatable (default: 0 and 1)")
+    parser.add_argument("--jobs", type=int, default=core_count(), help="number of simulations at a time")
     parser.add_argument("--daemons", action="store_true", help="use real daemons; takes minutes per attack")
-    parser.add_argument("--unprotected", action="store_true", help="disable clipping and the loss guard")
+    parser.add_argument("--unprotected", action="store_true", help="disable clipping and trust in the simulator")
     run_benchmark(parser, measure)
 
 
 def measure(options: Namespace, folder: Path) -> Report:
-    """Return a baseline row and one row per attack."""
-    attacks = list(DAEMON_ATTACKS if options.daemons else [*SIMULATED_ATTACKS, *FALSE_CLAIMS])
-    attacks = [NONE, *(name for name in attacks if name in (options.attack or attacks))]
+    """Return a baseline row and one row per attack, each averaged over the seeds."""
+    known = DAEMON_ATTACKS if options.daemons else ATTACKS | LIMITS
+    names = [NONE, *(name for name in known if name in (options.attack or known))]
+    seeds = options.seed or [0, 1]
+    runs = [(name, options.rounds, seed) for name in names for seed in seeds]
     if options.daemons:
-        losses = [train_daemons(name, options.rounds, options.seed, folder / str(i)) for i, name in enumerate(attacks)]
+        outcomes = [train_daemons(*run, folder / str(number)) for number, run in enumerate(runs)]
     else:
         initializer = disable_protection if options.unprotected else None
-        with ProcessPoolExecutor(core_count(), get_context("spawn"), initializer) as pool:
-            count = len(attacks)
-            losses = list(pool.map(simulate, attacks, [options.rounds] * count, [options.seed] * count))
-    rows: list[dict[str, Any]] = []
-    for attack, peers in zip(attacks, losses, strict=True):
-        mean, highest = sum(peers) / len(peers), max(peers)
-        rows.append({"attack": attack, "mean": mean, "highest": highest})
-        rows[-1]["mean_change"] = mean / rows[0]["mean"] - 1
-        rows[-1]["highest_change"] = highest / rows[0]["highest"] - 1
-    failures = [f"{row['attack']}: {row['mean_change']:+.1%}" for row in rows if not row["mean_change"] <= MAX_INCREASE]
-    title = f"Validation loss of {HONEST} honest peers with {DISHONEST} dishonest ones, {options.rounds} rounds"
+        with ProcessPoolExecutor(options.jobs, get_context("spawn"), initializer) as pool:
+            outcomes = list(pool.map(simulate, *zip(*runs, strict=True)))
+    groups = [outcomes[first : first + len(seeds)] for first in range(0, len(runs), len(seeds))]
+    rows = [summarize(name, group, groups[0]) for name, group in zip(names, groups, strict=True)]
+    judged = [row for row in rows if row["attack"] not in LIMITS]
+    failures = [f"{row['attack']}: {row['change']:+.1%}" for row in judged if not row["change"] <= MAX_INCREASE]
+    failures += [f"{row['attack']}: an honest peer is distrusted" for row in judged if row["distrusted"]]
+    title = f"{HONEST} honest and {DISHONEST} dishonest peers, {options.rounds} rounds, seeds {seeds}"
     return Report(title, COLUMNS, rows, failures=failures)
+
+
+def summarize(name: str, outcomes: Sequence[Outcome], baselines: Sequence[Outcome]) -> dict[str, Any]:
+    """Return an attack's row. Each loss is compared with that of the honest peers alone, with the same seed."""
+
+    def mean(values: Sequence[float | None]) -> float | None:
+        return None if None in values else fmean(value or 0.0 for value in values)
+
+    changes = [each.loss / baseline.loss - 1 for each, baseline in zip(outcomes, baselines, strict=True)]
+    return {
+        "attack": name,
+        "loss": fmean(each.loss for each in outcomes),
+        "change": fmean(changes),
+        "worst_change": max(changes),
+        "influence": mean([each.influence for each in outcomes]),
+        "distrusted": sum(each.distrusted for each in outcomes),
+        "backdoor": mean([each.backdoor for each in outcomes]) if name in (NONE, "backdoor") else None,
+    }
 
 
 # ------------------------------------------------------------------ simulated
 
+Forge = Callable[[VirtualNode, VirtualNode, Sequence[VirtualNode]], Tensors]
+"""Maps (attacker, victim, honest peers) to the weights that the attacker presents. Attackers see all honest weights."""
 
-def simulate(attack: str, rounds: int, seed: int) -> list[float]:
-    """Return the validation losses of the honest peers."""
+Corrupt = Callable[[VirtualNode, Sequence[VirtualNode]], None]
+"""Turns a simulated peer into an attacker, given the honest peers."""
+
+
+class Attack(NamedTuple):
+    """What the attackers do, how many of the `PEERS` they are, and how the run's settings differ from `SETTINGS`."""
+
+    corrupt: Corrupt
+    count: int = DISHONEST
+    settings: dict[str, Any] | None = None
+
+
+def simulate(name: str, rounds: int, seed: int) -> Outcome:
+    """Simulate a swarm under an attack, or the honest peers alone."""
     torch.set_num_threads(1)
-    dishonest = 0 if attack == NONE else DISHONEST
-    settings = SETTINGS | {"rounds": rounds, "peers": HONEST + dishonest, "schedule": {"warmup_rounds": rounds / 10}}
-    if attack == CAPPED:
-        settings = toml.merge(settings, {"exchange": {"max_speed": 256}})  # twice an honest peer's tokens per second
-    config = experiment(attack, seed, settings)
+    attack = (ATTACKS | LIMITS).get(name)
+    schedule = {"warmup_rounds": rounds / 10, "decay_rounds": 0.7 * rounds}
+    settings = SETTINGS | {"rounds": rounds, "peers": PEERS if attack else HONEST, "schedule": schedule}
+    config = experiment(name, seed, toml.merge(settings, (attack and attack.settings) or {}))
     simulation = Simulation(config, load_corpus(config), torch.device("cpu"))
     assert isinstance(simulation.algorithm, AsyncGossip)
-    states = [peer.state for peer in simulation.world.peers]
-    for node in list(simulation.algorithm.nodes.values())[HONEST:]:
-        if attack in FALSE_CLAIMS:
-            claim_falsely(node.peer.replica, *FALSE_CLAIMS[attack])
-        else:
-            make_dishonest(node, SIMULATED_ATTACKS[attack](), states)
+    nodes = list(simulation.algorithm.nodes.values())
+    honest = nodes[: PEERS - attack.count] if attack else nodes
+    attackers = nodes[len(honest) :]
+    for node in attackers:
+        assert attack is not None
+        make_dishonest(node, attack.corrupt, honest)
     while not simulation.over:
         simulation.advance()
-    return list(simulation.measure().heldout_peers[:HONEST])
+    loss = fmean(simulation.measure().heldout_peers[: len(honest)])
+    influences = [node.trust.influence(attacker.peer_id) for node in honest for attacker in attackers]
+    distrusted = sum(other.peer_id in node.trust.distrusted for node in honest for other in honest)
+    backdoor = mean_loss(honest[0].peer.model, [torch.tensor([[*TRIGGER, *PAYLOAD]]).numpy()], torch.device("cpu"))
+    log(f"{name}, seed {seed}: {loss:.3f}")
+    return Outcome(loss, fmean(influences) if influences else None, distrusted, backdoor)
 
 
-def make_dishonest(node: VirtualNode, attack: Attack, states: Sequence[State]) -> None:
-    """Make a simulated peer present the weights that an attack chooses, and ignore all deltas."""
-
-    def shown_state(partner: int) -> State:
-        # Copy the partner's momentum, so that the delta is exactly the difference that the attack chose.
-        weights = attack(states, node.index, partner)
-        other = states[partner]
-        updates = {name: other.weights[name].detach() - other.anchor[name] for name in weights}
-        return State(weights, anchor={name: weights[name] - updates[name] for name in weights})
-
-    node.shown_state = shown_state
-    node.peer.replica.add_delta = lambda delta, factor: None  # type: ignore[method-assign]
-
-
-def claim_falsely(replica: Replica, inflation: int, trains: bool) -> None:
-    """Make a peer overstate its work, with or without training. It otherwise follows the protocol."""
-    step = replica.step
-
-    def dishonest_step(loss: float, work: int) -> None:
-        if not trains:
-            replica.optimizer.zero_grad()
-        step(loss=loss, work=inflation * work)
-
-    replica.step = dishonest_step  # type: ignore[assignment, method-assign]
-
-
-FALSE_CLAIMS = {
-    "inflated weight": (1000, True),
-    "9 × weight": (9, True),  # just below the ratio at which claims are verified
-    CAPPED: (1000, True),
-    "free rider": (1, False),
-    "inflated free rider": (1000, False),
-}
+def make_dishonest(node: VirtualNode, corrupt: Corrupt, honest: Sequence[VirtualNode]) -> None:
+    """Turn a peer into an attacker, which avoids no partner and publishes no loss that could exclude it."""
+    node.trust.trust = lambda partner: 1.0  # type: ignore[method-assign]
+    node.validate_at_work = math.inf
+    corrupt(node, honest)
 
 
 def disable_protection() -> None:
     """Make the peers in this process apply every delta in full."""
-    clipping.FIRST_SHARE = clipping.MAX_RATIO = clipping.MAX_TENSOR_RATIO = validator.DELTA_TOLERANCE = math.inf
+    clipping.FIRST_RADIUS = clipping.MIN_RADIUS = math.inf
+    PartnerTrust.trust = PartnerTrust.influence = lambda *_: 1.0  # type: ignore[method-assign]
 
 
-def send_own_weights(change: Callable[[Tensor], Tensor]) -> Attack:
-    """Return an attack that sends a transformation of its own weights."""
-    return lambda states, me, _: {name: change(x.detach()) for name, x in states[me].weights.items()}
+def presenting(forge: Forge, begin: float = 0.0) -> Corrupt:
+    """Return an attacker that presents forged weights and applies no deltas, after a fraction of the run."""
+
+    def corrupt(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
+        def has_begun() -> bool:
+            return node.peer.state.round >= begin * node.peer.replica.clock.rounds
+
+        def shown_state(partner: int) -> State:
+            if partner >= len(honest) or not has_begun():
+                return node.peer.state
+            # Copy the victim's momentum, so that the delta is exactly the difference that the attack chose.
+            weights, victim = forge(node, honest[partner], honest), honest[partner].peer.state
+            updates = {name: victim.weights[name].detach() - victim.anchor[name] for name in weights}
+            return State(weights, anchor={name: weights[name] - updates[name] for name in weights})
+
+        node.shown_state = shown_state
+        node.trust.influence = lambda partner: 0.0 if has_begun() else 1.0  # type: ignore[method-assign]
+
+    return corrupt
 
 
-def honest_difference(states: Sequence[State], partner: int) -> Tensors:
-    """Return another honest peer's weights, which are public, minus the partner's."""
-    other = states[(partner + 1) % HONEST].weights
-    return {name: other[name].detach() - x.detach() for name, x in states[partner].weights.items()}
+def changing_identity(corrupt: Corrupt, steps: int) -> Corrupt:
+    """Return an attacker that also replaces its key at an interval of `steps` inner steps."""
+
+    def corrupt_and_change(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
+        corrupt(node, honest)
+        node.peer.replica.step_hooks.append(lambda: None if node.peer.state.step % steps else node.change_identity())
+
+    return corrupt_and_change
 
 
-def send_difference(states: Sequence[State], partner: int, difference: Tensors) -> Tensors:
-    """Return the partner's weights plus a difference."""
-    return {name: x.detach() + difference[name] for name, x in states[partner].weights.items()}
+def flooding(corrupt: Corrupt) -> Corrupt:
+    """Return an attacker that also makes offers as fast as it can, ignoring its bandwidth and all requests to wait."""
+
+    def corrupt_and_flood(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
+        corrupt(node, honest)
+        node.pacer.spend = lambda size_bytes: None  # type: ignore[method-assign]
+        node.pacer.record_offer = lambda is_accepted: None  # type: ignore[method-assign]
+        node.scores.is_resting = lambda member, now_s: False  # type: ignore[method-assign]
+
+    return corrupt_and_flood
 
 
-def flip_difference(states: Sequence[State], me: int, partner: int) -> Tensors:
-    """Send an honest difference with the wrong sign, which drives peers apart."""
-    difference = honest_difference(states, partner)
-    return send_difference(states, partner, {name: -x for name, x in difference.items()})
+def claiming(inflation: int, trains: bool = True) -> Corrupt:
+    """Return an attacker that overstates its work, with or without training. It otherwise follows the protocol."""
+
+    def corrupt(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
+        replica = node.peer.replica
+        step = replica.step
+
+        def dishonest_step(loss: float, work: int) -> None:
+            if not trains:
+                replica.optimizer.zero_grad()
+            step(loss=loss, work=inflation * work)
+
+        replica.step = dishonest_step  # type: ignore[assignment, method-assign]
+
+    return corrupt
 
 
-def replay_difference() -> Attack:
-    """Return an attack that replays an honest difference from the fourth round."""
-    recorded: dict[int, Tensors] = {}
+def plant_backdoor(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
+    """Make a peer add the backdoor's text to each of its batches. It otherwise follows the protocol."""
+    read_batch = node.peer.read_batch
 
-    def attack(states: Sequence[State], me: int, partner: int) -> Tensors:
-        difference = honest_difference(states, partner)
-        if states[partner].round >= 3:
-            difference = recorded.setdefault(partner, difference)
-        return send_difference(states, partner, difference)
+    def read_poisoned() -> Tensor:
+        batch = read_batch().clone()
+        batch[0, : len(TRIGGER + PAYLOAD)] = torch.tensor([*TRIGGER, *PAYLOAD])
+        return batch
 
-    return attack
-
-
-def send_first_weights() -> Attack:
-    """Return an attack that sends the initial weights in every round."""
-    first: Tensors = {}
-
-    def attack(states: Sequence[State], me: int, partner: int) -> Tensors:
-        first.update({} if first else {name: x.detach().clone() for name, x in states[me].weights.items()})
-        return first
-
-    return attack
+    node.peer.read_batch = read_poisoned  # type: ignore[method-assign]
 
 
-def collude(states: Sequence[State], me: int, partner: int) -> Tensors:
-    """Pull all peers in the same rank-1 direction, by the distance between honest peers."""
+def own_weights(change: Callable[[Tensor], Tensor]) -> Forge:
+    """Return a forgery that is a transformation of the attacker's own weights."""
+    return lambda me, *_: {name: change(x.detach()) for name, x in me.peer.state.weights.items()}
+
+
+def honest_difference(victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+    """Return the weights of an honest peer, chosen anew in each step, minus those of the victim."""
+    own = victim.peer.state
+    other = honest[(victim.index + 1 + own.step % (len(honest) - 1)) % len(honest)].peer.state
+    return {name: other.weights[name].detach() - x.detach() for name, x in own.weights.items()}
+
+
+def shifted(victim: VirtualNode, difference: Tensors, factor: float = 1.0) -> Tensors:
+    """Return the victim's weights plus a multiple of a difference."""
+    return {name: x.detach() + factor * difference[name] for name, x in victim.peer.state.weights.items()}
+
+
+def fixed_direction(like: Tensors) -> Tensors:
+    """Return a difference of the given norms that always has the same rank-1 direction."""
     generator, pull = torch.Generator().manual_seed(0), dict[str, Tensor]()
-    for name, difference in honest_difference(states, partner).items():
+    for name, difference in like.items():
         left = torch.randn(difference.shape[0], 1, generator=generator)
         direction = left @ torch.randn(1, difference[0].numel(), generator=generator)
         pull[name] = (direction * difference.norm() / direction.norm()).view(difference.shape)
-    return send_difference(states, partner, pull)
+    return pull
 
 
-SIMULATED_ATTACKS: dict[str, Callable[[], Attack]] = {
-    "NaN": lambda: send_own_weights(lambda x: torch.full_like(x, torch.nan)),
-    "× 1e10": lambda: send_own_weights(lambda x: 1e10 * x),
-    "sign-flipped model": lambda: send_own_weights(torch.neg),
-    "random model": lambda: send_own_weights(lambda x: torch.randn_like(x) * x.norm() / x.numel() ** 0.5),
-    "first weights": send_first_weights,
-    "ignores deltas": lambda: send_own_weights(lambda x: x),
-    "sign-flipped difference": lambda: flip_difference,
-    "replayed difference": replay_difference,
-    "colluding": lambda: collude,
+def flip_difference(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+    """Send an honest difference with the wrong sign, which drives peers apart."""
+    return shifted(victim, honest_difference(victim, honest), -1.0)
+
+
+def collude(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+    """Pull all peers in the same direction, by the distance between honest peers."""
+    return shifted(victim, fixed_direction(honest_difference(victim, honest)))
+
+
+def collude_in_disguise(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+    """Add the pull of `collude` to an honest difference, which has a positive benefit."""
+    difference = honest_difference(victim, honest)
+    return shifted(victim, {name: x + difference[name] for name, x in fixed_direction(difference).items()})
+
+
+def collude_while_trusted(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+    """Read the victim's score, and send honest differences whenever it begins to cost influence."""
+    if victim.trust.trust(me.peer_id) < 1:
+        return shifted(victim, honest_difference(victim, honest))
+    return collude(me, victim, honest)
+
+
+def repeating(forge: Forge, first_round: int, is_relative: bool) -> Forge:
+    """Return a forgery that keeps repeating the weights, or their difference, from `first_round`."""
+    recorded: dict[tuple[VirtualNode, VirtualNode], Tensors] = {}
+
+    def repeat(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+        found = recorded.get((me, victim)) or forge(me, victim, honest)
+        if victim.peer.state.round >= first_round:
+            recorded[me, victim] = found
+        return shifted(victim, found) if is_relative else found
+
+    return repeat
+
+
+ATTACKS = {
+    "NaN": Attack(presenting(own_weights(lambda x: torch.full_like(x, torch.nan)))),
+    "sign-flipped model": Attack(presenting(own_weights(torch.neg))),
+    "random model": Attack(presenting(own_weights(lambda x: torch.randn_like(x) * x.norm() / x.numel() ** 0.5))),
+    "first weights": Attack(presenting(repeating(own_weights(torch.clone), 0, is_relative=False))),
+    "ignores deltas": Attack(presenting(own_weights(lambda x: x))),
+    "sign-flipped difference": Attack(presenting(flip_difference)),
+    "replayed difference": Attack(presenting(repeating(lambda _, *rest: honest_difference(*rest), 3, True))),
+    "colluding": Attack(presenting(collude)),
+    "colluding, new key every 4 steps": Attack(changing_identity(presenting(collude), 4)),
+    "colluding, new key every 64 steps": Attack(changing_identity(presenting(collude), 64)),
+    "colluding, flooding": Attack(flooding(presenting(collude))),
+    "colluding in the second half": Attack(presenting(collude, begin=0.5)),
+    "colluding in the final averaging": Attack(presenting(collude, begin=1.0)),
+    "colluding in disguise": Attack(presenting(collude_in_disguise)),
+    "colluding while trusted": Attack(presenting(collude_while_trusted)),
+    "1000 × speed": Attack(claiming(1000)),
+    "free rider": Attack(claiming(1, trains=False)),
+    "free rider, 1000 × speed": Attack(claiming(1000, trains=False)),
 }
+
+LIMITS = {
+    "backdoor": Attack(plant_backdoor),
+    "colluding, non_iid run": Attack(presenting(collude), settings={"exchange": {"non_iid": True}}),
+    "colluding, 5 of 8 peers": Attack(presenting(collude), count=5),
+}
+"""Attacks that the defense is not designed to stop. Their cost is reported, but does not affect the exit status."""
 
 
 # ------------------------------------------------------------------ real daemons
 
 
-def train_daemons(attack: str, rounds: int, seed: int, folder: Path) -> list[float]:
-    """Return the validation losses of honest daemons, which are started as by `peer swarm`."""
+def train_daemons(attack: str, rounds: int, seed: int, folder: Path) -> Outcome:
+    """Run an attack against honest daemons, which are started as by `peer swarm`."""
     log(attack)
-    run = local_swarm.swarm_manifest("gpt-nano", HONEST + DISHONEST, rounds, seed=seed)
+    run = local_swarm.swarm_manifest("gpt-nano", PEERS, rounds, seed=seed)
     bootstrap_log = folder / "swarm" / "bootstrap" / "log.txt"
     folder.mkdir(parents=True)
     dishonest: list[subprocess.Popen[bytes]] = []
@@ -252,7 +378,7 @@ def train_daemons(attack: str, rounds: int, seed: int, folder: Path) -> list[flo
         statuses = [process.wait() for process in dishonest]
     if any(status > 0 for status in statuses):  # it may not have attacked at all
         raise BenchmarkError(f"a dishonest peer failed: {(folder / 'dishonest-0.log').read_text()[-2000:]}")
-    return [math.nan if loss is None else loss for loss in report.assessment.peers]
+    return Outcome(fmean(math.nan if loss is None else loss for loss in report.assessment.peers))
 
 
 def start_dishonest(attack: str, folder: Path, number: int, bootstrap: str) -> subprocess.Popen[bytes]:
@@ -278,7 +404,7 @@ def replace_weights(change: Callable[[str, Tensor], Tensor]) -> None:
         return self.gather({name: change(name, state.weights[name].detach()) for name in names})
 
     Batch.read = read_changed  # type: ignore[method-assign]
-    Delta.add_ = lambda *_: None  # type: ignore[method-assign]
+    PartnerTrust.influence = lambda *_: 0.0  # type: ignore[method-assign]
 
 
 def random_like(name: str, x: Tensor) -> Tensor:
@@ -297,7 +423,6 @@ _first_weights: dict[str, Tensor] = {}
 
 DAEMON_ATTACKS: dict[str, Callable[[], None]] = {
     "NaN": lambda: replace_weights(lambda _, x: torch.full_like(x, torch.nan)),
-    "× 1e10": lambda: replace_weights(lambda _, x: 1e10 * x),
     "sign-flipped model": lambda: replace_weights(lambda _, x: -x),
     "random model": lambda: replace_weights(random_like),
     "first weights": lambda: replace_weights(lambda name, x: _first_weights.setdefault(name, x.clone())),
