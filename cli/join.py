@@ -78,7 +78,8 @@ def command(**flags: Any) -> None:
     """Join a swarm and train until the run ends or you press Ctrl-C.
 
     LINK is the run's join link, which is printed by every peer. It identifies the run and lists peers from which the
-    run's definition can be downloaded. Without a link, specify the run with the options below.
+    run's definition can be downloaded. Without a link, specify the run with the options below. Unless they
+    select an unmodified preset, they start a new run with you as its organizer, and others need your join link.
 
     A new peer first downloads the current state from another peer. Training continues even if no other peer is
     reachable. Ctrl-C saves a checkpoint and exits. To resume, run the same command again, or just `peer join`. The home

@@ -106,7 +106,7 @@ class Run:
         exchange: Settings for pairwise averaging.
         init_hash: Hash of the initial weights. If set, a peer whose initial weights differ downloads the state from
             another peer before training.
-        organizer: Public key of the organizer, who signs the run and its amendments. This field is set by `create_run`.
+        organizer: Public key of the organizer, who signs the run and its amendments. `Swarm` and `create_run` set it.
         signature: The organizer's signature.
         closed: Whether participation is restricted to invited peers.
         implied: Default values that do not affect the run id. For internal use.
@@ -205,6 +205,11 @@ class Run:
     def run_id(self) -> str:
         """The run id, which consists of the first 32 hexadecimal digits of the definition's SHA-256 digest."""
         return hashlib.sha256(self.canonical().encode()).hexdigest()[:32]
+
+    @property
+    def definition_id(self) -> str:
+        """The id that this run would have without an organizer."""
+        return replace(self, organizer="", signature="", closed=False).run_id
 
     def canonical(self) -> str:
         """Return the JSON text that is hashed, signed and sent to joining peers."""

@@ -54,7 +54,7 @@ class Daemon:
         self, config: Config, run: Manifest, home: Home, workers: WorkerGroup | None = None, **options: Any
     ) -> None:
         self._config, self._run, self._home, self._workers = config, run, home, workers
-        self.swarm = Swarm(run, home, config=config, **options)
+        self.swarm = Swarm(run, home, organize=False, config=config, **options)
         self.trainer: Trainer | None = None
         self._is_stopping = self._is_interrupted = False
 

@@ -14,7 +14,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from peer import create_run
 from peer.daemon.config import Config, SavedSettings
 from peer.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
 from peer.errors import ConfigError
@@ -22,6 +21,7 @@ from peer.identity import Identity
 from peer.lm.export import download_base, download_run
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs
+from peer.membership.organizer import start_or_resume
 from peer.net.addresses import JoinLink
 from peer.storage.home import Home
 from peer.system import toml
@@ -117,7 +117,7 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
         if is_own:
             run = _start_on_own_data(config, run, home)
         elif (config.run or config.model or config.init) and (is_new or run.run_id != _stored_run(home).run_id):
-            run = complete_run(config, run)
+            run = _organize(config, complete_run(config, run), home)
     _check_length(config, run, home)
     run.check_rank(config.lora)
     if config.link is not None:
@@ -130,17 +130,31 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
     return run, paths
 
 
+def _organize(config: Config, run: Manifest, home: Home) -> Manifest:
+    """Make the user the organizer of a run that the user has defined, and return any other run unchanged.
+
+    The user has not defined a run that is named by a join link, an unmodified preset, or an unmodified manifest that is
+    meant to be shared. Such a manifest was written by peerloom or states that it has no organizer.
+    """
+    table = toml.parse(toml.read(config.run)) if config.run else {}
+    is_shared = (table.get("complete") or "organizer" in table) and not any(config.length)
+    is_preset = run.model in configs.preset_names() and run.run_id == Manifest.preset(run.model).run_id
+    if not home.manifest.exists() and (is_shared or is_preset or config.link):
+        logger.info("this run has no organizer, so nobody can amend it, roll it back or block a peer")
+        return run
+    return start_or_resume(run, home)
+
+
 def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     """Create and sign a new run that trains on the sources given by --data.
 
-    If --data only supplies a copy of a shared run's corpus, the shared run is returned instead.
+    If --data only supplies a copy of the run's corpus, the option does not define a new run.
     """
     data = select_data(config, run)
     run = plan_length(config, run, data.train, home.cache)
     if data.train == data.corpus and (config.run is not None or config.init is None):
-        return pin_corpus(run)
-    run = create_run(pin_corpus(run.with_corpus(data.train)), home.path)
-    logger.info("--data starts a new run with you as its organizer; others must use the join link, not this command")
+        return _organize(config, pin_corpus(run), home)
+    run = start_or_resume(pin_corpus(run.with_corpus(data.train)), home)
     if run.lora and not run.peers:
         logger.warning("this run may end before others join; to wait for 2 more peers, use --peers 3 and a new --home")
     if config.bootstrap:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import shutil
@@ -43,6 +44,8 @@ SHORT_ID = 8
 
 _PEER_ID = re.compile("[a-z2-7]{32}")
 
+logger = logging.getLogger(__name__)
+
 
 def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) -> RunT:
     """Sign a run with the organizer key that is stored in `home`.
@@ -79,6 +82,30 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
     return run
 
 
+def start_or_resume(run: RunT, home: Home) -> RunT:
+    """Return the run that a home trains when its user has defined `run`.
+
+    A new home becomes the organizer of an unsigned run. A home that already has a run with the same definition resumes
+    that run, whoever its organizer is. In all other cases, `run` is returned unchanged.
+    """
+    if run.organizer:
+        return run
+    if not home.manifest.exists():
+        logger.info("starting a new run with you as its organizer; others must use the join link to train with you")
+        return create_run(run, home.path)
+    with suppress(ConfigError):  # reported when the run is stored
+        if (stored := run.load(home.manifest)).definition_id == run.run_id:
+            return stored
+    return run
+
+
+def is_organizer(home: Home, run: Run) -> bool:
+    """Return whether a home contains the organizer key of a run."""
+    with suppress(ConfigError):
+        return bool(organizer_key(home, run))
+    return False
+
+
 def first_amendment(home: Home, run: Run) -> Amendment:
     """Return the initial amendment of a run.
 
@@ -102,7 +129,10 @@ def organizer_key(home: Home, run: Run) -> Identity:
         ConfigError: If the run has no organizer, or the key is not in the home folder.
     """
     if not run.organizer:
-        raise ConfigError(f"run {run.run_id} ({run.name}) has no organizer; create a signed run: peer run new FILE")
+        raise ConfigError(
+            f"run {run.run_id} ({run.name}) has no organizer; create a signed run: peer run new FILE. To manage a run "
+            "that you have already started, omit --run"
+        )
     if os.path.exists(home.organizer_key):
         key = Identity.load(home.path, home.organizer_key.name)
         if key.public_key.hex() == run.organizer:

@@ -126,6 +126,7 @@ class InternetNetwork:
         self._tasks: list[asyncio.Task[None]] = []
         self._home = home
         self._last_file = home / LAST_FILE
+        self._last_file_lock = asyncio.Lock()
         self._last_expiry_s = 0.0
         with suppress(OSError, ValueError):
             self._last_expiry_s = float(self._last_file.read_text("ascii"))
@@ -200,7 +201,8 @@ class InternetNetwork:
             return False
         self._last_expiry_s = max(self._last_expiry_s, member.expires_s)
         with suppress(OSError):  # ignore write errors, such as a full disk
-            await asyncio.to_thread(write_atomically, self._last_file, repr(self._last_expiry_s).encode())
+            async with self._last_file_lock:
+                await asyncio.to_thread(write_atomically, self._last_file, repr(self._last_expiry_s).encode())
         return await self._dht.publish(signed)
 
     async def withdraw(self, member: Member) -> None:

@@ -32,7 +32,9 @@ from peer.core.member import Claims
 from peer.core.state import State
 from peer.errors import ConfigError, PeerError, Refusal
 from peer.membership.amendment_store import AmendmentStore
+from peer.membership.duplicates import watch_for_duplicates
 from peer.membership.member_list import MemberList
+from peer.membership.organizer import is_organizer
 from peer.membership.shards import choose_shard
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Amended, Pause, ReachabilityChange, Resume, Round, Start, Stop, TaskInfo
@@ -345,6 +347,8 @@ class Node:
         how = await self._gate.run(lambda: self._find_state(resumed))
         if how not in (None, "over"):
             self._log_link()
+            if is_organizer(self._home, self.run) and not self.run.closed:
+                self._spawn(watch_for_duplicates(self.members, self.run.definition_id))
         if how == "fresh-alone" and self._config.bootstrap:
             logger.warning(
                 "no other peers are online for this run, so training starts at round 0. If the run has already been "

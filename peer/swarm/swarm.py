@@ -15,6 +15,7 @@ import torch
 
 from peer.errors import ConfigError
 from peer.identity import Identity
+from peer.membership.organizer import start_or_resume
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Record, Stop, TaskInfo
 from peer.net.addresses import JoinLink
@@ -46,8 +47,11 @@ class Swarm:
     loop, so the optimizer must be created and used in another thread.
 
     Args:
-        run: The run definition, or a join link printed by a peer of the run.
+        run: The definition of a run to start, or the join link of a run to join.
         home: Folder for this peer's key, checkpoints and event log. Use a separate folder for each peer and each run.
+        organize: Whether `home` becomes the organizer of a new run, which lets it amend the run, roll it back and block
+            peers. Other peers then need the join link. If False, the run has no organizer, and all peers that pass the
+            same definition train together.
         config: A complete configuration to use instead of individual `settings`.
         on_event: Callback that receives each record of the event log. It may be called from any thread, and must not
             block or raise exceptions. By default, rounds and alarms are logged to the "peer" logger.
@@ -75,6 +79,7 @@ class Swarm:
         run: Run | str,
         home: str | os.PathLike[str] | Home,
         *,
+        organize: bool = True,
         config: SwarmConfig | None = None,
         on_event: Callable[[Record], None] | None = None,
         network: Network | None = None,
@@ -90,6 +95,7 @@ class Swarm:
         self._on_event, self._network = on_event or _log_event, network
         self._node: Node | None = None
         self._resources = ExitStack()
+        self._organize = organize
         self._is_stopped = False
         self.info = TaskInfo()
 
@@ -200,7 +206,7 @@ class Swarm:
     async def _resolve_run(self) -> Run:
         link, home = self._run, self._home
         if isinstance(link, Run):
-            return link
+            return start_or_resume(link, home) if self._organize else link
         # Try the stored manifest first, so that a run can be resumed without contacting other peers.
         with suppress(ConfigError):
             if (run := Run.load(home.manifest)).run_id == link.run_id:

@@ -19,7 +19,7 @@ from tests.support.memory_network import MemoryHub, MemoryNetwork
 
 def test_a_library_run_is_inspected_and_amended(tmp_path: Path) -> None:
     home, model, other = Home(tmp_path), torch.nn.Linear(2, 2), Identity.generate().peer_id
-    run = peer.create_run(peer.Run("net", rounds=3, inner_steps=2, unit="images"), tmp_path)
+    run = peer.Run("net", rounds=3, inner_steps=2, unit="images")
     with peer.Swarm(run, home, network=MemoryNetwork(MemoryHub(), "ann")) as swarm:
         optimizer = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters(), lr=0.01))
         while not optimizer.finished:
@@ -38,6 +38,6 @@ def test_a_library_run_is_inspected_and_amended(tmp_path: Path) -> None:
         invoke(line)
     invoke("run amend --rounds 9")
     invoke("run rollback latest --lr 0.001")
-    amendment = AmendmentStore(run, home.amendment(run.run_id)).current
+    amendment = AmendmentStore(swarm.run, home.amendment(swarm.run.run_id)).current
     assert (amendment.rounds, amendment.lr, amendment.access.peers) == (9, 0.001, frozenset([other]))
     assert amendment.rollback and amendment.rollback.round == 3

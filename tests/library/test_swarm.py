@@ -29,7 +29,9 @@ class User:
 
     async def join(self, stack: AsyncExitStack, hub: MemoryHub, home: Path, seed: int, measures: bool = False) -> User:
         self.model, self.records, self.batches = small_cnn(seed), list[Any](), iter(range(10**6 * seed, 10**9))
-        swarm = peer.Swarm(RUN, home, network=MemoryNetwork(hub, home.name), on_event=self.records.append)
+        swarm = peer.Swarm(
+            RUN, home, organize=False, network=MemoryNetwork(hub, home.name), on_event=self.records.append
+        )
         await stack.enter_async_context(swarm)
         inner = torch.optim.Adagrad(self.model.parameters(), lr=0.02)
         eval_fn = (lambda: batch_loss(self.model, 0) + seed) if measures else None  # as if on private data

@@ -1,0 +1,85 @@
+"""Whoever defines a run is its organizer, and two people who define the same run are told that they train apart."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import peer
+from peer.lm.manifest import Manifest
+from peer.membership.organizer import create_run, is_organizer
+from peer.net.addresses import JoinLink
+from peer.storage.home import Home
+from tests.support.join_command import start
+from tests.support.memory_network import MemoryHub, MemoryNetwork
+from tests.support.memory_swarm import MemorySwarm, tiny_run
+
+NODE = "/ip4/127.0.0.1/tcp/7700/p2p/12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA"
+DRAFT = 'model = "gpt-nano"\nrounds = 50\n'
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("preset.toml").write_text('model = "gpt-nano"')
+    Path("draft.toml").write_text(DRAFT)
+    Path("shared.toml").write_text(f'{DRAFT}organizer = ""')
+    Path("written.toml").write_text(Manifest.parse(DRAFT).to_toml())
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--model gpt-125m --tokens 5B",
+        f"--model gpt-nano --duration 1h --bootstrap {NODE}",
+        "--model gpt-nano --inner lordo",
+        "--run draft.toml",
+        "--run written.toml --tokens 1M",
+    ],
+)
+def test_whoever_defines_a_run_is_its_organizer_and_resumes_it(arguments: str) -> None:
+    run = start("ann", arguments)[1]
+    assert is_organizer(Home("ann"), run)
+    Path("ann/settings.json").unlink()
+    assert start("ann", arguments)[1] == start("ann")[1] == run
+    assert start("ben", "--run ann/run.toml")[1] == run and not is_organizer(Home("ben"), run)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--model gpt-125m",
+        "--model gpt-nano --peers 3",
+        "--run preset.toml",
+        "--run shared.toml",
+        "--run written.toml",
+        f"{JoinLink(Manifest.parse(DRAFT).run_id, '', (NODE,))} --run draft.toml",
+    ],
+)
+def test_peers_that_name_an_existing_run_share_it(arguments: str) -> None:
+    assert start("ann", arguments)[1].run_id == start("ben", arguments)[1].run_id
+
+
+@pytest.mark.parametrize("organize", [True, False])
+def test_a_script_organizes_its_run_unless_it_declines(organize: bool) -> None:
+    def open_run(home: str) -> peer.Run:
+        run = peer.Run("net", rounds=3, inner_steps=2)
+        with peer.Swarm(run, home, organize=organize, network=MemoryNetwork(MemoryHub(), home)) as swarm:
+            return swarm.run
+
+    run = open_run("ann")
+    assert open_run("ann").run_id == run.run_id
+    assert is_organizer(Home("ann"), run) == (open_run("ben").run_id != run.run_id) == organize
+
+
+async def test_the_second_organizer_of_a_definition_is_told_about_the_first(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, tiny_run(rounds=100))
+    first = create_run(swarm.run, tmp_path / "ann")
+    await swarm.join("ann", first, rounds=1)
+    await swarm.join("volunteer", first, rounds=1)
+    await swarm.join("other", create_run(tiny_run(rounds=101), tmp_path / "other"), rounds=1)
+    assert not any("separate run" in message for message in swarm.messages)
+    await swarm.join("ben", create_run(swarm.run, tmp_path / "ben"), rounds=1)
+    (warning,) = (message for message in swarm.messages if "separate run" in message)
+    assert "peer ann " in warning and "join link" in warning
