@@ -189,7 +189,7 @@ class MemberList:
         return self.live
 
     async def check_versions(self, has_checkpoint: bool = False) -> None:
-        """Before joining the swarm, check that it uses a protocol version compatible with this peer's.
+        """Explain why no compatible peer is found. Versions are self-reported, so this check must not stop a peer.
 
         Args:
             has_checkpoint: Whether this peer can resume from a local checkpoint. A peer with a checkpoint is allowed to
@@ -206,7 +206,7 @@ class MemberList:
         if version is not None and (version.protocol > PROTOCOL or not has_checkpoint):
             raise ConfigError(describe_skew(version))
 
-    def _warn_of_other_versions(self) -> None:
+    def warn_of_other_versions(self) -> None:
         """Log at most one warning about older peers and one about newer peers."""
         for member in self._admitted:
             is_newer = member.version.protocol > PROTOCOL
@@ -258,7 +258,7 @@ class MemberList:
             await self.refresh()
             await self.publish(*published, claims())
             await self._write_file()
-            self._warn_of_other_versions()
+            self.warn_of_other_versions()
             for _ in range(int(refresh_interval_s(self._size.size) / TICK_S)):
                 await asyncio.sleep(TICK_S)
                 if not self.live:

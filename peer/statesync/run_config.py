@@ -40,6 +40,12 @@ MAX_READERS = 8
 SEARCH_S, POLL_S = 60.0, 1.0
 """`SEARCH_S` is the timeout for finding a peer that serves the definition. `POLL_S` is the DHT polling interval."""
 
+MIN_TRIES = 8
+"""Number of peers that are asked even if `SEARCH_S` has passed, so that a slow peer cannot use up the search."""
+
+DEFINITION_TIMEOUT_S = 600.0
+"""Time that one peer may take to send the definition and the tokenizer, in seconds."""
+
 _BUSY = Refusal("busy", "this peer is busy serving the run's definition; retry later")
 
 RunT = TypeVar("RunT", bound=Run)
@@ -100,7 +106,10 @@ async def fetch_run_config(
 
     async def ask(member: Member) -> RunT:
         try:
-            return await _fetch_from(partial(_fetch_file, network, member), run_id, kind, folder / member.peer_id)
+            async with asyncio.timeout(DEFINITION_TIMEOUT_S):
+                return await _fetch_from(partial(_fetch_file, network, member), run_id, kind, folder / member.peer_id)
+        except TimeoutError:
+            raise Unreachable("the download is too slow") from None
         except OSError as error:
             advice = "free some space there, or set TMPDIR to another folder"
             raise ConfigError(f"this machine cannot write '{folder}' ({error.strerror}); {advice}") from error
@@ -120,26 +129,27 @@ async def _ask_peers(
 
     Raises:
         Unreachable: If no call succeeds within `search_s` seconds.
+        ConfigError: If only peers with another protocol version were found in that time.
     """
     end_s, why = time.monotonic() + search_s, "none was found"
+    found: list[Member] = []
     while time.monotonic() < end_s:
-        members, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
-        if members and not any(each.version.is_compatible for each in members):
-            # Fetch the full member list, because a sample may not include any of the compatible peers.
-            if not network.swarm_size(run_id).is_counted:
-                members = await network.members(run_id, everyone=True)
-            require_compatible(members)
-        members = [each for each in members if each.addresses and each.version.is_compatible]
+        found, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
+        # Fetch the full member list, because a sample may not include any of the compatible peers.
+        if found and not (network.swarm_size(run_id).is_counted or any(each.version.is_compatible for each in found)):
+            found = await network.members(run_id, everyone=True)
+        members = [each for each in found if each.addresses and each.version.is_compatible]
         random.Random().shuffle(members)
         # Peers with stale records are probably offline, so they are tried last.
-        for member in sorted(members, key=lambda each: not is_fresh(each, now_s)):
+        for tries, member in enumerate(sorted(members, key=lambda each: not is_fresh(each, now_s)), start=1):
             try:
                 return await ask(member)
             except (ProtocolError, Unreachable) as error:
                 why = f"{member.peer_id[:8]}: {error}"
-            if time.monotonic() > end_s:
+            if tries >= MIN_TRIES and time.monotonic() > end_s:
                 break
         await asyncio.sleep(POLL_S)
+    require_compatible(found)
     if network.is_isolated:
         raise Unreachable("the swarm is unreachable; check this machine's connection, or ask for a newer join link")
     raise Unreachable(

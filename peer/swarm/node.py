@@ -342,7 +342,8 @@ class Node:
         self._spawn(self.members.amendments.follow(self._network, lambda: self.members.live, self._apply_amendment))
         if checkpoint.newest(self._home.path) is None and not await self._gate.run(self._reach_bootstrap):
             return None
-        await self.members.check_versions(has_checkpoint=checkpoint.newest(self._home.path) is not None)
+        await self.members.refresh()
+        self.members.warn_of_other_versions()
         resumed = await self.sync.load_checkpoint(self._config.checkpoint)
         how = await self._gate.run(lambda: self._find_state(resumed))
         if how not in (None, "over"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
 import time
@@ -134,6 +135,16 @@ async def test_run_that_needs_another_version_ends_the_search_with_advice(tmp_pa
     await start_peer(hub, "ann", run_id, serve_text(text))
     with pytest.raises(ConfigError, match="version 2 is in a format unknown to peerloom"):
         await fetch(hub, run_id, tmp_path)
+
+
+async def test_a_slow_peer_does_not_use_up_the_search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_virtual_time(monkeypatch)
+    hub = MemoryHub()
+    for name in ("eve", "mal", "oscar"):
+        await start_peer(hub, name, PRESET.run_id, lambda stream: asyncio.sleep(19))
+    await start_peer(hub, "ann", PRESET.run_id, serve_with(RunConfigServer(PRESET)))
+    for _ in range(5):  # the peers are asked in random order
+        assert await fetch(hub, PRESET.run_id, tmp_path, search_s=10) == PRESET
 
 
 async def test_peer_that_trickles_bytes_is_skipped(tmp_path: Path) -> None:

@@ -1,10 +1,12 @@
-"""Protocol version skew: joiners exit and name both versions, while training peers continue."""
+"""Protocol version skew: messages name both versions, and a reported version stops no peer that can train."""
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,19 +15,21 @@ from peer.core.member import Member
 from peer.core.version import PROTOCOL, UPGRADE, Version
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
-from peer.statesync.run_config import fetch_run_config
-from peer.storage import checkpoint
+from peer.statesync.run_config import RunConfigServer, fetch_run_config
+from tests.statesync.test_run_config import serve_with, start_peer
 from tests.support.fake_donor import start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run
-from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, run_peer
+from tests.support.process_swarm import ProcessSwarm, run_peer
+from tests.support.virtual_time import use_virtual_time
 
+RUN = tiny_run(rounds=100_000)
 OLDER, NEWER = Version(PROTOCOL - 1, "0.0.7"), Version(PROTOCOL + 1, "77.0")
 both_directions = pytest.mark.parametrize(("other", "side"), [(OLDER, "those peers"), (NEWER, "this machine")])
 
 
 @pytest.fixture
 def memory(tmp_path: Path) -> MemorySwarm:
-    return MemorySwarm(tmp_path, tiny_run(rounds=100_000))
+    return MemorySwarm(tmp_path, RUN)
 
 
 def announce(swarm: MemorySwarm, name: str, version: Version) -> None:
@@ -39,15 +43,28 @@ def assert_names_both(message: object, other: Version, side: str) -> None:
 
 
 @both_directions
-async def test_joiner_exits_if_all_peers_are_incompatible(memory: MemorySwarm, other: Version, side: str) -> None:
-    announce(memory, "ann", other)
-    with pytest.raises(ConfigError) as by_link:
-        await fetch_run_config(await start_client(memory.hub, "new"), memory.run.run_id, Manifest, memory.folder)
-    with pytest.raises(ConfigError) as by_manifest:
-        await memory.join("ben")
-    assert_names_both(by_link.value, other, side)
-    assert_names_both(by_manifest.value, other, side)
-    assert not memory.events("ben", "start") and checkpoint.newest(memory.folder / "ben") is None
+async def test_a_lone_record_of_another_version_only_warns(memory: MemorySwarm, other: Version, side: str) -> None:
+    announce(memory, "eve", other)
+    for round in (1, 2):  # without and with a checkpoint
+        memory.messages.clear()
+        assert (await memory.join("ann", rounds=1)).round == round
+        assert_names_both(memory.messages, other, side)
+
+
+@both_directions
+async def test_a_join_link_waits_for_a_compatible_peer_and_then_names_both_versions(
+    memory: MemorySwarm, other: Version, side: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_virtual_time(monkeypatch)
+    announce(memory, "eve", other)
+    fetch = partial(fetch_run_config, await start_client(memory.hub, "new"), RUN.run_id, Manifest, memory.folder)
+    with pytest.raises(ConfigError) as caught:
+        await fetch()
+    assert_names_both(caught.value, other, side)
+    fetching = asyncio.create_task(fetch())
+    await asyncio.sleep(10)
+    await start_peer(memory.hub, "ann", RUN.run_id, serve_with(RunConfigServer(RUN)))
+    assert (await fetching).run_id == RUN.run_id
 
 
 async def test_peers_of_other_versions_stop_neither_a_training_peer_nor_its_joiners(memory: MemorySwarm) -> None:
@@ -61,15 +78,6 @@ async def test_peers_of_other_versions_stop_neither_a_training_peer_nor_its_join
     assert [member.peer_id for member in memory.node("ben").members.live] == ["ann"]
     assert {end.reason for end in (await memory.stop()).values()} == {"signal"}
     assert 1 <= sum("must upgrade" in message for message in memory.messages) <= 2  # at most once per peer
-
-
-async def test_with_a_checkpoint_the_first_upgraded_peer_resumes_and_an_outdated_one_stops(memory: MemorySwarm) -> None:
-    await memory.join("ann", rounds=1)
-    announce(memory, "ben", OLDER)
-    assert (await memory.join("ann", rounds=1)).round == 2
-    announce(memory, "ben", NEWER)
-    with pytest.raises(ConfigError, match="this machine must upgrade"):
-        await memory.join("ann", rounds=1)
 
 
 def command_of(version: Version) -> list[str | Path]:
@@ -94,10 +102,6 @@ def test_a_swarm_is_upgraded_peer_by_peer_behind_an_older_bootstrap(swarm: Proce
     link = swarm.events("ann", "start")[0]["link"]
 
     swarm.command = command_of(NEWER)
-    assert swarm.join("early").wait(DEADLINE_S) == 1
-    assert_names_both(swarm.log("early"), NEWER, "those peers")
-    del swarm.processes["early"]
-
     swarm.stop("ann")
     swarm.join("ann")
     swarm.until(lambda: all("must upgrade" in swarm.log(name) for name in ("ann", "ben")))
@@ -109,7 +113,6 @@ def test_a_swarm_is_upgraded_peer_by_peer_behind_an_older_bootstrap(swarm: Proce
     manifest = ("--run", str(swarm.run), "--bootstrap", swarm.bootstrap)
     for arguments in (
         ("join", link),
-        ("join", *manifest),
         ("export", str(swarm.folder / "out"), link),
         ("doctor", *manifest),
         ("run", "show", *manifest),
