@@ -36,6 +36,12 @@ The remaining weight is given to the median of the other peers' estimates.
 A change in the swarm's size is detected after about 1 / `CORRECTION` reads.
 """
 
+MIN_WITNESSES = 4
+"""Number of records below which the published estimates cannot raise the size above the number of records found.
+
+The keys of a large swarm are never this empty, and a single peer could control the median of so few estimates.
+"""
+
 MAX_PER_KEY = 4 * RECORDS_PER_KEY
 """Maximum number of records that are read from one key at a time."""
 
@@ -87,7 +93,8 @@ class SwarmSize:
         max_keys = 2 * number_of_keys(others)
         found = sum(max(keys, min(number_of_keys(size), max_keys)) for size in estimates) / keys_read
         weight = 1.0 if found == len(estimates) else CORRECTION
-        self.size = max(1.0, others + weight * (found - others))
+        max_size = len(estimates) * keys / keys_read if len(estimates) < MIN_WITNESSES else math.inf
+        self.size = max(1.0, min(others + weight * (found - others), max_size))
 
     @property
     def is_counted(self) -> bool:

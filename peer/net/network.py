@@ -18,9 +18,11 @@ from peer.net.addresses import (
     MAX_PORT,
     Multiaddr,
     format_transport,
+    ip_version,
     is_loopback,
     is_routable,
     location_of,
+    parse_address,
     parse_announce,
     parse_multiaddr,
     split_relay,
@@ -274,9 +276,7 @@ class InternetNetwork:
 
     async def _relays(self) -> list[str]:
         """Return the addresses of reachable peers that act as relays."""
-        members = await self._dht.members(RELAYS)
-        found = [address for member in members if member.peer_id != self.peer_id for address in member.addresses]
-        return [address for address in found if split_relay(address)[1] is None]
+        return relay_addresses([each for each in await self._dht.members(RELAYS) if each.peer_id != self.peer_id])
 
     async def _advertise(self) -> None:
         """Advertise this peer as a relay for as long as it is directly reachable by other peers."""
@@ -295,6 +295,17 @@ class InternetNetwork:
                 record = Member(RELAYS, self.peer_id, self.addresses, 0, 0, end_s, node=node, swarm_size=size)
                 await self._dht.publish(sign_record(record, self._identity))
             await asyncio.sleep(RELAY_LIFE_S / 3 if route != "unknown" else 5.0)
+
+
+def relay_addresses(relays: Sequence[Member]) -> list[str]:
+    """Return one direct address per relay and IP version, so that each relay has one vote in a reachability check."""
+    found: dict[tuple[str, int | None], str] = {}
+    for relay in relays:
+        for address in relay.addresses:
+            if split_relay(address)[1] is None:
+                host, _ = parse_address(location_of(address))
+                found.setdefault((relay.peer_id, ip_version(host)), address)
+    return list(found.values())
 
 
 def _check_listen(host: str | None) -> str | None:

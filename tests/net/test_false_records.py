@@ -1,0 +1,31 @@
+"""One record with false values decides neither the size of the swarm nor this peer's address."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from peer.core.liveness import LIFE_S
+from peer.core.member import Member
+from peer.net.dht_keys import SwarmSize
+from peer.net.network import relay_addresses
+
+KEY = "ab" * 32
+ANN = Member("run", "ann", (f"{KEY}@203.0.113.1:1", f"{KEY}@[2001:db8::1]:1"), 0, 0, LIFE_S)
+
+
+@pytest.mark.parametrize("honest", range(6))
+def test_a_false_swarm_size_does_not_inflate_the_estimate(honest: int) -> None:
+    records = [replace(ANN, swarm_size=1e9), *[replace(ANN, swarm_size=honest + 1)] * honest]
+    swarm, generator = SwarmSize(), random.Random(0)
+    for _ in range(10):
+        keys = swarm.next_keys(generator)
+        swarm.record_read(records if 0 in keys else [], len(keys), 0.0)
+    assert swarm.is_counted and swarm.size == pytest.approx(len(records), abs=1)
+
+
+def test_a_relay_with_many_addresses_has_one_vote() -> None:
+    eve = replace(ANN, peer_id="eve", addresses=tuple(f"{KEY}@203.0.113.2:{port}" for port in range(1, 9)))
+    assert relay_addresses([eve, ANN]) == [eve.addresses[0], *ANN.addresses]
