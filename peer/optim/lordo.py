@@ -42,6 +42,8 @@ Shape = tuple[int, ...]
 RANK_DIVISOR = 12
 """Divisor applied to a matrix's smaller dimension to obtain the default rank (e.g., a width of 768 gives rank 64)."""
 
+MAX_MOMENT_RATIO = 10.0
+
 
 class Lordo(MatrixOptimizer):
     """Optimizer that applies LoRDO to the matrices of hidden layers and AdamW to all other weights.
@@ -77,6 +79,9 @@ class Lordo(MatrixOptimizer):
     def check_state(state: Mapping[str, Tensors]) -> str | None:
         """Validate downloaded optimizer state, whose tensors are indexed by slot and parameter name.
 
+        The first moments are clamped in place to `MAX_MOMENT_RATIO` times the root of the second moments. Training
+        rarely exceeds this ratio, and a larger one would let the donor dictate an arbitrarily large step.
+
         Returns:
             An error message, or None if the state is valid.
         """
@@ -86,6 +91,9 @@ class Lordo(MatrixOptimizer):
                     return f"{slot} of {name} is negative"
                 if slot == "basis" and not torch.allclose(tensor.mT @ tensor, torch.eye(tensor.shape[1]), atol=1e-3):
                     return f"the basis of {name} is not orthonormal"
+        for name, first in state.get("exp_avg", {}).items():
+            limit = MAX_MOMENT_RATIO * state["exp_avg_sq"][name].sqrt()
+            first.clamp_(-limit, limit)
         return None
 
 

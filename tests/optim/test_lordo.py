@@ -327,6 +327,14 @@ def test_trained_state_is_valid_and_corrupted_state_is_not(slot: str, factor: fl
     assert f"{slot} of {ATTENTION}" in peer.trainer.inner.check_state(state)
 
 
+def test_a_donors_moments_cannot_dictate_a_large_step() -> None:
+    peer = LocalPeer(low_rank(tiny(), rank=3)).train(1)
+    state = peer.replica.inner_state
+    state["exp_avg"][ATTENTION].fill_(1e6)
+    assert peer.trainer.inner.check_state(state) is None
+    assert peer.train(1).replica.state.weights[ATTENTION].abs().max() < 1
+
+
 async def test_a_joiner_refuses_invalid_optimizer_state(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, low_rank(tiny_run(rounds=4000), rank=4))
     swarm.join("ann")
