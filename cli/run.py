@@ -194,7 +194,8 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         entry = checkpoint.select(home.path, name)
-        new = organizer.with_rollback(replace(old, lr=lr or old.lr), run, entry.round, entry.sha256)
+        donor = organizer.own_peer_id(home)
+        new = organizer.with_rollback(replace(old, lr=lr or old.lr), run, entry.round, entry.sha256, donor)
         if finish_in:
             new = organizer.with_finish(new, run, entry.round, finish_in, entry.tokens)
         organizer.pin_checkpoint(home, run, entry.path)

@@ -68,11 +68,13 @@ class Rollback:
             rollback.
         round: Round of the checkpoint.
         sha256: Hash of the checkpoint's weights.
+        donor: Id of the peer that serves the checkpoint, or an empty string if it is unknown.
     """
 
     generation: Annotated[int, Field(ge=1, lt=2**63)]
     round: _Round
     sha256: Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
+    donor: Annotated[str, Field(max_length=32)] = ""
 
 
 @dataclass(frozen=True)

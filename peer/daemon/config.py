@@ -70,7 +70,6 @@ class Config(SwarmConfig):
     """
 
     yield_gpu: bool = True
-    download_final: bool = False
     home: LocalPath = field(default_factory=HOME.expanduser)
     run: LocalPath | None = None
     model: str = MODEL

@@ -247,8 +247,8 @@ def with_finish(draft: Amendment, run: Run, present: int, rounds: int, tokens: i
     return replace(draft, decay=Decay(present, end, run.lr_factor(draft, present, tokens)))
 
 
-def with_rollback(draft: Amendment, run: Run, round: int, sha256: str) -> Amendment:
-    """Request a rollback to a checkpoint, and cancel any early finish that began after that checkpoint.
+def with_rollback(draft: Amendment, run: Run, round: int, sha256: str, donor: str = "") -> Amendment:
+    """Request a rollback to a checkpoint of the peer `donor`, and cancel any early finish that began after it.
 
     Raises:
         ConfigError: If the checkpoint is beyond the end of the run.
@@ -256,7 +256,7 @@ def with_rollback(draft: Amendment, run: Run, round: int, sha256: str) -> Amendm
     if round > (last := draft.last_round(run.rounds)):
         raise ConfigError(f"the checkpoint is from round {round}, but the run ends at round {last}; extend the run")
     decay = draft.decay if draft.decay and draft.decay.start <= round else None
-    return replace(draft, rollback=Rollback(draft.version, round, sha256), decay=decay)
+    return replace(draft, rollback=Rollback(draft.version, round, sha256, donor), decay=decay)
 
 
 def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:

@@ -8,7 +8,11 @@ The weights and the round number are chosen separately, because only the weights
   of the retained model. Rounds that are implausibly high for the elapsed time are ignored.
 
 Validation losses are not compared if the peer cannot measure a loss, or if both models are new and have different
-initial weights. In these cases, the model with more self-reported progress is chosen (see `_goes_by_claims`).
+initial weights. In these cases, the peers' self-reported progress decides, but a model never replaces one that more
+peers share (see `_prevails`).
+
+A peer without trained weights uses the loss of its initial weights as the standard. A single peer can move this peer
+past the middle of the remaining run only with weights that are measured to be better.
 
 A published `StateSummary` is unverified. Summaries are used to select the states that are worth downloading
 (`find_donors`). `decide_replacement` makes the final decision.
@@ -24,6 +28,7 @@ from typing import Literal
 
 from peer.core.summary import (
     CLEAR_MARGIN,
+    MAX_ROUND,
     RoundLimits,
     StateSummary,
     are_comparable,
@@ -39,6 +44,9 @@ NOISE_MARGIN = 0.02
 
 NEW_ROUNDS, NEW_S = 2, 60.0
 """A model counts as new until it has trained for at least `NEW_ROUNDS` rounds and `NEW_S` seconds."""
+MAX_WITNESSES = 8
+"""Number of peers whose agreement stands for a majority in a large swarm, if each of them costs a download."""
+
 MAX_DONORS = 1024
 MAX_BACKOFF_S = 86_400.0
 
@@ -61,6 +69,10 @@ class SwarmView:
             weights first waits for the other peers to adopt them. Once the peer is overdue, it rejoins the swarm, and
             the models are merged by averaging.
         can_measure: Whether this peer has a function for measuring the loss.
+        last_round: The round at which the run ends.
+        budget: The token count at which the run ends, if any.
+        rollback_donor: Id of the organizer's peer, which serves the weights of the latest rollback.
+        rejected: Ids of the donors whose states this peer has rejected.
     """
 
     own: StateSummary
@@ -71,6 +83,10 @@ class SwarmView:
     is_returning: bool = False
     is_overdue: bool = False
     can_measure: bool = True
+    last_round: int = MAX_ROUND
+    budget: int | None = None
+    rollback_donor: str = ""
+    rejected: frozenset[str] = frozenset()
 
     @property
     def candidates(self) -> dict[str, StateSummary]:
@@ -88,6 +104,14 @@ class SwarmView:
     def needs_state(self) -> bool:
         """Whether this peer lacks usable trained weights."""
         return self.own.weights != "trained" or self.own.generation < self.generation
+
+    def progress(self, round: int, tokens: int) -> float:
+        """Return the fraction of the run that is complete at a round and token count."""
+        return max(round / self.last_round, tokens / (self.budget or math.inf))
+
+    def is_majority(self, count: int) -> bool:
+        """Return whether `count` peers are most of the other peers. A single peer is never a majority."""
+        return count > max(1, min(len(self.others) / 2, MAX_WITNESSES))
 
 
 @dataclass(frozen=True)
@@ -120,6 +144,10 @@ def find_donors(view: SwarmView) -> list[str]:
     The list is empty in a healthy swarm.
     """
     own, limits = view.own, view.limits
+    if own.generation < view.generation and view.rollback_donor in view.others:
+        # A rollback cannot be verified by its loss, so it is taken from the organizer until it has spread.
+        followers = view.candidates.keys() - {view.rollback_donor}
+        return list(view.candidates if view.is_majority(len(followers)) else view.candidates.keys() - followers)
     if own.weights == "missing" or own.generation < view.generation:
         return list(view.candidates)
     trained = {
@@ -133,7 +161,7 @@ def find_donors(view: SwarmView) -> list[str]:
 
     def is_promising(other: StateSummary) -> bool:
         if _goes_by_claims(view, other):
-            return _is_ahead(other, own, limits)
+            return _prevails(view, other)
         if have_different_inits(own, other):
             return not is_better(own.validation, other.validation, NOISE_MARGIN)
         if limits.are_near(own.round, other.round):
@@ -157,11 +185,26 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
 
     Args:
         view: The state of the swarm, including the donor. ``view.own.validation`` must have been measured at the same
-            time as ``measured``.
+            time as ``measured``. If this peer has no trained weights, it is the loss of its initial weights or None.
         donor: Peer id of the donor.
         measured: Validation result of the donor's weights as measured by this peer, or None if this peer has no
             validation data.
     """
+    own, decision = view.own, _compare(view, donor, measured)
+    is_rollback = own.weights == "trained" and view.needs_state
+    if decision.action == "keep" or is_rollback or measured is None or own.validation is None:
+        return decision
+    halfway = (1 + view.progress(own.round, own.tokens)) / 2
+    skips_ahead = view.progress(decision.round, vote_on_tokens(view, decision.round)) > halfway
+    witnesses = sum(view.progress(each.round, each.tokens) > halfway for each in view.candidates.values())
+    if skips_ahead and witnesses == 1 and not is_better(measured, own.validation, NOISE_MARGIN):
+        detail = f"only one peer reports that the run is nearly over, but {_describe(measured, own.validation)}"
+        return Decision("keep", "unproven", detail, own.round, own.age_s)
+    return decision
+
+
+def _compare(view: SwarmView, donor: str, measured: Validation | None) -> Decision:
+    """Choose the weights by their losses and the round by vote."""
     own, claimed, limits = view.own, view.others[donor], view.limits
 
     def keep(reason: str, detail: str) -> Decision:
@@ -171,7 +214,13 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
         return keep("implausible", f"the donor's round {claimed.round} is inconsistent with the history of the run")
     if measured is not None and not math.isfinite(measured.loss):
         return keep("non-finite", "the donor's validation loss is not finite")
-    view = replace(view, others={**view.others, donor: replace(claimed, validation=measured)})
+    # An honest swarm can also be worse than the initial weights, for example if it has overfitted.
+    is_confirmed = view.is_majority(len((view.rejected & view.candidates.keys()) | {donor}))
+    baseline = None if own.weights == "trained" or is_confirmed else own.validation
+    if baseline and measured and is_better(baseline, measured, CLEAR_MARGIN):
+        return keep("worse", f"the initial weights are better: {_describe(measured, baseline)}")
+    claimed = replace(claimed, validation=measured)
+    view = replace(view, others={**view.others, donor: claimed})
     round, age_s = _vote(view, measured, donor)
     if limits.are_near(claimed.round, round) and claimed.round <= limits.max_round(age_s):
         round = claimed.round
@@ -180,14 +229,14 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
     if view.needs_state:
         return Decision("replace", "untrained", "this peer had no trained weights", round, age_s)
     if _goes_by_claims(view, claimed):
-        if _is_ahead(claimed, own, limits):
+        if _prevails(view, claimed):
             # Never decrease the age. Otherwise, false reports could keep a model new and bypass validation forever.
             round, age_s = max(claimed.round, min(own.round, NEW_ROUNDS)), max(claimed.age_s, own.age_s)
-            return Decision("replace", "ahead", "the donor reports at least as much progress", round, age_s)
+            return Decision("replace", "ahead", "the donor reports more progress or more support", round, age_s)
         return keep("unmeasured", "the donor is no longer ahead of this peer")
     if measured is None or own.validation is None:
         return keep("unmeasured", "no validation data is available yet to compare the two models")
-    losses = f"the donor's validation loss is {measured.loss:.3f} and this peer's is {own.validation.loss:.3f}"
+    losses = _describe(measured, own.validation)
     if _is_behind(claimed, own, limits) and donor not in find_donors(view):
         return keep("behind", f"the donor is behind and its model is not clearly better: {losses}")
     if measured.loss <= own.validation.loss:
@@ -199,6 +248,10 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
     if limits.are_near(claimed.round, round) and not limits.are_near(own.round, round):
         return Decision("rejoin", "majority", losses, round, age_s)
     return keep("worse", losses)
+
+
+def _describe(donor: Validation, own: Validation) -> str:
+    return f"the donor's validation loss is {donor.loss:.3f} and this peer's is {own.loss:.3f}"
 
 
 def vote_on_tokens(view: SwarmView, round: int) -> int:
@@ -227,7 +280,7 @@ def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[in
             return not is_better(kept, _best_case(other, limits), CLEAR_MARGIN)
         # Peers that average their weights with each other effectively have the same model.
         if limits.are_near(own.round, other.round):
-            return has_vote
+            return other.weights == "trained" if view.needs_state else has_vote
         return other.round > 0
 
     voters = [other for peer_id, other in view.candidates.items() if peer_id == donor or is_voter(other)]
@@ -260,20 +313,32 @@ def _goes_by_claims(view: SwarmView, other: StateSummary) -> bool:
     return not view.can_measure or (have_different_inits(view.own, other) and _is_new(view.own) and _is_new(other))
 
 
-def _is_ahead(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
-    """Return whether the first model is ahead of the second model.
+def _prevails(view: SwarmView, other: StateSummary) -> bool:
+    """Return whether another model replaces this peer's model, judging only by what the peers report.
 
-    The result is False if the two models can be averaged.
+    The following criteria apply in order:
 
-    The models are compared by token count if the counts differ by more than a factor of 2. Otherwise, they are compared
-    by round number. If the round numbers are close, the hashes of the initial weights are compared instead.
+    1. Models that can be averaged do not replace each other.
+    2. A model does not replace one that more peers share.
+    3. The higher token count prevails if the counts differ by more than a factor of 2.
+    4. The model that more peers share prevails.
+    5. The higher round prevails. If the rounds are close, the lower hash of the initial weights prevails.
     """
-    is_near = limits.are_near(one.round, other.round)
-    if is_near and not have_different_inits(one, other):
+    own, limits = view.own, view.limits
+
+    def can_average(one: StateSummary, two: StateSummary) -> bool:
+        return limits.are_near(one.round, two.round) and not have_different_inits(one, two)
+
+    peers = [own, *(each for each in view.candidates.values() if each.weights == "trained" or each == other)]
+    ours = sum(can_average(each, own) for each in peers)
+    theirs = sum(can_average(each, other) and not can_average(each, own) for each in peers)
+    if can_average(own, other) or theirs < ours:
         return False
-    if max(one.tokens, other.tokens) > 2 * min(one.tokens, other.tokens):
-        return one.tokens > other.tokens
-    return one.init_hash < other.init_hash if is_near else one.round > other.round
+    if max(own.tokens, other.tokens) > 2 * min(own.tokens, other.tokens):
+        return other.tokens > own.tokens
+    if theirs > ours:
+        return True
+    return other.init_hash < own.init_hash if limits.are_near(own.round, other.round) else other.round > own.round
 
 
 def _is_behind(one: StateSummary, other: StateSummary, limits: RoundLimits) -> bool:
@@ -321,10 +386,11 @@ class ReplacementPolicy:
     def decide(self, view: SwarmView, donor: str, measured: Validation | None, now_s: float) -> Decision:
         """Return the result of `decide_replacement` and, if the donor is rejected, back off from that donor."""
         decision = decide_replacement(self._at(view, now_s), donor, measured)
-        # Also back off from a donor that remains at a different round. Otherwise, the donor would be selected again,
-        # and the state of this peer would be replaced repeatedly.
+        # Also back off from a donor that remains at a different round or overstates its model. Otherwise, the donor
+        # would be selected again, and the state of this peer would be replaced repeatedly.
         stays_apart = decision.reason == "no-worse" and decision.round != view.others[donor].round
-        if decision.action != "keep" and not stays_apart:
+        overstates = is_better(view.others[donor].validation, measured, CLEAR_MARGIN)
+        if decision.action != "keep" and not (stays_apart or overstates):
             self._rejected.pop(donor, None)
         elif decision.reason != "unmeasured":
             self.reject(donor, now_s)
@@ -338,7 +404,8 @@ class ReplacementPolicy:
             del self._rejected[next(iter(self._rejected))]
 
     def _at(self, view: SwarmView, now_s: float) -> SwarmView:
-        return replace(view, is_overdue=now_s - self._apart_since_s >= self.patience_s)
+        is_overdue = now_s - self._apart_since_s >= self.patience_s
+        return replace(view, is_overdue=is_overdue, rejected=frozenset(self._rejected))
 
 
 class RecoveryPolicy:

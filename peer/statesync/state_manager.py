@@ -88,6 +88,9 @@ class StateManager:
             best=self.validator.monitor.best,
             is_returning=not self.replica.is_active and not clock.run_is_over,
             can_measure=self.validator.eval_fn is not None,
+            last_round=clock.amendment.last_round(self.replica.run.rounds),
+            budget=clock.budget,
+            rollback_donor=order.donor if order else "",
         )
 
     def find_donors(self, members: Sequence[Member], min_patience_s: float = 0.0) -> dict[str, int]:
@@ -113,10 +116,19 @@ class StateManager:
         claimed = replace(view.others[donor], generation=state.generation, init_hash=state.init_hash[:16])
         view = replace(view, own=replica.summary, others={**view.others, donor: claimed})
         measured = self.validator.measure(state.model_tensors, cancelled)
-        if measured is not None and not view.needs_state:
+        if measured is not None and view.own.weights != "trained":
+            view = replace(view, own=replace(view.own, validation=self._measure_baseline(measured.dataset, cancelled)))
+        elif measured is not None and not view.needs_state:
             view = replace(view, own=self._measure_own_weights(measured.dataset, cancelled))
         decision = self.policy.decide(view, donor, measured, clock.now())
         if decision.action == "replace":
+            is_verified = measured is not None and view.own.validation is not None
+            if not is_verified and decision.reason != "rollback" and len(view.candidates) == 1:
+                logger.warning(
+                    "the model and the round of peer %s cannot be verified, and no other peer confirms them; if you do "
+                    "not trust that peer, use a closed run",
+                    donor[:8],
+                )
             if measured is not None:
                 self._check_anchor(state, with_margin(measured.loss, CLEAR_MARGIN), cancelled)
                 # After a slow download, the measured loss belongs to an earlier round than the current round.
@@ -137,6 +149,11 @@ class StateManager:
         self.validator.record(validation, training_loss)
         if self.checkpoints is not None:
             self.checkpoints.record_validation(replace(self.replica.state))
+
+    def _measure_baseline(self, dataset: str, cancelled: Callable[[], bool]) -> Validation | None:
+        """Return the loss of this peer's untrained weights, or None if it is no standard for the swarm's model."""
+        validation = None if self.replica.run.exchange.non_iid else self.validator.measure({}, cancelled)
+        return validation if validation and validation.dataset == dataset and math.isfinite(validation.loss) else None
 
     def _measure_own_weights(self, dataset: str, cancelled: Callable[[], bool]) -> StateSummary:
         """Return this peer's summary with a new validation loss measured on the given dataset."""

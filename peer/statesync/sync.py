@@ -53,8 +53,8 @@ DOWNLOAD_SHARE = 0.2
 SEARCHES, SEARCH_PAUSE_S = 10, 3.0
 """Maximum number of donor searches by a peer without initial weights, and the delay between searches in seconds."""
 
-MAX_BUSY_S = 3600.0
-"""Maximum time that an untrained peer waits for busy donors, in seconds.
+BUSY_S, MAX_BUSY_S = 600.0, 3600.0
+"""Time that an untrained peer waits per busy donor, and the maximum for any number of donors, in seconds.
 
 Peers that have already trained retry in the background instead of waiting.
 """
@@ -64,6 +64,8 @@ DOWNLOAD_TIMEOUT_S, MIN_BITS_PER_S = 300.0, 1e6
 
 The timeout doubles each time it expires, because this peer's own connection may be the bottleneck.
 """
+
+MAX_DOUBLINGS = 4
 
 PROGRESS_S = 2.0
 
@@ -100,6 +102,8 @@ class StateSync:
         self._download, self._recovery = Download(self._run, state_layout(manager.replica)), RecoveryPolicy()
         self._generation = self._timeouts = 0
         self._pause_s, self._next_s, self._progress_s, self._download_s = FIRST_PAUSE_S, 0.0, 0.0, 0.0
+        # Time until which donors are ignored unless they are most of the swarm.
+        self._minority_s = 0.0
         # Use a separate generator so that the training script's global random state is not affected.
         self._random = random.Random()
         # Maps each peer id to a description of how that peer's model differs from the local model.
@@ -226,15 +230,6 @@ class StateSync:
         """Whether this peer has completed all rounds and no rollback is pending."""
         return self._replica.clock.run_is_over and not self._manager.view().needs_state
 
-    async def is_run_over(self) -> bool:
-        """Return whether most live peers have finished the run."""
-        view = self._manager.view(await self._members.refresh())
-        finished = sum(
-            self._run.is_over(self._replica.clock.amendment, each.round, each.tokens)
-            for each in view.candidates.values()
-        )
-        return 2 * finished > len(view.candidates)
-
     async def download_initial_weights(self) -> None:
         """Download a state from another peer because the initial weights are not available locally.
 
@@ -256,21 +251,35 @@ class StateSync:
     async def catch_up(self) -> bool:
         """Look for a better state before training starts, and return whether a donor's state was adopted."""
         await self._follow_rollback()
-        pause_s, end_s = FIRST_PAUSE_S, time.monotonic() + (MAX_BUSY_S if self._manager.view().needs_state else 0.0)
-        while (candidate := await self.fetch()) is None and self.busy_donors and time.monotonic() < end_s:
+        for _ in range(MAX_DONORS + 1):
+            if (candidate := await self._wait_for_donor()) is None:
+                break
+            if await self._consider(candidate):
+                return True
+            if not self._manager.view().needs_state:
+                break
+        return False
+
+    async def _wait_for_donor(self) -> Candidate | None:
+        """Download a state before training. A peer that has no trained weights waits for busy donors."""
+        pause_s, began_s = FIRST_PAUSE_S, time.monotonic()
+        while (candidate := await self.fetch(is_waiting=True)) is None and self._manager.view().needs_state:
+            if time.monotonic() - began_s >= min(BUSY_S * self.busy_donors, MAX_BUSY_S):
+                break
             logger.info("all %d donors are serving other peers; retrying shortly", self.busy_donors)
             # Add jitter so that waiting peers do not all retry at the same time.
             await asyncio.sleep(pause_s * self._random.uniform(0.5, 1.5))
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
-        return candidate is not None and await self._consider(candidate)
+        return candidate
 
     def check_same_model(self) -> None:
         """Check that this peer's model is compatible with the swarm.
 
         Raises:
-            ConfigError: If the model's tensor shapes are known to differ from those of every live peer.
+            ConfigError: If the model's tensor shapes are known to differ from those of every live peer. A single
+                such peer causes only a warning.
         """
-        if (live := self._members.live) and all(each.peer_id in self._mismatches for each in live):
+        if len(live := self._members.live) > 1 and all(each.peer_id in self._mismatches for each in live):
             raise ConfigError(f"{self._mismatches[live[0].peer_id]}; build the same model as the other peers")
 
     async def poll(self) -> None:
@@ -292,8 +301,14 @@ class StateSync:
             self._next_s = max(self._next_s, time.monotonic() + self._pause_s * self._random.uniform(1.0, 1.5))
             self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
 
-    async def fetch(self) -> Candidate | None:
+    async def fetch(self, is_waiting: bool = False) -> Candidate | None:
         """Download the state of the best available donor, resuming a partial download if possible.
+
+        If this peer has trained weights, donors that are a minority of the swarm cannot keep it from training. Their
+        downloads also have a separate time budget, so they cannot keep it from following the majority either.
+
+        Args:
+            is_waiting: Whether training waits for the result.
 
         Returns:
             The state and its donor, or None if no donor provided a state.
@@ -301,10 +316,24 @@ class StateSync:
         self.busy_donors = 0
         await self._members.refresh()
         members = await self._update_summaries(self._choose_donors(self._extrapolate_members()))
+        count, began_s = len(self._find_donors(members)), time.monotonic()
+        is_minority = 2 * count <= len(members) and not self._manager.view().needs_state
+        if is_minority and (is_waiting or began_s < self._minority_s):
+            return None
         for donor in self._choose_donors(members):
-            if (state := await self._fetch_from(donor)) is not None:
+            asked_s = time.monotonic()
+            state = await self._fetch_from(donor)
+            if is_minority:
+                self._minority_s = began_s + (time.monotonic() - began_s) / DOWNLOAD_SHARE
+            elif state is not None:
+                self._download_s = time.monotonic() - asked_s
+                self._next_s = asked_s + self._download_s / DOWNLOAD_SHARE
+            if state is not None:
                 return Candidate(state, donor)
         return None
+
+    def _find_donors(self, members: list[Member]) -> dict[str, int]:
+        return self._manager.find_donors(members, self._download_s / DOWNLOAD_SHARE)
 
     def _extrapolate_members(self) -> list[Member]:
         """Return the live members, with their round numbers extrapolated to the current time.
@@ -334,7 +363,7 @@ class StateSync:
         If a download is incomplete, its donor is listed first. Donors whose records are stale or whose states were
         previously rejected are listed last.
         """
-        rejections = self._manager.find_donors(members, self._download_s / DOWNLOAD_SHARE)
+        rejections = self._find_donors(members)
         begun, now_s = self._download.donor, self._members.now()
 
         def order(donor: Member) -> tuple[bool, bool, int]:
@@ -381,7 +410,7 @@ class StateSync:
                 state = await download.run(self._members, donor, self._on_progress)
             self._check_download(state)
         except TimeoutError:
-            self._timeouts += 1
+            self._timeouts = min(self._timeouts + 1, MAX_DOUBLINGS)
             if not self._manager.view().needs_state:
                 self._manager.policy.reject(donor.peer_id, time.monotonic())
             detail = f"the download did not finish within {duration(timeout_s)}; one of the two connections is too slow"
@@ -400,9 +429,7 @@ class StateSync:
                     download.clear()
             self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
             return None
-        self._download_s = time.monotonic() - began_s
-        self._next_s = began_s + self._download_s / DOWNLOAD_SHARE
-        self._events.write(StateDownload(donor.peer_id, state.round, download.size_bytes, self._download_s))
+        self._events.write(StateDownload(donor.peer_id, state.round, download.size_bytes, time.monotonic() - began_s))
         return state
 
     def _check_download(self, state: State) -> None:

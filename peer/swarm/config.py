@@ -55,7 +55,6 @@ class SwarmConfig:
         serve: Whether to keep serving the model after the run has ended.
         checkpoint: Checkpoint to resume from, such as "best". Defaults to the latest checkpoint.
         yield_gpu: Whether to pause training while another program uses the model's GPU.
-        download_final: Whether to download the final model when joining a run that has already ended.
     """
 
     __pydantic_config__ = toml.CHECKED
@@ -80,7 +79,6 @@ class SwarmConfig:
     serve: bool = False
     checkpoint: str | None = None
     yield_gpu: bool = False
-    download_final: bool = True
 
     @classmethod
     def of(cls, values: Mapping[str, Any]) -> Self:

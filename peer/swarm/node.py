@@ -71,6 +71,8 @@ connects to the swarm.
 
 EXCHANGE_GRACE_S = 1.5
 TASK_GRACE_S = 1.0
+MAX_SHARD_CHANGES = 4
+"""Limit per active period. A change restarts reading, so repeated false claims would make this peer repeat its data."""
 
 logger = logging.getLogger(__name__)
 
@@ -296,7 +298,7 @@ class Node:
         if not await run_until(self.stopping, self._connect()) or (how := await self._start()) is None:
             return too_early
         if how == "over":
-            self.is_run_over, rounds = True, self.replica.clock.expected_rounds or self.members.expected_rounds
+            self.is_run_over, rounds = True, self.replica.clock.expected_rounds
             return Stop(rounds, "finished", f"all {rounds} rounds were already completed")
         if config.rounds:
             self._last_round = self._round + config.rounds
@@ -364,8 +366,6 @@ class Node:
         replica, sync = self.replica, self.sync
         if resumed and not replica.check_finite():
             await sync.recover()
-        if not (resumed or self._config.serve or self._config.download_final) and await sync.is_run_over():
-            return "over"
         if replica.weights_status == "missing":
             await sync.download_initial_weights()
             return "caught-up"
@@ -518,16 +518,18 @@ class Node:
 
     async def _follow(self) -> None:
         """Periodically resolve conflicts over data shards and check whether another peer has a better state."""
+        changes = 0
         while True:
             await asyncio.sleep(TICK_S)
             shard = self.replica.state.shard
             # Change shards only if all peers are known or if most shards are free.
             can_move = self.members.knows_all or 2 * self.members.count < self.run.shards
-            others = self.members.live if can_move else []
+            others = self.members.live if can_move and changes < MAX_SHARD_CHANGES else []
             if any(each.shard == shard and each.peer_id < self.members.peer_id for each in others):
                 free = self._free_shard()
                 if free not in {member.shard for member in self.members.live}:
                     self.replica.state.shard = free
+                    changes += 1
             # Skip state sync while training is stalled, because a downloaded state would be outdated before the
             # training loop could load it.
             if not self.replica.clock.is_stalled:

@@ -26,7 +26,12 @@ def test_low_bandwidth_donors_are_ranked_max_lag_rounds_lower() -> None:
         for name, member in zip(rates, at_rounds(0, 0, 0, 0), strict=True)
     ]
     assert [member.peer_id for member in rank_donors(members, "me", 5)] == ["ann", "cat", "dan", "ben"]
-    assert rank_donors(members, "me", 1)[0].peer_id == "ben"
+    assert rank_donors(members, "me", 1)[-1].peer_id == "dan"
+
+
+def test_a_donor_does_not_attract_all_joiners_by_overstating_its_round() -> None:
+    members = at_rounds(12, *[9] * 7)
+    assert sum(rank_donors(members, f"joiner{k}", 3)[0].round == 12 for k in range(200)) < 60
 
 
 def test_reachable_donors_are_asked_most_advanced_first_unless_far_ahead_of_all_others() -> None:

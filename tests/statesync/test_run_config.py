@@ -137,8 +137,7 @@ async def test_run_that_needs_another_version_ends_the_search_with_advice(tmp_pa
         await fetch(hub, run_id, tmp_path)
 
 
-async def test_a_slow_peer_does_not_use_up_the_search(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    use_virtual_time(monkeypatch)
+async def test_a_slow_peer_does_not_use_up_the_search(tmp_path: Path) -> None:
     hub = MemoryHub()
     for name in ("eve", "mal", "oscar"):
         await start_peer(hub, name, PRESET.run_id, lambda stream: asyncio.sleep(19))

@@ -181,7 +181,7 @@ async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_as
 ) -> None:
     use_virtual_time(monkeypatch)
     hub = MemoryHub()
-    eve, ben, _ = await start_donors(hub, eve=12, ben=11, cat=10)
+    eve, ben = await start_donors(hub, eve=12, ben=11)
     eve.fault = fault
     joiner = Joiner(hub, tmp_path)
     found = await joiner.fetch()
