@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from peer import create_run
 from peer.daemon.config import Config, SavedSettings
 from peer.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
 from peer.errors import ConfigError
@@ -21,7 +22,6 @@ from peer.identity import Identity
 from peer.lm.export import download_base, download_run
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs
-from peer.membership.organizer import start_or_resume
 from peer.net.addresses import JoinLink
 from peer.storage.home import Home
 from peer.system import toml
@@ -136,13 +136,21 @@ def _organize(config: Config, run: Manifest, home: Home) -> Manifest:
     The user has not defined a run that is named by a join link, an unmodified preset, or an unmodified manifest that is
     meant to be shared. Such a manifest was written by peerloom or states that it has no organizer.
     """
+    if home.manifest.exists():
+        stored = _stored_run(home)
+        return stored if stored.definition_id == run.run_id else run
     table = toml.parse(toml.read(config.run)) if config.run else {}
     is_shared = (table.get("complete") or "organizer" in table) and not any(config.length)
     is_preset = run.model in configs.preset_names() and run.run_id == Manifest.preset(run.model).run_id
-    if not home.manifest.exists() and (is_shared or is_preset or config.link):
+    if is_shared or is_preset or config.link:
         logger.info("this run has no organizer, so nobody can amend it, roll it back or block a peer")
         return run
-    return start_or_resume(run, home)
+    return _create_run(run, home)
+
+
+def _create_run(run: Manifest, home: Home) -> Manifest:
+    logger.info("starting a new run with you as its organizer; others must use the join link, not this command")
+    return create_run(run, home.path)
 
 
 def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
@@ -154,7 +162,7 @@ def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     run = plan_length(config, run, data.train, home.cache)
     if data.train == data.corpus and (config.run is not None or config.init is None):
         return _organize(config, pin_corpus(run), home)
-    run = start_or_resume(pin_corpus(run.with_corpus(data.train)), home)
+    run = _create_run(pin_corpus(run.with_corpus(data.train)), home)
     if run.lora and not run.peers:
         logger.warning("this run may end before others join; to wait for 2 more peers, use --peers 3 and a new --home")
     if config.bootstrap:

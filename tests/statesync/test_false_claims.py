@@ -132,7 +132,7 @@ async def test_a_minority_cannot_keep_a_trained_peer_from_starting_or_following(
     peer.replica.state.validation = Validation(1.0, 50, "shared")
     peer.replica.move_to(50)
     await peer.network.start(refuse_calls)
-    assert not await peer.sync.catch_up() and not eve.served
+    assert not await peer.sync.catch_up() and not peer.events("state-sync")
     assert await peer.sync.fetch() is not None  # in the background
     assert await peer.sync.fetch() is None and eve.served == 1
     hub.kill("eve")
