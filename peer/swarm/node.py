@@ -32,7 +32,9 @@ from peer.core.member import Claims
 from peer.core.state import State
 from peer.errors import ConfigError, PeerError, Refusal
 from peer.membership.amendment_store import AmendmentStore
+from peer.membership.duplicates import watch_for_duplicates
 from peer.membership.member_list import MemberList
+from peer.membership.organizer import is_organizer
 from peer.membership.shards import choose_shard
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Amended, Pause, ReachabilityChange, Resume, Round, Start, Stop, TaskInfo
@@ -69,6 +71,8 @@ connects to the swarm.
 
 EXCHANGE_GRACE_S = 1.5
 TASK_GRACE_S = 1.0
+MAX_SHARD_CHANGES = 4
+"""Limit per active period. A change restarts reading, so repeated false claims would make this peer repeat its data."""
 
 logger = logging.getLogger(__name__)
 
@@ -288,7 +292,7 @@ class Node:
         if not await run_until(self.stopping, self._connect()) or (how := await self._start()) is None:
             return too_early
         if how == "over":
-            self.is_run_over, rounds = True, self.replica.clock.expected_rounds or self.members.expected_rounds
+            self.is_run_over, rounds = True, self.replica.clock.expected_rounds
             return Stop(rounds, "finished", f"all {rounds} rounds were already completed")
         if config.rounds:
             self._last_round = self._round + config.rounds
@@ -334,11 +338,14 @@ class Node:
         self._spawn(self.members.amendments.follow(self._network, lambda: self.members.live, self._apply_amendment))
         if checkpoint.newest(self._home.path) is None and not await self._gate.run(self._reach_bootstrap):
             return None
-        await self.members.check_versions(has_checkpoint=checkpoint.newest(self._home.path) is not None)
+        await self.members.refresh()
+        self.members.warn_of_other_versions()
         resumed = await self.sync.load_checkpoint(self._config.checkpoint)
         how = await self._gate.run(lambda: self._find_state(resumed))
         if how not in (None, "over"):
             self._log_link()
+            if is_organizer(self._home, self.run) and not self.run.closed:
+                self._spawn(watch_for_duplicates(self.members, self.run.definition_id))
         if how == "fresh-alone" and self._config.bootstrap:
             logger.warning(
                 "no other peers are online for this run, so training starts at round 0. If the run has already been "
@@ -353,8 +360,6 @@ class Node:
         replica, sync = self.replica, self.sync
         if resumed and not replica.check_finite():
             await sync.recover()
-        if not (resumed or self._config.serve or self._config.download_final) and await sync.is_run_over():
-            return "over"
         if replica.weights_status == "missing":
             await sync.download_initial_weights()
             return "caught-up"
@@ -507,16 +512,18 @@ class Node:
 
     async def _follow(self) -> None:
         """Periodically resolve conflicts over data shards and check whether another peer has a better state."""
+        changes = 0
         while True:
             await asyncio.sleep(TICK_S)
             shard = self.replica.state.shard
             # Change shards only if all peers are known or if most shards are free.
             can_move = self.members.knows_all or 2 * self.members.count < self.run.shards
-            others = self.members.live if can_move else []
+            others = self.members.live if can_move and changes < MAX_SHARD_CHANGES else []
             if any(each.shard == shard and each.peer_id < self.members.peer_id for each in others):
                 free = self._free_shard()
                 if free not in {member.shard for member in self.members.live}:
                     self.replica.state.shard = free
+                    changes += 1
             # Skip state sync while training is stalled, because a downloaded state would be outdated before the
             # training loop could load it.
             if not self.replica.clock.is_stalled:
