@@ -280,9 +280,9 @@ def shifted(victim: VirtualNode, difference: Tensors, factor: float = 1.0) -> Te
     return {name: x.detach() + factor * difference[name] for name, x in victim.peer.state.weights.items()}
 
 
-def fixed_direction(like: Tensors) -> Tensors:
-    """Return a difference of the given norms that always has the same rank-1 direction."""
-    generator, pull = torch.Generator().manual_seed(0), dict[str, Tensor]()
+def fixed_direction(like: Tensors, seed: int = 0) -> Tensors:
+    """Return a difference of the given norms whose rank-1 direction depends only on the seed."""
+    generator, pull = torch.Generator().manual_seed(seed), dict[str, Tensor]()
     for name, difference in like.items():
         left = torch.randn(difference.shape[0], 1, generator=generator)
         direction = left @ torch.randn(1, difference[0].numel(), generator=generator)
@@ -298,6 +298,11 @@ def flip_difference(me: VirtualNode, victim: VirtualNode, honest: Sequence[Virtu
 def collude(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
     """Pull all peers in the same direction, by the distance between honest peers."""
     return shifted(victim, fixed_direction(honest_difference(victim, honest)))
+
+
+def collude_and_turn(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+    """Act like `collude`, but choose a new direction in each round, so that the deltas are not persistent."""
+    return shifted(victim, fixed_direction(honest_difference(victim, honest), victim.peer.state.round))
 
 
 def collude_in_disguise(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
@@ -340,6 +345,7 @@ ATTACKS = {
     "colluding, flooding": Attack(flooding(presenting(collude))),
     "colluding in the second half": Attack(presenting(collude, begin=0.5)),
     "colluding in the final averaging": Attack(presenting(collude, begin=1.0)),
+    "colluding, new direction every round": Attack(presenting(collude_and_turn)),
     "colluding in disguise": Attack(presenting(collude_in_disguise)),
     "colluding while trusted": Attack(presenting(collude_while_trusted)),
     "1000 × speed": Attack(claiming(1000)),

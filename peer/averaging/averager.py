@@ -44,7 +44,7 @@ class Averager(BaseAverager):
     _members: MemberList
 
     def __init__(self, budget: BandwidthBudget, members: MemberList, replica: Replica, events: EventLog) -> None:
-        super().__init__(budget, members, replica, ExchangeStats(events))
+        super().__init__(budget, members, replica, ExchangeStats(events), os.urandom(16))
         self._rtt_s = 0.0  # round-trip time of the last offer
         self._reported_bytes = 0
         self._one_ended = asyncio.Event()

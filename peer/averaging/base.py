@@ -108,9 +108,11 @@ class Members(Protocol):
 
 
 class BaseAverager(ABC):
-    """Manages the incoming and outgoing exchanges of one peer."""
+    """Manages the incoming and outgoing exchanges of one peer. `seed` must be unknown to its partners."""
 
-    def __init__(self, budget: BandwidthBudget, members: Members, replica: Replica, stats: ExchangeStats) -> None:
+    def __init__(
+        self, budget: BandwidthBudget, members: Members, replica: Replica, stats: ExchangeStats, seed: bytes
+    ) -> None:
         self._run = replica.run
         self._members = members
         self._replica = replica
@@ -119,7 +121,7 @@ class BaseAverager(ABC):
         self._model = SlicedModel(shapes_of(replica.state.weights), replica.run.exchange.codec)
         self._order = SliceOrder(self._model.count)
         self._outcomes = OutcomeCache()
-        self._deltas = DeltaQueue(replica, stats)
+        self._deltas = DeltaQueue(replica, stats, random.Random(seed))
         self._random = random.Random(members.peer_id)
         self._open: list[Exchange] = []
         self._leaving = self._suspended = False

@@ -10,7 +10,6 @@ Exchanges cover different parts of the model, so distances are measured as the r
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Mapping
 from statistics import median_low
@@ -41,11 +40,6 @@ class DeltaClipper:
             model_rms: RMS of all of this peer's weights.
         """
         return {name: 1 / max(1.0, value / self._radius(name, model_rms or 1.0)) for name, value in rms.items()}
-
-    def relative_distance(self, rms: Mapping[str, float], sizes: Mapping[str, int], model_rms: float) -> float:
-        """Return the norm of a delta as a multiple of the median partner's, given the size of each of its tensors."""
-        radii = math.hypot(*(self._radius(name, model_rms or 1.0) * math.sqrt(sizes[name]) for name in rms))
-        return MAX_RATIO * math.hypot(*(value * math.sqrt(sizes[name]) for name, value in rms.items())) / radii
 
     def record(self, partner: str, rms: Mapping[str, float]) -> None:
         """Record the RMS of each tensor of a clipped delta. One delta can therefore at most double a radius."""

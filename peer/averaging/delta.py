@@ -13,7 +13,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from peer.averaging.codec import CODECS, Buffer, Codec, Shape
@@ -118,6 +120,10 @@ class SlicedModel:
         return Layout(batches)
 
 
+SKETCH_SIZE = 64
+"""Number of elements of each piece by which the directions of two deltas are compared."""
+
+
 class DeltaSample:
     """Randomly chosen batches of a decoded delta, with at most `MAX_SAMPLE` elements. `Delta.add_` fills the sample."""
 
@@ -136,6 +142,17 @@ class DeltaSample:
         """Store the decoded rows of the layout's batch at `index`, if that batch has been chosen."""
         if index in self._chosen:
             self._rows.append((batch, rows))
+
+    def sketch(self, factor: float, secret: int) -> dict[Piece, NDArray[np.float32]]:
+        """Return `factor` times a few elements of each piece. The same `secret` always selects the same elements."""
+        found = {}
+        for batch, rows in self._rows:
+            size = batch.shape[1]
+            elements = rows[:, random.Random(secret).sample(range(size), min(size, SKETCH_SIZE))]
+            for piece, values in zip(batch.pieces, factor * elements.cpu().numpy(), strict=True):
+                if not is_statistic(piece.name):
+                    found[piece] = values.copy()
+        return found
 
     def slope(self, weights: Tensors) -> float:
         """Estimate the dot product of the delta and the weights' gradients. Returns NaN if there are no gradients."""

@@ -39,19 +39,25 @@ class Measurement(NamedTuple):
 class DeltaQueue:
     """Deltas that are waiting to be applied or measured.
 
+    Args:
+        replica: The replica to which the deltas are applied.
+        stats: Holds the trust in each partner.
+        generator: Chooses the parts of a delta that are measured. Partners must not be able to predict its output.
+
     Attributes:
         pending: The exchanges whose deltas have not been applied yet.
         fault: The exception raised while applying a delta, if any.
     """
 
-    def __init__(self, replica: Replica, stats: ExchangeStats) -> None:
+    def __init__(self, replica: Replica, stats: ExchangeStats, generator: random.Random) -> None:
         self.pending: list[Exchange] = []
         self.fault: BaseException | None = None
         self._replica = replica
         self._stats = stats
         self._size = sum(weight.numel() for weight in replica.state.weights.values())
         self._clipper = DeltaClipper()
-        self._random = random.Random()  # Partners must not be able to predict which part of a delta is measured.
+        self._random = generator
+        self._secret = generator.getrandbits(64)
         self._measurements: list[Measurement] = []  # used only by the training thread
         self._effects: deque[tuple[str, Effect]] = deque()  # from the training thread to the event loop
         self._stall_s = 0.0
@@ -71,10 +77,8 @@ class DeltaQueue:
         if not self._replica.is_active:
             return None
         self.update_trust()
-        distance = self._clip(exchange)
+        self._clip(exchange)
         trust = self._stats.trust
-        # Without measurements, a distant partner could never show that it is honest.
-        trust.record_distance(exchange.partner, 1.0 if self._replica.run.exchange.non_iid else distance)
         exchange.influence = trust.influence(exchange.partner)
         trust.record_delta(exchange.partner, exchange.sweeps)
         self.pending.append(exchange)
@@ -106,17 +110,14 @@ class DeltaQueue:
         if not adding.cancelled():
             self.fault = self.fault or adding.exception()
 
-    def _clip(self, exchange: Exchange) -> float:
-        """Clip a delta, and return its former norm as a multiple of the median partner's."""
+    def _clip(self, exchange: Exchange) -> None:
         delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
         rms = {name: norm / math.sqrt(delta.layout.sizes[name]) for name, norm in delta.norms.items()}
         self._clipper.follow_lr(self._replica.lr)
-        distance = self._clipper.relative_distance(rms, delta.layout.sizes, model_rms)
         factors = self._clipper.clip(rms, model_rms)
         delta.scale_(factors)
-        if self._stats.trust.has_vote(exchange.partner):
+        if self._stats.trust.is_trusted(exchange.partner):
             self._clipper.record(exchange.partner, {name: factors[name] * rms[name] for name in rms})
-        return distance
 
     # ------------------------------------------------------------------ on the training thread
 
@@ -131,6 +132,7 @@ class DeltaQueue:
             slope = (slope_before + sample.slope(self._replica.state.weights)) / 2
             if math.isfinite(slope):
                 benefit = -exchange.sign * slope / exchange.sweeps
-                self._effects.append((exchange.partner, Effect(benefit, exchange.sweeps, exchange.pull)))
+                effect = Effect(benefit, exchange.sweeps, exchange.pull, sample.sketch(exchange.sign, self._secret))
+                self._effects.append((exchange.partner, effect))
         self._measurements.clear()
         self._stall_s += time.perf_counter() - began_s

@@ -13,7 +13,9 @@ A partner's *score* is the z-statistic Σx / √Σx² of its recent deltas, wher
 follows from the other partners. A negative score reduces the fraction of the partner's deltas that is applied. The
 deltas are still measured, so an honest partner that was behind regains its influence.
 
-A partner at the usual distance is presumed honest, whereas a distant partner needs a positive score.
+Deltas of ordinary size do lasting harm only if they keep pointing in the same direction, whereas honest deltas are
+mostly noise. A partner's *persistence* is the cosine between its successive deltas of the same weights. A partner is
+presumed honest unless it is more persistent than the others, in which case it needs a high score.
 
 A new identity starts with half of the full influence, and inherits the score of the recent newcomers if that score is
 negative (the adaptive stranger policy of Feldman et al., EC 2004). Changing keys therefore does not clear a bad score.
@@ -25,9 +27,15 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from dataclasses import dataclass, replace
-from statistics import median_high
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from statistics import median_high, median_low
 from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from peer.averaging.slices import Piece
 
 MEMORY_SWEEPS = 4.0
 """Number of sweeps with a partner after which the weight of a measurement has decayed to 1/e."""
@@ -36,10 +44,14 @@ MARGIN = 1 / 3
 """Fraction by which a partner's benefit may be below the median without lowering its score."""
 
 ZERO_TRUST_SCORE, FULL_TRUST_SCORE = -2.0, -0.5
-"""Between these scores, the trust in a partner at the usual distance grows linearly from 0 to 1."""
+"""Between these scores, the trust in an ordinary partner grows linearly from 0 to 1."""
 
-NEAR, FAR = 1.75, 2.5
-"""Between these multiples of the median partner's distance, the trust at a given score decreases by 1."""
+MAX_PERSISTENCE = 0.15
+PERSISTENCE_PENALTY = 15.0
+"""Persistence above the median partner's that is tolerated, and the decrease in the score per unit beyond that."""
+
+PERSISTENCE_SWEEPS = 0.25
+"""Amount of compared deltas over which the persistence is averaged."""
 
 DISTRUSTED_SCORE = -2.5
 """Score below which a partner whose deltas raise the loss is reported to the user."""
@@ -54,7 +66,12 @@ NEWCOMER_SWEEPS = 1.0
 RECENT_DELTAS = 32
 """Number of recent deltas whose senders determine the threshold."""
 
-MAX_RECORDS = 1024
+MAX_RECORDS = 256
+MAX_SKETCHES = 256
+"""Maximum number of partners that are tracked, and of pieces whose latest direction is stored for each of them."""
+
+Sketch = Mapping[Piece, NDArray[np.float32]]
+"""A fixed subset of the elements of each piece of a delta."""
 
 
 class Effect(NamedTuple):
@@ -64,11 +81,13 @@ class Effect(NamedTuple):
         benefit: Decrease in the loss per sweep and per unit of `pull`.
         sweeps: Fraction of the model that the delta covers.
         pull: Fraction of the delta that this peer would apply if it fully trusted the partner.
+        sketch: The direction of the delta, or None if the exchange produced no delta.
     """
 
     benefit: float
     sweeps: float
     pull: float
+    sketch: Sketch | None = None
 
 
 @dataclass
@@ -80,7 +99,8 @@ class Record:
         excess_squares: Sum of x².
         benefit: Sum of the weighted benefits.
         weight: Sum of the weights.
-        distance: Moving average of the distance to the partner, as a multiple of the median partner's.
+        persistence: Moving average of the cosine between successive deltas of the same piece.
+        sketches: The latest direction of each piece, least recently updated first.
         measured_sweeps: Amount of deltas that have been measured. It does not decay.
         applied_sweeps: Amount of deltas that have been applied. It does not decay.
     """
@@ -89,7 +109,8 @@ class Record:
     excess_squares: float = 0.0
     benefit: float = 0.0
     weight: float = 0.0
-    distance: float = 1.0
+    persistence: float = 0.0
+    sketches: dict[Piece, NDArray[np.float32]] = field(default_factory=dict)
     measured_sweeps: float = 0.0
     applied_sweeps: float = 0.0
 
@@ -97,11 +118,6 @@ class Record:
     def score(self) -> float:
         """The z-statistic, which is about normal with unit variance if the benefit equals the threshold."""
         return self.excess / math.sqrt(self.excess_squares) if self.excess_squares else 0.0
-
-    @property
-    def merit(self) -> float:
-        """The trust that follows from the score alone, before it is limited to [0, 1]."""
-        return (self.score - ZERO_TRUST_SCORE) / (FULL_TRUST_SCORE - ZERO_TRUST_SCORE)
 
     @property
     def mean_benefit(self) -> float:
@@ -118,6 +134,18 @@ class Record:
         self.benefit = decay * self.benefit + weight * effect.benefit
         self.weight = decay * self.weight + weight
         self.measured_sweeps += effect.sweeps
+        if effect.sketch:
+            self._compare_direction(effect.sketch, effect.sweeps / sum(piece.size for piece in effect.sketch))
+
+    def _compare_direction(self, sketch: Sketch, sweeps_per_element: float) -> None:
+        for piece, values in sketch.items():
+            previous = self.sketches.pop(piece, None)
+            if previous is not None and (norms := math.hypot(*previous) * math.hypot(*values)):
+                share = 1 - math.exp(-piece.size * sweeps_per_element / PERSISTENCE_SWEEPS)
+                self.persistence += share * (float(previous @ values) / norms - self.persistence)
+            self.sketches[piece] = values
+        for piece in list(self.sketches)[:-MAX_SKETCHES]:
+            del self.sketches[piece]
 
 
 class PartnerTrust:
@@ -127,16 +155,13 @@ class PartnerTrust:
         self._records: dict[str, Record] = {}  # least recently used first
         self._newcomers = Record()
         self._recent: deque[str] = deque(maxlen=RECENT_DELTAS)
+        self._threshold = 0.0
+        self._usual_persistence = 0.0
 
     def trust(self, partner: str) -> float:
         """Return a value from 0, if a partner's deltas clearly do not help, to 1."""
-        record = self._records.get(partner) or self._new_record()
-        remoteness = min(1.0, max(0.0, (record.distance - NEAR) / (FAR - NEAR)))
-        return min(1.0, max(0.0, record.merit - remoteness))
-
-    def has_vote(self, partner: str) -> bool:
-        """Return whether a partner counts toward the median distance, which does not depend on its own distance."""
-        return self._records.get(partner, self._newcomers).merit >= MIN_TRUST
+        score = self._score(self._records.get(partner) or self._new_record())
+        return min(1.0, max(0.0, (score - ZERO_TRUST_SCORE) / (FULL_TRUST_SCORE - ZERO_TRUST_SCORE)))
 
     def is_trusted(self, partner: str) -> bool:
         """Return whether the trust in a partner is at least `MIN_TRUST`."""
@@ -154,13 +179,8 @@ class PartnerTrust:
         return {
             partner
             for partner, record in self._records.items()
-            if record.score < DISTRUSTED_SCORE and record.mean_benefit < 0
+            if self._score(record) < DISTRUSTED_SCORE and record.mean_benefit < 0
         }
-
-    def record_distance(self, partner: str, distance: float) -> None:
-        """Record the distance to a partner, as a multiple of the median partner's."""
-        record = self._use_record(partner)
-        record.distance = (record.distance + min(distance, 2 * FAR)) / 2
 
     def record_delta(self, partner: str, sweeps: float) -> None:
         """Record that a delta has been received from a partner."""
@@ -169,25 +189,30 @@ class PartnerTrust:
     def record_effect(self, partner: str, effect: Effect) -> None:
         """Record the measured effect of a partner's delta."""
         record = self._use_record(partner)
-        threshold = self._threshold()
         if record.measured_sweeps < NEWCOMER_SWEEPS:
-            self._newcomers.add(effect, threshold)
-        record.add(effect, threshold)
+            self._newcomers.add(effect, self._threshold)
+        record.add(effect, self._threshold)
         self._recent.append(partner)
+        self._update_standards()
 
-    def _threshold(self) -> float:
-        """Return a benefit that is somewhat below that of the median partner.
+    def _score(self, record: Record) -> float:
+        excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE
+        return record.score - PERSISTENCE_PENALTY * max(0.0, excess)
+
+    def _update_standards(self) -> None:
+        """Derive the threshold and the usual persistence from the median of the recent partners.
 
         If most partners raise this peer's loss, it is this peer that differs, for example because it has other data.
-        The peer itself votes for 0, and all newcomers share one vote, so neither one partner nor a series of new
-        identities can lower the threshold.
+        The peer itself votes for a benefit of 0, and all newcomers share one vote, so neither one partner nor a series
+        of new identities can lower the threshold.
         """
         records = [self._records.get(partner, Record()) for partner in set(self._recent)]
-        votes = [record.mean_benefit for record in records if record.measured_sweeps >= NEWCOMER_SWEEPS]
-        if len(votes) < len(records):
-            votes.append(self._newcomers.mean_benefit)
-        typical = median_high([0.0, *votes])
-        return typical - MARGIN * abs(typical)
+        voters = [record for record in records if record.measured_sweeps >= NEWCOMER_SWEEPS]
+        if len(voters) < len(records):
+            voters.append(self._newcomers)
+        benefit = median_high([0.0, *(record.mean_benefit for record in voters)])
+        self._threshold = benefit - MARGIN * abs(benefit)
+        self._usual_persistence = max(0.0, median_low(record.persistence for record in voters))
 
     def _use_record(self, partner: str) -> Record:
         record = self._records.pop(partner, None) or self._new_record()
@@ -197,6 +222,6 @@ class PartnerTrust:
         return record
 
     def _new_record(self) -> Record:
-        if self._newcomers.score >= 0:
+        if self._score(self._newcomers) >= 0:
             return Record()
-        return replace(self._newcomers, benefit=0.0, weight=0.0, measured_sweeps=0.0)
+        return replace(self._newcomers, benefit=0.0, weight=0.0, measured_sweeps=0.0, sketches={})

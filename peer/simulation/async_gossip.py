@@ -145,7 +145,7 @@ class VirtualNode(BaseAverager):
         self._swarm, self._world, self.index = swarm, swarm.world, index
         world, peer = swarm.world, swarm.world.peers[index]
         self.peer, self.peer_id, self.record_age_s = peer, world.random.randbytes(16).hex(), world.round_s
-        super().__init__(BandwidthBudget(), self, peer.replica, ExchangeStats(None, world.now))
+        super().__init__(BandwidthBudget(), self, peer.replica, ExchangeStats(None, world.now), self.peer_id.encode())
         self.pacer.bandwidth.bits_per_s = min(1e6 * world.links.peers[index].up_mbit, UNLIMITED_BITS_PER_S)
         length = world.run.data.sequence_length
         size = math.ceil(VALIDATION_TOKENS / length / MIN_VALIDATION_BATCHES)
