@@ -26,8 +26,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks.harness import EmulatedSwarm, Report, log, run_benchmark
 from peer.daemon.run_data import pin_corpus
 from peer.identity import Identity
-from peer.lm.export import checkpoint_weights, write_model
+from peer.lm.loading import checkpoint_weights
 from peer.lm.manifest import MAX_WARMUP_SHARE, Manifest
+from peer.lm.model_folder import write_model
 from peer.lm.models import hub
 from peer.storage.home import Home
 from tests.wan import Line

@@ -43,9 +43,10 @@ from peer.daemon.config import Config
 from peer.daemon.setup import set_up_training
 from peer.lm.device import Backend, choose_backend
 from peer.lm.evaluation import evaluate, heldout_text
-from peer.lm.export import checkpoint_weights, load_model, write_model
 from peer.lm.gradient_accumulation import GradientAccumulator
+from peer.lm.loading import checkpoint_weights, load_model
 from peer.lm.manifest import Manifest
+from peer.lm.model_folder import write_model
 from peer.lm.models.causal_lm import build_model, trained_parameters
 from peer.lm.placement import PartwiseOptimizer
 from peer.monitoring.events import TaskInfo

@@ -64,7 +64,7 @@ def command(
     from peer.daemon.run_data import with_validation_data
     from peer.lm.device import choose_device
     from peer.lm.evaluation import evaluate, heldout_text  # Imported lazily because torch is slow to load.
-    from peer.lm.export import load_model
+    from peer.lm.loading import load_model
 
     where = choose_device(device)
     found = load_model(expand_user(model or HOME), checkpoint)

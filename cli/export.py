@@ -64,22 +64,25 @@ def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, *
         raise click.UsageError("--bootstrap only applies to downloads; add --swarm K.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config, home = _settings(flags)
-    from peer.lm import export  # Imported lazily because torch is slow to load.
+    from peer.lm.download import download_base, download_run  # Imported lazily because torch is slow to load.
+    from peer.lm.loading import checkpoint_weights
     from peer.lm.manifest import Manifest
+    from peer.lm.model_folder import check_free, write_model
+    from peer.lm.swarm_weights import swarm_weights
 
-    export.check_free(out)
+    check_free(out)
     if flags["link"] and config.link:
         folder = click.get_current_context().with_resource(tempfile.TemporaryDirectory(prefix="peer-link-"))
-        run = export.download_run(config.link, config, Path(folder))
+        run = download_run(config.link, config, Path(folder))
     else:
         run = Manifest.load(Home(config.home).manifest)
     if count is None:
-        found = export.checkpoint_weights(Home(config.home), run, checkpoint)
+        found = checkpoint_weights(Home(config.home), run, checkpoint)
     else:
-        found = export.swarm_weights(run, count, config, home)
+        found = swarm_weights(run, count, config, home)
     if run.lora and (merge or (count and not run.lora.base)):
-        export.download_base(run, config, home)
-    export.write_model(found, run, out, merge)
+        download_base(run, config, home)
+    write_model(found, run, out, merge)
     click.echo(f"Wrote '{out}': run {run.name} at {found}.")
     click.echo("Load the adapter (requires peft and the base model):" if run.lora and not merge else "Load it with:")
     click.echo("  from transformers import AutoModelForCausalLM, AutoTokenizer")

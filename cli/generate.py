@@ -80,7 +80,7 @@ def command(
         raise click.UsageError("Specify either --model or --home, but not both.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     prompt = _read(prompt)
-    from peer.lm.export import load_model  # Imported lazily because torch is slow to load.
+    from peer.lm.loading import load_model  # Imported lazily because torch is slow to load.
     from peer.lm.models.generation import generate_text
 
     found = load_model(expand_user(model or home or HOME))

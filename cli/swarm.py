@@ -89,7 +89,7 @@ def results_table(report: Report) -> Table:
 @activity("generating a sample")
 def sample_text(peer: LocalPeer) -> str:
     """Return one line of text generated from a peer's latest checkpoint."""
-    from peer.lm.export import load_model
+    from peer.lm.loading import load_model
     from peer.lm.models.generation import generate_text
 
     loaded = load_model(peer.home.path)

@@ -15,7 +15,7 @@ import torch
 from torch.nn import functional
 
 from peer.lm.evaluation import evaluate
-from peer.lm.export import write_hf_folder
+from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, configs, tokenizer
 
 pytestmark = pytest.mark.slow

@@ -19,7 +19,7 @@ from peer.daemon.config import Config, SavedSettings
 from peer.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.lm.export import download_base, download_run
+from peer.lm.download import download_base, download_run
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs
 from peer.net.addresses import JoinLink

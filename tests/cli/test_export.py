@@ -20,9 +20,9 @@ from peer.core.validation import Validation
 from peer.daemon.config import Config
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.lm.export import swarm_weights
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
+from peer.lm.swarm_weights import swarm_weights
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.messages import collect_messages

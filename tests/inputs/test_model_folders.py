@@ -16,8 +16,8 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, GPT2Config, GPT2LMHeadModel
 
 from peer.errors import ConfigError, Unreachable
-from peer.lm.export import write_hf_folder
 from peer.lm.manifest import Manifest
+from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, hub
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.storage.home import Home

@@ -19,8 +19,8 @@ from peer.cli.eval import command
 from peer.core.state import State, Tensors
 from peer.errors import ConfigError
 from peer.lm.evaluation import Evaluation, evaluate, heldout_text
-from peer.lm.export import write_hf_folder
 from peer.lm.manifest import Manifest
+from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, tokenizer
 from peer.storage import checkpoint
 from peer.storage.home import Home

@@ -20,9 +20,11 @@ from peer.daemon.config import Config
 from peer.errors import ConfigError, Unreachable
 from peer.lm.data.sampler import Cursor
 from peer.lm.device import Backend
-from peer.lm.export import download_base, load_model, write_hf_folder
+from peer.lm.download import download_base
 from peer.lm.gradient_accumulation import GradientAccumulator
+from peer.lm.loading import load_model
 from peer.lm.manifest import Manifest
+from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.lm.trainer import Trainer

@@ -12,8 +12,9 @@ import torch
 from peer.core.amendment import AccessRules, Amendment
 from peer.core.state import Tensors
 from peer.errors import Unreachable
-from peer.lm.export import ModelSource, WeightsAverager
 from peer.lm.manifest import Manifest
+from peer.lm.model_source import ModelSource
+from peer.lm.swarm_weights import WeightsAverager
 from peer.membership.member_list import MemberList
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import RUN, WEIGHTS_LAYOUT, FakeDonor, die_after, stall, start_client, start_donors
@@ -137,7 +138,7 @@ async def test_peer_that_dies_during_the_download_is_replaced_and_excluded() -> 
 
 
 async def test_a_silent_peer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.lm.export.DOWNLOAD_S", 0.2)
+    monkeypatch.setattr("peer.lm.swarm_weights.DOWNLOAD_S", 0.2)
     hub = MemoryHub()
     (eve,) = await start_donors(hub, eve=10)
     eve.fault = stall

@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM
 
 from peer.core.state import State, hash_frozen, state_of
 from peer.lm.evaluation import WeightSpread
-from peer.lm.export import write_hf_folder
 from peer.lm.manifest import Manifest
+from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, tokenizer
 from tests.support.architectures import ARCHITECTURES
 from tests.support.memory_swarm import MemorySwarm, saved_state, tiny_run

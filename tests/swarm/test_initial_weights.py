@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM
 from peer.daemon.config import Config
 from peer.daemon.local_swarm import swarm_manifest
 from peer.errors import ConfigError
-from peer.lm.export import write_hf_folder
 from peer.lm.manifest import Manifest
+from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, configs, tokenizer
 from peer.simulation.config import experiment
 from peer.statesync import sync

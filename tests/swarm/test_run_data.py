@@ -21,8 +21,8 @@ from peer.daemon.config import Config
 from peer.daemon.run_data import MissingData, pin_files, select_data, with_validation_data
 from peer.errors import ConfigError
 from peer.identity import Identity
-from peer.lm.export import write_hf_folder
 from peer.lm.manifest import Manifest
+from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm
 from peer.membership.organizer import organizer_key
 from peer.storage.home import Home

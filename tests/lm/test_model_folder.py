@@ -1,4 +1,4 @@
-"""`peer.lm.export` atomically writes a folder that transformers loads offline with the same logits."""
+"""`peer.lm.model_folder` atomically writes a folder that transformers loads offline with the same logits."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM
 from transformers.utils import logging
 
 from peer.errors import ConfigError
-from peer.lm.export import write_hf_folder
+from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, configs, tokenizer
 from tests.support import architectures
 

@@ -1,0 +1,97 @@
+"""Download a run's manifest and the base model of a LoRA run, without joining the run."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from pathlib import Path
+
+from peer.errors import ConfigError, PeerError
+from peer.identity import Identity
+from peer.lm.manifest import Manifest
+from peer.monitoring.status import known_bootstraps
+from peer.net.addresses import JoinLink
+from peer.net.base import Network
+from peer.net.dht import KNOWN_FILE
+from peer.net.limits import RateLimits
+from peer.net.network import ClientOptions, client_session
+from peer.run import RESTRICTED
+from peer.statesync.run_config import download_attachment, fetch_run_config
+from peer.storage.home import Home
+from peer.swarm.config import SwarmConfig
+from peer.system.progress import activity
+from peer.units import size
+
+logger = logging.getLogger(__name__)
+
+
+def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home | None = None) -> Manifest:
+    """Download a run's manifest using a join link, and store the run's tokenizer in `folder`.
+
+    If `home` is given, the discovered peers are saved in that folder, so that the daemon can start even if the
+    bootstrap node is offline.
+
+    Raises:
+        PeerError: If the manifest cannot be downloaded or is invalid.
+    """
+    logger.info("fetching the definition of run %s from its peers", link.run_id)
+    options = ClientOptions(
+        config.bootstrap, known_peers_file=home.path / KNOWN_FILE if home else None, listen=config.listen
+    )
+    run = client_session(options, lambda network: fetch_run_config(network, link.run_id, Manifest, folder))
+    if run.data.paths:
+        raise ConfigError(
+            f"run {run.run_id} ({run.name}) refers to the local path {run.data.paths[0]!r}, which is not allowed for "
+            "a join link; ask its organizer to create it with: peer run new"
+        )
+    if run.organizer != link.organizer:
+        raise ConfigError(f"the link does not match the organizer of run {run.run_id}; ask for a new link")
+    return run
+
+
+def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None:
+    """Download the base model of a LoRA run if it is not available locally.
+
+    The model is downloaded from the Hub if possible, and from the run's peers otherwise.
+    """
+    if (settings := run.lora) is None:
+        return
+    folder, total = run.base_cache, size(settings.size_bytes)
+
+    def stored_bytes() -> int:
+        return sum(each.lstat().st_size for each in folder.iterdir() if not each.is_symlink())
+
+    async def download(network: Network) -> None:
+        for name, size_bytes, sha256 in settings.files:
+            await download_attachment(network, run, RESTRICTED + name, size_bytes, sha256)
+
+    try:
+        with activity(f"fetching the base model ({total}; --hours and --quota do not apply)"):
+            settings.find_base(folder)
+        return
+    except PeerError as error:
+        logger.info("downloading the base model (%s) from peers to '%s', ignoring --quota: %s", total, folder, error)
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if shutil.disk_usage(folder).free < settings.size_bytes - stored_bytes():
+            raise OSError(f"{total} of free disk space is required")
+        with activity(lambda: f"downloading the base model: {size(stored_bytes())} of {total}"):
+            client_session(client_options(run, config, home), download)
+    except OSError as error:
+        raise ConfigError(f"cannot store the base model in '{folder}' ({error}); choose another HF_HOME") from error
+
+
+def client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> ClientOptions:
+    """Return the network settings for downloading from a run's peers.
+
+    Raises:
+        ConfigError: If the run is closed and no home is given.
+    """
+    bootstraps = config.bootstrap if home is None else known_bootstraps(home, config.bootstrap)
+    if home is None and run.closed:
+        raise ConfigError(
+            f"run {run.run_id} ({run.name}) is closed, so only invited peers can download it; select an invited "
+            "peer's home with --home"
+        )
+    identity = None if home is None or not run.closed else Identity.load(home.path)
+    return ClientOptions(bootstraps, RateLimits(config.max_upload, config.max_download, relay=False), identity)

@@ -1,0 +1,150 @@
+"""Write a model folder in transformers format, with the tokenizer, the manifest and a model card."""
+
+from __future__ import annotations
+
+import json
+import os
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from peer import __version__
+from peer.errors import ConfigError
+from peer.lm import lora
+from peer.lm.data import source
+from peer.lm.loading import CONFIG_FILE, load_weights
+from peer.lm.manifest import Manifest
+from peer.lm.model_source import ModelSource
+from peer.lm.models import causal_lm, hub
+from peer.lm.models.causal_lm import quiet_transformers
+from peer.lm.models.tokenizer import Tokenizer
+from peer.storage.home import RUN_FILE
+from peer.system import files
+
+CARD_FILE = "README.md"
+
+
+def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = False) -> None:
+    """Write the model to `out`. For a LoRA run, only the adapter is written unless `merge` is set.
+
+    Raises:
+        ConfigError: If the weights are invalid, or if `out` is already in use or is not writable.
+    """
+    texts = {CARD_FILE: _model_card(found, run, merge), RUN_FILE: run.to_portable_toml()}
+    words = run.load_tokenizer()
+    if run.lora is None:
+        write_hf_folder(found.weights, run.config, words, out, texts)
+    elif merge:
+        _save_model(lora.merge(load_weights(run.initial_model(), found.weights)), run.config, words, out, texts)
+    else:
+        model = load_weights(run.build_on_meta(), found.weights)
+        with _new_folder(out, words, texts) as folder:
+            run.lora.save_adapter(model, found.weights, folder, run.base_cache)
+
+
+def write_hf_folder(
+    weights: Mapping[str, Tensor],
+    config: dict[str, Any],
+    tokenizer: Tokenizer,
+    out: Path,
+    texts: Mapping[str, str] | None = None,
+) -> None:
+    """Atomically write a model folder that ``from_pretrained`` can load.
+
+    The folder contains the model, its tokenizer and the additional files in `texts`.
+
+    Raises:
+        ConfigError: If the weights are invalid, or if `out` is already in use or is not writable.
+    """
+    _save_model(load_weights(causal_lm.build_model(config, seed=0), weights), config, tokenizer, out, texts or {})
+
+
+def _save_model(model: Any, config: dict[str, Any], tokenizer: Tokenizer, out: Path, texts: Mapping[str, str]) -> None:
+    for key, value in config.items():
+        if "drop" in key:  # Restore the original dropout rates, which were disabled for training.
+            setattr(model.config, key, value)
+    if tokenizer.is_shipped:  # A model with a custom tokenizer already has the correct special token ids.
+        for settings in (model.config, model.generation_config):
+            settings.bos_token_id = settings.eos_token_id = tokenizer.end_of_text
+    if padding := list(range(tokenizer.vocabulary_size, getattr(model.config.get_text_config(), "vocab_size", 0))):
+        model.generation_config.suppress_tokens = padding
+    with _new_folder(out, tokenizer, texts) as folder:
+        model.save_pretrained(folder)
+
+
+@contextmanager
+def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> Iterator[Path]:
+    """Yield a temporary folder in which to save the weights.
+
+    On exit, the tokenizer and `texts` are added and the folder is moved to `out`.
+    """
+    check_free(out)
+    out = out.resolve()
+    parent = out if out.exists() else out.parent
+    try:
+        parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=parent, prefix=f".{out.name}-") as around, quiet_transformers():
+            # Use a subfolder, because the temporary folder is readable only by its owner.
+            folder = Path(around) / "model"
+            folder.mkdir()
+            with files.system_errors(folder):
+                yield folder
+            tokenizer.save(folder)
+            for name, text in texts.items():
+                (folder / name).write_text(text, encoding="utf-8")
+            for path in folder.iterdir():
+                # Reset the permissions, because safetensors creates files that are readable only by their owner.
+                path.chmod(folder.stat().st_mode & 0o666)
+            # Move the files individually, because `out` cannot be replaced if it is the working directory or a mount
+            # point.
+            if out.exists():
+                for path in sorted(folder.iterdir(), key=lambda path: path.name in (CONFIG_FILE, lora.WEIGHTS_FILE)):
+                    os.replace(path, out / path.name)
+            else:
+                os.replace(folder, out)
+    except OSError as error:
+        raise ConfigError(f"cannot write '{out}': {files.disk_error_advice(error, out.parent)}") from error
+
+
+def check_free(out: Path) -> None:
+    """Raise `ConfigError` if the output path is already in use."""
+    try:
+        taken = out.exists() and not (out.is_dir() and not any(out.iterdir()))
+    except OSError as error:
+        raise ConfigError(f"cannot write '{out}': {error.strerror}; choose another folder") from error
+    if taken:
+        raise ConfigError(f"'{out}' already exists; choose a new or empty folder")
+
+
+def _model_card(found: ModelSource, run: Manifest, merge: bool) -> str:
+    """Return the model card in Markdown."""
+    method = f"LoRA of rank {run.lora.rank} on {run.lora.base or 'a local model'}" if run.lora else "all weights"
+    sources = (Path(each.label).name if each.local else each.label for each in source.parse(run.data.corpus))
+    # Replace backticks and line breaks, which would terminate the Markdown code span.
+    data = " ".join(", ".join(sources).replace("`", "'").split())
+    peers = "\n".join(f"| `{peer.peer_id}` | {peer.round} | {peer.tokens:,} |" for peer in found.peers)
+    base = run.lora.base.removeprefix(hub.HUB).partition("@")[0] if run.lora else ""
+    return f"""---
+library_name: {"peft" if run.lora and not merge else "transformers"}
+base_model: {json.dumps([base] if base else [])}
+pipeline_tag: text-generation
+tags: [peerloom, {run.config["model_type"]}]
+---
+
+# {run.name}
+
+A causal language model, trained collaboratively with peerloom {__version__}.
+
+- **Run:** `{run.run_id}`, defined in `{RUN_FILE}`
+- **Trained parameters:** {method}
+- **Data:** `{data}`; peers may have used their own data instead
+- **Weights:** {found}
+
+| Peer | Round | Tokens (self-reported) |
+|---|---:|---:|
+{peers}
+"""
