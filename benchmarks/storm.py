@@ -425,7 +425,7 @@ class FaultySwarm(EmulatedSwarm):
         return steps
 
     def mean_weights(self) -> Tensors:
-        """Return the mean of the latest checkpoints, excluding peers far behind, like `peer export --swarm`."""
+        """Return the mean of the latest checkpoints, excluding peers far behind."""
         states = []
         for member in self.members:
             if member.active and member.training:

@@ -2,19 +2,32 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import tempfile
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from peer.daemon.config import Config
+from peer.errors import PeerError
 from peer.net.addresses import PREFIX
 from peer.storage.home import HOME, Home
 from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread
 
 from .help import Command, bootstrap_option, checkpoint_option, examples, home_option, link_argument, option
+
+if TYPE_CHECKING:
+    from peer.lm.manifest import Manifest
+    from peer.lm.model_source import ModelSource
+    from peer.lm.verification import Verifier
+
+logger = logging.getLogger("peer")
+
+DEFAULT_PEERS = 3
+"""The smallest number of peers that outvotes one dishonest peer."""
 
 
 @click.command(
@@ -33,30 +46,38 @@ from .help import Command, bootstrap_option, checkpoint_option, examples, home_o
 @home_option
 @checkpoint_option
 @option("--merge", is_flag=True, help="For a LoRA run, write the complete model instead of the adapter.")
+@option("--data", metavar="SOURCE", help="Data to measure the loss on.  [default: the run's validation set]")
+@option("--no-eval", is_flag=True, help="Do not measure the loss, which can take minutes for a large model on a CPU.")
 @option(
     "--swarm",
     "count",
     group="From the swarm",
     type=click.IntRange(1, 64),
     metavar="K",
-    help="Download the weights of the K fastest peers and export their average. No daemon is needed.  "
-    "[default with LINK: 1]",
+    help="Download the models of random peers until K of them agree. No daemon is needed.  "
+    f"[default with LINK: {DEFAULT_PEERS}]",
 )
 @bootstrap_option
 @activity("exporting")
-def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, **flags: Any) -> None:
+def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     """Export a model in transformers format to the new folder OUT.
 
     By default, a checkpoint of the local peer is exported. If a join link (LINK) is given, the model is instead
-    downloaded from the peers of the corresponding run.
+    downloaded from the peers of the corresponding run. Their models are compared, and the average or the best of those
+    that agree is exported.
+
+    The validation loss is measured first. An untrained or unverified model is written with a warning, and a model that
+    is clearly worse than the initial weights is refused.
 
     The output folder contains the weights, configuration and tokenizer in transformers format, as well as a model card
     and the run's manifest. The daemon does not need to be stopped. To download from a closed run, use --home to select
     the home folder of an invited peer.
     """
     if flags["link"]:
-        count = count or 1
-    if checkpoint and count:
+        count = count or DEFAULT_PEERS
+    if flags["data"] and flags["no_eval"]:
+        raise click.UsageError("--data cannot be combined with --no-eval.")
+    if flags["checkpoint"] and count:
         raise click.UsageError("--checkpoint cannot be combined with LINK or --swarm.")
     if str(out).startswith(PREFIX):
         raise click.UsageError("Specify the output folder before the link: peer export OUT LINK.")
@@ -65,10 +86,8 @@ def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, *
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config, home = _settings(flags)
     from peer.lm.download import download_base, download_run  # Imported lazily because torch is slow to load.
-    from peer.lm.loading import checkpoint_weights
     from peer.lm.manifest import Manifest
     from peer.lm.model_folder import check_free, write_model
-    from peer.lm.swarm_weights import swarm_weights
 
     check_free(out)
     if flags["link"] and config.link:
@@ -76,18 +95,66 @@ def command(out: Path, checkpoint: str | None, count: int | None, merge: bool, *
         run = download_run(config.link, config, Path(folder))
     else:
         run = Manifest.load(Home(config.home).manifest)
-    if count is None:
-        found = checkpoint_weights(Home(config.home), run, checkpoint)
-    else:
-        found = swarm_weights(run, count, config, home)
     if run.lora and (merge or (count and not run.lora.base)):
         download_base(run, config, home)
+    found = _verified_weights(run, config, home, out, count, flags)
     write_model(found, run, out, merge)
     click.echo(f"Wrote '{out}': run {run.name} at {found}.")
+    click.echo(f"Validation loss: {found.validation_loss}.")
+    for warning in found.warnings:
+        logger.warning("warning: %s", warning)
     click.echo("Load the adapter (requires peft and the base model):" if run.lora and not merge else "Load it with:")
     click.echo("  from transformers import AutoModelForCausalLM, AutoTokenizer")
     click.echo(f"  model = AutoModelForCausalLM.from_pretrained({str(out)!r})")
     click.echo(f"  tokenizer = AutoTokenizer.from_pretrained({str(out)!r})")
+
+
+def _verified_weights(
+    run: Manifest, config: Config, home: Home | None, out: Path, count: int | None, flags: dict[str, Any]
+) -> ModelSource:
+    """Return the weights of a checkpoint, or those that `count` peers agree on, with their measured loss."""
+    from peer.lm.download import client_options
+    from peer.lm.loading import checkpoint_weights
+    from peer.lm.swarm_weights import swarm_weights
+
+    if count is None:
+        found = checkpoint_weights(Home(config.home), run, flags["checkpoint"])
+        verifier = None if flags["no_eval"] else _verifier(run, config, home, flags["data"])
+        return verifier.verify_checkpoint(found) if verifier else found
+    options = client_options(run, config, home)
+    verifier = None if flags["no_eval"] else _verifier(run, config, home, flags["data"])
+    # Store the downloads next to the output, because the system's temporary folder is often kept in memory.
+    folder = next(each for each in (out, *out.absolute().parents) if os.path.isdir(each))
+    return swarm_weights(run, count, options, verifier, folder)
+
+
+def _verifier(run: Manifest, config: Config, home: Home | None, data: str | None) -> Verifier | None:
+    """Return a verifier for the run, or None if its validation set or its base model is unavailable.
+
+    Raises:
+        PeerError: If `data` is given and the loss cannot be measured on it.
+    """
+    from peer.daemon.run_data import with_validation_data
+    from peer.lm.device import choose_device
+    from peer.lm.download import download_base
+    from peer.lm.evaluation import heldout_text
+    from peer.lm.model_card import describe_data
+    from peer.lm.verification import Verifier, verified_tokens
+
+    data_home = home or Home(HOME)
+    device = choose_device("cpu" if data_home.is_running else "auto")  # Leave the GPU's memory to a running daemon.
+    try:
+        with activity("reading the validation data"):
+            local = run if data else with_validation_data(run, data_home.path)
+            text = heldout_text(local, run.load_tokenizer(), data, home.cache if home else None, verified_tokens(run))
+        name = describe_data([data]) if data else f"the validation set of {describe_data(local.data.corpus)}"
+        download_base(run, config, home)
+        return Verifier(run, text, name, device)
+    except PeerError as error:
+        if data:
+            raise
+        logger.warning("the validation loss cannot be measured: %s", error)
+        return None
 
 
 def _settings(flags: dict[str, Any]) -> tuple[Config, Home | None]:

@@ -55,6 +55,8 @@ PURE_MODULES = [
     "peer.averaging.protocol",
     "peer.averaging.slices",
     "peer.core",
+    "peer.lm.agreement",
+    "peer.lm.model_source",
     "peer.membership.sampling",
     "peer.membership.shards",
     "peer.net.dht_keys",

@@ -215,5 +215,5 @@ def with_validation_data(run: Manifest, home: Path) -> Manifest:
         return run.with_corpus(select_data(config, run).validation)
     except MissingData as error:
         raise MissingData(
-            f"{error}; select a home that has the data with --home, or use other text: peer eval --data FILE"
+            f"{error}; select a home that has the data with --home, or evaluate on other text with --data FILE"
         ) from error

@@ -15,7 +15,7 @@ from peer.core.validation import TOLERANCE, with_margin
 from peer.errors import ConfigError
 from peer.lm import lora
 from peer.lm.manifest import Manifest
-from peer.lm.model_source import ModelSource, PeerWeights
+from peer.lm.model_source import ModelSource
 from peer.lm.models import causal_lm, configs, hub
 from peer.lm.models.tokenizer import Tokenizer
 from peer.storage import checkpoint, retention
@@ -104,7 +104,7 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
     if best and last and best.dataset == last.dataset and last.loss > with_margin(best.loss, TOLERANCE):
         losses = f"{best.loss:.2f} instead of {last.loss:.2f}"
         logger.warning(f"round {best.round} has a lower validation loss ({losses}); select it with --checkpoint best")
-    return ModelSource(found.state.model_tensors, (PeerWeights("local", found.state.round, found.state.work),))
+    return ModelSource(found.state.model_tensors, found.state.round, "a checkpoint of one peer", recorded=last)
 
 
 def load_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:

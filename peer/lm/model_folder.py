@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -12,20 +11,17 @@ from typing import Any
 
 from torch import Tensor
 
-from peer import __version__
 from peer.errors import ConfigError
 from peer.lm import lora
-from peer.lm.data import source
 from peer.lm.loading import CONFIG_FILE, load_weights
 from peer.lm.manifest import Manifest
+from peer.lm.model_card import CARD_FILE, model_card
 from peer.lm.model_source import ModelSource
-from peer.lm.models import causal_lm, hub
+from peer.lm.models import causal_lm
 from peer.lm.models.causal_lm import quiet_transformers
 from peer.lm.models.tokenizer import Tokenizer
 from peer.storage.home import RUN_FILE
 from peer.system import files
-
-CARD_FILE = "README.md"
 
 
 def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = False) -> None:
@@ -34,7 +30,7 @@ def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = Fals
     Raises:
         ConfigError: If the weights are invalid, or if `out` is already in use or is not writable.
     """
-    texts = {CARD_FILE: _model_card(found, run, merge), RUN_FILE: run.to_portable_toml()}
+    texts = {CARD_FILE: model_card(found, run, merge), RUN_FILE: run.to_portable_toml()}
     words = run.load_tokenizer()
     if run.lora is None:
         write_hf_folder(found.weights, run.config, words, out, texts)
@@ -118,33 +114,3 @@ def check_free(out: Path) -> None:
         raise ConfigError(f"cannot write '{out}': {error.strerror}; choose another folder") from error
     if taken:
         raise ConfigError(f"'{out}' already exists; choose a new or empty folder")
-
-
-def _model_card(found: ModelSource, run: Manifest, merge: bool) -> str:
-    """Return the model card in Markdown."""
-    method = f"LoRA of rank {run.lora.rank} on {run.lora.base or 'a local model'}" if run.lora else "all weights"
-    sources = (Path(each.label).name if each.local else each.label for each in source.parse(run.data.corpus))
-    # Replace backticks and line breaks, which would terminate the Markdown code span.
-    data = " ".join(", ".join(sources).replace("`", "'").split())
-    peers = "\n".join(f"| `{peer.peer_id}` | {peer.round} | {peer.tokens:,} |" for peer in found.peers)
-    base = run.lora.base.removeprefix(hub.HUB).partition("@")[0] if run.lora else ""
-    return f"""---
-library_name: {"peft" if run.lora and not merge else "transformers"}
-base_model: {json.dumps([base] if base else [])}
-pipeline_tag: text-generation
-tags: [peerloom, {run.config["model_type"]}]
----
-
-# {run.name}
-
-A causal language model, trained collaboratively with peerloom {__version__}.
-
-- **Run:** `{run.run_id}`, defined in `{RUN_FILE}`
-- **Trained parameters:** {method}
-- **Data:** `{data}`; peers may have used their own data instead
-- **Weights:** {found}
-
-| Peer | Round | Tokens (self-reported) |
-|---|---:|---:|
-{peers}
-"""

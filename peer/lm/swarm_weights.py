@@ -1,30 +1,35 @@
-"""Download the weights of several peers and average them."""
+"""Download the models of randomly chosen peers, compare them, and return the model that they agree on.
+
+What a peer reports about itself can exclude that peer, but never makes it more likely to be chosen.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import random
+import tempfile
 import time
-from statistics import median_high
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import median_low
 
-from peer.core.liveness import is_fresh
+import torch
+
 from peer.core.member import Member
-from peer.core.state import State, state_of
-from peer.core.token_count import MAX_SPEED_RATIO
-from peer.errors import ProtocolError, Unreachable
-from peer.lm.download import client_options
-from peer.lm.evaluation import WeightSpread
+from peer.core.state import Tensors, state_of
+from peer.errors import ConfigError, ProtocolError, Unreachable
+from peer.lm.agreement import average, find_agreement, relative_distance
 from peer.lm.manifest import Manifest
-from peer.lm.model_source import ModelSource, PeerWeights
+from peer.lm.model_source import Measurement, ModelSource, PeerReport
+from peer.lm.verification import Verifier
 from peer.membership.member_list import MemberList
 from peer.net.base import Network
-from peer.net.network import client_session
-from peer.statesync.donors import peers_near_median
-from peer.statesync.transfer import Download, weights_layout
-from peer.storage.home import Home
-from peer.swarm.config import SwarmConfig
+from peer.net.network import ClientOptions, client_session
+from peer.statesync.transfer import PIECE_BYTES, SNAPSHOT_S, Download, unpack_state, weights_layout
+from peer.system import files
 from peer.system.progress import activity
-from peer.units import size
+from peer.units import counted, size
 
 logger = logging.getLogger(__name__)
 
@@ -32,155 +37,256 @@ POLL_S = 1.0
 SEARCH_S = 20.0
 """Timeout, in seconds, for the DHT search. After this time, the peers found so far are used."""
 
-MAX_DOWNLOADS = 64
-DOWNLOAD_S = 150.0
-SLOWEST_BITS_PER_S = 1e6
-"""Minimum download rate in bit/s.
+MAX_FAILURES = 64
+"""Number of failed downloads after which no more peers are asked."""
 
-A download times out after `DOWNLOAD_S` seconds plus the time that the transfer would take at this rate.
-"""
+PATIENCE_S, USUAL_BITS_PER_S = 10.0, 20e6
+"""A download is overdue after `PATIENCE_S` seconds plus the time that it would take at `USUAL_BITS_PER_S`."""
 
-MIN_RELATIVE_WEIGHT = 0.01
-"""Minimum work weight required for a peer to be included in the average.
+MAX_CONCURRENT = 2
+"""Maximum number of downloads in memory. A second download starts only if the first one is overdue."""
 
-The value is a fraction of the work weight of the first peer that was included.
-"""
-
-MAX_DISTANCE = 0.5
-"""Maximum relative distance of a model from the mean.
-
-Models that exceed this distance are excluded as outliers. The models of honest peers are within a few percent of the
-mean.
-"""
-
-OTHER_MODEL = "its model differs from that of the other peers"
+SLOWEST_BITS_PER_S = 5e5
+"""A download is abandoned once it has fallen `SNAPSHOT_S` seconds behind this rate."""
 
 
-class WeightsAverager:
-    """Downloads models from peers and averages them, weighting each model by its peer's work weight.
+@dataclass(frozen=True)
+class _Candidate:
+    """A downloaded model. Its tensors are mapped from a temporary file, and its round and tokens are self-reported."""
 
-    Models are added to a running average instead of being stored individually. If peers serve different models, the
-    model served by the majority of peers is used. `expected` holds the names and shapes of the weights (see
-    `peer.statesync.transfer.state_layout`).
+    peer_id: str
+    round: int
+    tokens: int
+    weights: Tensors
+
+
+@dataclass
+class _Comparison:
+    """The downloaded models with their losses and pairwise distances. Broken models take no part in the decision."""
+
+    verifier: Verifier | None
+    candidates: list[_Candidate] = field(default_factory=list)
+    measurements: list[Measurement | None] = field(default_factory=list)
+    distances: list[list[float]] = field(default_factory=list)
+    broken: list[PeerReport] = field(default_factory=list)
+
+    def __len__(self) -> int:
+        return len(self.candidates) + len(self.broken)
+
+    def add(self, new: _Candidate) -> None:
+        """Measure a model and compare it with the previous models."""
+        measurement = self.verifier.measure(new.weights) if self.verifier else None
+        loss = f" with a validation loss of {measurement}" if measurement else ""
+        logger.info(f"peer {new.peer_id[:8]} sent weights{loss}")
+        if measurement and measurement.is_broken:
+            self.broken.append(PeerReport(new.peer_id, new.round, new.tokens, measurement.loss, agrees=False))
+            return
+        row = [relative_distance(new.weights, each.weights) for each in self.candidates]
+        for others, distance in zip(self.distances, row, strict=True):
+            others.append(distance)
+        self.distances.append([*row, 0.0])
+        self.candidates.append(new)
+        self.measurements.append(measurement)
+
+    @property
+    def losses(self) -> list[float | None]:
+        """The measured loss of each candidate."""
+        return [each.loss if each else None for each in self.measurements]
+
+    @property
+    def agreeing(self) -> list[int]:
+        """Indices of the candidates that agree, with the lowest loss first."""
+        return find_agreement(self.distances, self.losses)
+
+    def select(self, asked: int) -> ModelSource:
+        """Return the average of the models that agree, or the best of them if it has a lower loss."""
+        agreeing = self.agreeing
+        weights = self.candidates[agreeing[0]].weights
+        measurement = self.measurements[agreeing[0]]
+        origin = "the model of 1 peer"
+        if len(agreeing) > 1:
+            mean = average([self.candidates[index].weights for index in agreeing])
+            of_mean = self.verifier.measure(mean) if self.verifier else None
+            spread = max(self.distances[one][other] for one in agreeing for other in agreeing)
+            group = f"{len(agreeing)} peers whose weights differ by up to {spread:.2%}"
+            origin = f"the best model of {group}"
+            if measurement is None or of_mean is None or of_mean.loss <= measurement.loss:
+                weights = mean
+                measurement = of_mean
+                origin = f"the average of {group}"
+        reports = [
+            PeerReport(each.peer_id, each.round, each.tokens, loss, index in agreeing)
+            for index, (each, loss) in enumerate(zip(self.candidates, self.losses, strict=True))
+        ]
+        has_majority = 2 * len(agreeing) > len(reports)
+        round = median_low(each.round for each in reports if has_majority or each.agrees)
+        return ModelSource(weights, round, origin, measurement, peers=(*reports, *self.broken), asked=asked)
+
+
+class WeightsFetcher:
+    """Downloads the models of random peers until enough of them agree.
+
+    Args:
+        run: The run's manifest.
+        members: The run's member list.
+        verifier: Measures each model. If None, the models are only compared with each other.
+        folder: An existing folder for temporary files, which take 4 bytes per parameter for each peer.
+        search_s: Time to wait for more peers to appear in the DHT.
     """
 
     def __init__(
-        self, run: Manifest, members: MemberList, expected: dict[str, tuple[int, ...]], search_s: float = SEARCH_S
+        self, run: Manifest, members: MemberList, verifier: Verifier | None, folder: Path, search_s: float = SEARCH_S
     ) -> None:
-        self._run, self._members, self._expected, self._search_s = run, members, expected, search_s
-        self._tried: set[str] = set()
-        self._refused: dict[str, str] = {}
+        self._run = run
+        self._members = members
+        self._folder = folder
+        self._layout = weights_layout(state_of(run.build_on_meta(), with_frozen=not run.lora))
+        self._search_end_s = time.monotonic() + search_s
+        self._comparison = _Comparison(verifier)
+        self._asked: set[str] = set()
+        self._failures: dict[str, str] = {}
+        self._downloads: dict[asyncio.Task[_Candidate], str] = {}
 
-    async def average(self, count: int) -> ModelSource:
-        """Average the weights of up to `count` peers.
+    async def fetch(self, count: int) -> ModelSource:
+        """Return the model that a majority of the sampled peers agrees on, or else the best-supported model.
+
+        Peers are asked until at least `count` of them agree and form a majority, until 2 × `count` + 1 models have been
+        downloaded, or until no peer is left.
 
         Raises:
-            Unreachable: If the weights cannot be downloaded from any peer.
+            Unreachable: If no peer sends its weights, or if most peers have not applied the latest rollback.
+            ConfigError: If all models are clearly worse than the baseline, or if the disk is full.
         """
-        mean, peers, others, first = WeightSpread(), list[PeerWeights](), list[str](), None
-        deadline = time.monotonic() + self._search_s
-        while len(peers) < count and len(self._tried) < MAX_DOWNLOADS:
-            member = await self._next_peer(count - len(peers), deadline)
-            if member is None:
-                break
-            self._tried.add(member.peer_id)
-            if not peers:
-                min_weight = MIN_RELATIVE_WEIGHT * self._work_weight(member)
-            elif self._work_weight(member) < min_weight:
-                self._refuse(member.peer_id, "its contribution to training is negligible")
-                continue
-            try:
-                state, tokens = await self._download(member)
-            except (ProtocolError, Unreachable) as error:
-                self._refuse(member.peer_id, str(error))
-                continue
-            far = first is not None and await asyncio.to_thread(mean.distance, state.weights) > MAX_DISTANCE
-            if first is not None and (far or state.init_hash != first.init_hash):
-                self._refuse(member.peer_id, OTHER_MODEL)
-                others.append(member.peer_id)
-                # Most peers so far disagree with the current average, so discard it and start over.
-                if len(others) > len(peers):
-                    self._refused |= {peer.peer_id: OTHER_MODEL for peer in peers}
-                    self._tried -= set(others)
-                    mean, peers, others, first = WeightSpread(), [], [], None
-                continue
-            await asyncio.to_thread(mean.add, state.weights, self._work_weight(member))
-            peers.append(PeerWeights(member.peer_id, state.round, tokens))
-            logger.info(f"peer {member.peer_id[:8]} sent weights from round {state.round} ({len(peers)} of {count})")
-            first = first or state
-        if first is None:
-            why = "; ".join(f"{peer_id[:8]}: {detail}" for peer_id, detail in self._refused.items())
-            raise Unreachable(
-                f"no peer of run {self._run.run_id} sent its weights ({why or 'none was found'}); check the join link "
-                "or --bootstrap. If the run has ended, ask a participant to serve the model with: peer join --serve"
-            )
-        if len(others) == len(peers):
-            logger.warning("the peers are split evenly between two models; average more peers to break the tie")
-        return ModelSource(first.model_tensors | mean.mean, tuple(peers), mean.divergence)
-
-    def _work_weight(self, member: Member) -> float:
-        """Return a peer's averaging weight. The value is capped because peers report their own work."""
-        weigh = self._run.exchange.work_weight
-        typical = median_high(weigh(each.summary.work_weight) for each in self._members.live or [member])
-        return min(weigh(member.summary.work_weight), MAX_SPEED_RATIO * typical)
-
-    def _refuse(self, peer_id: str, why: str) -> None:
-        self._refused[peer_id] = why
-        logger.info(f"skipping peer {peer_id[:8]}: {why}")
-
-    async def _next_peer(self, wanted: int, deadline: float) -> Member | None:
-        """Return the untried peer with the highest work weight.
-
-        This method waits until `wanted` peers are known or the deadline has passed.
-        """
-        while True:
-            members, now_s = await self._members.refresh(), self._members.now()
-            order, found = self._members.amendment.rollback, []
-            members = [each for each in members if each.summary.generation == (order.generation if order else 0)]
-            if not members and not self._tried:
-                await self._members.check_versions()
-            for member, refusal in peers_near_median(members, self._members.peer_id, self._run.exchange.max_lag):
-                if member.peer_id in self._tried:
-                    continue
-                if refusal is None:
-                    found.append(member)
-                    self._refused.pop(member.peer_id, None)
-                else:
-                    self._refused[member.peer_id] = refusal.detail
-            if len(found) >= wanted or time.monotonic() >= deadline:
-                found.sort(key=lambda member: (not is_fresh(member, now_s), -self._work_weight(member)))
-                return found[0] if found else None
-            await asyncio.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
-
-    async def _download(self, member: Member) -> tuple[State, int]:
-        """Return a peer's weights and its self-reported token count."""
-        download = Download(self._run, self._expected)
-        timeout_s = DOWNLOAD_S + 8 * download.size_bytes / SLOWEST_BITS_PER_S
         try:
-            async with asyncio.timeout(timeout_s):
-                with activity(f"downloading {size(download.size_bytes)} from peer {member.peer_id[:8]}"):
-                    state = await download.run(self._members, member, lambda *progress: None)
+            await self._collect(count)
+        finally:
+            for download in self._downloads:
+                download.cancel()
+            await asyncio.gather(*self._downloads, return_exceptions=True)
+        if self._comparison.candidates:
+            return await asyncio.to_thread(self._comparison.select, len(self._asked))
+        if broken := self._comparison.broken:
+            raise ConfigError(
+                f"the weights from {counted(len(broken), 'peer')} are clearly worse than an untrained model; try again "
+                "later, or ask the organizer for a checkpoint. To skip this check, add --no-eval"
+            )
+        why = "; ".join(f"{peer_id[:8]}: {detail}" for peer_id, detail in self._failures.items())
+        raise Unreachable(
+            f"no peer of run {self._run.run_id} sent its weights ({why or 'none was found'}); check the join link "
+            "or --bootstrap. If the run has ended, ask a participant to serve the model with: peer join --serve"
+        )
+
+    async def _collect(self, count: int) -> None:
+        overdue_s = PATIENCE_S + 8 * Download(self._run, self._layout).size_bytes / USUAL_BITS_PER_S
+        is_overdue = False
+        while len(self._comparison) <= 2 * count and not self._has_majority(count):
+            if len(self._downloads) < (MAX_CONCURRENT if is_overdue else 1):
+                if member := await self._choose_peer():
+                    self._asked.add(member.peer_id)
+                    self._downloads[asyncio.create_task(self._download(member))] = member.peer_id
+                elif not self._downloads or self._has_majority(1):
+                    for peer_id in self._downloads.values():
+                        logger.info(f"skipping peer {peer_id[:8]}: it is slow, and a majority already agrees")
+                    return
+            done, _ = await asyncio.wait(self._downloads, timeout=overdue_s, return_when=asyncio.FIRST_COMPLETED)
+            is_overdue = is_overdue or not done
+            for download in done:
+                peer_id = self._downloads.pop(download)
+                try:
+                    await asyncio.to_thread(self._comparison.add, download.result())
+                except (ProtocolError, Unreachable) as error:
+                    self._failures[peer_id] = str(error)
+                    logger.info(f"skipping peer {peer_id[:8]}: {error}")
+            is_overdue = is_overdue and bool(self._downloads)
+
+    def _has_majority(self, min_count: int) -> bool:
+        """Return whether at least `min_count` peers agree and outnumber all other peers that were asked."""
+        agreeing = len(self._comparison.agreeing)
+        return agreeing >= min_count and 2 * agreeing > len(self._asked)
+
+    @property
+    def _generation(self) -> int:
+        rollback = self._members.amendment.rollback
+        return rollback.generation if rollback else 0
+
+    async def _choose_peer(self) -> Member | None:
+        """Return a random peer that has not been asked yet, or None if none appears before the search ends.
+
+        Raises:
+            Unreachable: If most peers are not at the generation of the latest rollback. Choosing among the others would
+                favor a peer that falsely reports this generation.
+        """
+        while len(self._failures) < MAX_FAILURES:
+            live = await self._members.refresh()
+            if not live and not self._asked:
+                await self._members.check_versions()
+            current = [member for member in live if member.summary.generation == self._generation]
+            is_rolling_back = 2 * len(current) < len(live)
+            unasked = [member for member in current if member.peer_id not in self._asked]
+            if unasked and not is_rolling_back:
+                return random.SystemRandom().choice(unasked)
+            if time.monotonic() >= self._search_end_s:
+                if is_rolling_back:
+                    raise Unreachable("most peers have not applied the latest rollback; try again in a few minutes")
+                break
+            await asyncio.sleep(POLL_S)
+        return None
+
+    async def _download(self, member: Member) -> _Candidate:
+        download = Download(self._run, self._layout)
+        clock = asyncio.get_running_loop().time
+        received_bytes = 0
+
+        def extend_deadline(donor: Member, done_bytes: int, total_bytes: int) -> None:
+            nonlocal received_bytes
+            # A donor that starts over earns no time for the bytes that it has sent before.
+            if done_bytes > received_bytes and not deadline.expired():
+                received_bytes = done_bytes
+                earned_s = 8 * PIECE_BYTES / SLOWEST_BITS_PER_S
+                deadline.reschedule(min((deadline.when() or 0.0) + earned_s, clock() + SNAPSHOT_S))
+
+        def describe() -> str:
+            return f"downloading from peer {member.peer_id[:8]}: {size(received_bytes)} of {size(download.size_bytes)}"
+
+        try:
+            async with asyncio.timeout(SNAPSHOT_S) as deadline:
+                with activity(describe):
+                    state = await download.run(self._members, member, extend_deadline)
         except TimeoutError:
-            raise Unreachable(f"the peer sent no weights within {timeout_s:.0f} s") from None
-        first = max(0, member.round - self._run.exchange.max_lag)
-        last = max(self._run.rounds, self._members.amendment.rounds or 0)
-        if not first <= state.round <= last:
-            raise ProtocolError("malformed", f"the donor sent round {state.round}; expected {first} to {last}")
-        return state, download.tokens
+            raise Unreachable("the peer sends its weights too slowly") from None
+        if state.generation != self._generation:
+            raise ProtocolError("rollback", "the peer's weights do not match the latest rollback")
+        weights = await asyncio.to_thread(self._move_to_disk, state.model_tensors)
+        return _Candidate(member.peer_id, state.round, download.tokens, weights)
+
+    def _move_to_disk(self, weights: Tensors) -> Tensors:
+        """Return a copy that is mapped from a deleted file, so that the operating system can evict it from memory."""
+        count = sum(tensor.numel() for tensor in weights.values())
+        try:
+            with tempfile.NamedTemporaryFile(dir=self._folder, prefix=".peer-weights-") as file:
+                for tensor in weights.values():
+                    file.write(tensor.numpy().data)
+                file.flush()
+                values = torch.from_file(file.name, shared=False, size=count, dtype=torch.float32)
+        except OSError as error:
+            advice = files.disk_error_advice(error, self._folder, 4 * count)
+            raise ConfigError(f"cannot store the downloaded weights: {advice}") from error
+        return unpack_state(values, self._layout).model_tensors
 
 
-def swarm_weights(run: Manifest, count: int, config: SwarmConfig, home: Home | None) -> ModelSource:
-    """Download and average the weights of up to `count` peers without joining the run.
+def swarm_weights(
+    run: Manifest, count: int, options: ClientOptions, verifier: Verifier | None, folder: Path
+) -> ModelSource:
+    """Fetch a run's model from its peers without joining the run. See `WeightsFetcher` for the arguments.
 
     Raises:
-        PeerError: If the weights cannot be downloaded.
+        PeerError: If no usable weights can be downloaded.
     """
-    expected = weights_layout(state_of(run.build_on_meta(), with_frozen=not run.lora))
     logger.info(f"looking for peers of run {run.run_id} ({run.name})")
 
-    async def average(network: Network) -> ModelSource:
+    async def fetch(network: Network) -> ModelSource:
         members = MemberList(network, run, is_client=True)
         await members.refresh_amendment()
-        return await WeightsAverager(run, members, expected).average(count)
+        return await WeightsFetcher(run, members, verifier, folder).fetch(count)
 
-    return client_session(client_options(run, config, home), average)
+    return client_session(options, fetch)

@@ -13,16 +13,18 @@ from click import UsageError
 from click.testing import CliRunner, Result
 from huggingface_hub import ModelCard
 
+from peer.cli.eval import command as evaluate
 from peer.cli.export import command
 from peer.cli.home import checkpoints_command as list_checkpoints
 from peer.core.state import State
 from peer.core.validation import Validation
 from peer.daemon.config import Config
+from peer.daemon.run_data import pin_corpus
 from peer.errors import ConfigError
 from peer.identity import Identity
+from peer.lm.download import client_options
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
-from peer.lm.swarm_weights import swarm_weights
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.messages import collect_messages
@@ -44,10 +46,10 @@ def home(tmp_path: Path) -> Home:
     return create_home(tmp_path / "home", MANIFEST)
 
 
-def save(home: Home, round: int, manifest: Manifest = MANIFEST, loss: float = 3.0) -> State:
+def save(home: Home, round: int, manifest: Manifest = MANIFEST, loss: float = 3.0, scale: float = 1.0) -> State:
     """Save a checkpoint with weights seeded by the round, and different anchors."""
     model = causal_lm.build_model(manifest.config, seed=round)
-    weights = {name: weight.detach() for name, weight in model.named_parameters()}
+    weights = {name: scale * weight.detach() for name, weight in model.named_parameters()}
     anchor = {name: torch.zeros_like(weight) for name, weight in weights.items()}
     state = State(weights, anchor, {}, round=round, validation=Validation(loss, round, "set"))
     checkpoint.save(home.path, state, manifest.run_id, checkpoint.Label(measured=True))
@@ -124,6 +126,46 @@ def test_the_model_card_describes_the_run(home: Home, tmp_path: Path) -> None:
     assert all(fact in card.text for fact in (MANIFEST.run_id, "round 3", "moby-dick"))
 
 
+@pytest.mark.parametrize("own_text", [False, True])
+def test_the_card_has_the_measured_loss_and_warns_of_an_untrained_model(
+    home: Home, tmp_path: Path, own_text: bool
+) -> None:
+    save(home, round=3)
+    (tmp_path / "secret").mkdir()
+    (tmp_path / "secret" / "text.txt").write_text("Call me Ishmael. " * 20)
+    data = ["--data", str(tmp_path / "secret" / "text.txt")] if own_text else []
+    messages = collect_messages()
+    printed = export(tmp_path / "out", "--home", home.path, *data).stdout
+    options = [str(home.path), "--json", "--tokens", "16384", "--device", "cpu", *data]
+    loss = json.loads(CliRunner().invoke(evaluate, options, catch_exceptions=False).stdout)["loss"]
+    card = (tmp_path / "out" / "README.md").read_text()
+    assert f"{loss:.4f} on" in card and f"{loss:.4f} on" in printed and "secret" not in card
+    export(tmp_path / "unmeasured", "--home", home.path, "--no-eval")
+    assert "3.0000, recorded during training at round 3" in (tmp_path / "unmeasured" / "README.md").read_text()
+    save(home, round=4, scale=0.0)
+    export(tmp_path / "zeros", "--home", home.path, *data)
+    assert "untrained" in messages[-1] and "untrained" in (tmp_path / "zeros" / "README.md").read_text()
+
+
+def test_a_checkpoint_that_is_worse_than_the_initial_weights_is_refused(home: Home, tmp_path: Path) -> None:
+    save(home, round=3, scale=20.0)
+    with pytest.raises(ConfigError, match="--checkpoint best"):
+        export(tmp_path / "out", "--home", home.path)
+    assert not (tmp_path / "out").exists()
+
+
+def test_missing_validation_data_is_a_warning_unless_it_was_requested(tmp_path: Path) -> None:
+    (tmp_path / "text.txt").write_text("Call me Ishmael.")
+    run = pin_corpus(MANIFEST.with_corpus([str(tmp_path / "text.txt")]))
+    home = create_home(tmp_path / "home", run)
+    save(home, round=3, manifest=run)
+    messages = collect_messages()
+    assert "recorded during training" in export(tmp_path / "out", "--home", home.path).stdout
+    assert any("cannot be measured" in message for message in messages)
+    with pytest.raises(ConfigError, match="typo"):
+        export(tmp_path / "other", "--home", home.path, "--data", tmp_path / "typo.txt")
+
+
 @pytest.mark.parametrize("words", ["bytes", "a file"])
 def test_the_exported_manifest_defines_the_same_run_in_any_folder(tmp_path: Path, words: str) -> None:
     (tmp_path / "config.json").write_text(json.dumps(MANIFEST.config))
@@ -155,7 +197,7 @@ def test_contradictory_flags_are_refused(tmp_path: Path) -> None:
 
 def test_a_closed_run_needs_the_home_of_an_invited_peer() -> None:
     with pytest.raises(ConfigError, match="an invited peer's home"):
-        swarm_weights(MANIFEST.sign(Identity.generate(), closed=True), 2, Config(), None)
+        client_options(MANIFEST.sign(Identity.generate(), closed=True), Config(), None)
 
 
 def test_missing_bootstrap_or_run_is_an_actionable_error(home: Home, tmp_path: Path) -> None:

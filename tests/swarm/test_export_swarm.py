@@ -1,8 +1,10 @@
-"""`peer export --swarm`: the average of real daemons, found with and without a home."""
+"""`peer export --swarm`: the model that real daemons agree on, found with and without a home."""
 
 from __future__ import annotations
 
+import shutil
 import signal
+import sys
 from dataclasses import replace
 
 import pytest
@@ -12,6 +14,8 @@ from transformers import AutoModelForCausalLM
 from peer.identity import Identity
 from peer.lm.models import causal_lm
 from peer.membership import member_list
+from peer.optim.inner import ScheduleConfig
+from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.process_swarm import ProcessSwarm, run_peer
 
@@ -23,7 +27,7 @@ NAMES = ("ann", "ben", "cat")
 def averaged(swarm: ProcessSwarm, out: str) -> set[str]:
     """Return the names of the contributing peers listed in a model card."""
     card = (swarm.folder / out / "README.md").read_text()
-    return {name for name in NAMES if swarm.peer_id(name) in card}
+    return {name for name in NAMES if f"`{swarm.peer_id(name)}` | yes" in card}
 
 
 def test_average_is_exported_by_join_link_and_from_a_running_or_stopped_home(
@@ -41,9 +45,9 @@ def test_average_is_exported_by_join_link_and_from_a_running_or_stopped_home(
         return len(found.peers) if found else 0
 
     swarm.until(lambda: all(others(name) == 2 and swarm.events(name, "start") for name in NAMES))
-    done = run_peer("export", swarm.folder / "first", swarm.events("ann", "start")[0]["link"], "--swarm", "3")
+    done = run_peer("export", swarm.folder / "first", swarm.events("ann", "start")[0]["link"])
     assert averaged(swarm, "first") == set(NAMES), done.stderr
-    assert "run swarm at round 0, the average of 3 peers" in done.stdout
+    assert "run swarm at round 0" in done.stdout and "warning: this model is untrained" in done.stderr
     weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "first").state_dict()
     initial = causal_lm.trained_parameters(causal_lm.build_model(run.config, run.seed))
     assert all(torch.allclose(weights[name], weight, rtol=1e-6, atol=1e-7) for name, weight in initial.items())
@@ -56,6 +60,47 @@ def test_average_is_exported_by_join_link_and_from_a_running_or_stopped_home(
     swarm.stop("ann")
     run_peer("export", swarm.folder / "third", "--swarm", "1", *home)
     assert averaged(swarm, "third") == {"ben"}
+
+
+LIAR = """
+import torch
+from peer.cli.main import main
+from peer.replica.replica import Replica
+from peer.statesync import transfer
+
+pack_state = transfer.pack_state
+transfer.pack_state = lambda replica: torch.randn_like(pack_state(replica))
+Replica.work_weight = 1e15
+main()
+"""
+
+
+def test_noise_from_the_peer_with_the_highest_work_weight_is_not_exported(swarm: ProcessSwarm) -> None:
+    run = replace(swarm.manifest, rounds=2, exchange=replace(swarm.manifest.exchange, per_round=0))
+    run = replace(run, inner_steps=16, schedule=ScheduleConfig())
+    swarm.run.write_text(run.to_toml())
+    swarm.join("ann", "--serve")
+    swarm.until(lambda: len(swarm.events("ann", "round")) == run.rounds and swarm.events("ann", "checkpoint"))
+    swarm.stop("ann")
+    for name in ("ben", "cat"):
+        shutil.copytree(swarm.folder / "ann" / "checkpoints", swarm.folder / name / "checkpoints")
+    for name in ("ann", "ben"):
+        swarm.join(name, "--serve")
+    swarm.command = [sys.executable, "-c", LIAR]
+    swarm.join("cat", "--serve")
+
+    def work_weights() -> list[float]:
+        found = member_list.read(swarm.folder / "ben" / "swarm.json")
+        return [each.summary.work_weight for each in found.peers if each.round == run.rounds] if found else []
+
+    swarm.until(lambda: len(work_weights()) == 2 and max(work_weights()) == 1e15 and swarm.events("ben", "start"))
+    done = run_peer("export", swarm.folder / "out", swarm.events("ben", "start")[0]["link"])
+    assert averaged(swarm, "out") == {"ann", "ben"} and "warning" not in done.stderr, done.stderr
+    assert f"`{swarm.peer_id('cat')}` | no" in (swarm.folder / "out" / "README.md").read_text()
+    weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "out").state_dict()
+    saved = checkpoint.load(swarm.folder / "ann", run.run_id)
+    assert saved is not None
+    assert all(torch.equal(weights[name], weight) for name, weight in saved.state.weights.items())
 
 
 @pytest.mark.parametrize("closed", [False, True])
@@ -76,7 +121,9 @@ def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, closed: bool) -> N
         swarm.until(lambda: swarm.events("ben", "pause"))
         run_peer("run", "invite", Identity.load(swarm.folder / "ben").peer_id, "--home", home.path)
         swarm.until(lambda: swarm.events("ben", "start"))
-    run_peer("export", swarm.folder / "out", link, *(("--home", swarm.folder / "ben") if closed else ()))
+    run_peer(
+        "export", swarm.folder / "out", link, "--swarm", "1", *(("--home", swarm.folder / "ben") if closed else ())
+    )
     weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "out").state_dict()
     initial = causal_lm.trained_parameters(causal_lm.build_model(run.config, run.seed))
     assert all(torch.allclose(weights[name], weight, rtol=1e-6, atol=1e-7) for name, weight in initial.items())
