@@ -7,37 +7,12 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 
 from peer.core.member import Member
-from peer.errors import Refusal
 
 
 def median_round(members: Sequence[Member], round: int) -> int:
     """Return the lower median of the other live peers' round numbers, or `round` if there are no such peers."""
     rounds = sorted(member.round for member in members)
     return rounds[(len(rounds) - 1) // 2] if rounds else round
-
-
-def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> list[tuple[Member, Refusal | None]]:
-    """Return the reachable peers, sorted by round number in descending order.
-
-    Each peer is paired with the reason for its exclusion, or with None if it is included.
-
-    The reference round is the highest round that is at most `max_lag` rounds ahead of the median. This limit prevents a
-    dishonest minority from controlling the reference round. Peers are excluded from the average if they are ahead of
-    the reference round or more than `max_lag` rounds behind it. Ties are broken by a hash of `own_id` and the peer's
-    id.
-    """
-    found = [member for member in members if member.addresses]
-    middle = median_round(found, 0)
-    top = max((member.round for member in found if member.round <= middle + max_lag), default=middle)
-
-    def check(round: int) -> Refusal | None:
-        if round > top:
-            return Refusal("lag", f"the peer reports round {round}, but the median of all peers is {middle}")
-        if round < top - max_lag:
-            return Refusal("lag", f"the peer is at round {round}, while the others are at round {top}")
-        return None
-
-    return [(member, check(member.round)) for member in _most_advanced_first(found, own_id)]
 
 
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
 from peer.core.member import Claims, Member
-from peer.errors import Refusal
-from peer.statesync.donors import peers_near_median, rank_donors
+from peer.statesync.donors import rank_donors
 
 ANNA = Member("run", "anna", ("10.0.0.1:4000",), 5, 0, 1_000_060.0)
 BEN = replace(ANNA, peer_id="ben", round=7)
@@ -39,31 +36,6 @@ def test_joiners_spread_over_donors_that_are_equally_advanced() -> None:
     asked = {rank_donors(members, f"joiner{k}", 3)[0].peer_id for k in range(100)}
     assert len(asked) >= 6
     assert rank_donors(members, "joiner", 3) == rank_donors(members[::-1], "joiner", 3)
-
-
-@pytest.mark.parametrize(
-    ("rounds", "fit"),
-    [
-        ((), []),
-        ((0,), [0]),
-        ((5, 9, 7), [9, 7]),  # three rounds of the most advanced
-        ((6, 9, 7), [9, 7, 6]),
-        ((2**60, 5, 6), [6, 5]),  # one false claim among three
-        ((2**60, 5), [5]),  # with two peers, the lower claim is trusted
-        ((9, 9, 9, 1, 2), [9, 9, 9]),
-    ],
-)
-def test_peers_a_few_rounds_apart_can_be_averaged(rounds: tuple[int, ...], fit: list[int]) -> None:
-    found = peers_near_median([*at_rounds(*rounds), replace(BEN, addresses=())], "me", 3)
-    assert [member.round for member, _ in found] == sorted(rounds, reverse=True)
-    assert [member.round for member, refusal in found if refusal is None] == fit
-    assert {refusal.reason for _, refusal in found if refusal is not None} <= {"lag"}
-
-
-def test_peers_too_far_from_the_median_are_refused_with_the_reason() -> None:
-    found = {member.round: refusal for member, refusal in peers_near_median(at_rounds(50, 5, 6, 1), "me", 3)}
-    assert found[50] == Refusal("lag", "the peer reports round 50, but the median of all peers is 5")
-    assert found[1] == Refusal("lag", "the peer is at round 1, while the others are at round 6")
 
 
 def test_donors_that_cannot_be_dialed_come_last() -> None:
