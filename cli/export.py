@@ -95,7 +95,8 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
         run = download_run(config.link, config, Path(folder))
     else:
         run = Manifest.load(Home(config.home).manifest)
-    if run.lora and (merge or (count and not run.lora.base)):
+    # An adapter refers to its base model by a path in the cache if that model is not on the Hub.
+    if run.lora and (merge or (count and not run.lora.base and run.lora.serve == "always")):
         download_base(run, config, home)
     found = _verified_weights(run, config, home, out, count, flags)
     write_model(found, run, out, merge)

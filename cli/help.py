@@ -73,6 +73,8 @@ SETTINGS = {
         "--run FILE": "Manifest of the run (TOML).",
         "--init FOLDER": "Initial weights: a folder written by transformers, or hf:OWNER/NAME on the Hugging Face Hub.",
         "--lora RANK": "Freeze the --init model and train LoRA adapters of this rank, such as 16.",
+        "--serve-base/--no-serve-base": "Let the peers of a new LoRA run download its base model from each other.  "
+        "[default: on, except for gated and private models on the Hub]",
         f"--inner {'|'.join(INNER_OPTIMIZERS)}": "Inner optimizer used by all peers.  [default: set by the run]",
         "--data SOURCE[@WEIGHT]": "A file, folder or glob of text, JSON, CSV, Parquet or tokens, or "
         "hf:OWNER/NAME[:SUBSET]. May be repeated. To join an existing run, pass a copy of its corpus or your own data.",

@@ -54,6 +54,8 @@ class Config(SwarmConfig):
             determined by `run`, `init` or `link`.
         init: Source of the initial weights, given as a folder or as hf:OWNER/NAME.
         lora: LoRA adapter rank for a new run. By default, all weights are trained.
+        serve_base: Whether the peers of a new LoRA run serve its base model. By default, gated and private models on
+            the Hub are not served.
         inner: Inner optimizer to use instead of the preset's optimizer.
         data: Data sources to train on instead of the run's corpus.
         tokens: Length of a new run in tokens.
@@ -76,6 +78,7 @@ class Config(SwarmConfig):
     model: str = MODEL
     init: LocalPath | None = None
     lora: Annotated[int, Field(ge=1, le=1024)] | None = None
+    serve_base: bool | None = None
     inner: OptimizerName | None = None
     data: Annotated[tuple[str, ...], BeforeValidator(toml.as_tuple)] = ()
     tokens: TokenCount | None = None
@@ -119,7 +122,7 @@ class Config(SwarmConfig):
         written = _read(home.config)
         if {"run", "link"} & given.keys():
             # These options may have been written for a different run.
-            for key in ("run", "link", "model", "inner", "lora", "tokens", "epochs", "duration"):
+            for key in ("run", "link", "model", "inner", "lora", "serve_base", "tokens", "epochs", "duration"):
                 written.pop(key, None)
         if not {"run", "model"} & {*written, *given} and os.path.exists(home.manifest):
             values["run"] = home.manifest

@@ -59,6 +59,7 @@ def open_run(
         try:
             run = Manifest.load(home.manifest)
             _report_data(config, run, home)
+            run.check_serving(config.serve_base)
             if config.init is None:
                 download_base(run, config, home)
             yield run
@@ -86,7 +87,7 @@ def requested_run(config: Config) -> Manifest:
         return _stored_run(home)
     if config.run == home.manifest and config.init is not None and not _stored_run(home).is_pretrained:
         raise ConfigError(f"--init starts a new run, but '{home.path}' contains a run; use a new folder with --home")
-    return Manifest.choose(config.run, config.model, config.inner, config.init, config.lora)
+    return Manifest.choose(config.run, config.model, config.inner, config.init, config.lora, config.serve_base)
 
 
 def _hash_request(config: Config) -> str:

@@ -6,7 +6,7 @@ import logging
 import shutil
 from pathlib import Path
 
-from peer.errors import ConfigError, PeerError
+from peer.errors import ConfigError, Unreachable
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.monitoring.status import known_bootstraps
@@ -52,7 +52,10 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
 def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None:
     """Download the base model of a LoRA run if it is not available locally.
 
-    The model is downloaded from the Hub if possible, and from the run's peers otherwise.
+    The model is downloaded from the Hub if possible, and otherwise from the run's peers if the manifest allows it.
+
+    Raises:
+        PeerError: If the model cannot be obtained. The message explains how to get access to it.
     """
     if (settings := run.lora) is None:
         return
@@ -69,7 +72,11 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
         with activity(f"fetching the base model ({total}; --hours and --quota do not apply)"):
             settings.find_base(folder)
         return
-    except PeerError as error:
+    except (ConfigError, Unreachable) as error:
+        if settings.serve == "never":
+            raise type(error)(f"the organizer does not let peers serve the base model, and {error}") from error
+        if settings.serve == "fallback" and not isinstance(error, Unreachable):
+            raise
         logger.info("downloading the base model (%s) from peers to '%s', ignoring --quota: %s", total, folder, error)
     try:
         folder.mkdir(parents=True, exist_ok=True)

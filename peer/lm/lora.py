@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from peer.errors import ConfigError
 from peer.lm.models import causal_lm, hub
+from peer.lm.redistribution import Serving, choose_serving
 
 WEIGHTS_FILE, PREFIX = "adapter_model.safetensors", "base_model.model."
 _FILE_NAME = r"^(config\.json|model[A-Za-z0-9._-]{0,64}\.safetensors|model\.safetensors\.index\.json)$"
@@ -39,20 +40,22 @@ class LoraConfig:
         rank: Rank of the adapters.
         alpha: The adapters' output is scaled by ``alpha / rank``.
         base: The base model as hf:OWNER/NAME@COMMIT, or an empty string if the model is not on the Hub.
+        serve: When a peer may download the base model from other peers.
         files: The name, size in bytes, and SHA-256 checksum of each base model file.
     """
 
     rank: Annotated[int, Field(ge=1, le=1024)]
     alpha: Annotated[int, Field(ge=1, le=2**16)] = 32
     base: Annotated[str, Field(pattern=r"^(hf:[A-Za-z0-9._/-]{1,200}@[0-9a-f]{40})?$")] = ""
+    serve: Serving = "never"
     files: Annotated[tuple[tuple[Annotated[str, Field(pattern=_FILE_NAME)], int, str], ...], Field(min_length=2)]
 
     @classmethod
-    def for_base(cls, init: Path, rank: int) -> LoraConfig:
+    def for_base(cls, init: Path, rank: int, serve_base: bool | None = None) -> LoraConfig:
         """Create the LoRA configuration for a base model that is stored in a local folder or on the Hub."""
         folder = hub.local_folder(init)
         base = f"{str(init).partition('@')[0]}@{folder.name}" if hub.is_on_hub(init) else ""
-        return cls(rank=rank, base=base, files=_hash_files(folder))
+        return cls(rank=rank, base=base, serve=choose_serving(init, serve_base), files=_hash_files(folder))
 
     @property
     def size_bytes(self) -> int:
@@ -69,8 +72,8 @@ class LoraConfig:
 
         If `cache` already holds the model, `cache` is returned. If `init` is given, its files are symlinked into
         `cache`, and `cache` is returned. Otherwise, the model is downloaded from the Hub and the download folder is
-        returned. Only the files in `cache` are served to other peers. Without this restriction, a manifest could cause
-        a peer to redistribute a private model that is accessible through the peer's Hub account.
+        returned. Only the files in `cache` can be served to other peers. Without this restriction, a manifest could
+        cause a peer to redistribute a private model that is accessible through the peer's Hub account.
 
         Raises:
             PeerError: If the model is not available, or its checksums do not match.

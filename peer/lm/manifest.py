@@ -31,6 +31,7 @@ from peer.lm.lora import WEIGHTS_FILE, LoraConfig
 from peer.lm.models import causal_lm, configs, hub, tokenizer
 from peer.lm.models.chat import ChatFormat, extract_format
 from peer.lm.models.tokenizer import Tokenizer
+from peer.lm.redistribution import report_redistribution
 from peer.optim.inner import InnerConfig, ScheduleConfig
 from peer.optim.outer import OuterConfig
 from peer.run import MIN_ROUNDS, OMITTED, RESTRICTED, FetchFile, Run
@@ -207,7 +208,9 @@ class Manifest(Run):
         return run
 
     @classmethod
-    def from_weights(cls, init: Path, model: str = "", rank: int | None = None) -> Manifest:
+    def from_weights(
+        cls, init: Path, model: str = "", rank: int | None = None, serve_base: bool | None = None
+    ) -> Manifest:
         """Return a run that fine-tunes a pretrained model.
 
         Args:
@@ -215,6 +218,7 @@ class Manifest(Run):
                 settings of the original run.
             model: If given, the model configuration to use instead of the folder's config.json.
             rank: If given, LoRA adapters of this rank are trained instead of all weights.
+            serve_base: Whether peers serve the base model of a LoRA run (see `peer.lm.redistribution.choose_serving`).
 
         Raises:
             PeerError: If the model cannot be downloaded or loaded.
@@ -240,7 +244,7 @@ class Manifest(Run):
             run = replace(run, name="-".join(words)[:64] or run.name)
         if rank:
             causal_lm.check_folder(folder, run.config)
-            return run._with_lora(LoraConfig.for_base(init, rank))
+            return run._with_lora(LoraConfig.for_base(init, rank, serve_base))
         # The adapters have been merged into the model. Their learning rate is too high for full fine-tuning.
         if run.lora:
             run = replace(run, lora=None, inner=InnerConfig(lr=run.inner.lr * FINE_TUNING_LR))
@@ -248,9 +252,17 @@ class Manifest(Run):
 
     @classmethod
     def choose(
-        cls, run: Path | None, model: str, inner: str | None = None, init: Path | None = None, rank: int | None = None
+        cls,
+        run: Path | None,
+        model: str,
+        inner: str | None = None,
+        init: Path | None = None,
+        rank: int | None = None,
+        serve_base: bool | None = None,
     ) -> Manifest:
-        """Build a manifest from the command-line options --run, --model, --inner, --init and --lora.
+        """Build a manifest from the command-line options --run, --model, --inner, --init, --lora and --serve-base.
+
+        If `init` is given, this method also logs who will receive the pretrained weights.
 
         Raises:
             ConfigError: If the manifest file contradicts another option.
@@ -258,8 +270,23 @@ class Manifest(Run):
         if run is None:
             if rank and init is None:
                 raise ConfigError("--lora needs a base model; add --init FOLDER or --init hf:OWNER/NAME")
-            preset = cls.preset(model)._with_chat_format() if init is None else cls.from_weights(init, model, rank)
-            return preset if inner is None else preset.with_optimizer(inner)
+            preset = (
+                cls.preset(model)._with_chat_format()
+                if init is None
+                else cls.from_weights(init, model, rank, serve_base)
+            )
+            manifest = preset if inner is None else preset.with_optimizer(inner)
+        else:
+            manifest = cls._load_matching(run, model, inner, init)
+        manifest.check_rank(rank)
+        manifest.check_serving(serve_base)
+        if init is not None:
+            report_redistribution(init, manifest.lora.serve if manifest.lora else None)
+        return manifest
+
+    @classmethod
+    def _load_matching(cls, run: Path, model: str, inner: str | None, init: Path | None) -> Manifest:
+        """Load a manifest file, and raise `ConfigError` if it contradicts --model, --inner or --init."""
         base = None
         # If there is no tokenizer next to the manifest, use the tokenizer of the pretrained model.
         if init is not None and not (run.parent / tokenizer.FILE).exists():
@@ -272,13 +299,25 @@ class Manifest(Run):
         }
         if option := next(filter(conflicts.get, conflicts), None):
             raise ConfigError(f"{option} conflicts with manifest '{run}'; omit {option}, or omit --run for a new run")
-        manifest.check_rank(rank)
         return manifest
 
     def check_rank(self, rank: int | None) -> None:
         """Raise `ConfigError` if --lora was given and contradicts this run."""
         if rank and rank != (self.lora and self.lora.rank):
             raise ConfigError(f"run {self.name} does not use --lora {rank}; omit --lora, or use a new --home")
+
+    def check_serving(self, serve_base: bool | None) -> None:
+        """Raise `ConfigError` if --serve-base or --no-serve-base was given and contradicts this run."""
+        if serve_base is None:
+            return
+        option = "--serve-base" if serve_base else "--no-serve-base"
+        if self.lora is None:
+            raise ConfigError(f"{option} needs --lora, because peers otherwise exchange all weights; omit {option}")
+        if self.lora.serve != ("always" if serve_base else "never"):
+            raise ConfigError(
+                f'{option} conflicts with run {self.name}, whose manifest has serve = "{self.lora.serve}"; omit '
+                f"{option}, or create a new run with a new --home"
+            )
 
     def check(self) -> Self:
         """Validate this run and return it with its values converted to their declared types.
@@ -399,8 +438,9 @@ class Manifest(Run):
         return causal_lm.initial_weights(self.config, self.seed, init)
 
     def attachments(self) -> dict[str, Path]:
-        """Return the files of the run's custom tokenizer and LoRA base model, if any."""
-        base = {RESTRICTED + name: self.base_cache / name for name, _, _ in self.lora.files} if self.lora else {}
+        """Return the files of the run's custom tokenizer, and those of its LoRA base model if it may be served."""
+        served = self.lora.files if self.lora and self.lora.serve != "never" else ()
+        base = {RESTRICTED + name: self.base_cache / name for name, _, _ in served}
         if self.tokenizer in tokenizer.SHIPPED:
             return base
         path = Path(self.tokenizer)

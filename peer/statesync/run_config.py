@@ -27,7 +27,7 @@ from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.identity import SIGNATURE_BYTES
 from peer.membership.member_list import require_compatible
 from peer.net.base import IncomingStream, Member, Network, open_request, refuse
-from peer.run import FetchFile, Run
+from peer.run import RESTRICTED, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_pieces
 from peer.system import toml
 from peer.system.files import check_bounds
@@ -41,6 +41,7 @@ SEARCH_S, POLL_S = 60.0, 1.0
 """`SEARCH_S` is the timeout for finding a peer that serves the definition. `POLL_S` is the DHT polling interval."""
 
 _BUSY = Refusal("busy", "this peer is busy serving the run's definition; retry later")
+_NOT_SERVED = Refusal("run", "the run's manifest does not let peers serve this file; obtain it from its owner")
 
 RunT = TypeVar("RunT", bound=Run)
 T = TypeVar("T")
@@ -58,11 +59,14 @@ class RunConfigServer:
     async def serve(self, stream: IncomingStream, request: RunRequest) -> None:
         """Stream the requested file to the caller. Nothing is sent if the file does not exist.
 
+        A request for a restricted file is refused unless the run lists it as an attachment.
+
         Raises:
             Unreachable: If the caller disconnects.
         """
         busy = _BUSY if len({*self._readers} - {stream.peer_id}) >= MAX_READERS else None
-        if refusal := check_request(request, self._run_id) or busy:
+        is_withheld = request.file.startswith(RESTRICTED) and request.file not in self._attachments
+        if refusal := check_request(request, self._run_id) or (_NOT_SERVED if is_withheld else busy):
             await refuse(stream, refusal)
             return
         self._readers.append(stream.peer_id)

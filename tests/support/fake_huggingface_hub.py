@@ -1,10 +1,11 @@
-"""A fake Hugging Face Hub that serves dataset listings and range requests from a folder.
+"""A fake Hugging Face Hub that serves dataset listings, range requests and models from a folder.
 
-The files of the dataset OWNER/NAME are in FOLDER/OWNER/NAME/.
+The files of the dataset or model OWNER/NAME are in FOLDER/OWNER/NAME/.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import threading
@@ -29,7 +30,10 @@ class FakeHub(ThreadingHTTPServer):
 
     Attributes:
         mode: "up", "failing" (503), "hanging" (no answer until the mode changes), "portal" (a login page for every
-            URL), "no-cdn" (the other host is blocked), "gated", or "truncating" (files end early).
+            URL), "no-cdn" (the other host is blocked), "gated", "forbidden" (403 for models), or "truncating" (files
+            end early).
+        model_access: How the Hub describes its models: "public", "gated" or "private". The caller is still allowed to
+            download them unless `mode` says otherwise.
         commit: The latest commit. All commits have the same files.
         sent_bytes: Bytes of files sent so far.
         requests: Number of requests by rate limit bucket: "api", "datasets" (files) and "cdn".
@@ -44,6 +48,7 @@ class FakeHub(ThreadingHTTPServer):
         self.folder = folder
         self.sent_bytes = 0
         self.mode, self.commit = "up", COMMIT
+        self.model_access = "public"
         self.requests = Counter[str]()
         self.limited = set[int]()
         self.limit_headers = {"RateLimit": '"resolvers";r=0;t=1'}
@@ -85,6 +90,8 @@ def fake_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeHu
 
     with serve_hub(tmp_path / "hub") as server:
         monkeypatch.setattr(constants, "ENDPOINT", server.endpoint)
+        template = server.endpoint + "/{repo_id}/resolve/{revision}/{filename}"
+        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
         monkeypatch.setattr(huggingface, "client", huggingface.HubClient())
         monkeypatch.setenv("HF_ENDPOINT", server.endpoint)
@@ -115,6 +122,10 @@ class _RequestHandler(BaseHTTPRequestHandler):
             self._send(200, b"<html>Please log in</html>")
         elif found := re.fullmatch(r"/api/datasets/([^/]+/[^/]+)/revision/(\w+)", url.path):
             self._send_listing(hub.folder / found[1], found[2], "blobs" in parse_qs(url.query))
+        elif found := re.fullmatch(r"/api/models/([^/]+/[^/]+)(/.*)?", url.path):
+            self._send_model_info(found[1], found[2] or "")
+        elif bucket not in ("datasets", "cdn") and (found := re.fullmatch(r"/(.+)/resolve/\w+/(.+)", url.path)):
+            self._send_model_file(hub.folder / found[1] / found[2])
         elif hub.mode == "gated":
             self._send(401, b"", {"X-Error-Code": "GatedRepo"})
         elif bucket == "datasets" and url.path.endswith(".parquet"):
@@ -123,6 +134,29 @@ class _RequestHandler(BaseHTTPRequestHandler):
             self._send_file(hub.folder / found[1] / found[2])
         else:
             self._send(404, b"")
+
+    do_HEAD = do_GET
+
+    def _send_model_info(self, name: str, rest: str) -> None:
+        hub = self.server
+        if hub.mode == "forbidden":
+            self._send(403, b"")
+        elif rest.startswith("/tree/"):
+            paths = (hub.folder / name).iterdir()
+            self._send_json(
+                [{"type": "file", "path": each.name, "size": each.stat().st_size, "oid": _etag(each)} for each in paths]
+            )
+        else:
+            gated = "manual" if hub.model_access == "gated" else False
+            self._send_json({"id": name, "sha": hub.commit, "gated": gated, "private": hub.model_access == "private"})
+
+    def _send_model_file(self, path: Path) -> None:
+        if self.server.mode == "gated":
+            self._send(403, b"", {"X-Error-Code": "GatedRepo"})
+        elif self.server.mode == "forbidden":
+            self._send(403, b"")
+        else:
+            self._send(200, path.read_bytes(), {"X-Repo-Commit": self.server.commit, "ETag": _etag(path)})
 
     def _send_listing(self, root: Path, revision: str, sizes: bool) -> None:
         if not root.is_dir():
@@ -154,4 +188,9 @@ class _RequestHandler(BaseHTTPRequestHandler):
         for key, value in {"Content-Length": str(len(raw)), **(headers or {})}.items():
             self.send_header(key, value)
         self.end_headers()
-        self.wfile.write(raw)
+        if self.command != "HEAD":
+            self.wfile.write(raw)
+
+
+def _etag(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()[:40]

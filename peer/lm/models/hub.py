@@ -56,12 +56,18 @@ def local_folder(folder: Path) -> Path:
         found = huggingface_hub.snapshot_download(
             name[1], revision=name[2], allow_patterns=wanted, ignore_patterns=["*/*"]
         )
-    except (GatedRepoError, RepositoryNotFoundError, HFValidationError) as error:
+    except (RepositoryNotFoundError, HFValidationError) as error:
+        if isinstance(error, GatedRepoError):
+            raise _access_denied(name[1]) from error
         raise ConfigError(
-            f"the Hub has no model '{name[1]}' ({reason(error)}); check its name, and log in with `hf auth login` if "
-            "it is gated or private"
+            f"the Hub has no model '{name[1]}' ({reason(error)}); check its name. If it is private, ask its owner for "
+            "access, and log in with `hf auth login`"
         ) from error
     except network_errors() as error:
+        # huggingface_hub wraps some refusals in an error that describes a failed connection.
+        responses = (getattr(each, "response", None) for each in (error, error.__cause__))
+        if any(getattr(each, "status_code", None) in (401, 403) for each in responses):
+            raise _access_denied(name[1]) from error
         if getattr(error, "errno", None) in (*FULL, errno.EACCES, errno.EROFS):
             raise ConfigError(
                 f"cannot store model '{name[1]}' ({reason(error)}); set HF_HOME to a folder with enough free space"
@@ -70,6 +76,28 @@ def local_folder(folder: Path) -> Path:
             f"model '{name[1]}' cannot be downloaded from the Hub: {reason(error)}; try again, or use a folder"
         ) from error
     return Path(found)
+
+
+def _access_denied(repository: str) -> ConfigError:
+    from huggingface_hub import constants
+
+    return ConfigError(
+        f"the Hub denies access to model '{repository}'; request access at {constants.ENDPOINT}/{repository}, then log "
+        "in with `hf auth login`, using a token that may read gated repositories"
+    )
+
+
+@cache
+def is_public(model: Path) -> bool:
+    """Return whether the Hub confirms that anyone can download hf:OWNER/NAME. False if the Hub does not answer."""
+    import huggingface_hub
+
+    repository = str(model).removeprefix(HUB).partition("@")[0]
+    try:
+        info = huggingface_hub.HfApi().model_info(repository, token=False, timeout=REQUEST_TIMEOUT_S)
+    except (*network_errors(), ValueError):
+        return False
+    return info.gated is False and not info.private
 
 
 @cache
