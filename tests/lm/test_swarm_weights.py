@@ -49,7 +49,7 @@ def trained(steps: int = 20) -> Tensors:
     model = RUN.initial_model()
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
     for _ in range(steps):
-        torch.nn.functional.cross_entropy(model(BATCH[:, :-1]).logits[0], BATCH[0, 1:]).backward()
+        torch.autograd.backward(torch.nn.functional.cross_entropy(model(BATCH[:, :-1]).logits[0], BATCH[0, 1:]))
         optimizer.step()
         optimizer.zero_grad()
     return {name: weight.detach() for name, weight in model.named_parameters()}
@@ -83,7 +83,7 @@ def verifier() -> Verifier:
     return Verifier(RUN, TEXT, "a sentence", torch.device("cpu"))
 
 
-async def serve(hub: MemoryHub, run: Manifest = RUN, round: int = 10, **models: Tensors) -> list[FakeDonor]:
+async def serve(hub: MemoryHub, run: Manifest = RUN, round: int = 10, /, **models: Tensors) -> list[FakeDonor]:
     """Start a donor for each model."""
     donors = [FakeDonor(hub, name, 0, round, run) for name in models]
     for donor in donors:

@@ -93,9 +93,10 @@ def is_public(model: Path) -> bool:
     import huggingface_hub
 
     repository = str(model).removeprefix(HUB).partition("@")[0]
+    errors: tuple[type[BaseException], ...] = (*network_errors(), ValueError)
     try:
         info = huggingface_hub.HfApi().model_info(repository, token=False, timeout=REQUEST_TIMEOUT_S)
-    except (*network_errors(), ValueError):
+    except errors:
         return False
     return info.gated is False and not info.private
 
