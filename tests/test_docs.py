@@ -12,10 +12,13 @@ from pathlib import Path
 from typing import get_args
 
 from peer.averaging.protocol import TABLE, Event
+from peer.core.member import Claims, Member
+from peer.core.summary import StateSummary
 from peer.errors import REASONS
 from peer.simulation.config import ALGORITHMS, SYNCHRONOUS, Graph, Grid
 from peer.simulation.network_model import Links
 from peer.simulation.results import Outcome
+from peer.wire.peer_pb2 import DESCRIPTOR
 from tests.support.markdown import ROOT, rows, section
 
 REASON_POSITIONS = {"Refusal": 0, "ProtocolError": 0, "mark_lost": 0, "Skip": 2}
@@ -85,6 +88,31 @@ def test_documented_limits_match_the_code() -> None:
     for what, most, constant in limits:
         module, _, name = constant.strip("`").rpartition(".")
         assert getattr(importlib.import_module(module), name) == float(most), what
+
+
+DERIVED = {
+    "claims": ["Record.loss", "Record.tokens_per_s", "Record.up_bits_per_s", "Record.partners"],
+    "state": ["Record.summary"],
+    "signed": ["SignedRecord.record"],
+    "version": ["Record.protocol", "Record.release"],
+    "validation": ["Summary.loss", "Summary.loss_round", "Summary.dataset"],
+    "weights": ["Summary.untrained"],
+}
+"""The sources of those attributes of the record classes that are not named after a field of the protocol."""
+
+
+def test_every_claim_that_a_peer_can_make_is_documented() -> None:
+    sent = set[str]()
+    for name, message in DESCRIPTOR.message_types_by_name.items():
+        # The fields of a `oneof`, and messages without fields, only say which kind of message follows.
+        parts = {each.containing_oneof.name if name == "Message" else each.name for each in message.fields}
+        sent |= {f"{name}.{part}" for part in parts} or {name}
+    for kind, message_name in ((Member, "Record"), (Claims, "Record"), (StateSummary, "Summary")):
+        for attribute in fields(kind):
+            sent.update(DERIVED.get(attribute.name, [f"{message_name}.{attribute.name}"]))
+    table = rows("security.md", "Claims")
+    assert {name for row in table for name in re.findall(r"`([\w.]+)`", row[0])} == sent
+    assert all(len(row) == 3 and all(row) for row in table)
 
 
 def test_every_scenario_has_a_test_or_says_why_it_has_none() -> None:

@@ -277,7 +277,7 @@ class VirtualNode(BaseAverager):
         if own.protocol is not None and other is not None and other.protocol is not None:
             own.model_norm, other.model_norm = self._view.norm(), partner._view.norm()
             own_read, other_read = self._reader(partner.index), partner._reader(self.index)
-            while not (own.protocol.ended and other.protocol.ended):
+            for _ in range(TURNS // 2):
                 received += _take_turn(other.protocol, own.protocol, other_read)
                 sent += _take_turn(own.protocol, other.protocol, own_read)
             other.bytes = received, sent

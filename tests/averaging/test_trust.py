@@ -7,8 +7,10 @@ from itertools import count
 from random import Random
 from statistics import fmean
 
+import numpy as np
 import pytest
 
+from peer.averaging.slices import Piece
 from peer.averaging.trust import MAX_RECORDS, NEWCOMER_SHARE, Effect, PartnerTrust
 
 SWEEPS = 0.2
@@ -76,11 +78,19 @@ def test_a_peer_whose_loss_rises_with_every_partner_follows_them_anyway() -> Non
     assert not trust.distrusted
 
 
-@pytest.mark.parametrize(("benefit", "influence"), [(0.7, 0.0), (3.0, 1.0)])
-def test_a_distant_partner_has_to_be_better_than_the_others(benefit: float, influence: float) -> None:
-    trust = PartnerTrust()
-    trust.record_distance("far", 10.0)
-    assert exchange(trust, HONEST | {"far": benefit}, turns=200)["far"] == pytest.approx(influence, abs=0.3)
+@pytest.mark.parametrize(("partners", "benefit", "is_trusted"), [(5, 1.0, False), (5, 10.0, True), (0, 1.0, True)])
+def test_a_partner_that_is_more_persistent_than_the_others_has_to_be_better(
+    partners: int, benefit: float, is_trusted: bool
+) -> None:
+    trust, random = PartnerTrust(), np.random.default_rng(0)
+    piece, direction = Piece("w", 0, 64, 1), random.normal(size=64)
+    for _ in range(60):
+        for partner in (*list(HONEST)[:partners], "eve"):
+            values = (random.normal(size=64) + (partner == "eve") * direction).astype(np.float32)
+            measured = random.normal(benefit if partner == "eve" else 1.0, NOISE)
+            trust.record_effect(partner, Effect(measured, SWEEPS, 0.5, {piece: values}))
+    assert trust.is_trusted("eve") == is_trusted
+    assert all(map(trust.is_trusted, HONEST))
 
 
 def test_a_sole_partner_cannot_set_its_own_threshold() -> None:

@@ -1,0 +1,192 @@
+"""One peer with arbitrary values in its record, offers and answers cannot keep the honest peers from succeeding.
+
+The honest peers are simulated, and run the daemon's code for exchanges, trust, the token count and state replacement.
+The liar's messages pass through the daemon's parsers. tests/lm/test_swarm_weights.py does the same for the downloads of
+an export.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cache
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+import pytest
+import torch
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.message import Message
+from hypothesis import Phase, example, given, settings
+from hypothesis import strategies as st
+
+from peer.averaging.exchange import Exchange
+from peer.core.member import Member
+from peer.errors import ProtocolError
+from peer.identity import Identity
+from peer.lm.agreement import average, find_agreement, relative_distance
+from peer.lm.data.sampler import heldout_batches
+from peer.lm.data.token_files import Corpus
+from peer.lm.evaluation import mean_loss
+from peer.lm.loading import load_weights
+from peer.net.dht import RECORD_DOMAIN, open_record, sign_record
+from peer.simulation.async_gossip import AsyncGossip, VirtualNode
+from peer.simulation.config import Experiment
+from peer.simulation.network_model import Change, Links
+from peer.simulation.virtual_peers import World
+from peer.wire.peer_pb2 import Answer, Offer, Record, SignedRecord
+from tests.support.memory_swarm import CORPUS
+from tests.support.virtual_swarm import CPU, copied, tiny_run
+
+M = TypeVar("M", bound=Message)
+Lies = dict[str, Any]
+"""Values that replace the true ones, keyed by a path such as "Record.summary.round"."""
+
+HONEST, JOINER = 4, 3
+STEPS, JOIN_S = 80, 24.0
+"""The token budget lasts for `STEPS` steps of one second if nobody lies. The last honest peer joins after `JOIN_S`."""
+
+LIAR = Identity(b"liar".ljust(32))
+
+VALUES: dict[int, st.SearchStrategy[Any]] = {
+    FieldDescriptor.TYPE_BOOL: st.booleans(),
+    FieldDescriptor.TYPE_UINT32: st.integers(0, 16) | st.integers(0, 2**32 - 1),
+    FieldDescriptor.TYPE_UINT64: st.integers(0, 16) | st.integers(0, 10**9) | st.integers(0, 2**64 - 1),
+    FieldDescriptor.TYPE_DOUBLE: st.floats(0, 10) | st.floats(0, 1e12) | st.floats(),
+    FieldDescriptor.TYPE_STRING: st.sampled_from(["", "shared", "busy"]) | st.text(max_size=20),
+    FieldDescriptor.TYPE_BYTES: st.binary(min_size=16, max_size=16) | st.binary(max_size=20),
+}
+
+
+def lies_in(message: Descriptor, path: str) -> Iterator[st.SearchStrategy[tuple[str, Any]]]:
+    """Yield a strategy for each field of a message, including nested ones."""
+    for field in message.fields:
+        if field.message_type is not None:
+            yield from lies_in(field.message_type, f"{path}.{field.name}")
+        else:
+            values = st.lists(VALUES[field.type], max_size=4) if field.is_repeated else VALUES[field.type]
+            yield st.tuples(st.just(f"{path}.{field.name}"), values)
+
+
+# Most invalid values get the whole message refused, so a few lies at a time reach further than many.
+LIES = st.lists(
+    st.one_of([lie for kind in (Record, Offer, Answer) for lie in lies_in(kind.DESCRIPTOR, kind.__name__)]),
+    min_size=3,
+    max_size=8,
+).map(dict)
+
+
+def falsify(message: M, lies: Lies) -> M:
+    for path, value in lies.items():
+        kind, *parents, name = path.split(".")
+        if kind == type(message).__name__:
+            target = getattr(message, parents[0]) if parents else message
+            target.ClearField(name)
+            target.MergeFrom(type(target)(**{name: value}))
+    return message
+
+
+class Liar(VirtualNode):
+    """A peer that falsifies everything that it publishes."""
+
+    lies: Lies
+
+    @property
+    def record(self) -> Member:
+        truth = replace(super().record, peer_id=LIAR.peer_id, addresses=(), expires_s=1e12)
+        record = Record.FromString(SignedRecord.FromString(sign_record(truth, LIAR)).record)
+        data = falsify(record, self.lies).SerializeToString()
+        signed = SignedRecord(record=data, public_key=LIAR.public_key, signature=LIAR.sign(RECORD_DOMAIN + data))
+        try:
+            member = open_record(signed.SerializeToString())
+        except ProtocolError:
+            member = truth  # The DHT keeps the previous record.
+        return replace(member, peer_id=self.peer_id, addresses=("virtual",))
+
+    def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer | None:
+        offer = super()._make_offer(exchange, is_relayed)
+        return offer and falsify(offer, self.lies)
+
+    def _answer(self, partner: str, offer: Offer) -> tuple[Answer, Exchange | None]:
+        answer, exchange = super()._answer(partner, offer)
+        return falsify(answer, self.lies), exchange
+
+    def follow_swarm(self) -> None:
+        """Never download another peer's state."""
+
+
+class Outcome(NamedTuple):
+    """The honest peers' step counts and losses, the time at which all have finished, and the exported model's loss."""
+
+    steps: list[int]
+    losses: list[float]
+    end_s: float
+    exported_loss: float
+
+
+def train(lies: Lies, noise: float) -> Outcome:
+    """Simulate a run in which the liar also adds noise to its weights after each round."""
+    text = np.frombuffer(CORPUS.read_bytes(), np.uint8).astype(np.uint16)
+    run = tiny_run(inner_steps=None, round_seconds=4.0, rounds=40)
+    run = replace(run, inner=replace(run.inner, lr=0.01), exchange=replace(run.exchange, per_round=4))
+    run = replace(run, tokens=((HONEST + 1) * STEPS - int(JOIN_S)) * run.tokens_per_step)
+    experiment = Experiment(label="test", algorithm="peerloom", peers=HONEST + 1, run=run, evaluations=1)
+    changes = (Change(0.0, JOINER, present=False), Change(JOIN_S, JOINER, present=True))
+    world = World(experiment, Corpus(text[2048:], text[:2048]), Links.ideal(HONEST + 1), changes, CPU)
+    gossip = AsyncGossip(world)
+    *honest, liar = gossip.nodes.values()
+    liar.__class__ = Liar
+    assert isinstance(liar, Liar)
+    liar.lies = lies
+    generator, disturbed_round = torch.Generator().manual_seed(0), 0
+    while not all(node.peer.replica.clock.run_is_over for node in honest) and world.now_s < 3 * STEPS:
+        gossip._advance()
+        if liar.peer.state.round > disturbed_round:
+            disturbed_round = liar.peer.state.round
+            for weight in liar.peer.state.weights.values():
+                weight.detach().add_(noise * torch.randn(weight.shape, generator=generator))
+    end_s = world.now_s
+    gossip.finish()
+    batches = list(heldout_batches(world.corpus.heldout, 16, 64, 64))
+    models = [copied(peer.state.weights) for peer in world.peers]
+    losses = [mean_loss(load_weights(world.model, each), batches, CPU) for each in models]
+    agreeing = find_agreement([[relative_distance(one, other) for other in models] for one in models], losses)
+    exported = load_weights(world.model, average([models[index] for index in agreeing]))
+    steps = [node.peer.state.step for node in honest]
+    return Outcome(steps, losses[:HONEST], end_s, mean_loss(exported, batches, CPU))
+
+
+@cache
+def without_lies() -> Outcome:
+    return train({}, 0.0)
+
+
+def check(lies: Lies, noise: float) -> None:
+    expected, found = without_lies(), train(lies, noise)
+    # One of five peers counts as at most four, and as at least none. Rounds end on whole steps.
+    assert 0.55 * expected.end_s <= found.end_s <= 1.35 * expected.end_s
+    assert min(found.steps[:JOINER]) >= 0.55 * STEPS and found.steps[JOINER] >= 0.55 * STEPS - JOIN_S
+    assert max(found.losses) < 1.1 * max(expected.losses) < 0.7 * np.log(256)
+    assert found.exported_loss < 1.01 * max(found.losses)
+
+
+FASTEST = {"Record.tokens_per_s": 1e9} | dict.fromkeys(
+    ("Record.summary.work_weight", "Offer.summary.work_weight", "Answer.work_weight"), 1e15
+)
+FINISHED = {"Record.round": 40, "Record.summary.tokens": 10**15, "Record.summary.age_s": 1e9}
+BEST = {"Record.summary.dataset": "shared", "Record.summary.loss": 0.0, "Record.summary.loss_round": 40}
+
+
+def test_a_peer_that_claims_to_be_the_fastest_and_best_and_finished_changes_little() -> None:
+    check(FASTEST | FINISHED | BEST, noise=0.1)
+
+
+@pytest.mark.slow
+@settings(max_examples=settings().max_examples // 2, phases=[Phase.explicit, Phase.generate])
+@given(LIES, st.sampled_from([0.0, 0.01, 0.1]))
+@example(FASTEST, 0.0)
+@example(FASTEST, 0.1)
+@example(BEST, 0.1)
+@example({"Offer.exchange_id": bytes(16), "Offer.compute_ms": 60_000, "Answer.slices": [0]}, 0.0)
+def test_honest_peers_train_join_finish_and_export_whatever_one_peer_claims(lies: Lies, noise: float) -> None:
+    check(lies, noise)
