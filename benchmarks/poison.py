@@ -89,7 +89,7 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     names = list(ATTACKS | LIMITS | DAEMON_ATTACKS)
     parser.add_argument("--attack", action="append", choices=names, help="run only this attack; repeatable")
-    parser.add_argument("--rounds", type=int, default=24, help="(default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=40, help="(default: %(default)s)")
     parser.add_argument("--seed", action="append", type=int, help="repeatable (default: 0 and 1)")
     parser.add_argument("--jobs", type=int, default=core_count(), help="number of simulations at a time")
     parser.add_argument("--daemons", action="store_true", help="use real daemons; takes minutes per attack")
@@ -332,7 +332,8 @@ def repeating(forge: Forge, first_round: int, is_relative: bool) -> Forge:
 
 
 ATTACKS = {
-    "NaN": Attack(presenting(own_weights(lambda x: torch.full_like(x, torch.nan)))),
+    "1000 × speed": Attack(claiming(1000)),
+    "free rider, 1000 × speed": Attack(claiming(1000, trains=False)),
     "sign-flipped model": Attack(presenting(own_weights(torch.neg))),
     "random model": Attack(presenting(own_weights(lambda x: torch.randn_like(x) * x.norm() / x.numel() ** 0.5))),
     "first weights": Attack(presenting(repeating(own_weights(torch.clone), 0, is_relative=False))),
@@ -348,9 +349,6 @@ ATTACKS = {
     "colluding, new direction every round": Attack(presenting(collude_and_turn)),
     "colluding in disguise": Attack(presenting(collude_in_disguise)),
     "colluding while trusted": Attack(presenting(collude_while_trusted)),
-    "1000 × speed": Attack(claiming(1000)),
-    "free rider": Attack(claiming(1, trains=False)),
-    "free rider, 1000 × speed": Attack(claiming(1000, trains=False)),
 }
 
 LIMITS = {

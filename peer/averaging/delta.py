@@ -7,7 +7,6 @@ bounded size, and a delta stays encoded until it is applied, so an exchange neve
 from __future__ import annotations
 
 import math
-import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -120,18 +119,19 @@ class SlicedModel:
         return Layout(batches)
 
 
-SKETCH_SIZE = 64
-"""Number of elements of each piece by which the directions of two deltas are compared."""
-
-
 class DeltaSample:
-    """Randomly chosen batches of a decoded delta, with at most `MAX_SAMPLE` elements. `Delta.add_` fills the sample."""
+    """Some batches of a decoded delta, with at most `MAX_SAMPLE` elements. `Delta.add_` fills the sample.
 
-    def __init__(self, layout: Layout, generator: random.Random) -> None:
+    Args:
+        layout: The layout of the delta.
+        order: A random permutation of the indices of the layout's batches, whose first entries are chosen.
+    """
+
+    def __init__(self, layout: Layout, order: Sequence[int]) -> None:
         self._rows: list[tuple[Batch, Tensor]] = []
         self._chosen: set[int] = set()
         size = 0
-        for index in generator.sample(range(len(layout.batches)), len(layout.batches)):
+        for index in order:
             if size + math.prod(layout.batches[index].shape) > MAX_SAMPLE:
                 break
             self._chosen.add(index)
@@ -143,12 +143,11 @@ class DeltaSample:
         if index in self._chosen:
             self._rows.append((batch, rows))
 
-    def sketch(self, factor: float, secret: int) -> dict[Piece, NDArray[np.float32]]:
-        """Return `factor` times a few elements of each piece. The same `secret` always selects the same elements."""
+    def sketch(self, factor: float, positions: Sequence[float]) -> dict[Piece, NDArray[np.float32]]:
+        """Return `factor` times the elements of each piece at the given positions, which are fractions in [0, 1)."""
         found = {}
         for batch, rows in self._rows:
-            size = batch.shape[1]
-            elements = rows[:, random.Random(secret).sample(range(size), min(size, SKETCH_SIZE))]
+            elements = rows[:, [int(position * batch.shape[1]) for position in positions]]
             for piece, values in zip(batch.pieces, factor * elements.cpu().numpy(), strict=True):
                 if not is_statistic(piece.name):
                     found[piece] = values.copy()
@@ -205,9 +204,9 @@ class Delta:
         """Multiply tensors of the delta by the given factors, keyed by name. `norms` and `distance` do not change."""
         self._factors = {name: factor for name, factor in factors.items() if factor != 1}
 
-    def take_sample(self, generator: random.Random) -> DeltaSample:
-        """Return a sample that the next call to `add_` fills."""
-        self._sample = DeltaSample(self.layout, generator)
+    def take_sample(self, order: Sequence[int]) -> DeltaSample:
+        """Return a `DeltaSample` that the next call to `add_` fills."""
+        self._sample = DeltaSample(self.layout, order)
         return self._sample
 
     def add_(self, factor: float, *models: Tensors) -> None:

@@ -21,6 +21,9 @@ from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.trust import Effect
 from peer.replica.replica import Replica
 
+SKETCH_SIZE = 64
+"""Number of elements of each piece by which the directions of two deltas are compared."""
+
 
 class Measurement(NamedTuple):
     """A delta that has been applied and is waiting for the next gradient.
@@ -57,7 +60,7 @@ class DeltaQueue:
         self._size = sum(weight.numel() for weight in replica.state.weights.values())
         self._clipper = DeltaClipper()
         self._random = generator
-        self._secret = generator.getrandbits(64)
+        self._positions = [generator.random() for _ in range(SKETCH_SIZE)]
         self._measurements: list[Measurement] = []  # used only by the training thread
         self._effects: deque[tuple[str, Effect]] = deque()  # from the training thread to the event loop
         self._stall_s = 0.0
@@ -91,7 +94,8 @@ class DeltaQueue:
                 return
             # An older gradient has already changed the weights from which the delta was computed.
             is_measured = replica.state.step > step and not replica.run.exchange.non_iid
-            sample = delta.take_sample(self._random) if is_measured else None
+            batches = range(len(delta.layout.batches))
+            sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)
             if sample is not None:
                 self._measurements.append(Measurement(exchange, sample, sample.slope(replica.state.weights)))
@@ -132,7 +136,7 @@ class DeltaQueue:
             slope = (slope_before + sample.slope(self._replica.state.weights)) / 2
             if math.isfinite(slope):
                 benefit = -exchange.sign * slope / exchange.sweeps
-                effect = Effect(benefit, exchange.sweeps, exchange.pull, sample.sketch(exchange.sign, self._secret))
+                effect = Effect(benefit, exchange.sweeps, exchange.pull, sample.sketch(exchange.sign, self._positions))
                 self._effects.append((exchange.partner, effect))
         self._measurements.clear()
         self._stall_s += time.perf_counter() - began_s

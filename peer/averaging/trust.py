@@ -46,8 +46,8 @@ MARGIN = 1 / 3
 ZERO_TRUST_SCORE, FULL_TRUST_SCORE = -2.0, -0.5
 """Between these scores, the trust in an ordinary partner grows linearly from 0 to 1."""
 
-MAX_PERSISTENCE = 0.15
-PERSISTENCE_PENALTY = 15.0
+MAX_PERSISTENCE = 0.1
+PERSISTENCE_PENALTY = 20.0
 """Persistence above the median partner's that is tolerated, and the decrease in the score per unit beyond that."""
 
 PERSISTENCE_SWEEPS = 0.25

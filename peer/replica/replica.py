@@ -278,7 +278,8 @@ class Replica:
             is_same_model = (other.generation, other.init_hash) == (own.generation, own.init_hash)
             return other.tokens if is_same_model and clock.limits.are_near(own.round, other.round) else 0
 
-        self._other_weights = [self.run.exchange.work_weight(each.summary.work_weight) for each in sample]
+        weights = [0.0 if each.peer_id in idle else each.summary.work_weight for each in sample]
+        self._other_weights = list(map(self.run.exchange.work_weight, weights))
         self._other_peers = peers
         speeds = [0.0 if each.peer_id in idle else self.run.exchange.speed(each.claims.tokens_per_s) for each in sample]
         clock.others_per_s = combined_speed(clock.work_per_s, speeds, peers, is_trusted=self.run.closed)

@@ -107,7 +107,7 @@ def test_a_sample_of_a_large_delta_is_bounded_and_unbiased(monkeypatch: pytest.M
     layout, random, slopes = SlicedModel({"w": (256, 128)}, "none").layout(range(16)), Random(0), []
     for _ in range(200):
         delta = Delta(layout, torch.ones(256 * 128).numpy().tobytes(), b"")
-        sample = delta.take_sample(random)
+        sample = delta.take_sample(random.sample(range(16), 16))
         delta.add_(0.0, weights)
         slopes.append(sample.slope(weights))
     assert len(set(slopes)) > 10

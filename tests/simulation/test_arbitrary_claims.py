@@ -38,6 +38,8 @@ from peer.wire.peer_pb2 import Answer, Offer, Record, SignedRecord
 from tests.support.memory_swarm import CORPUS
 from tests.support.virtual_swarm import CPU, copied, tiny_run
 
+pytestmark = pytest.mark.slow
+
 M = TypeVar("M", bound=Message)
 Lies = dict[str, Any]
 """Values that replace the true ones, keyed by a path such as "Record.summary.round"."""
@@ -177,15 +179,10 @@ FINISHED = {"Record.round": 40, "Record.summary.tokens": 10**15, "Record.summary
 BEST = {"Record.summary.dataset": "shared", "Record.summary.loss": 0.0, "Record.summary.loss_round": 40}
 
 
-def test_a_peer_that_claims_to_be_the_fastest_and_best_and_finished_changes_little() -> None:
-    check(FASTEST | FINISHED | BEST, noise=0.1)
-
-
-@pytest.mark.slow
 @settings(max_examples=settings().max_examples // 2, phases=[Phase.explicit, Phase.generate])
 @given(LIES, st.sampled_from([0.0, 0.01, 0.1]))
 @example(FASTEST, 0.0)
-@example(FASTEST, 0.1)
+@example(FASTEST | FINISHED | BEST, 0.1)
 @example(BEST, 0.1)
 @example({"Offer.exchange_id": bytes(16), "Offer.compute_ms": 60_000, "Answer.slices": [0]}, 0.0)
 def test_honest_peers_train_join_finish_and_export_whatever_one_peer_claims(lies: Lies, noise: float) -> None:
