@@ -8,9 +8,12 @@ time. Requires Linux and root. Exits with 1 if the two speed-ups differ by more 
 
 from __future__ import annotations
 
+import json
 import math
+import shutil
 import sys
 from argparse import ArgumentParser, Namespace
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -38,6 +41,9 @@ TIMES = (1, 2, 4)
 DOWNLOAD_RATIO = 5
 """Download bandwidth of a home connection, as a multiple of its upload bandwidth."""
 
+QUEUE_PACKETS = 16
+"""Size of a router's queue. The bandwidth is scaled down with the model, so a typical 100 ms would not hold a packet."""
+
 MAX_DIFFERENCE = 0.2
 TIMEOUT_S = 7200.0
 
@@ -60,9 +66,19 @@ def main() -> None:
 def measure(options: Namespace, folder: Path) -> Report:
     """Return a row for each baseline, one for the real swarm and one for the simulated swarm."""
     experiments = {each.label: each for each in Grid.load(GRID, options.data).experiments}
-    real = train_daemons(experiments[SWARM], folder / "swarm")
-    alone = [train_daemons(experiments[f"alone, {times} × the time"], folder / f"alone-{times}") for times in TIMES]
-    simulated = simulate(experiments[SWARM])
+
+    def run_once(label: str, name: str, train: Callable[[Experiment, Path], dict[str, Any]]) -> dict[str, Any]:
+        """Return a run's row, which is reused if the folder of --keep already contains it."""
+        saved = folder / f"{name}.json"
+        if not saved.exists():
+            shutil.rmtree(folder / name, ignore_errors=True)
+            saved.write_text(json.dumps(train(experiments[label], folder / name)))
+        return dict(json.loads(saved.read_text()))
+
+    folder.mkdir(parents=True, exist_ok=True)
+    real = run_once(SWARM, "swarm", train_daemons)
+    alone = [run_once(f"alone, {times} × the time", f"alone-{times}", train_daemons) for times in TIMES]
+    simulated = run_once(SWARM, "simulated", lambda experiment, _: simulate(experiment))
     for row, times in zip(alone, TIMES, strict=True):
         row["speedup"] = times
     for row in (real, simulated):
@@ -91,7 +107,8 @@ def train_daemons(experiment: Experiment, folder: Path) -> dict[str, Any]:
     link = experiment.load_links().peers[0]
     run = replace(experiment.run, model="qwen3", peers=experiment.peers)
     step_s = link.step_s if experiment.peers > 1 else 0.0
-    line = Line(up_mbit=link.up_mbit, down_mbit=DOWNLOAD_RATIO * link.up_mbit, latency_ms=1000 * link.latency_s)
+    queue_ms = QUEUE_PACKETS * 1500 * 8 / (1000 * link.up_mbit)
+    line = Line(link.up_mbit, DOWNLOAD_RATIO * link.up_mbit, latency_ms=1000 * link.latency_s, queue_ms=queue_ms)
     with EmulatedSwarm(run, folder, [line] * experiment.peers) as swarm:
         swarm.start_bootstrap()
         for host in range(1, experiment.peers + 1):
