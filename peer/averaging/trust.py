@@ -36,6 +36,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peer.averaging.slices import Piece
+from peer.core.token_count import LIGHT_PULL
 
 MEMORY_SWEEPS = 4.0
 """Number of sweeps with a partner after which the weight of a measurement has decayed to 1/e."""
@@ -101,6 +102,7 @@ class Record:
         weight: Sum of the weights.
         persistence: Moving average of the cosine between successive deltas of the same piece.
         sketches: The latest direction of each piece, least recently updated first.
+        pull: The pull of the latest delta.
         measured_sweeps: Amount of deltas that have been measured. It does not decay.
         applied_sweeps: Amount of deltas that have been applied. It does not decay.
     """
@@ -111,6 +113,7 @@ class Record:
     weight: float = 0.0
     persistence: float = 0.0
     sketches: dict[Piece, NDArray[np.float32]] = field(default_factory=dict)
+    pull: float = 0.0
     measured_sweeps: float = 0.0
     applied_sweeps: float = 0.0
 
@@ -133,6 +136,7 @@ class Record:
         self.excess_squares = decay**2 * self.excess_squares + excess**2
         self.benefit = decay * self.benefit + weight * effect.benefit
         self.weight = decay * self.weight + weight
+        self.pull = effect.pull
         self.measured_sweeps += effect.sweeps
         if effect.sketch:
             self._compare_direction(effect.sketch, effect.sweeps / sum(piece.size for piece in effect.sketch))
@@ -175,11 +179,11 @@ class PartnerTrust:
 
     @property
     def distrusted(self) -> set[str]:
-        """The partners whose deltas clearly raise the loss."""
+        """The partners whose deltas clearly raise the loss, except for slow ones, which are expected to lag."""
         return {
             partner
             for partner, record in self._records.items()
-            if self._score(record) < DISTRUSTED_SCORE and record.mean_benefit < 0
+            if self._score(record) < DISTRUSTED_SCORE and record.mean_benefit < 0 and record.pull >= LIGHT_PULL
         }
 
     def record_delta(self, partner: str, sweeps: float) -> None:
