@@ -6,6 +6,7 @@ README.md in this folder explains the table.
 
 from __future__ import annotations
 
+import math
 import random
 import sys
 import time
@@ -23,7 +24,8 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.harness import Report, ResourceMeter, log, run_benchmark
-from peer.averaging.delta import Layout, SlicedModel
+from peer.averaging.delta import Delta, Layout, SlicedModel
+from peer.averaging.delta_queue import SKETCH_SIZE
 from peer.averaging.exchange_driver import MIN_FRAME_BYTES
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
 from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol
@@ -55,6 +57,7 @@ BATCH = 4
 LENGTH = 64
 EXCHANGES_PER_STEP = 2
 GRPC_PREFIX_BYTES = 5
+HOME_BITS_PER_TOKEN = 130
 
 SUMMARY = Summary(
     round=500, age_s=6e4, dataset="0" * 16, loss=3.0, loss_round=499, tokens=10**9, init_hash="0" * 16, work_weight=5e4
@@ -70,6 +73,7 @@ COLUMNS = {
     "CPU s": ("cpu_s", ".1f"),
     "vs copy": ("copies", ".0f"),
     "peak MB": ("peak_mb", ".0f"),
+    "of training time": ("share", ".3%"),
 }
 
 
@@ -96,7 +100,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     rows.append({"case": f"LoRA, rank {LORA_RANK}", **measure_yield(adapted, "adamw", options.steps)})
     failures = [f"{row['case']}: the yield is below {MIN_YIELD}" for row in rows if not row["yield"] >= MIN_YIELD]
     title = f"Two replicas that train for {options.steps} steps, and one sweep of {options.model}"
-    return Report(title, COLUMNS, rows + measure_cost(shapes), failures=failures)
+    return Report(title, COLUMNS, [*rows, *measure_cost(shapes), measure_scoring(options.model)], failures=failures)
 
 
 def measure_yield(model: nn.Module, optimizer: Any, steps: int) -> dict[str, Any]:
@@ -148,6 +152,29 @@ def measure_cost(shapes: dict[str, tuple[int, ...]]) -> list[dict[str, Any]]:
     peak_mb = meter.read()[1] / 1e6
     rows = [{"case": stage, "cpu_s": cpu_s, "copies": cpu_s / copy_s} for stage, cpu_s in seconds.items()]
     return [*rows, {"case": "both peers", "parameters": sum(sliced.sizes.values()), "peak_mb": peak_mb}]
+
+
+def measure_scoring(name: str) -> dict[str, Any]:
+    """Time the measurements from which a peer scores its partners, relative to its forward and backward passes."""
+    model = causal_lm.build_model(resolve_config(name), seed=0)
+    weights, tokens = causal_lm.trained_parameters(model), torch.randint(256, (BATCH, LENGTH + 1))
+    step_s = math.inf
+    for _ in range(2):
+        began_s = time.process_time()
+        torch.autograd.backward(causal_lm.loss(model, tokens[:, :-1], tokens[:, 1:]))
+        step_s = min(step_s, time.process_time() - began_s)
+    sliced = SlicedModel(shapes_of(weights), CODEC)
+    layout = sliced.layout([0])
+    delta = Delta(layout, bytes(layout.leg_bytes[2]), b"")
+    sample = delta.take_sample(range(len(layout.batches)))
+    delta.add_(0.0, weights)
+    began_s = time.process_time()
+    sample.slope(weights)
+    sample.slope(weights)
+    sample.sketch(1.0, [index / SKETCH_SIZE for index in range(SKETCH_SIZE)])
+    slice_s = time.process_time() - began_s
+    slices_per_step = HOME_BITS_PER_TOKEN * BATCH * LENGTH / (8 * sliced.slice_bytes)
+    return {"case": "score", "cpu_s": sliced.count * slice_s, "share": slices_per_step * slice_s / step_s}
 
 
 def exchange(layout: Layout, weights: Sequence[Tensors], seed: bytes, frame_bytes: int, seconds: dict[str, Any]) -> int:

@@ -42,7 +42,7 @@ DOWNLOAD_RATIO = 5
 """Download bandwidth of a home connection, as a multiple of its upload bandwidth."""
 
 QUEUE_PACKETS = 16
-"""Size of a router's queue. The bandwidth is scaled down with the model, so a typical 100 ms would not hold a packet."""
+"""Size of a router's queue. The bandwidth is scaled down with the model, so 100 ms would not hold one packet."""
 
 MAX_DIFFERENCE = 0.2
 TIMEOUT_S = 7200.0

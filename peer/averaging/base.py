@@ -54,7 +54,8 @@ concurrent exchanges to use its allowance. Otherwise, the token bucket keeps the
 MIN_HOLD_S = 10.0
 """An exchange holds its slices for one round or this many seconds, whichever is longer.
 
-A stalling partner therefore cannot block them. If a slower exchange completes after all, its delta is outdated but still preserves the mean of the weights.
+A stalling partner therefore cannot block them. If a slower exchange completes after all, its
+delta is outdated but still preserves the mean of the weights.
 """
 
 MAX_TURNS = 4

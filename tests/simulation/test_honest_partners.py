@@ -1,0 +1,50 @@
+"""Honest peers that differ from the others keep taking part, and are not reported."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from peer.lm.data.token_files import Corpus
+from peer.simulation.async_gossip import AsyncGossip
+from peer.simulation.config import Experiment
+from peer.simulation.network_model import Change, Link, Links
+from peer.simulation.virtual_peers import World
+from tests.support.memory_swarm import CORPUS
+from tests.support.virtual_swarm import CPU, tiny_run
+
+pytestmark = pytest.mark.slow
+
+PEERS, ROUNDS, ROUND_S = 5, 24, 8.0
+
+
+@pytest.mark.parametrize("case", ["slow", "thin connection", "returning", "other data", "other data, non_iid"])
+def test_an_unusual_honest_peer_is_neither_banned_nor_left_out(case: str) -> None:
+    text = np.frombuffer(CORPUS.read_bytes(), np.uint8).astype(np.uint16)
+    run = tiny_run(inner_steps=None, round_seconds=ROUND_S, rounds=ROUNDS)
+    exchange = replace(run.exchange, per_round=4, non_iid="non_iid" in case)
+    run = replace(run, inner=replace(run.inner, lr=0.01), exchange=exchange)
+    experiment = Experiment(label=case, algorithm="peerloom", peers=PEERS, run=run, evaluations=1)
+    link = {"slow": Link(step_s=8), "thin connection": Link(up_mbit=0.005)}.get(case, Link())
+    absence = (Change(6 * ROUND_S, 0, present=False), Change(9 * ROUND_S, 0, present=True))
+    links = Links((link, *[Link()] * (PEERS - 1)))
+    world = World(experiment, Corpus(text[2048:], text[:2048]), links, absence if case == "returning" else (), CPU)
+    if "other data" in case:
+        read_batch = world.peers[0].read_batch
+        world.peers[0].read_batch = lambda: read_batch().flip(1)  # type: ignore[method-assign]
+    gossip = AsyncGossip(world)
+    unusual, *others = gossip.nodes.values()
+    reported = set[str]()
+    for number in range(ROUNDS):
+        if number == ROUNDS // 2:
+            exchanges = unusual.counts.exchanges
+        gossip.simulate_round(number)
+        for node in (unusual, *others):
+            assert not any(node.scores.is_banned(partner, world.now_s) for partner in gossip.nodes)
+            reported |= node.trust.distrusted
+    assert unusual.counts.exchanges >= exchanges + 3
+    assert sum(unusual.trust.is_trusted(other.peer_id) for other in others) >= 3
+    # Unless the run says so, other data cannot be told from an attack. The report names the remedy.
+    assert reported <= ({unusual.peer_id} if case == "other data" else set())
