@@ -127,7 +127,7 @@ class BandwidthEstimator:
         by_partner: dict[str, list[float]] = defaultdict(list)
         for name, rate in self._rates:
             by_partner[name].append(rate)
-        votes = sorted(sorted(rates)[3 * len(rates) // 4] for rates in by_partner.values())
+        votes = sorted(sorted(rates)[3 * (len(rates) - 1) // 4] for rates in by_partner.values())
         self.bits_per_s = votes[(2 * len(votes) - 1) // 3]
 
 
