@@ -32,7 +32,7 @@ SMALL_SWARM_SPEED_RATIO = 10.0
 """The ratio for fewer than `MIN_VOTERS` peers. Such a swarm often consists of one fast and one or two slow devices."""
 
 
-def combined_speed(own: float, claims: Sequence[float | None], peers: int, is_trusted: bool = False) -> float:
+def combined_speed(own: float, claims: Sequence[float | None], peers: int, max_ratio: float = MAX_SPEED_RATIO) -> float:
     """Return the combined throughput of all other peers in tokens per second.
 
     Args:
@@ -40,14 +40,14 @@ def combined_speed(own: float, claims: Sequence[float | None], peers: int, is_tr
         claims: Self-reported speeds of a random sample of the other peers. A peer reports None during its first round,
             in which case the median speed is used instead.
         peers: Number of other peers.
-        is_trusted: Whether all peers were invited. Otherwise, the claims are capped, but never below `own`.
+        max_ratio: Cap on each claim (see `MAX_SPEED_RATIO`). The cap is never lower than `own`.
     """
     if not claims:
         return 0.0
     speeds = sorted([own, *(own if claim is None else claim for claim in claims)])
     typical = median_low(speeds)
-    ratio = MAX_SPEED_RATIO if len(speeds) >= MIN_VOTERS else SMALL_SWARM_SPEED_RATIO
-    cap = math.inf if is_trusted else max(own, ratio * speeds[3 * len(speeds) // 4 - 1])
+    ratio = max_ratio if len(speeds) >= MIN_VOTERS else max(max_ratio, SMALL_SWARM_SPEED_RATIO)
+    cap = math.inf if math.isinf(ratio) else max(own, ratio * speeds[3 * len(speeds) // 4 - 1])
     return peers * fmean(typical if claim is None else min(claim, cap) for claim in claims)
 
 

@@ -18,7 +18,7 @@ from torch import Tensor
 from peer.core.member import Claims, Member
 from peer.core.state import SCALARS, State, Tensors, copy_tensors, offloaded_copy
 from peer.core.summary import StateSummary, WeightsStatus
-from peer.core.token_count import combined_speed, partner_pull
+from peer.core.token_count import MAX_SPEED_RATIO, combined_speed, partner_pull
 from peer.optim.outer import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, local_update_norm, momentum_of, outer_step
 from peer.replica.round_clock import RoundClock
 from peer.replica.step_queue import StepQueue, WeightsLock
@@ -98,6 +98,7 @@ class Replica:
         self._names = {weight: name for name, weight in state.weights.items()}
         self._losses: list[Tensor | float] = []
         self._other_weights, self._other_peers = list[float](), 0
+        self._confirmed_per_s = 0.0
         self._last_round: RoundStats | None = None
         # A token count that a majority of peers have reached, and the state revision for which it was computed.
         self._min_tokens = (0, 0)
@@ -145,8 +146,9 @@ class Replica:
     def _adapt(self) -> None:
         """Adapt the outer settings to the swarm. They are not saved, so the first step after a restart sets them."""
         clock = self.clock
+        own_per_s = clock.work_per_s or math.inf
         conditions = Conditions(
-            peers=1 + self._other_peers if self.run.exchange.equal_weights else 1 / clock.speed_share,
+            peers=1 + self._other_peers if self.run.exchange.equal_weights else 1 + self._confirmed_per_s / own_per_s,
             sweep_steps=self.sweep_s / clock.step_s,
             round_steps=clock.round_steps,
             run_steps=clock.run_steps,
@@ -282,7 +284,10 @@ class Replica:
         self._other_weights = list(map(self.run.exchange.work_weight, weights))
         self._other_peers = peers
         speeds = [0.0 if each.peer_id in idle else self.run.exchange.speed(each.claims.tokens_per_s) for each in sample]
-        clock.others_per_s = combined_speed(clock.work_per_s, speeds, peers, is_trusted=self.run.closed)
+        own_per_s, is_closed = clock.work_per_s, self.run.closed
+        clock.others_per_s = combined_speed(own_per_s, speeds, peers, math.inf if is_closed else MAX_SPEED_RATIO)
+        # Steps that are too large for the swarm do more harm than steps that are too small, so no outlier counts here.
+        self._confirmed_per_s = combined_speed(own_per_s, speeds, peers, math.inf if is_closed else 1.0)
         self._min_tokens = median_low([own.tokens, *(tokens_of(each.summary) for each in sample)]), revision
 
     # ------------------------------------------------------------------ saving and replacing the state

@@ -165,12 +165,6 @@ class RoundClock:
         return min(steps, self.budget / work_per_step) if self.budget and work_per_step else steps
 
     @property
-    def speed_share(self) -> float:
-        """The fraction of the swarm's throughput that this peer provides, or 1 before its first step."""
-        own = self.work_per_s
-        return own / (own + self.others_per_s) if own else 1.0
-
-    @property
     def round_s(self) -> float:
         """Expected duration of a round in seconds, or 0 if unknown.
 

@@ -104,7 +104,7 @@ def test_the_budget_is_spent_and_the_decay_complete_at_any_speed(step_s: float, 
 def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
     assert combined_speed(100, [*[100] * 5, 1e12, 1e12], 7) + 100 == pytest.approx(1.75 * 800)
     assert combined_speed(100, [1e12], 1) == 1000
-    assert combined_speed(100, [1e12], 1, is_trusted=True) == 1e12
+    assert combined_speed(100, [1e12], 1, max_ratio=math.inf) == 1e12
     assert combined_speed(100, [100, 1, 1, 1, 1], 5) == pytest.approx(104)
     honest = StateSummary(10, age_s=100, tokens=1000)
     view = SwarmView(honest, {"liar": replace(honest, tokens=10**15)}, 0, RoundLimits(2, 1))
