@@ -1,92 +1,51 @@
-"""Checkpoint scheduling that limits the time spent saving and the amount of data written to disk.
+"""Save periodic checkpoints, the best weights and replaced weights concurrently with training.
 
-In addition to periodic checkpoints, this module saves the weights with the lowest validation loss, as well as any
-weights that are about to be replaced.
+    training thread   ─ step ─┬─ copy ─┬─ step ─ step ─ step ─
+    writer thread             └─ check, hash and write ─ fsync ─ rename ─ prune
+
+Checkpoints are written one at a time, in the order in which they were requested. No copy of the state stays in memory
+after it has been written.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
-from threading import Lock
+from threading import Event
 
 import torch
-from torch import Tensor
 
-from peer.core.state import State, Tensors, all_finite
+from peer.core.state import State, is_out_of_memory
 from peer.core.validation import Validation
+from peer.errors import Cancelled
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Checkpoint
-from peer.storage import checkpoint, retention
-from peer.storage.checkpoint import Label, SavedCheckpoint
-from peer.system import files
+from peer.replica.save_schedule import SaveSchedule
+from peer.storage import checkpoint, retention, staging
+from peer.storage.checkpoint import Contents, Label
+from peer.storage.staging import StagedChunks, StagingBuffer
+from peer.system import files, memory
+from peer.system.profiling import profiled
 from peer.system.progress import activity
 from peer.units import duration
 
-SAVING_SHARE = 0.05
-"""Maximum fraction of wall-clock time spent saving periodic checkpoints."""
-
-WRITE_BYTES_PER_S = 140e9 / 86_400
-"""Maximum average write rate (140 GB per day), chosen to limit SSD wear."""
-
-BURST_S = 1200.0
-"""Burst allowance of the write budget, in seconds.
-
-The allowance makes it possible to save a checkpoint after every round in short runs with small models.
-"""
-
-MAX_WAIT_S = 3600.0
-"""Maximum time, in seconds, by which the write budget can delay a checkpoint."""
-
 logger = logging.getLogger(__name__)
-
-
-class SaveSchedule:
-    """Limits how often checkpoints are saved, based on their size and the time it takes to save them.
-
-    Attributes:
-        took_s: Duration of the last save attempt in seconds, or 0 if there has been none.
-    """
-
-    def __init__(self, clock: Callable[[], float] = time.monotonic, bytes_per_s: float = WRITE_BYTES_PER_S) -> None:
-        self.took_s = 0.0
-        self._clock, self._bytes_per_s = clock, bytes_per_s
-        self._time_due_s = self._bytes_due_s = clock() - BURST_S
-
-    @property
-    def due(self) -> bool:
-        """Whether the time budget and the write budget both allow another checkpoint."""
-        return self._clock() >= max(self._time_due_s, self._bytes_due_s)
-
-    def charge_bytes(self, size_bytes: int) -> None:
-        """Count the size of a write against the write budget."""
-        now_s = self._clock()
-        due_s = max(self._bytes_due_s, now_s - BURST_S) + size_bytes / self._bytes_per_s
-        self._bytes_due_s = min(due_s, now_s + MAX_WAIT_S)
-
-    @contextmanager
-    def charge_time(self) -> Iterator[None]:
-        """Context manager that counts the duration of the enclosed block against the time budget."""
-        began_s = self._clock()
-        yield
-        self.took_s = self._clock() - began_s
-        self._time_due_s = began_s + self.took_s / SAVING_SHARE
 
 
 class Checkpointer:
     """Writes a peer's checkpoints.
 
-    The methods are thread-safe, but the state passed to a method must not be modified during the call.
-
-    A copy of the best weights is kept in CPU memory and written with the next checkpoint. Disk errors do not stop
-    training: an alarm is raised when saving first fails, and cleared when saving succeeds again.
+    Only one thread at a time may call the methods. A state may be modified as soon as the call has returned. Failures
+    do not stop training: an alarm is raised when saving first fails, and cleared when a full checkpoint is saved again.
 
     Args:
-        home: The peer's home directory.
+        home: The peer's home directory. `close` must be called before the directory is unlocked.
         run_id: The id of the run.
         events: Event log that receives `Checkpoint` and `Alarm` events.
         max_bytes: Disk budget for checkpoints, in bytes. The default depends on the model size.
@@ -95,7 +54,8 @@ class Checkpointer:
         schedule: The schedule that determines when a checkpoint is due.
 
     Attributes:
-        best: The lowest loss on the most recently used validation set. This value persists across restarts.
+        has_skipped_best: Whether the write budget has kept the best weights so far from being saved. If so, the next
+            periodic checkpoint should be validated, so that it can take their place.
     """
 
     def __init__(
@@ -107,117 +67,178 @@ class Checkpointer:
         lost: Callable[[], bool] = lambda: False,
         schedule: SaveSchedule | None = None,
     ) -> None:
-        self._home, self._run_id, self._events, self._max_bytes, self._lost = home, run_id, events, max_bytes, lost
-        self._schedule, self._lock = schedule or SaveSchedule(), Lock()
-        self._errno: int | None = None
-        saved = checkpoint.managed_entries(home, run_id)
-        self._best_by_series = {key: entry.validation for key, entry in retention.best_by_series(saved).items()}
-        self._unsaved_best: dict[retention.Series, tuple[State, Label]] = {}
-        self.best: Validation | None = entry.validation if (entry := retention.current_best(saved)) else None
+        self._home = home
+        self._run_id = run_id
+        self._events = events
+        self._max_bytes = max_bytes
+        self._lost = lost
+        self._schedule = schedule or SaveSchedule()
+        self._writer = ThreadPoolExecutor(1, "checkpoint", initializer=torch.set_num_threads, initargs=(1,))
+        self._last_write: Future[None] | None = None
+        self._last_full_write: Future[None] | None = None
+        self._buffer = StagingBuffer()
+        self._largest_bytes = 0
+        self._closed = Event()
+        self._failure = ""
+        # The lowest loss of each series among the checkpoints that are on disk or waiting for the writer.
+        self._best_losses = self._read_best_losses()
+        self.has_skipped_best = False
 
-    def record_validation(self, state: State) -> None:
-        """Record the validation loss of `state` and, if it is the lowest so far, copy the weights."""
-        if (validation := state.validation) is None:
-            return
-        series = validation.dataset, state.generation
-        with self._lock:
-            best = self._best_by_series.get(series)
-            if (best is None or validation.loss < best.loss) and all_finite(state.weights):
-                best = self._best_by_series[series] = validation
-                # Free the previous copy before allocating a new one.
-                self._unsaved_best.pop(series, None)
-                weights, fixed, buffers = map(_copy_to_cpu, (state.weights, state.fixed, state.buffers))
-                copy = replace(state, weights=weights, fixed=fixed, buffers=buffers, anchor={}, inner={})
-                self._unsaved_best[series] = copy, Label("best", measured=True, time=time.time())
-            self.best = best
+    @property
+    def best(self) -> Validation | None:
+        """The lowest loss of any checkpoint on the most recently used validation set."""
+        entry = retention.current_best(checkpoint.managed_entries(self._home, self._run_id))
+        return entry.validation if entry else None
 
     @property
     def is_due(self) -> bool:
-        """Whether the budgets allow a periodic checkpoint. The first checkpoint is always allowed."""
-        return self._schedule.due
+        """Whether the last full checkpoint is complete and the budgets allow another. The first is always allowed."""
+        return (self._last_full_write is None or self._last_full_write.done()) and self._schedule.is_due
 
+    def save_in_background(self, state: State, measured: bool = False) -> None:
+        """Start saving a checkpoint from which training can resume.
+
+        Args:
+            state: The complete state.
+            measured: Whether ``state.validation`` was measured on these weights, which may make them the best weights.
+        """
+        if measured and self._failure:
+            self.keep_if_best(state)  # The weights alone may still fit on the disk.
+        self._stage(state, Label(measured=measured))
+        self._last_full_write = self._last_write
+
+    def keep_if_best(self, state: State, force: bool = False) -> None:
+        """Start saving the weights if their loss is the lowest of any checkpoint and the write budget allows it.
+
+        Args:
+            state: A state whose ``validation`` was measured on its weights.
+            force: Whether to ignore the write budget.
+        """
+        if state.validation is None or state.validation.loss >= self._best_loss(state.validation, state.generation):
+            return
+        if force or self._schedule.best.is_due:
+            # Charge the budget now, because the next validation may come before the write has completed.
+            self._schedule.best.charge(sum(each.numel() * each.element_size() for each in state.model_tensors.values()))
+            self._stage(state, Label("best", measured=True))
+        else:
+            self.has_skipped_best = True
+
+    def keep_replaced(self, state: State) -> None:
+        """Start saving weights that are about to be replaced."""
+        self._stage(state, Label("replaced"))
+
+    @profiled("save_checkpoint")
     def save(self, state: State) -> bool:
-        """Save a checkpoint from which training can resume.
+        """Wait for the writer, and then save a full checkpoint on the calling thread, which needs no staging buffer.
 
         Returns:
             True on success, or False if the state is not finite, the write failed, or the home directory is no longer
             available.
         """
-        with self._lock, self._schedule.charge_time():
-            if (saved := self._write_with_best(state, "regular")) is None:
-                return False
-            self._events.write(Checkpoint(state.round, str(saved.path), saved.size_bytes, saved.seconds))
-            if self._errno is not None and not self._unsaved_best:
-                self._errno = None
-                self._events.write(Alarm("saving", False, f"saved a checkpoint at round {state.round}"))
-            return True
+        self.flush()
+        return self._write(checkpoint.contents_of(state, self._run_id, Label()))
 
-    def keep_replaced(self, state: State) -> Path | None:
-        """Save weights that are about to be replaced.
+    def flush(self) -> None:
+        """Wait until every checkpoint that has been started is on disk or has failed."""
+        if self._last_write is not None:
+            self._last_write.result()
 
-        Returns:
-            The path of the checkpoint, or None if saving failed.
-        """
-        with self._lock:
-            saved = self._write_with_best(state, "replaced")
-        return saved.path if saved else None
+    def close(self) -> None:
+        """Cancel any unfinished checkpoints and wait for the writer to stop. Nothing is written afterwards."""
+        self._closed.set()
+        self._writer.shutdown()
 
-    def _write_with_best(self, state: State, kind: retention.Kind) -> SavedCheckpoint | None:
-        """Write `state` to disk, along with any best weights that have not been saved yet.
+    @profiled("stage_checkpoint")
+    def _stage(self, state: State, label: Label) -> None:
+        if self._is_cancelled():
+            return
+        contents = checkpoint.contents_of(state, self._run_id, label)
+        if label.measured and (validation := state.validation):
+            loss = min(validation.loss, self._best_loss(validation, state.generation))
+            self._best_losses[validation.dataset, state.generation] = loss
+            self.has_skipped_best = False
+        self._largest_bytes = max(self._largest_bytes, contents.size_bytes)
+        max_bytes = staging.host_bytes(self._largest_bytes, memory.available_bytes() + self._buffer.used_bytes)
+        staged = StagedChunks(self._buffer, max_bytes)
+        try:
+            self._last_write = self._writer.submit(self._write_staged, replace(contents, chunks=staged), staged)
+            with activity("saving a checkpoint"):
+                staged.fill(contents.chunks, contents.size_bytes)
+        except (OSError, RuntimeError, MemoryError) as error:
+            if not (isinstance(error, OSError) or is_out_of_memory(error)):
+                raise
+            self._report_failure("memory", "out of memory; close other programs")
+        finally:
+            staged.close()
 
-        If the best weights are identical to the weights of `state`, a single checkpoint is written for both.
-        """
-        same = next((key for key, (best, _) in self._unsaved_best.items() if _is_same_model(best, state)), None)
-        for series in [key for key in self._unsaved_best if key != same]:
-            self._write_best(series)
-        saved = self._write(state, Label(kind, measured=same is not None))
-        if same is not None:
-            if saved:
-                del self._unsaved_best[same]
-            else:
-                # Saving only the weights may still succeed, because they need less disk space and may be finite even if
-                # the optimizer state is not.
-                self._write_best(same)
-        return saved
+    def _write_staged(self, contents: Contents, staged: StagedChunks) -> None:
+        """Write a checkpoint on the writer thread."""
+        try:
+            if self._is_superseded(contents):
+                return
+            is_saved = self._write(contents)
+        except Exception as error:  # noqa: BLE001  no caller is waiting for the result
+            is_saved = False
+            self._report_failure(type(error).__name__, f"{error!r}; please report this error")
+        finally:
+            staged.discard()
+        if contents.label.measured and not is_saved:
+            self._best_losses = self._read_best_losses()
+        if contents.label.kind == "replaced" and not is_saved:
+            logger.warning("the weights of round %d could not be saved before they were replaced", contents.state.round)
 
-    def _write_best(self, series: retention.Series) -> None:
-        if self._write(*self._unsaved_best[series]):
-            del self._unsaved_best[series]
+    def _is_superseded(self, contents: Contents) -> bool:
+        """Return whether `contents` holds best weights, and better weights are already waiting for the writer."""
+        state = contents.state
+        if contents.label.kind != "best" or state.validation is None:
+            return False
+        return self._best_loss(state.validation, state.generation) < state.validation.loss
 
     @activity("saving a checkpoint")
-    def _write(self, state: State, label: Label) -> SavedCheckpoint | None:
-        if self._lost():
-            return None
+    def _write(self, contents: Contents) -> bool:
+        kind = contents.label.kind
+        round = contents.state.round
         try:
-            saved = checkpoint.save(self._home, state, self._run_id, label, self._max_bytes)
+            with self._schedule.charge_time() if kind == "regular" else nullcontext():
+                saved = checkpoint.write(self._home, contents, self._max_bytes, self._is_cancelled)
+        except Cancelled:
+            return False
         except checkpoint.NonFiniteState as error:
             logger.warning("%s, so it was not saved", error)
-            return None
+            return False
         except OSError as error:
-            self._report_disk_error(error, state)
-            return None
-        self._schedule.charge_bytes(saved.size_bytes)
-        return saved
+            if not self._is_cancelled():
+                self._report_failure(str(error.errno), files.disk_error_advice(error, self._home, contents.size_bytes))
+            return False
+        if kind == "replaced":
+            logger.info("saved the previous weights (round %d) to '%s'", round, saved.path)
+        elif kind == "regular":
+            self._schedule.periodic.charge(saved.size_bytes)
+            self._events.write(Checkpoint(round, str(saved.path), saved.size_bytes, saved.seconds))
+            if self._failure:
+                self._failure = ""
+                self._events.write(Alarm("saving", False, f"saved a checkpoint at round {round}"))
+        return True
 
-    def _report_disk_error(self, error: OSError, state: State) -> None:
-        if error.errno == self._errno:
+    def _report_failure(self, cause: str, advice: str) -> None:
+        """Raise the alarm, unless it has already been raised for the same cause."""
+        if cause == self._failure:
             return
-        self._errno = error.errno
+        self._failure = cause
         last = checkpoint.newest(self._home)
         if last is None:
             stands = "no checkpoint exists yet"
         else:
             stands = f"the checkpoint of round {last.round}, {duration(max(0.0, time.time() - last.time))} old, is kept"
-        why = files.disk_error_advice(error, self._home, checkpoint.size_of(state))
-        detail = f"cannot save a checkpoint: {why}. Saving is retried every round, and {stands}"
+        detail = f"cannot save a checkpoint: {advice}. Saving is retried every round, and {stands}"
         self._events.write(Alarm("saving", True, detail))
 
+    def _is_cancelled(self) -> bool:
+        return self._closed.is_set() or self._lost()
 
-def _copy_to_cpu(tensors: Mapping[str, Tensor]) -> Tensors:
-    return {name: tensor.detach().to("cpu", copy=True) for name, tensor in tensors.items()}
+    def _best_loss(self, validation: Validation, generation: int) -> float:
+        return self._best_losses.get((validation.dataset, generation), math.inf)
 
-
-def _is_same_model(copy: State, state: State) -> bool:
-    return copy.validation == state.validation and all(
-        torch.equal(copy.weights[name], weight.cpu()) for name, weight in state.weights.items()
-    )
+    def _read_best_losses(self) -> dict[retention.Series, float]:
+        best = retention.best_by_series(checkpoint.managed_entries(self._home, self._run_id))
+        return {series: entry.validation.loss for series, entry in best.items() if entry.validation}

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 
 from peer.core.member import Member
@@ -24,8 +22,6 @@ MIN_PATIENCE_S = 20.0
 The bound gives other peers enough time to read a new record and respond to it.
 """
 
-logger = logging.getLogger(__name__)
-
 
 class StateManager:
     """Validates, saves and replaces the state of a replica. These operations run between inner steps.
@@ -43,38 +39,50 @@ class StateManager:
         self.policy = ReplacementPolicy(MIN_PATIENCE_S)
         self._capture = capture or (lambda: replace(self.replica.state, inner=self.replica.inner_state))
 
+    def end_round(self, training_loss: float, cancelled: Callable[[], bool] = bool) -> None:
+        """Validate the model and start saving a checkpoint, if they are due."""
+        checkpoints = self.checkpoints
+        is_save_due = checkpoints is not None and checkpoints.is_due
+        may_be_best = checkpoints is not None and is_save_due and checkpoints.has_skipped_best
+        is_measured = False
+        if (self.validator.is_due or may_be_best) and not self.replica.clock.run_is_over:
+            is_measured = self._validate(training_loss, cancelled)
+        if checkpoints is None or self.replica.weights_status != "trained":
+            return
+        if is_save_due:
+            checkpoints.save_in_background(self._capture(), is_measured)
+        elif is_measured:
+            checkpoints.keep_if_best(self.replica.state)
+
     def validate(self, training_loss: float = math.nan, cancelled: Callable[[], bool] = bool) -> None:
-        """Measure and log the validation loss. If the loss is not finite, the weights are marked as missing."""
-        with suppress(Cancelled):
-            if self.validator.dataset and (validation := self.validator.measure({}, cancelled)):
-                if math.isfinite(validation.loss):
-                    self._record(validation, training_loss)
-                else:
-                    self.replica.weights_status = "missing"
+        """Validate the model now, and keep its weights if they are the best, regardless of the write budget."""
+        if self._validate(training_loss, cancelled) and self.checkpoints is not None:
+            self.checkpoints.keep_if_best(self.replica.state, force=True)
 
     def save(self) -> bool:
-        """Save the state, falling back to the anchor if the weights are not finite.
+        """Save the state and wait until all checkpoints are on disk. If the weights are not finite, use the anchor.
 
         Returns:
             False if saving was attempted and failed, otherwise True.
         """
-        if self.checkpoints is None or self.replica.weights_status != "trained":
+        if self.checkpoints is None:
+            return True
+        if self.replica.weights_status != "trained":
+            self.checkpoints.flush()
             return True
         state = self._capture()
         return self.checkpoints.save(state if all_finite(state.weights) else reset_to_anchor(state))
 
     def replace_state(self, state: State) -> None:
-        """Replace the state using `Replica.catch_up`, saving a checkpoint before and after the replacement."""
+        """Replace the state using `Replica.catch_up`, and start saving a checkpoint before and after doing so."""
         own = self.replica.state
         if self.checkpoints is not None and self.replica.weights_status == "trained":
-            if (path := self.checkpoints.keep_replaced(own)) is not None:
-                logger.info("saved the previous weights (round %d) to '%s'", own.round, path)
-            else:
-                logger.warning("the weights of round %d could not be saved before they were replaced", own.round)
+            self.checkpoints.keep_replaced(own)
         if state.generation != own.generation:
             self.validator.monitor = ValidationMonitor()
         self.replica.catch_up(state)
-        self.save()
+        if self.checkpoints is not None:
+            self.checkpoints.save_in_background(self._capture())
 
     def view(self, members: Sequence[Member] = ()) -> SwarmView:
         """Build the input to the replacement rule from the state summaries of this peer and of `members`."""
@@ -133,10 +141,23 @@ class StateManager:
             replica.set_round(decision.round, vote_on_tokens(view, decision.round))
         return decision
 
-    def _record(self, validation: Validation, training_loss: float = math.nan) -> None:
+    def _validate(self, training_loss: float, cancelled: Callable[[], bool]) -> bool:
+        """Measure and log the validation loss. If the loss is not finite, the weights are marked as missing.
+
+        Returns:
+            Whether a finite loss was measured.
+        """
+        try:
+            validation = self.validator.measure({}, cancelled) if self.validator.dataset else None
+        except Cancelled:
+            return False
+        if validation is None:
+            return False
+        if not math.isfinite(validation.loss):
+            self.replica.weights_status = "missing"
+            return False
         self.validator.record(validation, training_loss)
-        if self.checkpoints is not None:
-            self.checkpoints.record_validation(replace(self.replica.state))
+        return True
 
     def _measure_own_weights(self, dataset: str, cancelled: Callable[[], bool]) -> StateSummary:
         """Return this peer's summary with a new validation loss measured on the given dataset."""
@@ -146,7 +167,9 @@ class StateManager:
         if not math.isfinite(validation.loss):
             return replace(self.replica.summary, weights="missing")
         if dataset:
-            self._record(validation)
+            self.validator.record(validation)
+            if self.checkpoints is not None:
+                self.checkpoints.keep_if_best(self.replica.state)
         return replace(self.replica.summary, validation=validation)
 
     def _check_anchor(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:

@@ -26,22 +26,22 @@ import os
 import re
 import shutil
 import time
-from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save_file
 from torch import Tensor
 
 from peer.core.state import SCALARS, State, Tensors, all_finite
 from peer.core.validation import Validation
-from peer.errors import ConfigError
-from peer.storage import retention
+from peer.errors import Cancelled, ConfigError
+from peer.storage import retention, tensor_file
+from peer.storage.tensor_file import Chunk, Layout
 from peer.system import files
 
 FORMAT = 5
@@ -83,6 +83,30 @@ class Label:
     kind: retention.Kind = "regular"
     measured: bool = False
     time: float | None = None
+
+
+@dataclass(frozen=True)
+class Contents:
+    """Everything that `write` needs to write a checkpoint. Only `chunks` refers to the tensors of the state.
+
+    Attributes:
+        state: The counters and the validation result of the state, without tensors.
+        parts: For each file, the result of `encode_tree` for each part of the state.
+        layouts: The layout of each file.
+        chunks: The data of all files, in the order of `layouts`.
+    """
+
+    run_id: str
+    state: State
+    label: Label
+    parts: dict[str, dict[str, Any]]
+    layouts: dict[str, Layout]
+    chunks: Iterator[Chunk]
+
+    @property
+    def size_bytes(self) -> int:
+        """Total size of the tensor files in bytes."""
+        return sum(layout.size_bytes for layout in self.layouts.values())
 
 
 @dataclass(frozen=True)
@@ -318,7 +342,11 @@ def load(home: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
 
 
 def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheckpoint:
-    """Load a single checkpoint into CPU memory.
+    """Verify a single checkpoint and map its tensors into CPU memory.
+
+    The operating system reads the tensors when they are used and can evict them again, so a checkpoint may be larger
+    than the available memory. Modifying a tensor does not change the file. If the checkpoint is deleted, its disk space
+    is freed only after the tensors have been deleted too.
 
     For a weights-only checkpoint, the anchor is set to the weights, and the inner optimizer state is empty.
 
@@ -342,18 +370,26 @@ def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
     if {*OPTIMIZER_PARTS} & {*parts} and OPTIMIZER in metadata["files"] and os.path.exists(path / OPTIMIZER):
         _read_tensors(path / OPTIMIZER, metadata, parts, state)
     elif "anchor" in parts:
-        state.anchor = {name: weight.clone() for name, weight in state.weights.items()}
+        state.anchor = _map_parts(path / WEIGHTS, metadata, ["weights"])["weights"]
     return LoadedCheckpoint(state if "weights" in parts else replace(state, weights={}), path, metadata["time"])
 
 
 def _read_tensors(file: Path, metadata: dict[str, Any], parts: Collection[str], state: State) -> None:
     _verify(file, metadata)
+    for part, value in _map_parts(file, metadata, parts).items():
+        setattr(state, part, value)
+
+
+def _map_parts(file: Path, metadata: dict[str, Any], parts: Collection[str]) -> dict[str, Any]:
+    def read_tensor(key: str) -> Tensor:
+        tensor: Tensor = tensors.get_tensor(key)
+        # Registered objects keep the tensors that they are given, which would keep the whole file mapped.
+        return tensor.clone() if _part_of(key) == "extra" else tensor
+
+    trees = metadata["files"][file.name]["parts"]
     try:
         with safe_open(file, framework="pt") as tensors:
-            for part, tree in metadata["files"][file.name]["parts"].items():
-                # Clone the tensors so that they are not views of the memory-mapped file.
-                if part in parts:
-                    setattr(state, part, _decode_tree(tree, lambda key: tensors.get_tensor(key).clone()))
+            return {part: _decode_tree(tree, read_tensor) for part, tree in trees.items() if part in parts}
     except (OSError, SafetensorError) as error:
         raise DamagedCheckpoint(file.parent, f"{file.name}: {error}") from error
 
@@ -366,7 +402,8 @@ def save(
 ) -> SavedCheckpoint:
     """Save a checkpoint and apply the retention policy.
 
-    The tensors are written without being copied. The caller must hold the lock on the home directory.
+    The tensors are written in small chunks, without a copy of the state. The caller must hold the lock on the home
+    directory.
 
     Args:
         home: The peer's home.
@@ -380,25 +417,60 @@ def save(
         NonFiniteState: If the weights or the optimizer state to be written contain NaN or infinity.
         OSError: If the disk is full or not writable.
     """
-    started_s, label, folder = time.monotonic(), label or Label(), home / "checkpoints"
-    if label.kind != "regular":
-        state = replace(state, anchor={}, inner={}, extra={})
-    if not (state.is_finite and all_finite(_encode(state, ("anchor", "inner"))[1])):
-        raise NonFiniteState(f"the state of round {state.round} contains NaN or infinity")
+    return write(home, contents_of(state, run_id, label or Label()), max_bytes)
+
+
+def contents_of(state: State, run_id: str, label: Label) -> Contents:
+    """Prepare a state for `write`. The elements of its tensors are not read until the chunks are consumed.
+
+    Raises:
+        ConfigError: If the state contains an object that can only be saved with pickle.
+    """
+    parts: dict[str, dict[str, Any]] = {}
+    tensors: dict[str, Tensors] = {}
+    parts[WEIGHTS], tensors[WEIGHTS] = _encode(state, MODEL_PARTS)
+    if label.kind == "regular":
+        parts[OPTIMIZER], tensors[OPTIMIZER] = _encode(state, OPTIMIZER_PARTS)
+    return Contents(
+        run_id=run_id,
+        state=State({}, validation=state.validation, **{key: getattr(state, key) for key in SCALARS}),
+        label=replace(label, time=time.time()) if label.time is None else label,
+        parts=parts,
+        layouts={name: tensor_file.layout_of(each) for name, each in tensors.items()},
+        chunks=chain.from_iterable(map(tensor_file.chunks_of, tensors.values())),
+    )
+
+
+def write(
+    home: Path, contents: Contents, max_bytes: int | None = None, cancelled: Callable[[], bool] = bool
+) -> SavedCheckpoint:
+    """Write a checkpoint and apply the retention policy. See `save` for the other arguments and errors.
+
+    Raises:
+        Cancelled: If `cancelled` returns True or the chunks end early. No checkpoint is added in that case.
+    """
+    started_s = time.monotonic()
+    folder = home / "checkpoints"
+    state = contents.state
+    run_id = contents.run_id
+    if cancelled():
+        raise Cancelled
     number = 1 + max(map(_save_number, checkpoint_paths(folder)), default=0)
     name = f"round-{state.round:08d}-step-{state.step:08d}-save-{number:08d}"
     unfinished = folder / f"{NEW}{name}"
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         _remove_leftovers(folder)
-        ensure_free_space(home, size_of(state), run_id)
+        ensure_free_space(home, contents.size_bytes, run_id)
         unfinished.mkdir(mode=0o700)
-        size_bytes = _write(unfinished, state, run_id, label)
+        _write_files(unfinished, contents, _checked_chunks(contents, cancelled))
+        if cancelled():
+            raise Cancelled
         (folder / MANAGED).mkdir(exist_ok=True)
         (folder / MANAGED / name).touch()
         unfinished.rename(folder / name)
         _fsync(folder)
-    except OSError:
+    except BaseException:
         shutil.rmtree(unfinished, ignore_errors=True)
         raise
     # If pruning fails, it is retried at the next save.
@@ -406,12 +478,7 @@ def save(
         found = managed_entries(home, run_id)
         default = max((retention.default_budget(each.weights_bytes, each.optimizer_bytes) for each in found), default=0)
         _prune(found, retention.plan_retention(found, max_bytes or default))
-    return SavedCheckpoint(folder / name, size_bytes, time.monotonic() - started_s)
-
-
-def size_of(state: State) -> int:
-    """Return the size in bytes of a state's checkpoint, accurate to a few kilobytes."""
-    return sum(tensor.numel() * tensor.element_size() for tensor in _encode(state, PARTS)[1].values())
+    return SavedCheckpoint(folder / name, contents.size_bytes, time.monotonic() - started_s)
 
 
 def ensure_free_space(home: Path, size_bytes: int, run_id: str) -> None:
@@ -465,34 +532,39 @@ def _remove_leftovers(folder: Path) -> None:
         shutil.rmtree(left, ignore_errors=True)
 
 
-def _write(folder: Path, state: State, run_id: str, label: Label) -> int:
-    contents = {WEIGHTS: MODEL_PARTS, OPTIMIZER: OPTIMIZER_PARTS}
-    if label.kind != "regular":
-        del contents[OPTIMIZER]
+def _write_files(folder: Path, contents: Contents, chunks: Iterator[Chunk]) -> None:
+    state = contents.state
     metadata: dict[str, Any] = {
         "format": FORMAT,
-        "run_id": run_id,
+        "run_id": contents.run_id,
         **{key: getattr(state, key) for key in SCALARS},
         "validation": state.validation and asdict(state.validation),
-        **asdict(replace(label, time=time.time()) if label.time is None else label),
-        "files": {name: _write_tensors(folder / name, *_encode(state, parts)) for name, parts in contents.items()},
+        **asdict(contents.label),
+        "files": {},
     }
+    for name, layout in contents.layouts.items():
+        sha256 = tensor_file.write(folder / name, layout, chunks)
+        metadata["files"][name] = {"size_bytes": layout.size_bytes, "sha256": sha256, "parts": contents.parts[name]}
     (folder / ABOUT).write_text(json.dumps({**metadata, "check": check(metadata)}) + "\n")
     _fsync(folder / ABOUT)
     _fsync(folder)
-    return sum(file["size_bytes"] for file in metadata["files"].values())
 
 
-def _write_tensors(path: Path, parts: dict[str, Any], tensors: Tensors) -> dict[str, Any]:
-    tensors = {name: tensor.detach().to_dense().contiguous() for name, tensor in tensors.items()}
-    users = Counter(tensor.untyped_storage().data_ptr() for tensor in tensors.values())
-    shared = {
-        name: each.cpu().clone() for name, each in tensors.items() if users[each.untyped_storage().data_ptr()] > 1
-    }
-    with files.system_errors(path):
-        save_file(tensors | shared, path)  # safetensors refuses tensors that share memory
-    _fsync(path)
-    return {"size_bytes": path.stat().st_size, "sha256": _file_digest(path), "parts": parts}
+def _checked_chunks(contents: Contents, cancelled: Callable[[], bool]) -> Iterator[Chunk]:
+    """Yield the chunks, checking each of them as `State.is_finite` would, and the optimizer state like the weights."""
+    for name, values in contents.chunks:
+        if cancelled():
+            raise Cancelled
+        part = _part_of(name)
+        has_nan = part == "buffers" and values.isnan().any()
+        if has_nan or (part in ("weights", "anchor", "inner") and not all_finite({name: values})):
+            raise NonFiniteState(f"the state of round {contents.state.round} contains NaN or infinity")
+        yield name, values
+
+
+def _part_of(key: str) -> str:
+    """Return the part of the state that a tensor belongs to, given its name in a file."""
+    return key.partition("/")[0]
 
 
 def _encode(state: State, parts: Sequence[str]) -> tuple[dict[str, Any], Tensors]:

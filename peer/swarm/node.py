@@ -102,6 +102,7 @@ class Node:
         self._last_round = MAX_ROUNDS
         self._tasks: list[asyncio.Task[None]] = []
         self.end: Stop | None = None
+        self.checkpoints: Checkpointer | None = None
         self.pause_hooks: list[Callable[[], None]] = []
         self._main = asyncio.create_task(self._run())
 
@@ -193,10 +194,7 @@ class Node:
         self.events.write(event)
         info.data_wait_s = 0.0
         replica.observe_swarm(self.members.live, self.members.count)
-        if self.manager.validator.is_due and not replica.clock.run_is_over:
-            self.manager.validate(stats.loss, self._gate.closed.is_set)
-        if self.checkpoints.is_due:
-            self.manager.save()
+        self.manager.end_round(stats.loss, self._gate.closed.is_set)
 
     def stop(self) -> None:
         """Ask the peer to leave the swarm. This method can be called from any thread."""
@@ -209,11 +207,17 @@ class Node:
         """
         self._is_closing = True
         self.stop()
-        self.wait_until(bool)
-        if self._has_replica:
-            with self.replica.queue.owner:  # Another thread may still be saving a checkpoint.
-                # Drain the queue so that no job from a cancelled caller runs after the home directory is unlocked.
-                self.replica.queue.serve()
+        try:
+            self.wait_until(bool)
+            if self._has_replica:
+                with self.replica.queue.owner:  # Another thread may still be staging a checkpoint.
+                    # Drain the queue so that no job from a cancelled caller runs after the home directory is unlocked.
+                    self.replica.queue.serve()
+                    if self.checkpoints is not None:
+                        self.checkpoints.flush()
+        finally:
+            if self.checkpoints is not None:
+                self.checkpoints.close()
         if (failure := self._main.exception() or (error if isinstance(error, Exception) else None)) is not None:
             self.end = Stop(self._round, "error", str(failure) if isinstance(failure, PeerError) else repr(failure))
         assert self.end is not None

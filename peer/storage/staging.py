@@ -1,0 +1,149 @@
+"""A bounded buffer in CPU memory that carries checkpoints from the training thread to the thread that writes them.
+
+The writer starts with the first chunk, and memory is returned to the operating system as soon as it has been written.
+If a checkpoint fits into the buffer, training waits for one copy. Otherwise, training also waits until the writer has
+taken the excess. A model of any size can therefore be saved on a machine with little memory.
+
+`torch.distributed.checkpoint.async_save` is not used, because it stages the entire state, pickles its metadata and
+computes no checksums.
+"""
+
+from __future__ import annotations
+
+import mmap
+from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
+from threading import Condition
+
+import torch
+from torch import Tensor
+
+from peer.storage.tensor_file import CHUNK_BYTES, Chunk
+
+BLOCK_BYTES = 32 << 20
+"""The unit in which memory is requested from the operating system."""
+
+OVERHEAD_BYTES = 2 * BLOCK_BYTES + CHUNK_BYTES
+"""Memory in addition to the staged chunks: the partly used first and last blocks, and the writer's current chunk."""
+
+MIN_HOST_BYTES = 128 << 20
+ALIGNMENT_BYTES = 16
+
+
+def host_bytes(checkpoint_bytes: int, available_bytes: int) -> int:
+    """Return the peak CPU memory that checkpointing uses, in bytes.
+
+    Checkpointing needs `MIN_HOST_BYTES`. To shorten the stall, it uses up to half of the available memory, but no more
+    than two checkpoints take, because a peer saves both before and after it replaces its state. The memory is held only
+    during a save. Loading needs none, because checkpoints are memory-mapped.
+
+    Args:
+        checkpoint_bytes: Size of a full checkpoint.
+        available_bytes: CPU memory that nothing else uses. Pass 0 to obtain the minimum.
+    """
+    return max(MIN_HOST_BYTES, min(2 * checkpoint_bytes + OVERHEAD_BYTES, available_bytes // 2))
+
+
+class StagingBuffer:
+    """The memory that all staged checkpoints share. One thread fills the buffer, and another thread empties it.
+
+    Attributes:
+        changed: The condition that guards the buffer and its queues.
+        used_bytes: Total size of the chunks that are waiting for the writer.
+    """
+
+    def __init__(self) -> None:
+        self.changed = Condition()
+        self.used_bytes = 0
+
+
+class StagedChunks:
+    """The queue of one checkpoint's chunks. The training thread calls `fill`, and the writer iterates.
+
+    Args:
+        buffer: The buffer that the chunks count against.
+        max_bytes: Maximum memory of the whole buffer while this queue is filled (see `host_bytes`).
+    """
+
+    def __init__(self, buffer: StagingBuffer, max_bytes: int) -> None:
+        self._buffer = buffer
+        self._capacity_bytes = max_bytes - OVERHEAD_BYTES
+        self._chunks: deque[Chunk] = deque()
+        self._is_open = True
+
+    def fill(self, chunks: Iterable[Chunk], size_bytes: int) -> None:
+        """Copy `chunks`, whose total size is about `size_bytes`. Blocks while the buffer is full.
+
+        Returns early if the writer discards the queue.
+
+        Raises:
+            OSError: If no memory can be allocated.
+        """
+        block_bytes = min(BLOCK_BYTES, _aligned(size_bytes))
+        free = torch.empty(0, dtype=torch.uint8, device="cpu")
+        for name, chunk in chunks:
+            rest = chunk
+            while len(rest):  # A chunk is split at the end of a block.
+                if not self._wait_for_room(rest.nbytes):
+                    return
+                if not len(free):
+                    free = _allocate(block_bytes)
+                count = min(len(rest), len(free) // rest.itemsize)
+                copy = free.view(rest.dtype)[:count].copy_(rest[:count])
+                self._append(name, copy)
+                free = free[_aligned(copy.nbytes) :]
+                rest = rest[count:]
+
+    def close(self) -> None:
+        """Mark the end of the chunks. The writer still receives those that have been staged."""
+        with self._buffer.changed:
+            self._is_open = False
+            self._buffer.changed.notify_all()
+
+    def discard(self) -> None:
+        """Close the queue and free the chunks that have not been written."""
+        self.close()
+        for _ in self:
+            pass
+
+    def __iter__(self) -> StagedChunks:
+        return self
+
+    def __next__(self) -> Chunk:
+        buffer = self._buffer
+        with buffer.changed:
+            buffer.changed.wait_for(lambda: self._chunks or not self._is_open)
+            if not self._chunks:
+                raise StopIteration
+            name, values = self._chunks.popleft()
+            buffer.used_bytes -= values.nbytes
+            buffer.changed.notify_all()
+        return name, values
+
+    def _wait_for_room(self, size_bytes: int) -> bool:
+        """Wait until a chunk fits into the buffer. Returns False if the queue is closed first."""
+        buffer = self._buffer
+        with buffer.changed:
+            buffer.changed.wait_for(lambda: not self._is_open or buffer.used_bytes + size_bytes <= self._capacity_bytes)
+            return self._is_open
+
+    def _append(self, name: str, values: Tensor) -> None:
+        with self._buffer.changed:
+            if self._is_open:
+                self._chunks.append((name, values))
+                self._buffer.used_bytes += values.nbytes
+                self._buffer.changed.notify_all()
+
+
+def _aligned(size_bytes: int) -> int:
+    return size_bytes + -size_bytes % ALIGNMENT_BYTES
+
+
+def _allocate(size_bytes: int) -> Tensor:
+    """Return a block that is unmapped when its last view is deleted. Memory from malloc might stay in the heap."""
+    block = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)
+    # With small pages, the page faults take longer than the copy. Huge pages are available only on Linux.
+    with suppress(AttributeError, OSError):
+        block.madvise(mmap.MADV_HUGEPAGE)
+    return torch.frombuffer(block, dtype=torch.uint8)

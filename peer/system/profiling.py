@@ -1,0 +1,18 @@
+"""Named ranges that show in a `torch.profiler` trace what peerloom runs on the training thread."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from torch.profiler import record_function
+
+
+@contextmanager
+def profiled(name: str) -> Iterator[None]:
+    """Label a block or a decorated function as "peer::NAME". Without a profiler, a range takes a few microseconds.
+
+    Unlike `record_function` itself, the decorator can be entered by several threads at once.
+    """
+    with record_function(f"peer::{name}"):
+        yield
