@@ -16,6 +16,7 @@ from peer.replica.replica import Offload, Replica
 from peer.replica.validator import EvalFn, Validator, in_eval_mode
 from peer.storage import checkpoint
 from peer.swarm.swarm import Swarm
+from peer.system.profiling import profiled
 from peer.system.signals import defer_interrupt
 
 logger = logging.getLogger(__name__)
@@ -140,6 +141,7 @@ class Optimizer(torch.optim.Optimizer):
         if _MODULES in state.extra:
             model.load_state_dict(state.extra[_MODULES], strict=False)
 
+    @profiled("step")
     def step(
         self, closure: Callable[[], Any] | None = None, *, loss: Tensor | float | None = None, work: int = 1
     ) -> Any:
@@ -184,6 +186,7 @@ class Optimizer(torch.optim.Optimizer):
         self.poll()
         return result
 
+    @profiled("poll")
     def poll(self) -> None:
         """Apply the deltas received from other peers without performing a step.
 

@@ -24,6 +24,7 @@ from peer.replica.round_clock import RoundClock
 from peer.replica.step_queue import StepQueue, WeightsLock
 from peer.replica.validator import LossGuard
 from peer.run import Run
+from peer.system.profiling import profiled
 
 Offload = Mapping[str, Collection[str]]
 """Maps a part of the state ("anchor" or "inner") to the names of the parameters to offload to the CPU."""
@@ -152,6 +153,7 @@ class Replica:
         )
         self.outer = self.run.outer.adapt(conditions)
 
+    @profiled("outer_step")
     def _outer_step(self) -> None:
         """Apply the momentum for the steps since the last outer step."""
         outer_step(self.state, self.outer.gain, min(1.0, self._steps_since_outer / self.outer.lag_steps))
@@ -183,6 +185,7 @@ class Replica:
         amended, peak = self.clock.amendment.lr, self.optimizer.defaults.get("lr")
         return self.outer.lr_scale * self.clock.lr_factor * (amended / float(peak) if amended and peak else 1.0)
 
+    @profiled("check_finite")
     def check_finite(self) -> bool:
         """Return whether the weights are finite and at least one loss in this round is finite.
 

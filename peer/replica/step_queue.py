@@ -30,6 +30,7 @@ from torch import Tensor
 
 from peer.core.state import State, is_out_of_memory
 from peer.errors import ProtocolError, Unreachable
+from peer.system.profiling import profiled
 from peer.system.signals import defer_interrupt
 
 T = TypeVar("T")
@@ -51,6 +52,7 @@ class StepQueue:
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
 
+        @profiled("queued_job")
         def run() -> None:
             try:
                 future.set_result(job())

@@ -19,6 +19,7 @@ from peer.core.state import copy_tensors
 from peer.core.validation import Validation, ValidationMonitor, with_margin
 from peer.errors import Cancelled, ConfigError, Refusal
 from peer.monitoring.events import Alarm, Evaluation, Event
+from peer.system.profiling import profiled
 from peer.system.progress import activity
 
 if TYPE_CHECKING:
@@ -81,6 +82,7 @@ class Validator:
         """Whether another measurement can run without exceeding the time budget `VALIDATION_SHARE`."""
         return (self._now() - self._ended_s) * VALIDATION_SHARE >= self._took_s
 
+    @profiled("validate")
     def batch_losses(self, max_batches: int | None = None, cancelled: Callable[[], bool] = bool) -> list[float]:
         """Return the model's losses on the first `max_batches` validation batches.
 

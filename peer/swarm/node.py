@@ -55,6 +55,7 @@ from peer.swarm.config import SwarmConfig
 from peer.swarm.request_server import RequestServer
 from peer.system import gpu_usage
 from peer.system.cpu import release_freed_memory
+from peer.system.profiling import profiled
 from peer.system.progress import activity
 from peer.units import counted
 
@@ -166,6 +167,7 @@ class Node:
                 self.replica.queue.serve()
             time.sleep(POLL_S)
 
+    @profiled("end_round")
     def end_round(self) -> None:
         """Finish and log the round, and run validation and checkpointing if they are due."""
         replica, info = self.replica, self._info

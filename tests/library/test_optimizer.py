@@ -18,6 +18,7 @@ import peer
 from peer.monitoring.status import read_status
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from tests.support.markdown import rows
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.small_cnn import batch_loss, small_cnn
 from tests.support.waiting import wait_until
@@ -156,6 +157,17 @@ def test_validation_leaves_the_model_and_its_mode_unchanged(tmp_path: Path) -> N
     assert_close(model.state_dict(), plainly_trained())
     last = [each["loss"] for each in records if each["event"] == "validation"][-1]
     assert last == pytest.approx(batch_loss(model.eval(), 99).item())
+
+
+def test_a_profiler_shows_everything_that_runs_on_the_training_thread(tmp_path: Path) -> None:
+    model = small_cnn()
+    with open_swarm(tmp_path) as swarm:
+        opt = peer.Optimizer(swarm, model, optim.AdamW(model.parameters()), eval_fn=lambda: batch_loss(model, 99))
+        with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], acc_events=True) as profiler:
+            train(model, opt, range(STEPS))
+    ranges = [event for event in profiler.events() if event.name.startswith("peer::")]
+    assert {event.name for event in ranges} == {row[0].strip("`") for row in rows("library.md", "Profiling")}
+    assert [event.name for event in ranges if event.cpu_parent is None] == ["peer::step"] * STEPS
 
 
 def sharded() -> Any:
