@@ -40,6 +40,9 @@ class PeerSample:
 
     A record that was not read from the DHT is attributed to the partner that sent it first. Each partner can contribute
     only a limited number of records and cannot evict records contributed by other partners.
+
+    The training thread reads the sample while the event loop adds to it. `add` therefore replaces the records in a
+    single assignment and never modifies them in place.
     """
 
     def __init__(self, own_id: str, random: Random) -> None:
@@ -51,16 +54,19 @@ class PeerSample:
 
         `partner` is the id of the peer that sent the records, or an empty string if they were read from the DHT.
         """
+        sample = dict(self._known)
         for record in records:
-            known = self._known.get(record.peer_id)
+            known = sample.get(record.peer_id)
             if record.peer_id == self._own_id or not now_s < record.expires_s <= now_s + LIFE_S + CLOCK_SLACK_S:
                 continue
             if known is None or known[0].expires_s < record.expires_s:
-                self._known[record.peer_id] = record, partner if known is None else known[1]
-        self._known = {peer: known for peer, known in self._known.items() if known[0].expires_s > now_s}
+                sample[record.peer_id] = record, partner if known is None else known[1]
+        sample = {peer: known for peer, known in sample.items() if known[0].expires_s > now_s}
         if partner:
-            self._drop_some([peer for peer, (_, sender) in self._known.items() if sender == partner], MAX_PER_PARTNER)
-        self._drop_some(list(self._known), CAPACITY)
+            from_partner = [peer for peer, (_, sender) in sample.items() if sender == partner]
+            self._drop_some(sample, from_partner, MAX_PER_PARTNER)
+        self._drop_some(sample, list(sample), CAPACITY)
+        self._known = sample
 
     def live(self, now_s: float) -> list[Member]:
         """Return the records of live peers, sorted by peer id."""
@@ -74,6 +80,6 @@ class PeerSample:
         known = [record for record, _ in self._known.values() if record.expires_s > now_s]
         return self._random.sample(known, min(MAX_PER_PARTNER, len(known)))
 
-    def _drop_some(self, peers: list[str], limit: int) -> None:
+    def _drop_some(self, sample: dict[str, tuple[Member, str]], peers: list[str], limit: int) -> None:
         for peer in self._random.sample(peers, max(0, len(peers) - limit)):
-            del self._known[peer]
+            del sample[peer]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from random import Random
 
 import pytest
@@ -83,6 +84,20 @@ def stored_records(peers: int) -> dict[int, list[Member]]:
 
 
 # ---------------------------------------------------------------- the sample
+
+
+def test_a_reader_never_sees_a_sample_that_is_partly_updated() -> None:
+    sample = PeerSample("own", Random(0))
+    sizes = set[int]()
+
+    def records() -> Iterator[Member]:
+        for number in range(2 * MAX_PER_PARTNER):
+            yield make_record(f"peer {number}")
+            sizes.add(len(sample.live(NOW_S)))
+
+    sample.add(records(), NOW_S, "partner")
+    assert sizes == {0}
+    assert len(sample.live(NOW_S)) == MAX_PER_PARTNER
 
 
 def test_sampling_stays_uniform_under_churn() -> None:
