@@ -23,8 +23,8 @@ class WriteBudget:
     """A token bucket for disk writes. The first write is always allowed.
 
     Args:
-        bytes_per_day: Maximum total size of the allowed writes in any 24 hours. A write that takes more than half of
-            the budget is allowed once per day.
+        bytes_per_day: Maximum total size of the allowed writes in any 24 hours. Writes that are too large for two
+            of them and a burst to fit are allowed once per day.
         burst_share: Fraction of `bytes_per_day` that may be written at once.
         clock: Function that returns monotonic time in seconds.
     """
@@ -44,7 +44,11 @@ class WriteBudget:
         """Count a write. A write that was not due, such as the checkpoint before a pause, only restarts the wait."""
         now_s = self._clock()
         # A day can begin with a burst and end with a write that is paid for on the next day.
-        bytes_per_s = max(size_bytes, self._bytes_per_day - self._burst_bytes - size_bytes) / DAY_S
+        daily_bytes = self._bytes_per_day - self._burst_bytes - size_bytes
+        if size_bytes > daily_bytes:
+            self._due_s = now_s + DAY_S
+            return
+        bytes_per_s = daily_bytes / DAY_S
         paid_until_s = max(self._due_s, now_s - self._burst_bytes / bytes_per_s)
         self._due_s = min(paid_until_s, now_s) + size_bytes / bytes_per_s
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from peer.core.member import Member
 from peer.core.state import State, all_finite, is_statistic
 from peer.core.summary import CLEAR_MARGIN, StateSummary
-from peer.core.validation import Validation, ValidationMonitor, with_margin
+from peer.core.validation import ValidationMonitor, with_margin
 from peer.errors import Cancelled
 from peer.optim.outer import reset_to_anchor
 from peer.replica.checkpointer import Checkpointer

@@ -159,6 +159,7 @@ def test_validation_leaves_the_model_and_its_mode_unchanged(tmp_path: Path) -> N
     assert last == pytest.approx(batch_loss(model.eval(), 99).item())
 
 
+@pytest.mark.slow
 def test_a_profiler_shows_everything_that_runs_on_the_training_thread(tmp_path: Path) -> None:
     model = small_cnn()
     with open_swarm(tmp_path) as swarm:

@@ -128,15 +128,22 @@ def test_live_parameters_and_slices_can_be_saved(tmp_path: Path) -> None:
     assert_equal(load(tmp_path).state, state)
 
 
-def test_a_loaded_state_is_not_a_view_of_its_file(tmp_path: Path) -> None:
+def test_a_loaded_state_can_be_modified_and_outlives_its_file(tmp_path: Path) -> None:
     saved = checkpoint.save(tmp_path, a_state(), RUN)
     found = load(tmp_path)
     for tensor in found.state.weights.values():
         tensor += 1
     found = load(tmp_path)
-    with (saved.path / "weights.safetensors").open("r+b") as file:
-        file.write(bytes(saved.size_bytes))
+    shutil.rmtree(saved.path)
     assert_equal(found.state, a_state())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_the_state_of_registered_objects_does_not_keep_a_file_mapped(tmp_path: Path) -> None:
+    saved = checkpoint.save(tmp_path, replace(a_state(), extra={"scale": torch.ones(3)}), RUN)
+    extra = load(tmp_path).state.extra
+    assert str(saved.path) not in Path("/proc/self/maps").read_text()
+    assert extra["scale"].tolist() == [1, 1, 1]
 
 
 def test_only_the_requested_parts_are_loaded(tmp_path: Path) -> None:

@@ -36,6 +36,7 @@ async def test_full_disk_suspends_checkpoints_but_not_training(
     small_disk.fill()
 
     swarm.join("ann")
+    await swarm.until(lambda: swarm.events("ann", "alarm"))
     await swarm.train(5, "ann")
     (alarm,) = read_status(home).alarms.values()
     assert "the disk is full; free some space for" in alarm

@@ -121,8 +121,7 @@ async def test_a_joiner_continues_with_the_donors_weights_momentum_and_round(swa
     assert start["how"] == "caught-up"
     assert snapshot.header.round == download["round"] <= start["round"]  # the donor may have advanced since
     await swarm.until(lambda: swarm.events("ben", "exchange") and swarm.events("ben", "round"))
-    kinds = [event["event"] for event in swarm.events("ben")]
-    assert kinds.index("checkpoint") < kinds.index("round")  # after a crash it need not be downloaded again
+    await swarm.until(lambda: swarm.events("ben", "checkpoint"))  # after a crash it need not be downloaded again
     assert swarm.events("ben", "checkpoint")[0]["round"] == start["round"]
     first = swarm.events("ben", "round")[0]
     assert first["round"] == start["round"] + 1
@@ -152,7 +151,7 @@ async def test_an_open_exchange_is_finished_or_abandoned_when_a_peer_leaves(swar
 async def test_peer_that_leaves_during_a_checkpoint_saves_again_afterwards(
     swarm: MemorySwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save, saving, overlaps = checkpoint.save, threading.Semaphore(), []
+    save, saving, overlaps = checkpoint.write, threading.Semaphore(), []
 
     def slow(*arguments: Any) -> Any:
         overlaps.append(not saving.acquire(blocking=False))
@@ -162,7 +161,7 @@ async def test_peer_that_leaves_during_a_checkpoint_saves_again_afterwards(
         finally:
             saving.release()
 
-    monkeypatch.setattr(checkpoint, "save", slow)
+    monkeypatch.setattr(checkpoint, "write", slow)
     swarm.join("ann")
     await swarm.until(lambda: overlaps)
     (stop,) = (await swarm.stop()).values()
@@ -255,13 +254,8 @@ async def test_pause_aborts_the_initial_download_which_restarts_on_resume(swarm:
     home.resume()
     await swarm.train(1, "ben")
     assert len(requests) == 2
-    assert [event["event"] for event in swarm.events("ben")][:5] == [
-        "pause",
-        "state-sync",
-        "checkpoint",
-        "state-decision",
-        "start",
-    ]
+    kinds = [event["event"] for event in swarm.events("ben") if event["event"] != "checkpoint"]
+    assert kinds[:4] == ["pause", "state-sync", "state-decision", "start"]
     await swarm.stop()
 
 

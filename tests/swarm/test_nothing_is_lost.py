@@ -117,14 +117,20 @@ async def test_an_edited_round_moves_neither_its_own_peer_nor_the_others(swarm: 
 async def test_peer_recovers_from_a_nan_weight(swarm: MemorySwarm, source: str) -> None:
     swarm.join("ann")
     await swarm.train(5, "ann")
+    await swarm.until(lambda: swarm.events("ann", "checkpoint"))
     if source == "eve":
-        donor = await swarm.between_steps("ann", lambda _: saved_state(swarm, "ann"))
-        await start_donor(swarm, replace(donor, validation=None))
+        donor = await swarm.between_steps("ann", lambda _: checkpoint.load(swarm.folder / "ann", RUN.run_id))
+        assert donor is not None
+        await start_donor(swarm, replace(donor.state, validation=None))
+
+    checkpoints = swarm.node("ann").checkpoints
+    assert checkpoints is not None
 
     def spoil(state: State) -> None:
         for tensors in [state.weights] if source == "anchor" else [state.weights, state.anchor]:
             next(iter(tensors.values())).data[0, 0] = math.nan
         if source == "eve":
+            checkpoints.flush()
             shutil.rmtree(swarm.folder / "ann" / "checkpoints")
 
     await swarm.between_steps("ann", spoil)
