@@ -31,6 +31,7 @@ COMMANDS = (
     "reach",
     "scale",
     "stall",
+    "state",
     "step",
     "storm",
     "time_to_loss",
@@ -115,6 +116,16 @@ def test_documented_gpu_memory_matches_the_benchmark() -> None:
     computed = [line.split() for line in ended.stdout.splitlines() if line.startswith("gpt-")]
     documented = [[cell for cell in row if cell != "–"] for row in rows("models.md", "Which model fits which GPU")]
     assert [[cell.strip("`") for cell in row] for row in documented] == computed
+
+
+@pytest.mark.slow
+def test_checkpoints_stay_within_their_memory_bound_and_loading_copies_nothing() -> None:
+    ended = run("state", "--part", "checkpoint", "--millions", "20", "--repeats", "1", "--json")
+    assert ended.returncode == 0, ended.stderr
+    _, periodic, final, resume = json.loads(ended.stdout)["rows"]
+    weights_gb = 4 * 20e6 / 1e9
+    assert periodic["extra_gb"] < periodic["bound_gb"]
+    assert max(final["extra_gb"], resume["extra_gb"]) < weights_gb
 
 
 @pytest.mark.slow
