@@ -36,9 +36,9 @@ from tests.support.memory_network import MemoryHub, MemoryNetwork
 MILLIONS = 720
 """The number of parameters of `gpt-720m`, in millions."""
 
-RUN = peer.Run("state", rounds=10_000, inner_steps=4)
-STEP_S = 0.5
-SAMPLE_S = 0.01
+STEPS_PER_ROUND = 4
+RUN = peer.Run("state", rounds=10_000, inner_steps=STEPS_PER_ROUND)
+SAMPLE_S = 0.05
 
 Row = dict[str, Any]
 
@@ -60,6 +60,7 @@ def main() -> None:
     parser.add_argument("--part", action="append", choices=PARTS, help="only this part; repeatable")
     parser.add_argument("--millions", type=int, default=MILLIONS, help=f"millions of parameters (default: {MILLIONS})")
     parser.add_argument("--repeats", type=int, default=3, help="measurements per row (default: 3)")
+    parser.add_argument("--step-seconds", type=float, default=3.0, help="duration of a step (default: 3)")
     run_benchmark(parser, measure)
 
 
@@ -134,19 +135,19 @@ def measured(operation: str) -> Iterator[Row]:
 def measure_checkpoints(options: Namespace, folder: Path) -> list[Row]:
     """Return the rows for `torch.save`, a periodic and a final checkpoint, and resuming in a new process."""
     folder.mkdir(parents=True)
-    rows = run_in_process(compare_saving, options.millions, options.repeats, folder)
+    rows = run_in_process(compare_saving, options, folder)
     return [*rows, run_in_process(resume, options.millions, folder / "home")]
 
 
-def compare_saving(millions: int, repeats: int, folder: Path) -> list[Row]:
+def compare_saving(options: Namespace, folder: Path) -> list[Row]:
     """Save the same state alternately with `torch.save` and as a peer, and return the medians."""
     torch.set_num_threads(1)
-    model = build_model(millions)
+    model = build_model(options.millions)
     inner = IdleOptimizer(model)
     pairs = alternate(
         lambda: save_with_torch(model, inner, folder / "state.pt"),
-        lambda: save_as_peer(model, inner, folder / "home"),
-        repeats,
+        lambda: save_as_peer(model, inner, folder / "home", options.step_seconds),
+        options.repeats,
     )
     trials = [
         [row | {"stall_ratio": row["stall_s"] / baseline["stall_s"]} for row in (baseline, *rows)]
@@ -171,7 +172,7 @@ def save_with_torch(model: nn.Module, inner: torch.optim.Optimizer, path: Path) 
     return row | {"stall_s": row["total_s"]}
 
 
-def save_as_peer(model: nn.Module, inner: torch.optim.Optimizer, home: Path) -> list[Row]:
+def save_as_peer(model: nn.Module, inner: torch.optim.Optimizer, home: Path, step_s: float) -> list[Row]:
     """Train until the first periodic checkpoint is on disk, then leave, and return a row for each checkpoint."""
     log("checkpoints")
     shutil.rmtree(home, ignore_errors=True)
@@ -186,7 +187,7 @@ def save_as_peer(model: nn.Module, inner: torch.optim.Optimizer, home: Path) -> 
             while not (saved := [event for event in events if event["event"] == "checkpoint"]):
                 if alarms := [event["detail"] for event in events if event["event"] == "alarm"]:
                     raise BenchmarkError(alarms[0])
-                time.sleep(STEP_S)
+                time.sleep(step_s)
                 began_s = time.perf_counter()
                 optimizer.step()
                 steps_s.append(time.perf_counter() - began_s)

@@ -183,6 +183,8 @@ class Optimizer(torch.optim.Optimizer):
                     replica.queue.serve()
                     if replica.is_active and replica.clock.round_is_over and replica.check_finite():
                         self._node.end_round()
+            elif replica.is_active:
+                self._node.manager.prepare_save()
         self.poll()
         return result
 

@@ -215,6 +215,11 @@ def all_finite(tensors: Mapping[str, Tensor]) -> bool:
     return all(bool(each.isfinite().all()) for each in extremes)
 
 
+def size_of(tensors: Mapping[str, Tensor]) -> int:
+    """Return the total size of the tensors in bytes, counting sparse tensors as dense."""
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors.values())
+
+
 def shapes_of(tensors: Mapping[str, Tensor]) -> dict[str, tuple[int, ...]]:
     """Return a mapping from tensor names to shapes."""
     return {name: tuple(tensor.shape) for name, tensor in tensors.items()}

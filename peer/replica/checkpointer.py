@@ -1,7 +1,7 @@
 """Save periodic checkpoints, the best weights and replaced weights concurrently with training.
 
-    training thread   ─ step ─┬─ copy ─┬─ step ─ step ─ step ─
-    writer thread             └─ check, hash and write ─ fsync ─ rename ─ prune
+    training thread   ─ step ─ step ─┬─ copy ─ step ─ step ─ step ─
+    writer thread     ─ allocate ────┴─ check, hash and write ─ fsync ─ rename ─ prune
 
 Checkpoints are written one at a time, in the order in which they were requested. No copy of the state stays in memory
 after it has been written.
@@ -21,7 +21,7 @@ from threading import Event
 
 import torch
 
-from peer.core.state import State, is_out_of_memory
+from peer.core.state import State, is_out_of_memory, size_of
 from peer.core.validation import Validation
 from peer.errors import Cancelled
 from peer.monitoring.event_log import EventLog
@@ -29,7 +29,7 @@ from peer.monitoring.events import Alarm, Checkpoint
 from peer.replica.save_schedule import SaveSchedule
 from peer.storage import checkpoint, retention, staging
 from peer.storage.checkpoint import Contents, Label
-from peer.storage.staging import StagedChunks, StagingBuffer
+from peer.storage.staging import Blocks, StagedChunks, StagingBuffer
 from peer.system import files, memory
 from peer.system.profiling import profiled
 from peer.system.progress import activity
@@ -77,6 +77,7 @@ class Checkpointer:
         self._last_write: Future[None] | None = None
         self._last_full_write: Future[None] | None = None
         self._buffer = StagingBuffer()
+        self._blocks: Blocks | None = None
         self._largest_bytes = 0
         self._closed = Event()
         self._failure = ""
@@ -94,6 +95,18 @@ class Checkpointer:
     def is_due(self) -> bool:
         """Whether the last full checkpoint is complete and the budgets allow another. The first is always allowed."""
         return (self._last_full_write is None or self._last_full_write.done()) and self._schedule.is_due
+
+    def prepare(self, size_bytes: Callable[[], int]) -> None:
+        """If a checkpoint is due, start allocating its staging buffer. This method is cheap enough for every step.
+
+        Args:
+            size_bytes: Function that returns the approximate size of a full checkpoint.
+        """
+        if self._blocks is None and self.is_due and not self._closed.is_set():
+            self._blocks = Blocks()
+            wanted_bytes = size_bytes()
+            capacity_bytes = self._host_bytes(wanted_bytes) - staging.OVERHEAD_BYTES
+            self._writer.submit(self._blocks.preallocate, min(wanted_bytes, capacity_bytes))
 
     def save_in_background(self, state: State, measured: bool = False) -> None:
         """Start saving a checkpoint from which training can resume.
@@ -118,7 +131,7 @@ class Checkpointer:
             return
         if force or self._schedule.best.is_due:
             # Charge the budget now, because the next validation may come before the write has completed.
-            self._schedule.best.charge(sum(each.numel() * each.element_size() for each in state.model_tensors.values()))
+            self._schedule.best.charge(size_of(state.model_tensors))
             self._stage(state, Label("best", measured=True))
         else:
             self.has_skipped_best = True
@@ -139,13 +152,15 @@ class Checkpointer:
         return self._write(checkpoint.contents_of(state, self._run_id, Label()))
 
     def flush(self) -> None:
-        """Wait until every checkpoint that has been started is on disk or has failed."""
+        """Wait until every checkpoint that has been started is on disk or has failed, and free the buffer."""
+        self._take_blocks()
         if self._last_write is not None:
             self._last_write.result()
 
     def close(self) -> None:
         """Cancel any unfinished checkpoints and wait for the writer to stop. Nothing is written afterwards."""
         self._closed.set()
+        self._take_blocks()
         self._writer.shutdown()
 
     @profiled("stage_checkpoint")
@@ -157,19 +172,31 @@ class Checkpointer:
             loss = min(validation.loss, self._best_loss(validation, state.generation))
             self._best_losses[validation.dataset, state.generation] = loss
             self.has_skipped_best = False
-        self._largest_bytes = max(self._largest_bytes, contents.size_bytes)
-        max_bytes = staging.host_bytes(self._largest_bytes, memory.available_bytes() + self._buffer.used_bytes)
-        staged = StagedChunks(self._buffer, max_bytes)
+        staged = StagedChunks(self._buffer, self._host_bytes(contents.size_bytes))
+        blocks = self._take_blocks()
         try:
             self._last_write = self._writer.submit(self._write_staged, replace(contents, chunks=staged), staged)
             with activity("saving a checkpoint"):
-                staged.fill(contents.chunks, contents.size_bytes)
+                staged.fill(contents.chunks, contents.size_bytes, blocks)
         except (OSError, RuntimeError, MemoryError) as error:
             if not (isinstance(error, OSError) or is_out_of_memory(error)):
                 raise
             self._report_failure("memory", "out of memory; close other programs")
         finally:
             staged.close()
+
+    def _host_bytes(self, size_bytes: int) -> int:
+        """Return the memory that the staging buffer may use for a checkpoint of the given size."""
+        self._largest_bytes = max(self._largest_bytes, size_bytes)
+        own_bytes = self._buffer.used_bytes + (self._blocks.ready_bytes if self._blocks else 0)
+        return staging.host_bytes(self._largest_bytes, memory.available_bytes() + own_bytes)
+
+    def _take_blocks(self) -> Blocks:
+        """End the preallocation. Its memory is freed when the result is deleted."""
+        blocks = self._blocks or Blocks()
+        self._blocks = None
+        blocks.stop()
+        return blocks
 
     def _write_staged(self, contents: Contents, staged: StagedChunks) -> None:
         """Write a checkpoint on the writer thread."""

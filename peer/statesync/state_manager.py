@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from peer.core.member import Member
-from peer.core.state import State, all_finite, is_statistic
+from peer.core.state import State, all_finite, is_statistic, size_of
 from peer.core.summary import CLEAR_MARGIN, StateSummary
 from peer.core.validation import ValidationMonitor, with_margin
 from peer.errors import Cancelled
@@ -38,6 +38,14 @@ class StateManager:
         self.replica, self.validator, self.checkpoints = validator.replica, validator, checkpoints
         self.policy = ReplacementPolicy(MIN_PATIENCE_S)
         self._capture = capture or (lambda: replace(self.replica.state, inner=self.replica.inner_state))
+
+    def prepare_save(self) -> None:
+        """If the current round will end with a checkpoint, start allocating memory for it."""
+        if self.checkpoints is not None:
+            state = self.replica.state
+            self.checkpoints.prepare(
+                lambda: size_of(state.model_tensors) + size_of(state.anchor) + self.replica.optimizer_bytes
+            )
 
     def end_round(self, training_loss: float, cancelled: Callable[[], bool] = bool) -> None:
         """Validate the model and start saving a checkpoint, if they are due."""

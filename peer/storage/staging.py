@@ -36,7 +36,7 @@ def host_bytes(checkpoint_bytes: int, available_bytes: int) -> int:
 
     Checkpointing needs `MIN_HOST_BYTES`. To shorten the stall, it uses up to half of the available memory, but no more
     than two checkpoints take, because a peer saves both before and after it replaces its state. The memory is held only
-    during a save. Loading needs none, because checkpoints are memory-mapped.
+    during a save and the round before it. Loading needs none, because checkpoints are memory-mapped.
 
     Args:
         checkpoint_bytes: Size of a full checkpoint.
@@ -58,6 +58,38 @@ class StagingBuffer:
         self.used_bytes = 0
 
 
+class Blocks:
+    """The source of memory for one checkpoint.
+
+    The page faults of new memory take several times as long as the copy. `preallocate` takes them on another thread.
+    """
+
+    def __init__(self) -> None:
+        self._ready: deque[Tensor] = deque()
+        self._is_stopped = False
+
+    @property
+    def ready_bytes(self) -> int:
+        """Total size of the preallocated blocks."""
+        return len(self._ready) * BLOCK_BYTES
+
+    def preallocate(self, size_bytes: int) -> None:
+        """Make up to `size_bytes` of memory resident. Returns early if `stop` is called or memory runs out."""
+        with suppress(OSError):
+            while not self._is_stopped and self.ready_bytes + BLOCK_BYTES <= size_bytes:
+                block = _allocate(BLOCK_BYTES)
+                block[:: mmap.PAGESIZE] = 0
+                self._ready.append(block)
+
+    def stop(self) -> None:
+        """Stop preallocating. This method can be called from any thread."""
+        self._is_stopped = True
+
+    def take(self, size_bytes: int) -> Tensor:
+        """Return a preallocated block, or else a new block of `size_bytes`, but at most `BLOCK_BYTES`."""
+        return self._ready.popleft() if self._ready else _allocate(min(BLOCK_BYTES, _aligned(size_bytes)))
+
+
 class StagedChunks:
     """The queue of one checkpoint's chunks. The training thread calls `fill`, and the writer iterates.
 
@@ -72,15 +104,14 @@ class StagedChunks:
         self._chunks: deque[Chunk] = deque()
         self._is_open = True
 
-    def fill(self, chunks: Iterable[Chunk], size_bytes: int) -> None:
-        """Copy `chunks`, whose total size is about `size_bytes`. Blocks while the buffer is full.
+    def fill(self, chunks: Iterable[Chunk], size_bytes: int, blocks: Blocks) -> None:
+        """Copy `chunks`, whose total size is about `size_bytes`, into `blocks`. Waits while the buffer is full.
 
         Returns early if the writer discards the queue.
 
         Raises:
             OSError: If no memory can be allocated.
         """
-        block_bytes = min(BLOCK_BYTES, _aligned(size_bytes))
         free = torch.empty(0, dtype=torch.uint8, device="cpu")
         for name, chunk in chunks:
             rest = chunk
@@ -88,7 +119,7 @@ class StagedChunks:
                 if not self._wait_for_room(rest.nbytes):
                     return
                 if not len(free):
-                    free = _allocate(block_bytes)
+                    free = blocks.take(size_bytes)
                 count = min(len(rest), len(free) // rest.itemsize)
                 copy = free.view(rest.dtype)[:count].copy_(rest[:count])
                 self._append(name, copy)
@@ -143,7 +174,6 @@ def _aligned(size_bytes: int) -> int:
 def _allocate(size_bytes: int) -> Tensor:
     """Return a block that is unmapped when its last view is deleted. Memory from malloc might stay in the heap."""
     block = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)
-    # With small pages, the page faults take longer than the copy. Huge pages are available only on Linux.
-    with suppress(AttributeError, OSError):
+    with suppress(AttributeError, OSError):  # Huge pages reduce page faults, but are available only on Linux.
         block.madvise(mmap.MADV_HUGEPAGE)
     return torch.frombuffer(block, dtype=torch.uint8)

@@ -24,8 +24,9 @@ from peer.replica.checkpointer import Checkpointer
 from peer.replica.save_schedule import MAX_BYTES_PER_DAY, SaveSchedule
 from peer.storage import checkpoint
 from peer.storage.retention import default_budget
+from peer.storage.staging import BLOCK_BYTES
 from tests.support.small_disk import limit_file_size
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 RUN = "9f3a"
 DAY = range(0, 86_400, 120)
@@ -185,6 +186,28 @@ def test_training_continues_while_the_captured_states_are_written_in_order(tmp_p
     entries = checkpoint.entries(tmp_path)
     assert [(entry.kind, entry.round) for entry in entries] == [("replaced", 4), ("best", 3), ("regular", 1)]
     assert checkpoint.read(entries[-1].path, RUN).state.extra == {"data": [1]}
+
+
+@pytest.mark.skipif(not psutil.LINUX, reason="other systems report resident memory differently")
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_the_buffer_is_allocated_in_advance_and_freed_afterwards(
+    tmp_path: Path, events: EventLog, is_paused: bool
+) -> None:
+    def resident_blocks() -> int:
+        return round((psutil.Process().memory_info().rss - before_bytes) / BLOCK_BYTES)
+
+    checkpointer = Checkpointer(tmp_path, RUN, events)
+    state = validate(adamw_state(), 2.0)
+    before_bytes = psutil.Process().memory_info().rss
+    checkpointer.prepare(lambda: 2 * BLOCK_BYTES)
+    wait_until(lambda: resident_blocks() == 2)
+    if is_paused:
+        checkpointer.save(state)
+    else:
+        checkpointer.save_in_background(state)
+    wait_until(lambda: resident_blocks() == 0)
+    checkpointer.flush()
+    assert saved_weight(tmp_path, "latest") == 2.0
 
 
 def test_a_final_save_follows_the_save_in_flight(tmp_path: Path, events: EventLog) -> None:

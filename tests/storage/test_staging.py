@@ -14,7 +14,7 @@ from torch.testing import assert_close
 from peer.core.state import Tensors
 from peer.errors import Cancelled
 from peer.storage import staging, tensor_file
-from peer.storage.staging import BLOCK_BYTES, OVERHEAD_BYTES, StagedChunks, StagingBuffer
+from peer.storage.staging import BLOCK_BYTES, OVERHEAD_BYTES, Blocks, StagedChunks, StagingBuffer
 from peer.storage.tensor_file import CHUNK_BYTES
 from peer.system import memory
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -24,7 +24,7 @@ CAPACITY_BYTES = 2 * CHUNK_BYTES
 
 def fill_and_close(staged: StagedChunks, tensors: Tensors) -> None:
     try:
-        staged.fill(tensor_file.chunks_of(tensors), tensor_file.layout_of(tensors).size_bytes)
+        staged.fill(tensor_file.chunks_of(tensors), tensor_file.layout_of(tensors).size_bytes, Blocks())
     finally:
         staged.close()
 
