@@ -12,7 +12,7 @@ import shutil
 import sys
 import time
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
@@ -153,10 +153,13 @@ def compare_saving(options: Namespace, folder: Path) -> list[Row]:
         [row | {"stall_ratio": row["stall_s"] / baseline["stall_s"]} for row in (baseline, *rows)]
         for baseline, rows in pairs
     ]
-    return [
-        same[0] | {key: median(row[key] for row in same) for key in same[0] if key != "operation"} | {"trials": same}
-        for same in zip(*trials, strict=True)
-    ]
+    return [medians_of(same) for same in zip(*trials, strict=True)]
+
+
+def medians_of(trials: Sequence[Row]) -> Row:
+    """Combine the trials of one operation. The JSON output also lists each trial."""
+    medians = {key: median(row[key] for row in trials) for key in trials[0] if key != "operation"}
+    return {"operation": trials[0]["operation"], **medians, "trials": trials}
 
 
 def save_with_torch(model: nn.Module, inner: torch.optim.Optimizer, path: Path) -> Row:

@@ -57,7 +57,7 @@ def chunks_of(tensors: Mapping[str, Tensor]) -> Iterator[Chunk]:
     """Yield the data of the file that holds `tensors`. The chunks of a contiguous tensor are views, not copies."""
     for name, tensor in _in_file_order(tensors):
         if tensor.numel():
-            for values in tensor.detach().to_dense().reshape(-1).split(CHUNK_BYTES // tensor.element_size()):
+            for values in torch.split(tensor.detach().to_dense().reshape(-1), CHUNK_BYTES // tensor.element_size()):
                 yield name, values
 
 
@@ -101,5 +101,5 @@ def _in_file_order(tensors: Mapping[str, Tensor]) -> list[tuple[str, Tensor]]:
 def _dtype_name(dtype: torch.dtype) -> str:
     """Return the name that safetensors uses for a data type. The library's own table is private."""
     example = safetensors.torch.save({"example": torch.zeros(1, dtype=dtype, device="cpu")})
-    ((_, entry),) = safetensors.deserialize(example)
+    ((_, entry),) = safetensors.deserialize(example)  # type: ignore[no-untyped-call]
     return str(entry["dtype"])

@@ -194,7 +194,7 @@ def test_the_buffer_is_allocated_in_advance_and_freed_afterwards(
     tmp_path: Path, events: EventLog, is_paused: bool
 ) -> None:
     def resident_blocks() -> int:
-        return round((psutil.Process().memory_info().rss - before_bytes) / BLOCK_BYTES)
+        return round(int(psutil.Process().memory_info().rss - before_bytes) / BLOCK_BYTES)
 
     checkpointer = Checkpointer(tmp_path, RUN, events)
     state = validate(adamw_state(), 2.0)
