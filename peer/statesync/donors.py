@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Sequence
-from statistics import median
+from statistics import median, median_high
 
 from peer.core.member import Member
-from peer.errors import Refusal
 
 
 def median_round(members: Sequence[Member], round: int) -> int:
@@ -16,33 +15,10 @@ def median_round(members: Sequence[Member], round: int) -> int:
     return rounds[(len(rounds) - 1) // 2] if rounds else round
 
 
-def peers_near_median(members: Iterable[Member], own_id: str, max_lag: int) -> list[tuple[Member, Refusal | None]]:
-    """Return the reachable peers, sorted by round number in descending order.
-
-    Each peer is paired with the reason for its exclusion, or with None if it is included.
-
-    The reference round is the highest round that is at most `max_lag` rounds ahead of the median. This limit prevents a
-    dishonest minority from controlling the reference round. Peers are excluded from the average if they are ahead of
-    the reference round or more than `max_lag` rounds behind it. Ties are broken by a hash of `own_id` and the peer's
-    id.
-    """
-    found = [member for member in members if member.addresses]
-    middle = median_round(found, 0)
-    top = max((member.round for member in found if member.round <= middle + max_lag), default=middle)
-
-    def check(round: int) -> Refusal | None:
-        if round > top:
-            return Refusal("lag", f"the peer reports round {round}, but the median of all peers is {middle}")
-        if round < top - max_lag:
-            return Refusal("lag", f"the peer is at round {round}, while the others are at round {top}")
-        return None
-
-    return [(member, check(member.round)) for member in _most_advanced_first(found, own_id)]
-
-
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
     """Return the reachable donors, sorted by round number in descending order.
 
+    A round above the median counts as the median, so a peer cannot attract all joining peers by overstating its round.
     Donors that are far ahead of the median round are ranked last.
 
     Ties are broken by a hash of `own_id` and the donor's id, so that joining peers are distributed evenly among the
@@ -52,14 +28,20 @@ def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Me
     donors = [member for member in members if member.addresses]
     rates = [member.claims.up_bits_per_s for member in donors if member.claims.up_bits_per_s is not None]
     slow, max_round = median(rates) / 2 if rates else 0.0, median_round(donors, 0) + 2 * max_lag + 1
+    top = median_high([member.round for member in donors] or [0])
 
-    def rank(member: Member) -> tuple[bool, int]:
+    def rank(member: Member) -> tuple[bool, int, int]:
         rate = member.claims.up_bits_per_s
         is_slow = rate is not None and rate < slow
-        return member.round <= max_round, member.round - max_lag * (is_slow + (not member.is_dialed))
+        penalty = max_lag * (is_slow + (not member.is_dialed))
+        return member.round > max_round, penalty - min(member.round, top), _tie_break(member, own_id)
 
-    return sorted(_most_advanced_first(donors, own_id), key=rank, reverse=True)
+    return sorted(donors, key=rank)
 
 
 def _most_advanced_first(members: Iterable[Member], own_id: str) -> list[Member]:
-    return sorted(members, key=lambda member: (-member.round, zlib.crc32(f"{own_id} {member.peer_id}".encode())))
+    return sorted(members, key=lambda member: (-member.round, _tie_break(member, own_id)))
+
+
+def _tie_break(member: Member, own_id: str) -> int:
+    return zlib.crc32(f"{own_id} {member.peer_id}".encode())
