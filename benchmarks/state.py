@@ -145,14 +145,13 @@ def compare_saving(options: Namespace, folder: Path) -> list[Row]:
     model = build_model(options.millions)
     inner = IdleOptimizer(model)
     pairs = alternate(
-        lambda: save_with_torch(model, inner, folder / "state.pt"),
+        lambda: [save_with_torch(model, inner, folder / "state.pt")],
         lambda: save_as_peer(model, inner, folder / "home", options.step_seconds),
         options.repeats,
     )
-    trials = [
-        [row | {"stall_ratio": row["stall_s"] / baseline["stall_s"]} for row in (baseline, *rows)]
-        for baseline, rows in pairs
-    ]
+    trials: list[list[Row]] = []
+    for (baseline,), rows in pairs:
+        trials.append([row | {"stall_ratio": row["stall_s"] / baseline["stall_s"]} for row in (baseline, *rows)])
     return [medians_of(same) for same in zip(*trials, strict=True)]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -9,7 +10,7 @@ from dataclasses import replace
 from peer.core.member import Member
 from peer.core.state import State, all_finite, is_statistic, size_of
 from peer.core.summary import CLEAR_MARGIN, StateSummary
-from peer.core.validation import ValidationMonitor, with_margin
+from peer.core.validation import Validation, ValidationMonitor, with_margin
 from peer.errors import Cancelled
 from peer.optim.outer import reset_to_anchor
 from peer.replica.checkpointer import Checkpointer
@@ -21,6 +22,8 @@ MIN_PATIENCE_S = 20.0
 
 The bound gives other peers enough time to read a new record and respond to it.
 """
+
+logger = logging.getLogger(__name__)
 
 
 class StateManager:
