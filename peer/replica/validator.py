@@ -16,6 +16,7 @@ from peer.core.state import copy_tensors
 from peer.core.validation import Validation, ValidationMonitor
 from peer.errors import Cancelled, ConfigError
 from peer.monitoring.events import Alarm, Evaluation, Event
+from peer.system.profiling import profiled
 from peer.system.progress import activity
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ class Validator:
         """Whether another measurement can run without exceeding the time budget `VALIDATION_SHARE`."""
         return (self._now() - self._ended_s) * VALIDATION_SHARE >= self._took_s
 
+    @profiled("validate")
     def _batch_losses(self, cancelled: Callable[[], bool]) -> list[float]:
         """Return the model's loss on each validation batch.
 
