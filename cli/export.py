@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from peer.daemon.config import Config
-from peer.net.addresses import PREFIX
+from peer.net.join_link import PREFIX
 from peer.storage.home import HOME, Home
 from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from peer.monitoring.status import read_status
-from peer.net.addresses import JoinLink
+from peer.net.join_link import JoinLink
 from peer.storage import retention
 from peer.storage.home import HOME, Home
 from peer.units import counted, duration, size

@@ -20,8 +20,8 @@ from peer.errors import ConfigError
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import require_compatible
 from peer.monitoring.status import known_bootstraps
-from peer.net.addresses import JoinLink
 from peer.net.base import Network
+from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 from peer.system.progress import activity
 from peer.units import counted

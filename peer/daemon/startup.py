@@ -22,7 +22,7 @@ from peer.identity import Identity
 from peer.lm.export import download_base, download_run
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs
-from peer.net.addresses import JoinLink
+from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 from peer.system import toml
 

@@ -36,9 +36,9 @@ from peer.lm.models.causal_lm import quiet_transformers
 from peer.lm.models.tokenizer import Tokenizer
 from peer.membership.member_list import MemberList
 from peer.monitoring.status import known_bootstraps
-from peer.net.addresses import JoinLink
 from peer.net.base import Network
 from peer.net.dht import KNOWN_FILE
+from peer.net.join_link import JoinLink
 from peer.net.limits import RateLimits
 from peer.net.network import ClientOptions, client_session
 from peer.run import RESTRICTED

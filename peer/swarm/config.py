@@ -13,7 +13,8 @@ from pydantic import BeforeValidator, Field
 from peer import units
 from peer.averaging.pacing import BandwidthBudget
 from peer.errors import ConfigError
-from peer.net.addresses import MAX_PORT, JoinLink, parse_announce, parse_bootstrap
+from peer.net.addresses import MAX_PORT, parse_announce, parse_bootstrap
+from peer.net.join_link import JoinLink
 from peer.system import toml
 
 if TYPE_CHECKING:

@@ -36,9 +36,10 @@ from peer.membership.member_list import MemberList
 from peer.membership.shards import choose_shard
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Amended, Pause, ReachabilityChange, Resume, Round, Start, Stop, TaskInfo
-from peer.net.addresses import JoinLink, location_of
+from peer.net.addresses import location_of
 from peer.net.base import IncomingStream, Network, Reachability, cancel_tasks, wait_for_event
 from peer.net.dht_time import clock_warning
+from peer.net.join_link import JoinLink
 from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import Replica

@@ -17,9 +17,9 @@ from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Record, Stop, TaskInfo
-from peer.net.addresses import JoinLink
 from peer.net.base import Network
 from peer.net.dht import KNOWN_FILE
+from peer.net.join_link import JoinLink
 from peer.net.network import ClientOptions, InternetNetwork, connect
 from peer.run import Run
 from peer.statesync.run_config import fetch_run_config

@@ -14,8 +14,8 @@ from peer.errors import ConfigError, Unreachable
 from peer.membership import member_list
 from peer.membership.member_list import MemberList, PeerList
 from peer.monitoring.status import Status
-from peer.net.addresses import JoinLink
 from peer.net.base import Network
+from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 from peer.units import describe_epoch, percent, throughput
 from peer.web.dashboard import Curve, HomeReader, columns, describe_activity, lines, peer_rows, tokens_per_s, traffic

@@ -14,7 +14,8 @@ from urllib.parse import urlsplit
 from aiohttp import ClientConnectionResetError, web
 
 from peer.errors import ConfigError, PeerError
-from peer.net.addresses import JoinLink, format_address, is_loopback
+from peer.net.addresses import format_address, is_loopback
+from peer.net.join_link import JoinLink
 from peer.net.lan_discovery import own_host
 from peer.net.network import ClientOptions, client_session
 from peer.storage.home import Home

@@ -20,7 +20,7 @@ from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import resolve_peer_id
-from peer.net.addresses import JoinLink
+from peer.net.join_link import JoinLink
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import files

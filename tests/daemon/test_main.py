@@ -16,7 +16,7 @@ from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.lm.models import tokenizer
-from peer.net.addresses import JoinLink
+from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 
 NANO = Manifest.preset("gpt-nano")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from peer.daemon.config import Config
 from peer.errors import ConfigError
-from peer.net.addresses import MAX_BOOTSTRAPS, PREFIX, JoinLink
+from peer.net.join_link import MAX_BOOTSTRAPS, PREFIX, JoinLink
 
 KEY = "12D3KooWP9TBWwJ4zU7iGMT7ZwaFK8MoTgYqcCLtKdFumW6AfJ2Z"
 OLD_KEY = "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N"

@@ -30,8 +30,9 @@ from peer.identity import Identity, issue_certificate, signer_of
 from peer.lm.manifest import Manifest
 from peer.lm.models import configs
 from peer.membership.amendment_store import AmendmentStore
-from peer.net.addresses import PREFIX, JoinLink, parse_address, parse_multiaddr, parse_peer, with_key
+from peer.net.addresses import parse_address, parse_multiaddr, parse_peer, with_key
 from peer.net.dht import RECORD_DOMAIN, open_record
+from peer.net.join_link import PREFIX, JoinLink
 from peer.statesync import run_config
 from peer.wire import peer_pb2 as wire
 from tests.support.fuzz_exchange import corrupt_exchange
