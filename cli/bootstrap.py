@@ -37,7 +37,8 @@ def command(**flags: Any) -> None:
 
 
 async def _serve(config: Config) -> None:
-    from peer.net.network import InternetNetwork, refuse_stream
+    from peer.net.client import refuse_stream
+    from peer.net.network import InternetNetwork
 
     home = Home(config.home)
     with home.lock("", ""):

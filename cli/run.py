@@ -208,7 +208,7 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
 def show(**flags: Any) -> None:
     """Show the current amendment, and the connected, invited and blocked peers."""
     run, home, bootstraps = _resolve_run(flags)
-    from peer.net.network import ClientOptions, client_session
+    from peer.net.client import ClientOptions, client_session
 
     store = AmendmentStore(run, home.amendment(run.run_id) if run.organizer and home.path.is_dir() else None)
 
@@ -270,7 +270,7 @@ def _publish(
     """
     run, home, bootstraps = _resolve_run(flags)
     from peer.membership import organizer
-    from peer.net.network import ClientOptions, client_session
+    from peer.net.client import ClientOptions, client_session
 
     key, own_id = organizer.organizer_key(home, run), organizer.own_peer_id(home)
     click.get_current_context().with_resource(organizer.amendment_lock(home))

@@ -126,6 +126,7 @@ MACHINERY = (
         "peer.swarm.request_server",
         "peer.optim.outer",
         "peer.net.network",
+        "peer.net.client",
     ),
     *("peer.averaging", "peer.statesync", "peer.membership", "peer.replica"),
 )

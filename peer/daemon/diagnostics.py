@@ -26,8 +26,8 @@ from peer.membership.member_list import MemberList
 from peer.membership.organizer import own_peer_id
 from peer.monitoring.status import known_bootstraps, read_status
 from peer.net.base import Network
+from peer.net.client import ClientOptions, client_session
 from peer.net.dht_time import clock_warning
-from peer.net.network import ClientOptions, client_session
 from peer.run import Run
 from peer.statesync.run_config import fetch_run_config
 from peer.storage.home import Home

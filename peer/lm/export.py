@@ -37,10 +37,10 @@ from peer.lm.models.tokenizer import Tokenizer
 from peer.membership.member_list import MemberList
 from peer.monitoring.status import known_bootstraps
 from peer.net.base import Network
+from peer.net.client import ClientOptions, client_session
 from peer.net.dht import KNOWN_FILE
 from peer.net.join_link import JoinLink
 from peer.net.limits import RateLimits
-from peer.net.network import ClientOptions, client_session
 from peer.run import RESTRICTED
 from peer.statesync.donors import peers_near_median
 from peer.statesync.run_config import download_attachment, fetch_run_config

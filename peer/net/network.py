@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import KW_ONLY, dataclass, field, replace
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
-from typing import TypeVar
+from typing import ClassVar
 
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.identity import FILE_NAME, Identity
@@ -25,20 +23,17 @@ from peer.net.addresses import (
     parse_multiaddr,
     split_relay,
 )
-from peer.net.base import Claims, Member, Network, Reachability, Serve, Stream, cancel_tasks, wait_for_event
-from peer.net.dht import KNOWN_FILE, Dht, sign_record, verified_record
+from peer.net.base import Claims, Member, Reachability, Serve, Stream, cancel_tasks, wait_for_event
+from peer.net.dht import Dht, sign_record, verified_record
 from peer.net.dht_keys import SwarmSize
 from peer.net.grpc_transport import GrpcTransport
-from peer.net.hivemind_node import PORTS_FILE, load_ports, save_ports
+from peer.net.hivemind_node import load_ports, save_ports
 from peer.net.lan_discovery import Announcement, LanDiscovery, is_own_address, own_host
 from peer.net.limits import RateLimits
 from peer.net.nat_traversal import NatTraversal
 from peer.net.reachability import ReachabilityMonitor, local_hosts, source_host
 from peer.net.relay import RelayServer
-from peer.system.files import scratch_folder, write_atomically
-from peer.system.signals import run_until_signal
-
-logger = logging.getLogger(__name__)
+from peer.system.files import write_atomically
 
 LAST_FILE = "last-record"
 """Name of the file that stores the expiry time of the last record published from this home folder."""
@@ -75,6 +70,8 @@ class Endpoint:
         port_mapping: Whether to request a port mapping (UPnP) if this peer cannot be dialed directly.
     """
 
+    is_client: ClassVar[bool] = False
+
     bootstraps: Sequence[str] = ()
     _: KW_ONLY
     port: int = 0
@@ -106,7 +103,7 @@ class InternetNetwork:
         self._identity, self.peer_id = identity, identity.peer_id
         self._bootstraps = [parse_multiaddr(text) for text in bootstraps]
         self._listen = _check_listen(endpoint.listen)
-        self._is_client = isinstance(endpoint, ClientOptions)
+        self._is_client = endpoint.is_client
         self._ports = _two_ports(endpoint.port, endpoint.dht_first)
         host, announced_port = parse_announce(announce) if announce else (LOOPBACK, None)
         outside, dht_outside = _two_ports(announced_port or 0, endpoint.dht_first)
@@ -330,71 +327,3 @@ async def _own_host(bootstraps: Sequence[Multiaddr]) -> str:
             if host := source_host(str(found[0][4][0])):
                 return host
     return next(iter(local_hosts().values()), LOOPBACK)
-
-
-# ---------------------------------------------------------------- temporary connections of commands that do not train
-
-
-T = TypeVar("T")
-
-
-@dataclass(frozen=True)
-class ClientOptions(Endpoint):
-    """Network settings for a client. A client does not publish a record, so it can share a running peer's identity.
-
-    Attributes:
-        limits: Upload and download rate limits.
-        identity: The client's identity. If None, a temporary identity is used. Temporary identities are not admitted to
-            closed runs.
-        known_peers_file: File in which to save the addresses of discovered DHT nodes. An existing file is not
-            overwritten.
-        ports_of: Home folder from which to load previously used ports if `port` is 0.
-    """
-
-    limits: RateLimits = field(default_factory=lambda: RateLimits(relay=False))
-    identity: Identity | None = None
-    known_peers_file: Path | None = None
-    ports_of: Path | None = None
-    port_mapping: bool = field(default=False, kw_only=True)
-
-
-def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
-    """Open a temporary network connection, run `work`, and return its result.
-
-    Raises:
-        ConfigError: If no bootstrap address is given.
-        KeyboardInterrupt: If a shutdown signal is received.
-    """
-    if not options.bootstraps:
-        raise ConfigError("no bootstrap address is known; pass the address of a node or a peer with --bootstrap")
-    return run_until_signal(_run(options, work))
-
-
-async def _run(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
-    async with connect(options) as network:
-        if network.is_isolated:
-            logger.info("cannot reach the swarm; retrying (if this persists, get a new join link or run peer doctor)")
-        return await work(network)
-
-
-@asynccontextmanager
-async def connect(options: ClientOptions) -> AsyncIterator[Network]:
-    """Context manager that connects to the network as a client, without publishing a record or accepting streams."""
-    identity = options.identity or Identity.generate()
-    with scratch_folder() as folder:
-        if options.ports_of is not None:
-            with suppress(OSError):
-                shutil.copyfile(options.ports_of / PORTS_FILE, folder / PORTS_FILE)
-        network = InternetNetwork(identity, folder, options, options.limits)
-        try:
-            await network.start(refuse_stream)
-            yield network
-        finally:
-            await network.close()
-            if options.known_peers_file is not None and not options.known_peers_file.exists():
-                with suppress(OSError):
-                    shutil.copyfile(folder / KNOWN_FILE, options.known_peers_file)
-
-
-async def refuse_stream(stream: Stream) -> None:
-    """Close the stream immediately."""

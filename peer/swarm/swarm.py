@@ -18,9 +18,10 @@ from peer.identity import Identity
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Record, Stop, TaskInfo
 from peer.net.base import Network
+from peer.net.client import ClientOptions, connect
 from peer.net.dht import KNOWN_FILE
 from peer.net.join_link import JoinLink
-from peer.net.network import ClientOptions, InternetNetwork, connect
+from peer.net.network import InternetNetwork
 from peer.run import Run
 from peer.statesync.run_config import fetch_run_config
 from peer.storage.home import Home

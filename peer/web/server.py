@@ -15,9 +15,9 @@ from aiohttp import ClientConnectionResetError, web
 
 from peer.errors import ConfigError, PeerError
 from peer.net.addresses import format_address, is_loopback
+from peer.net.client import ClientOptions, client_session
 from peer.net.join_link import JoinLink
 from peer.net.lan_discovery import own_host
-from peer.net.network import ClientOptions, client_session
 from peer.storage.home import Home
 from peer.system.signals import run_until_signal
 from peer.web.pages import HomePage, RunPage

@@ -1,0 +1,89 @@
+"""Temporary network connections for commands that do not train, such as `peer doctor` and `peer export`."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+from peer.errors import ConfigError
+from peer.identity import Identity
+from peer.net.base import Network, Stream
+from peer.net.dht import KNOWN_FILE
+from peer.net.hivemind_node import PORTS_FILE
+from peer.net.limits import RateLimits
+from peer.net.network import Endpoint, InternetNetwork
+from peer.system.files import scratch_folder
+from peer.system.signals import run_until_signal
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class ClientOptions(Endpoint):
+    """Network settings for a client. A client does not publish a record, so it can share a running peer's identity.
+
+    Attributes:
+        limits: Upload and download rate limits.
+        identity: The client's identity. If None, a temporary identity is used. Temporary identities are not admitted to
+            closed runs.
+        known_peers_file: File in which to save the addresses of discovered DHT nodes. An existing file is not
+            overwritten.
+        ports_of: Home folder from which to load previously used ports if `port` is 0.
+    """
+
+    is_client = True
+
+    limits: RateLimits = field(default_factory=lambda: RateLimits(relay=False))
+    identity: Identity | None = None
+    known_peers_file: Path | None = None
+    ports_of: Path | None = None
+    port_mapping: bool = field(default=False, kw_only=True)
+
+
+def client_session(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
+    """Open a temporary network connection, run `work`, and return its result.
+
+    Raises:
+        ConfigError: If no bootstrap address is given.
+        KeyboardInterrupt: If a shutdown signal is received.
+    """
+    if not options.bootstraps:
+        raise ConfigError("no bootstrap address is known; pass the address of a node or a peer with --bootstrap")
+    return run_until_signal(_run(options, work))
+
+
+async def _run(options: ClientOptions, work: Callable[[Network], Awaitable[T]]) -> T:
+    async with connect(options) as network:
+        if network.is_isolated:
+            logger.info("cannot reach the swarm; retrying (if this persists, get a new join link or run peer doctor)")
+        return await work(network)
+
+
+@asynccontextmanager
+async def connect(options: ClientOptions) -> AsyncIterator[Network]:
+    """Context manager that connects to the network as a client, without publishing a record or accepting streams."""
+    identity = options.identity or Identity.generate()
+    with scratch_folder() as folder:
+        if options.ports_of is not None:
+            with suppress(OSError):
+                shutil.copyfile(options.ports_of / PORTS_FILE, folder / PORTS_FILE)
+        network = InternetNetwork(identity, folder, options, options.limits)
+        try:
+            await network.start(refuse_stream)
+            yield network
+        finally:
+            await network.close()
+            if options.known_peers_file is not None and not options.known_peers_file.exists():
+                with suppress(OSError):
+                    shutil.copyfile(folder / KNOWN_FILE, options.known_peers_file)
+
+
+async def refuse_stream(stream: Stream) -> None:
+    """Close the stream immediately."""
