@@ -15,7 +15,8 @@ from statistics import median
 from peer.errors import REASONS, ConfigError
 from peer.monitoring import event_log
 from peer.monitoring.events import Evaluation, Record
-from peer.storage.home import Holder, Home, MonthlyTraffic
+from peer.storage.home import Holder, Home
+from peer.storage.traffic import MonthlyTraffic
 from peer.system import files
 
 RECENT_EXCHANGES = 8

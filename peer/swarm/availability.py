@@ -17,7 +17,8 @@ from typing import TypeVar
 
 from peer.errors import Refusal
 from peer.net.base import cancel_tasks
-from peer.storage.home import Home, MonthlyTraffic
+from peer.storage.home import Home
+from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.config import DAY_MINUTES, SwarmConfig, clock
 from peer.system import gpu_usage
 from peer.system.progress import activity

@@ -50,7 +50,8 @@ from peer.statesync.state_manager import StateManager
 from peer.statesync.sync import StateSync
 from peer.statesync.transfer import StateServer
 from peer.storage import checkpoint
-from peer.storage.home import Home, MonthlyTraffic
+from peer.storage.home import Home
+from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.availability import Availability, Gate, GpuYieldPolicy, run_until
 from peer.swarm.config import SwarmConfig
 from peer.swarm.request_server import RequestServer

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from peer.errors import ConfigError
-from peer.storage.home import Home, MonthlyTraffic
+from peer.storage.home import Home
+from peer.storage.traffic import MonthlyTraffic
 
 DAEMON = """
 import sys

@@ -11,7 +11,8 @@ import pytest
 
 from peer.daemon.config import Config
 from peer.errors import Refusal
-from peer.storage.home import HOME, Home, MonthlyTraffic
+from peer.storage.home import HOME, Home
+from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.availability import BUSY_CHECKS, IDLE_S, Availability, GpuYieldPolicy
 from peer.swarm.config import DailyHours
 
