@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import sys
+from dataclasses import asdict
 from typing import Any
 
 import click
 
+from peer import __version__
 from peer.daemon.config import MODEL, Config
 from peer.errors import printable
 
@@ -15,6 +18,7 @@ from .help import (
     Command,
     link_argument,
     model_option,
+    option,
     settings,
 )
 
@@ -25,7 +29,8 @@ _COLORS = {"ok": "green", "warning": "yellow", "error": "red"}
 @link_argument
 @model_option(MODEL)
 @settings("run", *ADDRESSES, "device", "home")
-def command(**flags: Any) -> None:
+@option("--json", "as_json", is_flag=True, help="Print the findings as a JSON object.")
+def command(as_json: bool, **flags: Any) -> None:
     """Diagnose problems with this machine, its network and the swarm.
 
     The GPU and the disk are always checked. If LINK, --bootstrap or a previously used home folder identifies a swarm,
@@ -38,12 +43,15 @@ def command(**flags: Any) -> None:
     config = Config.load(flags)
     from peer.daemon.diagnostics import Finding, diagnose  # Imported lazily because torch is slow to load.
 
-    levels = set()
+    findings: list[Finding] = []
 
     def report(finding: Finding) -> None:
-        levels.add(finding.level)
-        level = click.style(f"{finding.level:<8}", fg=_COLORS[finding.level])
-        click.echo(f"{level} {finding.check:<14} {printable(finding.detail, None)}")
+        findings.append(finding)
+        if not as_json:
+            level = click.style(f"{finding.level:<8}", fg=_COLORS[finding.level])
+            click.echo(f"{level} {finding.check:<14} {printable(finding.detail, None)}")
 
     diagnose(config, report)
-    sys.exit(1 if "error" in levels else 0)
+    if as_json:
+        click.echo(json.dumps({"version": __version__, "findings": [asdict(each) for each in findings]}))
+    sys.exit(1 if any(each.level == "error" for each in findings) else 0)

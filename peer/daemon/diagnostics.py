@@ -25,7 +25,7 @@ from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import MemberList
 from peer.membership.organizer import own_peer_id
 from peer.monitoring.status import known_bootstraps, read_status
-from peer.net.base import Network
+from peer.net.base import BootstrapFailure, Network
 from peer.net.client import ClientOptions, client_session
 from peer.net.dht_time import clock_warning
 from peer.run import Run
@@ -131,8 +131,10 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     home = Home(config.home)
     await _wait_while(lambda: network.is_isolated, BOOTSTRAP_TIMEOUT_S)
     if network.is_isolated:
-        raise ConfigError("the swarm is unreachable; check your connection and firewall, or ask for a newer link")
-    report(Finding("DHT", "ok", "connected"))
+        advice = " ".join(each.detail for each in network.bootstrap_failures if each.found_key)
+        advice = advice or "check your connection and firewall, or ask for a newer link"
+        raise ConfigError(f"the swarm is unreachable; {advice}")
+    report(check_bootstraps(config.bootstrap, network.bootstrap_failures))
     warning = clock_warning(time.time(), network.now())
     report(Finding("clock", "warning" if warning else "ok", warning or "in sync with the swarm"))
     if not home.is_running:  # The reachability of a running peer is reported by `peer status` instead.
@@ -147,6 +149,20 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     report(check_run(run, amendments, own_id, known.count - len(known.live) + len(members)))
     if addresses := [address for member in members[:PROBED_PEERS] for address in member.addresses]:
         report(await check_connections(network, addresses))
+
+
+def check_bootstraps(configured: Sequence[str], failures: Sequence[BootstrapFailure]) -> Finding:
+    """Check the configured bootstrap nodes, given that some DHT node is connected.
+
+    The connected node may be one that was remembered from an earlier session, or this machine's own peer.
+    """
+    failed = [each for each in failures if each.address in configured]
+    problems = [each for each in failed if each.found_key]
+    if not problems and {each.address for each in failed} == set(configured):
+        problems = failed
+    if problems:
+        return Finding("DHT", "warning", " ".join(each.detail for each in problems))
+    return Finding("DHT", "ok", "connected")
 
 
 async def _find_run(network: Network, config: Config) -> Run:

@@ -44,6 +44,30 @@ class Reachability:
     detail: str = ""
 
 
+@dataclass(frozen=True)
+class BootstrapFailure:
+    """A bootstrap node to which this peer is not connected.
+
+    Attributes:
+        address: The configured multiaddr, which ends with the expected key.
+        found_key: The key of the node that answers at this address instead, or None if no node answers.
+    """
+
+    address: str
+    found_key: str | None = None
+
+    @property
+    def detail(self) -> str:
+        """A description of the problem and its remedy."""
+        if self.found_key is None:
+            return f"bootstrap node {self.address} does not answer; if this persists, ask for a new join link."
+        return (
+            f"bootstrap address {self.address} answers with another identity ({self.found_key}) and is not used, so "
+            "peers behind NAT may not find each other. Ask for a new join link or address, or ask the node's operator "
+            "to restore its identity.key."
+        )
+
+
 async def dial_any(network: Network, addresses: Sequence[str]) -> Stream:
     """Open a stream to a peer at the first of its addresses that is reachable.
 
@@ -180,6 +204,10 @@ class Network(Protocol):
 
         An isolated peer keeps trying to connect in the background.
         """
+
+    @property
+    def bootstrap_failures(self) -> tuple[BootstrapFailure, ...]:
+        """The configured bootstrap nodes to which this peer is not connected."""
 
     @property
     def reachability(self) -> Reachability:

@@ -77,6 +77,9 @@ async def connect(options: ClientOptions) -> AsyncIterator[Network]:
         network = InternetNetwork(identity, folder, options, options.limits)
         try:
             await network.start(refuse_stream)
+            for failure in network.bootstrap_failures:
+                if failure.found_key and network.is_isolated:
+                    logger.warning(failure.detail)
             yield network
         finally:
             await network.close()

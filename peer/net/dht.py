@@ -33,7 +33,7 @@ from peer.core.version import PROTOCOL, Version
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.identity import Identity, peer_id_of, verify
 from peer.net.addresses import Multiaddr, location_of, parse_address, parse_multiaddr, with_key
-from peer.net.base import LONGEST_LIFE_S, Claims, Member, cancel_tasks
+from peer.net.base import LONGEST_LIFE_S, BootstrapFailure, Claims, Member, cancel_tasks
 from peer.net.dht_keys import MAX_PER_KEY, SwarmSize, key_of, number_of_keys
 from peer.net.dht_time import DhtClock
 from peer.net.hivemind_node import STARTUP_TIMEOUT_S, HivemindNode
@@ -274,6 +274,16 @@ class Dht:
     def is_isolated(self) -> bool:
         """Whether this node cannot reach any other node even though bootstrap nodes are configured."""
         return bool(self._bootstraps) and (self._node is None or not self._node.neighbors)
+
+    @property
+    def bootstrap_failures(self) -> tuple[BootstrapFailure, ...]:
+        """The bootstrap nodes that are missing from the routing table."""
+        node = self._node
+        if node is None:
+            return tuple(BootstrapFailure(str(each)) for each in self._bootstraps)
+        neighbors = node.neighbors
+        missing = [each for each in self._bootstraps if each.key not in neighbors]
+        return tuple(BootstrapFailure(str(each), node.wrong_keys.get(each)) for each in missing)
 
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of live peers in a run, as estimated by `members`."""

@@ -15,6 +15,7 @@ import functools
 import logging
 import math
 import os
+import re
 import signal
 import socket
 import tempfile
@@ -106,6 +107,10 @@ ValueKey = Callable[[bytes, float], tuple[str, str] | None]
 
 The function returns None if the value is invalid.
 """
+
+MAX_WRONG_KEYS = 256
+_WRONG_KEY = re.compile(r"peer id mismatch: expected \w+, but remote key matches (\w+)", re.ASCII)
+"""The error that libp2p reports if the handshake proves another key than the one that was dialed."""
 
 _LOADING = threading.Lock()
 
@@ -245,7 +250,11 @@ async def stop_p2pd(p2p: Any) -> None:
 
 
 class HivemindNode:
-    """A running DHT node, created by `start`. The node cannot be used after `stop` is called or p2pd exits."""
+    """A running DHT node, created by `start`. The node cannot be used after `stop` is called or p2pd exits.
+
+    Attributes:
+        wrong_keys: Maps each address at which another node answered the last connection attempt to that node's key.
+    """
 
     def __init__(self, p2p: Any, dht: Any, port: int, clock: DhtClock, cleanup: AsyncExitStack) -> None:
         hivemind, control = load_hivemind()
@@ -253,6 +262,7 @@ class HivemindNode:
         self.key: str = p2p.peer_id.to_base58()
         self.pid: int = p2p._child.pid
         self.multiaddrs: tuple[str, ...] = tuple(f"{address}/p2p/{self.key}" for address in p2p._visible_maddrs)
+        self.wrong_keys: dict[Multiaddr, str] = {}
         self._p2p = p2p
         self._cleanup = cleanup
         self._dht = dht
@@ -328,10 +338,16 @@ class HivemindNode:
         try:
             async with asyncio.timeout(timeout_s):
                 with self._clock.use():
-                    return await self._connect(address)
+                    has_answered = await self._connect(address)
         except Exception as error:  # noqa: BLE001  hivemind also raises AssertionError for malformed responses
             logger.debug("the DHT node at %s cannot be used: %r", address, error)
+            if (found := _WRONG_KEY.search(str(error))) and len(self.wrong_keys) < MAX_WRONG_KEYS:
+                self.wrong_keys[address] = found[1]
+            elif isinstance(error, ConnectionError):  # timeouts and libp2p's dial backoff prove nothing
+                self.wrong_keys.pop(address, None)
             return False
+        self.wrong_keys.pop(address, None)
+        return has_answered
 
     async def _connect(self, address: Multiaddr) -> bool:
         # Test the port first, because libp2p waits several minutes before it retries a failed connection.

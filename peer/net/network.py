@@ -23,7 +23,7 @@ from peer.net.addresses import (
     parse_multiaddr,
     split_relay,
 )
-from peer.net.base import Claims, Member, Reachability, Serve, Stream, cancel_tasks, wait_for_event
+from peer.net.base import BootstrapFailure, Claims, Member, Reachability, Serve, Stream, cancel_tasks, wait_for_event
 from peer.net.dht import Dht, sign_record, verified_record
 from peer.net.dht_keys import SwarmSize
 from peer.net.grpc_transport import GrpcTransport
@@ -174,6 +174,11 @@ class InternetNetwork:
     def is_isolated(self) -> bool:
         """Whether this peer cannot reach any DHT node even though bootstrap nodes are configured."""
         return self._dht.is_isolated
+
+    @property
+    def bootstrap_failures(self) -> tuple[BootstrapFailure, ...]:
+        """The configured bootstrap nodes to which this peer is not connected."""
+        return self._dht.bootstrap_failures
 
     @property
     def reachability(self) -> Reachability:

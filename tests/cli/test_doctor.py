@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from peer.daemon import diagnostics
 from peer.daemon.config import Config
 from peer.daemon.diagnostics import (
     DEFAULT_PARAMETERS,
+    check_bootstraps,
     check_connections,
     check_device,
     check_disk,
@@ -30,7 +32,7 @@ from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import create_run, with_access
-from peer.net.base import IncomingStream, Reachability
+from peer.net.base import BootstrapFailure, IncomingStream, Reachability
 from peer.statesync.run_config import RunConfigServer
 from peer.storage.home import Home
 from tests.support.memory_network import MemoryHub, MemoryNetwork
@@ -93,6 +95,10 @@ def test_only_the_machine_is_checked_without_a_swarm(tmp_path: Path) -> None:
     bad = doctor("--device", "cuda:99")
     assert bad.exit_code == 1
     assert bad.output.split()[:2] == ["error", "device"]
+    as_json = doctor("--device", "cuda:99", "--json")
+    assert as_json.exit_code == 1
+    findings = json.loads(as_json.stdout)["findings"]
+    assert [[each["level"], each["check"]] for each in findings] == [row.split()[:2] for row in bad.output.splitlines()]
     assert not (tmp_path / "home").exists()
 
 
@@ -110,6 +116,20 @@ async def test_an_unreachable_dht_is_an_error(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(diagnostics, "BOOTSTRAP_TIMEOUT_S", 0.0)
     with pytest.raises(ConfigError, match="swarm is unreachable"):
         await check_swarm(Isolated(MemoryHub(), "ann"), Config(), print)
+
+
+@pytest.mark.parametrize(
+    ("failures", "level"),
+    [
+        ([], "ok"),
+        ([BootstrapFailure("first")], "ok"),
+        ([BootstrapFailure("remembered", "12D3Other")], "ok"),
+        ([BootstrapFailure("first"), BootstrapFailure("second")], "warning"),
+        ([BootstrapFailure("first", "12D3Other")], "warning"),
+    ],
+)
+def test_a_connected_dht_does_not_hide_failed_bootstrap_nodes(failures: list[BootstrapFailure], level: str) -> None:
+    assert check_bootstraps(["first", "second"], failures).level == level
 
 
 async def test_undialable_peer_gets_an_explanation() -> None:

@@ -22,7 +22,7 @@ from peer.identity import Identity
 from peer.net import dht as dht_module
 from peer.net import hivemind_node
 from peer.net.addresses import parse_multiaddr
-from peer.net.base import Member
+from peer.net.base import BootstrapFailure, Member
 from peer.net.dht import KNOWN_FILE, Dht, read_known, sign_record
 from peer.net.dht_keys import KEYS_PER_READ, MAX_PER_KEY, key_of
 from peer.net.hivemind_import import import_hivemind
@@ -269,6 +269,15 @@ async def test_a_node_finds_its_swarm_again_without_the_bootstrap(start: StartNo
     c = await start("c", bootstraps=local(a))
     assert not c.is_isolated
     await wait_for_records([c], member)
+
+
+async def test_a_bootstrap_address_with_another_identity_is_reported_while_it_answers(start: StartNode) -> None:
+    port, addresses = await reserve(start, "a")
+    other = await start("other", port=port)
+    b = await start("b", bootstraps=addresses[:1], retry_s=0.1)
+    assert b.bootstrap_failures == (BootstrapFailure(addresses[0], parse_multiaddr(other.multiaddrs[0]).key),)
+    await other.close()
+    await wait_until(lambda: b.bootstrap_failures == (BootstrapFailure(addresses[0]),))
 
 
 async def test_a_node_does_not_count_as_its_own_bootstrap(start: StartNode) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from peer.errors import PeerError, Unreachable
-from peer.net.base import Member, Reachability, Serve, Stream
+from peer.net.base import BootstrapFailure, Member, Reachability, Serve, Stream
 from peer.net.dht_keys import SwarmSize
 from peer.wire.peer_pb2 import Message
 
@@ -96,6 +96,11 @@ class MemoryNetwork:
     @property
     def bootstraps(self) -> tuple[str, ...]:
         """Always None, since a hub needs no bootstrap nodes."""
+        return ()
+
+    @property
+    def bootstrap_failures(self) -> tuple[BootstrapFailure, ...]:
+        """Always empty, since a hub needs no bootstrap nodes."""
         return ()
 
     @property
