@@ -12,7 +12,7 @@ import click
 from peer.daemon.config import MODEL, Config
 from peer.identity import Identity
 from peer.net.addresses import is_loopback, parse_multiaddr
-from peer.storage.home import HOME, Home
+from peer.storage.home import HOME, RENEW_S, Home
 from peer.system.signals import run_until_signal
 
 from .help import ADDRESSES, Command, examples, option, settings
@@ -50,7 +50,12 @@ async def _serve(config: Config) -> None:
             best, *others = sorted(network.bootstraps, key=_is_loopback)
             home.write_address(best)
             click.echo(_describe_node(best, others, network.is_isolated))
-            await asyncio.Event().wait()
+            for failure in network.bootstrap_failures:
+                if failure.found_key:
+                    click.echo(f"The {failure.detail}")
+            while True:
+                home.renew_lock()
+                await asyncio.sleep(RENEW_S)
         finally:
             await network.close()
 

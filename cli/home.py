@@ -15,7 +15,7 @@ from peer.net.join_link import JoinLink
 from peer.storage import retention
 from peer.storage.home import HOME, Home
 from peer.units import counted, duration, size
-from peer.web.dashboard import headline, lines
+from peer.web.dashboard import headline, lines, network_lines
 
 from .help import Command, home_option, link_argument, option
 
@@ -38,10 +38,9 @@ def status_command(home: str | None, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(asdict(found)))
         return
-    rows = list(lines(found))
-    if found.running:
-        rows += [("bootstrap", address) for address in found.bootstraps]
-        rows += [("join with", found.invitation)] if found.link else []
+    rows = [*lines(found), *network_lines(found)]
+    if found.running and found.link:
+        rows.append(("join with", found.invitation))
     click.echo(headline(found))
     for label, text in rows:
         click.echo(f"  {label:<13} {text}")

@@ -32,6 +32,7 @@ from .help import Command, home_option
 REFRESH_S = 1.0
 BARS = " ▁▂▃▄▅▆▇█"
 CHART_COLUMNS, CHART_ROWS = 60, 3
+COLORS = {"paused": "yellow", "isolated": "yellow", "stalled": "red", "unresponsive": "red", "stopped": "red"}
 WIDTH = 120
 """Output width in columns when the output is not a terminal."""
 
@@ -70,7 +71,7 @@ def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequenc
     """
     known = known or PeerList(now_s, 0, ())
     own = Table.grid(Column(style="cyan", no_wrap=True), Column(overflow="fold"), padding=(0, 1))
-    for label, text in lines(status, known.count):
+    for label, text in lines(status):
         if label in ("now", "alarm"):  # These rows may contain commands, which must not be truncated.
             own.add_row(label, Text(text, style="red" if label == "alarm" else ""))
         else:
@@ -78,9 +79,9 @@ def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequenc
     if losses:
         own.add_row("losses", Text("\n".join(chart(losses)), style="green", no_wrap=True))
     peers = Table(*columns(status.unit), box=None, pad_edge=False)
-    for cells in peer_rows(known, status):
+    for cells in peer_rows(known, now_s, status):
         peers.add_row(*(Text(cell, no_wrap=True) for cell in cells))
-    color = "yellow" if status.paused else "green" if status.running else "red"
+    color = COLORS.get(status.state, "green")
     title = f"{other_peers(known.count)}, self-reported {duration(max(0.0, now_s - known.time_s))} ago (q to quit)"
     return Group(Text(headline(status), style=f"bold {color}"), own, Rule(Text(title), style="dim"), peers)
 

@@ -58,9 +58,10 @@ def open_run(
             run.store(home)
         try:
             run = Manifest.load(home.manifest)
-            _report_data(config, run, home)
-            if config.init is None:
-                download_base(run, config, home)
+            with home.renewing_lock():
+                _report_data(config, run, home)
+                if config.init is None:
+                    download_base(run, config, home)
             yield run
         except ConfigError as error:
             # Keep the run if only its data is missing, so that the user can simply restart with --data.

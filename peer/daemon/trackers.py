@@ -20,6 +20,7 @@ from peer.daemon.config import Config
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.monitoring.events import Record
+from peer.storage.home import Home
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +53,7 @@ def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator
         if config.metrics is not None:
             from peer.monitoring.prometheus import StatusCollector, serve_metrics
 
-            collector = StatusCollector()
+            collector = StatusCollector(Home(config.home))
             url = stack.enter_context(serve_metrics(collector, *config.metrics))
             logger.info(f"serving Prometheus metrics at {url}")
             listeners.append(collector.update)

@@ -265,13 +265,28 @@ class ReachabilityChange(Event):
 
 
 @dataclass(frozen=True)
+class Activity(Event):
+    """The peer's phase or its number of peers has changed. Unless the peer is paused, this is repeated every 10 min.
+
+    phase: "waiting" (for more peers), "training", "stalled" (the next inner step is long overdue), "syncing" (catching
+        up after a pause, or replacing non-finite weights), "finishing" (final averaging), "serving" (the final model)
+        or "leaving" (saving a checkpoint before a pause or an exit)
+    peers: number of known live peers, excluding this peer
+    """
+
+    kind = "activity"
+    phase: str
+    peers: int
+
+
+@dataclass(frozen=True)
 class Alarm(Event):
     """A persistent problem has begun or ended.
 
     what: "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
         "slow-device" and "slow-upload" (a slow device or upload limits this peer's contribution), "waiting" (too few
-        peers to start), "overfitting" (validation loss rises while training loss falls) or "loss-spike" (validation
-        loss has jumped)
+        peers to start), "overfitting" (validation loss rises while training loss falls), "loss-spike" (validation
+        loss has jumped) or "bootstrap" (a bootstrap address answers with another identity)
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action
     value: median divergence over the last 8 exchanges, or null for alarms other than "divergence"

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import datetime
 
 from prometheus_client import CollectorRegistry, Histogram, ProcessCollector, start_http_server
@@ -14,8 +16,9 @@ from prometheus_client.registry import Collector
 
 from peer.errors import ConfigError
 from peer.monitoring.events import Record
-from peer.monitoring.status import Status, update
+from peer.monitoring.status import Status, assess, update
 from peer.net.addresses import format_address
+from peer.storage.home import Home
 
 INFO = ("peer_id", "run_id", "name", "model", "device", "dtype", "version")
 EXCHANGE_SECONDS = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0)
@@ -36,16 +39,19 @@ def _metric(name: str, text: str, value: float | Mapping[str, float] | None, lab
 
 
 def _training_metrics(status: Status) -> Iterator[Family]:
+    yield _metric("state", "1 for the current state of the peer", {status.state: 1}, "state")
     if status.started:
         yield InfoMetricFamily("peerloom_peer", "peer metadata", {name: getattr(status, name) for name in INFO})
         yield _metric("round", "completed rounds", status.round)
+        yield _metric("peers", "number of other live peers (estimated in large swarms)", status.peers)
     if status.round_s:
         yield _metric("loss_nats", "mean training loss of the last round in nats per token", status.loss)
         yield _metric("epoch", "number of epochs completed by all peers combined", status.epoch)
-        yield _metric("tokens_per_second", "training speed in the last round", status.tokens_per_s)
+        yield _metric(
+            "tokens_per_second", "training speed in the last round, or 0 if not training", status.tokens_per_s
+        )
         yield _metric("stall_ratio", "fraction of the last round stalled by exchanges", status.stall_s / status.round_s)
         yield _metric("local_update_norm", "L2 norm of the last local update", status.local_update_norm)
-        yield _metric("peers", "number of other live peers (estimated in large swarms)", status.peers)
     if validation := status.validation:
         yield _metric("validation_loss_nats", "latest validation loss in nats per token", validation.loss)
         yield _metric("best_validation_loss_nats", "lowest validation loss in nats per token", validation.best_loss)
@@ -79,9 +85,14 @@ def _exchange_metrics(status: Status) -> Iterator[Family]:
 
 
 class StatusCollector(Collector):
-    """Prometheus collector that derives metrics from the daemon's events. Counters reset when the daemon restarts."""
+    """Prometheus collector that derives metrics from the daemon's events. Counters reset when the daemon restarts.
 
-    def __init__(self) -> None:
+    Args:
+        home: The daemon's home folder, whose lock shows whether the daemon's event loop is responsive.
+    """
+
+    def __init__(self, home: Home) -> None:
+        self._home = home
         self._status = Status()
         self._lock = threading.Lock()
         self.registry = CollectorRegistry()
@@ -103,8 +114,11 @@ class StatusCollector(Collector):
 
     def collect(self) -> list[Family]:
         """Return all metrics. This method is called from an HTTP server thread on every scrape."""
+        holder = self._home.holder()
+        renewed = holder.renewed if holder else None
         with self._lock:
-            return [*_training_metrics(self._status), *_exchange_metrics(self._status)]
+            status = assess(replace(self._status, running=True, renewed=renewed), time.time())
+            return [*_training_metrics(status), *_exchange_metrics(status)]
 
 
 @contextmanager

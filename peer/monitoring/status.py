@@ -25,6 +25,19 @@ RECENT_EXCHANGES = 8
 The median is used because individual estimates are noisy.
 """
 
+UNRESPONSIVE_S = 30.0
+"""A process is unresponsive if it has not renewed its lock for this many seconds."""
+
+ISOLATED_S = 120.0
+ISOLATED_ROUNDS = 2
+"""An exchange is recent if it completed within the last `ISOLATED_S` seconds or the last `ISOLATED_ROUNDS` rounds."""
+
+TRAINING_STATES = ("training", "connecting", "isolated", "alone")
+"""The states in which the peer takes inner steps."""
+
+OFFLINE_STATES = ("stopped", "finished", "unresponsive", "paused")
+"""The states in which the peer is not in contact with other peers."""
+
 
 @dataclass(frozen=True)
 class Incident:
@@ -43,14 +56,18 @@ class Status:
     Attributes that are not listed here have the same meaning as the event field of the same name.
 
     Attributes:
+        state: What the peer is doing, as determined by `assess`. docs/metrics.md lists the states and their evidence.
+        state_s: How long the evidence for the state has lasted, in seconds, or None if that is not known.
         running: Whether a daemon holds the lock on the home directory.
+        renewed: Unix time at which the running daemon last renewed its lock.
         pid: Process ID of the daemon, or None if it is not running.
         uptime_s: Time since the daemon started, in seconds, or None if the daemon is not running.
         is_library: Whether the peer is a custom training script. The `peer join` and `peer export` commands cannot be
             used with such a peer.
         is_bootstrap: Whether the process is a bootstrap node. If True, `bootstraps` contains the node's address.
         round_s: Duration of the last round in seconds.
-        tokens_per_s: Training throughput in the last round, in tokens per second.
+        round_tokens: Number of training tokens processed in the last round.
+        tokens_per_s: Training throughput in the last round, in tokens per second, or 0 if the peer is not training.
         total_tokens: Number of training tokens processed.
         loss: Training loss of the last round, or None if no round has completed or the loss was not finite.
         validation: The latest `validation` event, or None before the first evaluation and after a rollback.
@@ -70,16 +87,24 @@ class Status:
         stopped: Details of the shutdown, or None if the daemon is still running or was killed.
         started: ISO 8601 timestamp of the `start` event.
         last_event: ISO 8601 timestamp of the most recent event.
+        last_exchange: ISO 8601 timestamp of the most recent completed exchange.
+        phase_began: ISO 8601 timestamp at which `phase` began, or at which the peer last stopped training alone.
     """
 
     home: str = ""
+    state: str = "stopped"
+    state_s: float | None = None
     running: bool = False
+    renewed: float | None = None
     is_bootstrap: bool = False
     is_library: bool = False
     pid: int | None = None
     uptime_s: float | None = None
     started: str = ""
     last_event: str = ""
+    last_exchange: str = ""
+    phase: str = "training"
+    phase_began: str = ""
     paused: Incident | None = None
     stopped: Incident | None = None
     alarms: dict[str, str] = field(default_factory=dict)
@@ -111,6 +136,7 @@ class Status:
     validation: Evaluation | None = None
     local_update_norm: float | None = None
     round_s: float | None = None
+    round_tokens: int = 0
     tokens_per_s: float | None = None
     work_share: float = 1.0
     total_tokens: int = 0
@@ -172,6 +198,7 @@ def update(status: Status, record: Record) -> Status:
             checkpoint_time=status.checkpoint_time,
             validation=status.validation,
             started=record["time"],
+            phase_began=record["time"],
         )
     if kind in _COPIED_EVENTS:
         for name in (record.keys() & vars(status).keys()) - set(_COUNTS):
@@ -189,6 +216,8 @@ def update(status: Status, record: Record) -> Status:
             status.rounds = record["rounds"]
         case "exchange":
             _add_exchange(status, record)
+        case "activity":
+            _set_activity(status, record["phase"], record["peers"], record["time"])
         case "skip":
             _add_skip(status, record)
         case "reachability":
@@ -206,17 +235,28 @@ def update(status: Status, record: Record) -> Status:
             status.state_syncs += 1
         case "pause":
             status.paused = _incident(record)
+            _set_activity(status, "paused", 0, record["time"])
         case "resume":
             status.paused = None
+            _set_activity(status, "training", status.peers, record["time"])
         case "stop":
             status.stopped = _incident(record)
     status.last_event = record["time"]
     return status
 
 
+def _set_activity(status: Status, phase: str, peers: int, time: str) -> None:
+    has_found_peers = phase == "training" and peers and not status.peers
+    if phase != status.phase or has_found_peers:
+        status.phase_began = time
+    status.phase = phase
+    status.peers = peers
+
+
 def _add_round(status: Status, record: Record) -> None:
     seconds = status.round_s = record["seconds"]
     status.tokens_per_s = record["tokens"] / seconds if seconds else None
+    status.round_tokens = record["tokens"]
     status.total_tokens += record["tokens"]
     # The counters in a `round` event also include exchanges whose events are no longer in the log.
     for name in _COUNTS:
@@ -225,7 +265,8 @@ def _add_round(status: Status, record: Record) -> None:
 
 def _add_exchange(status: Status, record: Record) -> None:
     status.exchanges += 1
-    status.peers = max(status.peers, 1)  # The peer count is otherwise only updated at the end of a round.
+    status.last_exchange = record["time"]
+    status.peers = max(status.peers, 1)  # The partner may not be in the member list yet.
     _add_bytes(status, record)
     for name in ("up_bits_per_s", "rtt_s", "delta_norm"):
         if record[name] is not None:
@@ -256,6 +297,48 @@ def _incident(record: Record) -> Incident:
     return Incident(record["reason"], record["detail"], record["time"], record.get("partner"))
 
 
+def assess(status: Status, now_s: float) -> Status:
+    """Return a copy of a status with its `state` at Unix time `now_s`, and without figures that no longer apply."""
+    state, since_s = _find_state(status, now_s)
+    status = replace(status, state=state, state_s=None if since_s is None else max(0.0, now_s - since_s))
+    if state not in TRAINING_STATES:
+        status.tokens_per_s = 0.0
+    if state != "training":
+        status.sent_bits_per_s = None
+        status.sweep_s = None
+    if state in OFFLINE_STATES:
+        status.peers = 0
+    return status
+
+
+def _find_state(status: Status, now_s: float) -> tuple[str, float | None]:
+    """Return the first state whose evidence applies, and the Unix time since which it has applied."""
+    if not status.running:
+        return "finished" if status.stopped and status.stopped.reason == "finished" else "stopped", None
+    if status.renewed is not None and now_s - status.renewed > UNRESPONSIVE_S:
+        return "unresponsive", status.renewed
+    if status.is_bootstrap:
+        return "running", None
+    if status.paused and status.phase != "syncing":
+        return "paused", _unix_time(status.paused.time)
+    if not status.started:
+        return "starting", None
+    began_s = _unix_time(status.phase_began)
+    if status.phase != "training":
+        return status.phase, began_s
+    if not status.peers:
+        return "alone", None
+    recent_s = now_s - max(ISOLATED_S, ISOLATED_ROUNDS * (status.round_s or 0.0))
+    exchanged_s = _unix_time(status.last_exchange or status.started)
+    if status.last_exchange and exchanged_s >= recent_s:
+        return "training", None
+    return ("connecting", began_s) if began_s >= recent_s else ("isolated", exchanged_s)
+
+
+def _unix_time(stamp: str) -> float:
+    return datetime.fromisoformat(stamp).timestamp()
+
+
 def read_status(home: Home, now_s: float | None = None, logged: Status | None = None) -> Status:
     """Return the status of the peer in a home directory, whether or not the peer is running.
 
@@ -268,6 +351,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     Raises:
         ConfigError: If no peer has ever run in this home directory.
     """
+    now_s = time.time() if now_s is None else now_s
     holder = home.holder()
     status = fold(event_log.read(home.events)) if logged is None else replace(logged)
     address = "" if status.last_event else home.read_address()
@@ -278,10 +362,11 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     if holder is not None and holder.live:
         # Daemons in containers can have the same process id, so the start time in the lock is also compared.
         if status.pid != holder.pid or _is_before(status.started, holder):
-            is_paused = status.paused and not _is_before(status.paused.time, holder)
+            is_paused = status.paused and status.phase == "paused" and not _is_before(status.paused.time, holder)
             status = Status(paused=status.paused if is_paused else None)
         status = replace(status, running=True, pid=holder.pid, run_id=holder.run_id, peer_id=holder.peer_id)
-        status.uptime_s = max(0.0, (time.time() if now_s is None else now_s) - holder.started)
+        status.uptime_s = max(0.0, now_s - holder.started)
+        status.renewed = holder.renewed
         if status.paused is None and (asked_s := home.paused_s) is not None:
             asked = datetime.fromtimestamp(asked_s).astimezone().isoformat(timespec="seconds")
             status.paused = Incident("paused", "a pause was requested, and the peer is leaving the swarm", asked)
@@ -293,12 +378,12 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     if address:
         status.is_bootstrap, status.bootstraps = True, [address]
     month_bytes = MonthlyTraffic(home.traffic).used_bytes(date.today())
-    return replace(status, home=str(home.path), is_library=home.is_library, month_bytes=month_bytes)
+    return assess(replace(status, home=str(home.path), is_library=home.is_library, month_bytes=month_bytes), now_s)
 
 
 def _is_before(time: str, holder: Holder) -> bool:
     """Return whether an event was logged before the running daemon started, with a tolerance of 1 ms."""
-    return datetime.fromisoformat(time).timestamp() + 0.001 < holder.started
+    return _unix_time(time) + 0.001 < holder.started
 
 
 def known_bootstraps(home: Home, given: Sequence[str]) -> list[str]:

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from threading import Event, Thread
 
 from peer.errors import ConfigError
 from peer.system import files, toml
@@ -30,6 +31,9 @@ LOCK_RETRY_S = 1.0
 
 Waiting is necessary because `Home.holder` also acquires the lock briefly.
 """
+
+RENEW_S = 1.0
+"""Interval at which the holder of the lock calls `Home.renew_lock`, in seconds."""
 
 
 _held_locks: set[int] = set()
@@ -50,7 +54,8 @@ class Holder:
 
     Attributes:
         started: Unix time at which the process acquired the lock.
-        live: Whether the process still holds the lock.
+        live: Whether the process still holds the lock. A suspended or hung process also does.
+        renewed: Unix time at which the process last called `Home.renew_lock`.
     """
 
     pid: int
@@ -58,6 +63,7 @@ class Holder:
     run_id: str
     peer_id: str
     live: bool
+    renewed: float
 
 
 class Home:
@@ -183,6 +189,7 @@ class Home:
                 os.ftruncate(file, 0)
                 os.pwrite(file, json.dumps(holder).encode() + b"\n", 0)
             self._lock = os.fstat(file)
+            self.renew_lock()
             yield
         finally:
             self._lock = None
@@ -192,6 +199,32 @@ class Home:
                 with suppress(OSError):
                     fcntl.flock(file, fcntl.LOCK_UN)
                 os.close(file)
+
+    def renew_lock(self) -> None:
+        """Record that the holder of the lock is responsive.
+
+        Only the modification time of the lock file changes, so this also works if the disk is full.
+        """
+        now_s = time.time()
+        with suppress(OSError):
+            os.utime(self.lock_file, (now_s, now_s))
+
+    @contextmanager
+    def renewing_lock(self) -> Iterator[None]:
+        """Renew the lock in a background thread, for blocking work that has no event loop."""
+        done = Event()
+
+        def renew() -> None:
+            while not done.wait(RENEW_S):
+                self.renew_lock()
+
+        thread = Thread(target=renew, name="lock renewal", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
 
     @property
     def lost(self) -> bool:
@@ -210,11 +243,12 @@ class Home:
         """Return the current or most recent holder of the lock, or None if the home folder has never been locked."""
         missing_or_empty = suppress(FileNotFoundError, NotADirectoryError, ValueError, TypeError)
         with self.checked_access(), missing_or_empty, self.lock_file.open("rb") as file:
+            renewed = os.fstat(file.fileno()).st_mtime
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                return Holder(**json.load(file), live=True)
-            return Holder(**json.load(file), live=False)
+                return Holder(**json.load(file), live=True, renewed=renewed)
+            return Holder(**json.load(file), live=False, renewed=renewed)
         return None
 
     def write_address(self, address: str) -> None:

@@ -112,7 +112,7 @@ class Gate:
 
     Args:
         check: Function that returns the reason the peer is unavailable, or None if the peer is available.
-        on_wait: Function that is called whenever the reason for waiting changes.
+        on_wait: Function that is called whenever the reason for waiting changes, and with None when the wait ends.
 
     Attributes:
         refusal: The result of the last check.
@@ -120,7 +120,7 @@ class Gate:
         closed: Event that is set while the peer is shutting down or unavailable.
     """
 
-    def __init__(self, check: Callable[[], Refusal | None], on_wait: Callable[[Refusal], None]) -> None:
+    def __init__(self, check: Callable[[], Refusal | None], on_wait: Callable[[Refusal | None], None]) -> None:
         self._check, self._on_wait = check, on_wait
         self.refusal: Refusal | None = None
         self.stopping, self.closed = asyncio.Event(), asyncio.Event()
@@ -149,6 +149,7 @@ class Gate:
         while not self.stopping.is_set():
             if (refusal := self.update()) is None:
                 if reported is not None:
+                    self._on_wait(None)
                     logger.info("resuming")
                 return True
             if refusal != reported:

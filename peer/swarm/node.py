@@ -35,7 +35,18 @@ from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import MemberList
 from peer.membership.shards import choose_shard
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Alarm, Amended, Pause, ReachabilityChange, Resume, Round, Start, Stop, TaskInfo
+from peer.monitoring.events import (
+    Activity,
+    Alarm,
+    Amended,
+    Pause,
+    ReachabilityChange,
+    Resume,
+    Round,
+    Start,
+    Stop,
+    TaskInfo,
+)
 from peer.net.addresses import location_of
 from peer.net.base import IncomingStream, Network, Reachability, cancel_tasks, wait_for_event
 from peer.net.dht_time import clock_warning
@@ -52,6 +63,7 @@ from peer.statesync.transfer import StateServer
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
+from peer.swarm.activity import ActivityReporter
 from peer.swarm.availability import Availability, Gate, GpuYieldPolicy, run_until
 from peer.swarm.config import SwarmConfig
 from peer.swarm.request_server import RequestServer
@@ -98,7 +110,7 @@ class Node:
         self._run_config = RunConfigServer(run)
         self._traffic = MonthlyTraffic(home.traffic)
         self._availability = Availability(config, home, self._traffic)
-        self._gate = Gate(self._check_available, lambda why: events.write(Pause(self._round, why.reason, why.detail)))
+        self._gate = Gate(self._check_available, self._report_gate)
         self.stopping, self._opened, self._attached = self._gate.stopping, asyncio.Event(), asyncio.Event()
         self.is_online = self.is_run_over = self._has_replica = self._is_training = self._is_closing = False
         self._last_round = MAX_ROUNDS
@@ -301,6 +313,9 @@ class Node:
         if config.rounds:
             self._last_round = self._round + config.rounds
         self.events.write(self._start_event(how))
+        reporter = ActivityReporter(self.replica, self.members, self.events, self._awaited_peers)
+        self.pause_hooks.append(reporter.report_leaving)
+        self._spawn(reporter.run(self._gate.closed.is_set))
         return None
 
     async def _train(self) -> Stop:
@@ -395,6 +410,8 @@ class Node:
         """Wait briefly for a bootstrap node to respond."""
         end_s = time.monotonic() + BOOTSTRAP_TIMEOUT_S
         if self._network.is_isolated:
+            for failure in self._network.bootstrap_failures:
+                logger.warning(failure.detail)
             logger.info("No bootstrap node is reachable; retrying for %.0f s", BOOTSTRAP_TIMEOUT_S)
         while self._network.is_isolated and time.monotonic() < end_s:  # noqa: ASYNC110
             await asyncio.sleep(TICK_S)
@@ -550,6 +567,7 @@ class Node:
                 await asyncio.sleep(TICK_S)
                 if self._home.lost:
                     raise self._home.removed()
+                self._home.renew_lock()
                 now, total = datetime.now().astimezone(), self._network.transferred_bytes
                 self._traffic.add(total - counted, now.date())
                 counted = total
@@ -577,6 +595,10 @@ class Node:
         """Return a `Refusal` if this peer is currently excluded by the user's settings or by the access list."""
         members, refusal = self.members, self._availability.check(datetime.now().astimezone())
         return refusal or (members.check_access(members.peer_id) if members.amendments.refreshed else None)
+
+    def _report_gate(self, why: Refusal | None) -> None:
+        event = Activity("syncing", self.members.count) if why is None else Pause(self._round, why.reason, why.detail)
+        self.events.write(event)
 
     def _check_active(self) -> Refusal | None:
         """Return None if this peer is active, or a `Refusal` to send to other peers if it is not."""

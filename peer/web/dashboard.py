@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import datetime
 from statistics import fmean
 
@@ -11,7 +12,7 @@ from peer.core.member import Claims, Member
 from peer.errors import printable
 from peer.membership.member_list import PeerList
 from peer.monitoring.event_log import Record, Tail
-from peer.monitoring.status import Status, read_status, update
+from peer.monitoring.status import OFFLINE_STATES, TRAINING_STATES, Status, read_status, update
 from peer.net.dht_keys import KEYS_PER_READ, number_of_keys
 from peer.storage.home import Home
 from peer.units import counted, describe_epoch, duration, exact_size, percent, rate, size, throughput
@@ -25,60 +26,63 @@ MAX_POINTS = 400
 
 
 def headline(status: Status) -> str:
-    """Return a line that states whether the process is running, paused or stopped."""
+    """Return a line that states whether the process is running, paused, stuck or stopped."""
     who = "the bootstrap node" if status.is_bootstrap else f"peer {status.peer_id}".strip()
     if status.running:
-        state = "paused" if status.paused else "running"
+        state = status.state if status.state in ("paused", "unresponsive", "stalled") else "running"
         return f"{who} is {state} (PID {status.pid}, uptime {duration(status.uptime_s or 0.0)})"
     return f"{who} is stopped" + (f"; last event {_local_time(status.last_event)}" if status.last_event else "")
 
 
-def describe_activity(status: Status, others: int) -> tuple[str, str, str]:
-    """Describe the current activity of a peer.
-
-    Args:
-        status: Status of the peer.
-        others: Number of other peers.
-
-    Returns:
-        The name of the state, an explanation, and a suggested command, which may be empty.
-    """
+def describe_activity(status: Status) -> tuple[str, str]:
+    """Return an explanation of `status.state`, and a suggested command, which may be empty."""
     home = Home(status.home).option if status.home else ""
+    lasted = duration(status.state_s or 0.0)
+    if status.state == "unresponsive":
+        advice = "If it is not suspended (Ctrl-Z), it has hung and must be restarted."
+        return f"The process has not responded for {lasted}. {advice}", ""
     if status.is_bootstrap:
-        return "running" if status.running else "stopped", "A bootstrap node provides peer discovery.", ""
-    if status.running and status.paused is not None:
-        return "paused", f"Not training: {status.paused.detail}.", ""
-    if status.running and not status.started:
-        return "starting", "Loading the model, and downloading the latest state from other peers.", ""
-    if status.running and status.rounds and status.round >= status.rounds:
-        return "finishing", "All rounds are complete, and the final exchanges are in progress.", ""
-    if status.running and "waiting" in status.alarms:
-        return "starting", "Waiting for more peers to join with:", status.invitation
-    if status.running and not others:
-        return "alone", "Training alone until others join with:", status.invitation
-    if status.running:
-        return "training", "Training and averaging with other peers.", ""
+        return "A bootstrap node provides peer discovery.", ""
+    if status.state == "paused" and status.paused:
+        return f"Not training: {status.paused.detail}.", ""
+    if not status.running:
+        return _describe_end(status, home)
+    others = other_peers(status.peers)
+    stalled = "Not training: the loop is evaluating, waiting for data, or hung. If this persists, restart the peer."
+    return {
+        "starting": ("Loading the model, and downloading the latest state from other peers.", ""),
+        "waiting": ("Waiting for more peers to join with:", status.invitation),
+        "syncing": (f"Not training: catching up with the swarm for {lasted}.", ""),
+        "stalled": (f"The next step has been overdue for {lasted}. {stalled}", ""),
+        "alone": ("Training alone until others join with:", status.invitation),
+        "connecting": (f"Training, and trying to reach {others} for an exchange.", ""),
+        "isolated": (
+            f"Training, but no exchange with {others} has completed for {lasted}. Check the connection with:",
+            f"peer doctor{home}",
+        ),
+        "training": ("Training and averaging with other peers.", ""),
+        "finishing": (f"All rounds are complete, and the final exchanges have been running for {lasted}.", ""),
+        "leaving": (f"Not training: saving a checkpoint and leaving the swarm for {lasted}.", ""),
+        "serving": ("All rounds are complete. Serving the final model to other peers.", ""),
+    }.get(status.state, ("", ""))
+
+
+def _describe_end(status: Status, home: str) -> tuple[str, str]:
     if status.stopped and status.stopped.reason == "error":
-        return "stopped", f"The peer exited with an error: {status.stopped.detail}", ""
+        return f"The peer exited with an error: {status.stopped.detail}", ""
     if status.stopped and status.stopped.reason == "finished":
         if status.is_library:
-            return "finished", "All rounds are done. List the checkpoints with:", f"peer checkpoints{home}"
-        return "finished", "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
+            return "All rounds are done. List the checkpoints with:", f"peer checkpoints{home}"
+        return "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
     why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine was shut down."
     if status.is_library:
-        return "stopped", f"{why} Start your training script again to resume from the checkpoint.", ""
-    return "stopped", f"{why} Resume from the checkpoint with:", f"peer join{home}"
+        return f"{why} Start your training script again to resume from the checkpoint.", ""
+    return f"{why} Resume from the checkpoint with:", f"peer join{home}"
 
 
-def lines(status: Status, others: int | None = None) -> list[tuple[str, str]]:
-    """Format a status as (label, text) rows without control characters.
-
-    Args:
-        status: Status of the peer.
-        others: Current number of other peers. Defaults to `status.peers`.
-    """
-    _, *activity = describe_activity(status, status.peers if others is None else others)
-    rows = [("now", " ".join(activity)), ("run", f"{status.name} {status.run_id}")]
+def lines(status: Status) -> list[tuple[str, str]]:
+    """Format a status as (label, text) rows without control characters."""
+    rows = [("now", " ".join(describe_activity(status))), ("run", f"{status.name} {status.run_id}")]
     if status.started:
         rows += _training_lines(status)
     rows += [("alarm", detail) for detail in status.alarms.values()]
@@ -90,6 +94,20 @@ def lines(status: Status, others: int | None = None) -> list[tuple[str, str]]:
     return [(label, printable(text.strip(), None)) for label, text in rows if text.strip()]
 
 
+def network_lines(status: Status) -> list[tuple[str, str]]:
+    """Return rows with the addresses of a running peer, and with the measurements of its most recent exchanges."""
+    rows = []
+    measured = [f"upload bandwidth {rate(status.up_bits_per_s)}"] if status.up_bits_per_s else []
+    if status.rtt_s is not None:
+        measured.append(f"round-trip time {1000 * status.rtt_s:.0f} ms")
+    if status.last_exchange:
+        rows.append(("network", ", ".join([*measured, f"last exchange {_local_time(status.last_exchange)}"])))
+    if status.running:
+        rows += [("address", printable(address, None)) for address in status.addresses]
+        rows += [("bootstrap", address) for address in status.bootstraps]
+    return rows
+
+
 def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
     yield "model", f"{status.model}, {status.parameters:,} parameters, {status.dtype} on {status.device}"
     yield "round", f"{status.round} of {status.rounds or '?'}, loss {_loss(status)}{describe_epoch(status.epoch)}"
@@ -98,13 +116,16 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
         yield "validation", f"loss {last.loss:.4f} at round {last.round}, {best}"
     if round_s := status.round_s:
         waits = f"waited {status.stall_s / round_s:.1%} for exchanges, {status.data_wait_s / round_s:.1%} for data"
-        yield "speed", f"{throughput(status.tokens_per_s or 0.0)} {status.unit}/s, {round_s:.3g} s per round, {waits}"
+        speed = f"{throughput(status.round_tokens / round_s)} {status.unit}/s, {round_s:.3g} s per round, {waits}"
+        yield "speed" if status.state in TRAINING_STATES else "last speed", speed
+    if status.round_s and status.state in TRAINING_STATES:
         yield "share", f"{percent(status.work_share)} of the swarm's effective work, with {other_peers(status.peers)}"
     if status.bad_rows:
         yield "data", f"{counted(status.bad_rows, 'bad row')} skipped"
     yield "exchanges", _exchanges(status)
     yield "traffic", ", ".join(f"{label} {text}" for label, text in traffic(status).items())
-    yield "reachable", status.reachability
+    if status.state not in OFFLINE_STATES:
+        yield "reachable", status.reachability
     yield "upload", _upload(status)
     yield "divergence", "not known yet" if status.divergence is None else percent(status.divergence)
 
@@ -170,36 +191,51 @@ def columns(unit: str) -> tuple[str, ...]:
     return "peer", "round", "loss", f"{unit}/s", "of total", "uplink", "state"
 
 
-def peer_rows(known: PeerList, own: Status | None = None) -> list[tuple[str, ...]]:
-    """Return one table row per peer, with the cells in the same order as `columns`.
+def peer_rows(known: PeerList, now_s: float, own: Status | None = None) -> list[tuple[str, ...]]:
+    """Return one table row per peer at Unix time `now_s`, with the cells in the same order as `columns`.
 
     The local peer is listed first, followed by the other peers, sorted by round number in descending order.
-    The statistics of the other peers are self-reported.
+    The statistics of the other peers are self-reported. Rates and partners are shown only if the report is recent.
     """
-    me, members = "", sorted(known.peers, key=lambda member: (-member.round, member.peer_id))
+    me = own.peer_id if own else ""
+    total = tokens_per_s(known, now_s) + ((own and own.tokens_per_s) or 0.0)
+    rows = []
+    partners = []
+    for member in sorted(known.peers, key=lambda member: (-member.round, member.peer_id)):
+        if _is_current(member, known, now_s):
+            rows.append(_row(member, _describe_claims(member.claims, me), me, total))
+            partners += [_name(member.peer_id, me)] if me in member.claims.partners else []
+        else:
+            state = f"last seen {duration(now_s + LIFE_S - member.expires_s)} ago"
+            rows.append(_row(replace(member, claims=Claims(member.claims.loss)), state, me, total))
     if own is not None:
-        me = own.peer_id
-        partners = tuple(member.peer_id for member in members if me in member.claims.partners)
-        claims = Claims(own.loss, own.tokens_per_s, own.up_bits_per_s, partners)
-        members.insert(0, Member(own.run_id, me, (), own.round, 0, known.time_s + LIFE_S, claims))
-    total = tokens_per_s(known) + (own.tokens_per_s or 0.0 if own else 0.0)
-    return [_row(member, known.time_s, me, total) for member in members]
+        state = f"exchanging with {', '.join(partners)}" if partners and own.state == "training" else own.state
+        claims = Claims(own.loss, own.tokens_per_s, own.up_bits_per_s)
+        rows.insert(0, _row(Member(own.run_id, me, (), own.round, 0, now_s, claims), state, me, total))
+    return rows
 
 
-def tokens_per_s(known: PeerList) -> float:
-    """Estimate the swarm's total throughput from the reports of the known peers."""
-    speeds = [member.claims.tokens_per_s or 0.0 for member in known.peers]
+def tokens_per_s(known: PeerList, now_s: float) -> float:
+    """Estimate the swarm's total throughput at Unix time `now_s` from the recent reports of the known peers."""
+    speeds = [(_is_current(member, known, now_s) and member.claims.tokens_per_s) or 0.0 for member in known.peers]
     return known.count * fmean(speeds) if speeds else 0.0
 
 
-def _row(member: Member, now_s: float, me: str, total: float) -> tuple[str, ...]:
-    claims, names = member.claims, [_name(each, me) for each in member.claims.partners]
-    if not is_fresh(member, now_s):
-        state = f"silent for {duration(now_s + LIFE_S - member.expires_s)}"
-    elif names:
-        state = f"exchanging with {', '.join(names)}"
-    else:
-        state = "first round" if claims.tokens_per_s is None else "training"
+def _is_current(member: Member, known: PeerList, now_s: float) -> bool:
+    """Return whether a record was fresh when the list was written, and the list is still being updated."""
+    return is_fresh(member, known.time_s) and now_s - known.time_s <= LIFE_S
+
+
+def _describe_claims(claims: Claims, me: str) -> str:
+    if claims.partners:
+        return f"exchanging with {', '.join(_name(each, me) for each in claims.partners)}"
+    if claims.tokens_per_s is None:
+        return "first round"
+    return "training" if claims.tokens_per_s else "not training"
+
+
+def _row(member: Member, state: str, me: str, total: float) -> tuple[str, ...]:
+    claims = member.claims
     return (
         _name(member.peer_id, me),
         str(member.round),

@@ -13,12 +13,22 @@ from typing import TYPE_CHECKING, Any
 from peer.errors import ConfigError, Unreachable
 from peer.membership import member_list
 from peer.membership.member_list import MemberList, PeerList
-from peer.monitoring.status import Status
+from peer.monitoring.status import OFFLINE_STATES, TRAINING_STATES, Status
 from peer.net.base import Network
 from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 from peer.units import describe_epoch, percent, throughput
-from peer.web.dashboard import Curve, HomeReader, columns, describe_activity, lines, peer_rows, tokens_per_s, traffic
+from peer.web.dashboard import (
+    Curve,
+    HomeReader,
+    columns,
+    describe_activity,
+    lines,
+    network_lines,
+    peer_rows,
+    tokens_per_s,
+    traffic,
+)
 from peer.web.texts import SAMPLE_PROMPT, Samples
 
 if TYPE_CHECKING:  # peer.run imports torch, which the dashboard of a local peer does not need
@@ -46,12 +56,14 @@ class HomePage:
             sentence = f"{str(error)[:1].upper()}{str(error)[1:]}. This page updates automatically."
             return {"name": "peerloom", "state": "empty", "sentence": sentence}
         known = member_list.read(self.home.swarm) or PeerList(time.time(), 0, ())
-        others = known.count if status.running else status.peers
-        state, sentence, command = describe_activity(status, others)
+        state = status.state
+        sentence, command = describe_activity(status)
         if status.is_bootstrap:
             return {"name": "peerloom", "state": state, "sentence": sentence, "command": command}
-        reader, share = self._reader, percent(status.work_share)
-        details = lines(status, others)
+        reader = self._reader
+        share = f"; {percent(status.work_share)} of the effective work" if state in TRAINING_STATES else ""
+        is_offline = state in OFFLINE_STATES
+        details = [*lines(status), *network_lines(status)]
         return {
             "name": status.name or "peerloom",
             "state": state,
@@ -63,8 +75,8 @@ class HomePage:
             "tiles": [
                 ("round", f"{status.round:,}", f"of {status.rounds or '?'}{describe_epoch(status.epoch)}"),
                 ("validation loss", *_validation(status)),
-                ("speed", throughput(status.tokens_per_s or 0), f"{status.unit}/s; {share} of the effective work"),
-                ("other peers", f"{others:,}", _describe_sample(known)),
+                ("speed", throughput(status.tokens_per_s or 0), f"{status.unit}/s{share}"),
+                ("other peers", f"{status.peers:,}", "not connected" if is_offline else _describe_sample(known)),
                 ("exchanges", f"{status.exchanges:,}", f"{status.failed:,} failed"),
             ],
             "progress": status.round / status.rounds if status.rounds else None,
@@ -79,7 +91,7 @@ class HomePage:
             "apart": dict(details).get("divergence", ""),
             "prompt": SAMPLE_PROMPT,
             "samples": None if status.is_library else self._samples.all,
-            "peers": _table(status.unit, peer_rows(known, status)),
+            "peers": _table(status.unit, peer_rows(known, time.time(), status)),
             "details": details,
         }
 
@@ -148,21 +160,25 @@ class RunPage:
 
     def _summarize(self, known: PeerList, unit: str, rounds: int) -> Figures:
         """Update the loss curve from the peers' records and return the page content."""
+        if self._network.is_isolated:
+            return {"state": "disconnected", "sentence": "The swarm is unreachable from this machine; retrying."}
         if not known.peers:
             return {"state": "empty", "sentence": "No peer of this run is online."}
         round = median(each.round for each in known.peers)
         if losses := [each.claims.loss for each in known.peers if each.claims.loss is not None]:
             self._loss.add(known.time_s, round, median(losses))
+        speed = tokens_per_s(known, known.time_s)
+        state = "training" if speed else "idle"
         return {
-            "state": "finished" if 0 < rounds <= round else "training",
+            "state": "finished" if 0 < rounds <= round else state,
             "sentence": "These figures are reported by the peers and are not verified.",
             "loss": median(losses) if losses else None,
             "tiles": [
                 ("peers", f"{known.count:,}", _describe_sample(known)),
-                ("speed", throughput(tokens_per_s(known)), f"{unit}/s"),
+                ("speed", throughput(speed), f"{unit}/s"),
                 ("round", f"{round:,.0f}", f"of {rounds:,}"),
             ],
             "progress": round / rounds if rounds else None,
             "curves": {"median of the peers": self._loss.points},
-            "peers": _table(unit, peer_rows(known)),
+            "peers": _table(unit, peer_rows(known, known.time_s)),
         }

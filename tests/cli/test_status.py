@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import time
 from collections.abc import Iterator
 from dataclasses import asdict, replace
@@ -18,7 +19,7 @@ from peer.errors import ConfigError
 from peer.monitoring import events
 from peer.monitoring.status import Incident, fold, read_status
 from peer.storage.home import Home
-from peer.web.dashboard import describe_activity
+from tests.support.process_swarm import Processes
 from tests.support.sample_events import (
     ALARM,
     BUSY,
@@ -28,6 +29,7 @@ from tests.support.sample_events import (
     ROUND,
     SAVED,
     SILENT,
+    STALLED,
     START,
     STOP,
     SYNCED,
@@ -104,7 +106,7 @@ def test_restart_resets_everything_except_the_checkpoint() -> None:
     assert found.stopped == Incident("signal", "at round 4 of 200", stamp(5))
     assert (found.checkpoint_round, found.checkpoint_time, found.last_event) == (4, stamp(4), stamp(5))
     again = fold(records(START, EXCHANGE, SILENT, ROUND, SAVED, STOP, START))
-    fresh = replace(fold(records(START)), started=stamp(6), last_event=stamp(6))
+    fresh = replace(fold(records(START)), started=stamp(6), phase_began=stamp(6), last_event=stamp(6))
     assert again == replace(fresh, checkpoint_round=4, checkpoint_time=stamp(4))
 
 
@@ -171,6 +173,61 @@ def test_a_starting_daemon_does_not_show_the_status_of_the_previous_one(home: Ho
         assert found.stopped is None
 
 
+# ---------------------------------------------------------------- states
+
+JOINED = events.Activity("training", 3)
+
+
+@pytest.mark.parametrize(
+    ("logged", "later_s", "state"),
+    [
+        ((), 0, "starting"),
+        ((WAITING,), 3600, "paused"),
+        ((WAITING, events.Activity("syncing", 0)), 3600, "starting"),
+        ((START, events.Activity("waiting", 1)), 3600, "waiting"),
+        ((START,), 3600, "alone"),
+        ((START, JOINED), 100, "connecting"),
+        ((START, JOINED), 130, "isolated"),
+        ((START, JOINED, EXCHANGE), 100, "training"),
+        ((START, JOINED, EXCHANGE, SILENT, ROUND), 130, "isolated"),
+        ((START, JOINED, EXCHANGE, replace(ROUND, seconds=100.0)), 130, "training"),
+        ((START, EXCHANGE, ROUND, replace(JOINED, peers=0)), 0, "alone"),
+        ((START, EXCHANGE, ROUND, STALLED), 0, "stalled"),
+        ((START, EXCHANGE, ROUND, STALLED, JOINED), 0, "training"),
+        ((START, EXCHANGE, ROUND, events.Activity("leaving", 3)), 3600, "leaving"),
+        ((START, EXCHANGE, ROUND, WAITING), 3600, "paused"),
+        ((START, EXCHANGE, ROUND, WAITING, events.Activity("syncing", 3)), 3600, "syncing"),
+        ((START, EXCHANGE, ROUND, events.Activity("finishing", 3)), 0, "finishing"),
+        ((START, EXCHANGE, ROUND, events.Activity("serving", 3)), 3600, "serving"),
+    ],
+)
+@pytest.mark.usefixtures("noon")
+def test_each_state_needs_its_evidence_and_a_responsive_process(
+    home: Home, logged: tuple[events.Event, ...], later_s: float, state: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with daemon(home, *logged):
+        monkeypatch.setattr(time, "time", lambda: NOON + later_s)
+        home.renew_lock()
+        found = read_status(home)
+        assert found.state == state
+        assert f"| `{state}` |" in (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
+        assert "\n  now  " in run(home).output
+        assert ("Training and averaging" in run(home).output) == (state == "training")
+        assert not found.tokens_per_s or state in ("training", "isolated", "alone")
+        suspended = read_status(home, NOON + later_s + 60)
+        assert (suspended.state, suspended.state_s, suspended.peers) == ("unresponsive", 60, 0)
+        assert not suspended.tokens_per_s
+
+
+def test_blocking_work_keeps_the_lock_renewed(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peer.storage.home.RENEW_S", 0.001)
+    with daemon(home):
+        os.utime(home.lock_file, (0, 0))
+        assert read_status(home).state == "unresponsive"
+        with home.renewing_lock():
+            Processes(home.path).until(lambda: read_status(home).state == "starting", 30)
+
+
 # ---------------------------------------------------------------- peer status
 
 
@@ -199,6 +256,8 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
         "alarm": ALARM.detail,
         "last failure": "silent with ab, 2026-01-31 12:00:00: no message for 10 s; check the connection",
         "checkpoint": "round 4, 2026-01-31 12:00:00",
+        "network": "upload bandwidth 20 Mbit/s, round-trip time 100 ms, last exchange 2026-01-31 12:00:00",
+        "address": "h:1",
         "bootstrap": "/ip4/1.2.3.4/tcp/1/p2p/Q",
     }
 
@@ -224,7 +283,7 @@ def test_the_command_shows_a_bootstrap_node(home: Home) -> None:
         home.write_address("/dns/b/tcp/7700/p2p/12D3")
         assert run(home).output.startswith(f"the bootstrap node is running (PID {PID}, uptime ")
         assert "  bootstrap     /dns/b/tcp/7700/p2p/12D3\n" in run(home).output
-        assert describe_activity(read_status(home), 0)[0] == "running"
+        assert read_status(home).state == "running"
     assert run(home).output.startswith("the bootstrap node is stopped")
 
 

@@ -26,7 +26,7 @@ from peer.core.member import Claims, Member
 from peer.membership.member_list import PeerList
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Event, Round
-from peer.monitoring.status import fold
+from peer.monitoring.status import assess, fold
 from peer.storage.home import Home
 from tests.support.process_swarm import PEER
 from tests.support.sample_events import EXCHANGE, ROUND, SAVED, SILENT, START, STOP, records, write_log
@@ -49,7 +49,7 @@ def render(
     width: int = 80,
 ) -> str:
     """Return the screen of a peer with these events in its log."""
-    status = replace(fold(records(NAMED, *logged)), running=running)
+    status = assess(replace(fold(records(NAMED, *logged)), running=running), NOW_S)
     console = Console(width=width, record=True, file=io.StringIO(), color_system=None)
     known = None if others is None else PeerList(NOW_S - 1, len(others) if count is None else count, others)
     losses = [(0.0, event.round, event.loss) for event in logged if isinstance(event, Round)]
@@ -81,7 +81,12 @@ def test_large_swarm_is_shown_with_an_estimated_size() -> None:
 
 def test_other_peers_are_listed_with_their_claims_by_round() -> None:
     claims = Claims(2.5, 5000.0, 2e7, (ME, BEN))
-    text = render(ROUND, others=(entry(ANNA, 7), entry(BEN, 9, claims, ago_s=4.0)), width=120)
+    text = render(
+        replace(EXCHANGE, up_bits_per_s=None),
+        ROUND,
+        others=(entry(ANNA, 7), entry(BEN, 9, claims, ago_s=4.0)),
+        width=120,
+    )
     assert "2 other peers, self-reported" in text
     assert row(text, "benbbenb") == "benbbenb 9 2.500 5,000 91 % 20 Mbit/s exchanging with you, benbbenb"
     assert row(text, "annaanna") == "annaanna 7 - - - - first round"

@@ -19,11 +19,10 @@ from peer.monitoring import events
 from peer.monitoring.events import Event
 from peer.storage.home import Home
 from tests.compose.swarm import COMPOSE
-from tests.support.sample_events import ROUND, START, WAITING
+from tests.support.sample_events import ROUND, STALLED, START, WAITING
 
 HEALTH = runpy.run_path(str(COMPOSE / "health.py"))  # a script outside of any package
 find_problem: Callable[[Home, float], str | None] = HEALTH["find_problem"]
-STALL_TIMEOUT_S: float = HEALTH["STALL_TIMEOUT_S"]
 
 NOW_S = 1_800_000_000.0
 STARTED = replace(START, pid=os.getpid())
@@ -38,35 +37,29 @@ def home(tmp_path: Path) -> Iterator[Home]:
 
 
 def log(home: Home, silent_s: float, *several: Event) -> None:
-    """Write events of the given age to the home's log."""
+    """Write events of the given age to the log of a daemon that has just renewed its lock."""
     records = [events.record(event, NOW_S - silent_s) for event in several]
     home.events.write_text("".join(f"{json.dumps(record)}\n" for record in records))
+    os.utime(home.lock_file, (NOW_S, NOW_S))
 
 
-@pytest.mark.parametrize(
-    ("silent_s", "logged"),
-    [
-        (STALL_TIMEOUT_S - 1, (STARTED,)),
-        (STALL_TIMEOUT_S + 1, (STARTED, replace(ROUND, seconds=60.0))),
-        (86400, (WAITING,)),
-    ],
-)
-def test_a_peer_that_trains_or_waits_is_healthy(home: Home, silent_s: float, logged: tuple[Event, ...]) -> None:
-    log(home, silent_s, *logged)
+@pytest.mark.parametrize("logged", [(STARTED,), (STARTED, ROUND), (WAITING,), (STARTED, events.Activity("serving", 0))])
+def test_a_peer_that_trains_or_waits_is_healthy_only_while_it_responds(home: Home, logged: tuple[Event, ...]) -> None:
+    log(home, 3600, *logged)
     assert find_problem(home, NOW_S) is None
+    assert "unresponsive" in str(find_problem(home, NOW_S + 60))
 
 
 @pytest.mark.parametrize(
-    ("silent_s", "logged", "reason"),
+    ("logged", "reason"),
     [
-        (5, (), "not started training"),
-        (5, (replace(STARTED, pid=os.getpid() + 1), ROUND), "not started training"),
-        (STALL_TIMEOUT_S + 1, (STARTED,), "nothing for 301 seconds"),
-        (601, (STARTED, replace(ROUND, seconds=60.0)), "nothing for 601 seconds"),
+        ((), "starting"),
+        ((replace(STARTED, pid=os.getpid() + 1), ROUND), "starting"),
+        ((STARTED, ROUND, STALLED), "stalled"),
     ],
 )
-def test_hung_peer_is_unhealthy(home: Home, silent_s: float, logged: tuple[Event, ...], reason: str) -> None:
-    log(home, silent_s, *logged)
+def test_peer_that_does_not_train_is_unhealthy(home: Home, logged: tuple[Event, ...], reason: str) -> None:
+    log(home, 5, *logged)
     assert reason in str(find_problem(home, NOW_S))
 
 
@@ -81,11 +74,11 @@ def test_exited_daemon_is_unhealthy(home: Home, tmp_path: Path) -> None:
 def test_a_bootstrap_node_is_healthy_once_it_has_written_its_address(tmp_path: Path) -> None:
     home = Home(tmp_path)
     with home.lock("", ""):
-        assert find_problem(home, time.time()) == "the node is not up yet"
+        assert find_problem(home, time.time()) == "the daemon is starting"
         home.write_address("/dns/bootstrap/tcp/7700/p2p/12D3KooW")
         assert find_problem(home, time.time()) is None
         os.utime(home.address, (0, 0))  # written before this process started
-        assert find_problem(home, time.time()) == "the node is not up yet"
+        assert find_problem(home, time.time()) == "the daemon is starting"
 
 
 def test_the_command_prints_the_reason_and_imports_no_torch(tmp_path: Path) -> None:

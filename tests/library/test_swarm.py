@@ -15,6 +15,9 @@ import torch
 from torch.testing import assert_close
 
 import peer
+from peer.monitoring.status import read_status
+from peer.storage.home import Home
+from peer.swarm import activity
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import CORPUS, DEADLINE_S
 from tests.support.process_swarm import Processes, run_peer
@@ -54,6 +57,26 @@ async def test_joiner_gets_the_full_model_from_an_idle_peer(tmp_path: Path) -> N
         assert_close(ben.model.state_dict(), ann.model.state_dict(), rtol=0, atol=0)
         assert ben.opt.progress.round == 2 and ben.opt.shard != ann.opt.shard
         await ben.train(1)
+
+
+async def test_status_follows_a_training_loop_that_hangs_and_recovers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(activity, "CHECK_S", 0.01)
+    monkeypatch.setattr(activity, "STALL_S", 0.3)
+
+    async def train_until(state: str, *users: User) -> None:
+        while read_status(Home(tmp_path / "ann")).state != state:
+            await asyncio.gather(asyncio.sleep(0.01), *(user.train(1) for user in users))
+
+    async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
+        ann = await User().join(stack, hub := MemoryHub(), tmp_path / "ann", seed=1)
+        await ann.train(20)
+        await train_until("stalled")
+        await train_until("alone", ann)
+        ben = await User().join(stack, hub, tmp_path / "ben", seed=2)
+        await train_until("training", ann, ben)
+        await train_until("stalled", ben)
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 import threading
+import time
 import urllib.request
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +20,7 @@ from peer.errors import REASONS, ConfigError
 from peer.monitoring import events
 from peer.monitoring.events import Event
 from peer.monitoring.prometheus import StatusCollector, serve_metrics
+from peer.storage.home import Home
 from tests.support.sample_events import (
     ALARM,
     BUSY,
@@ -25,11 +28,14 @@ from tests.support.sample_events import (
     ROUND,
     SAVED,
     SILENT,
+    STALLED,
     START,
     SYNCED,
     VALIDATED,
     WAITING,
 )
+
+UNUSED_HOME = Home("/nonexistent")
 
 
 def scrape(url: str) -> dict[str, float]:
@@ -46,9 +52,9 @@ def parse(text: bytes) -> dict[str, float]:
 
 def scrape_after(*several: Event) -> dict[str, float]:
     """Return the scraped samples after the given events."""
-    collector = StatusCollector()
+    collector = StatusCollector(UNUSED_HOME)
     for event in several:
-        collector.update(events.record(event, 1_769_860_800.0))
+        collector.update(events.record(event, time.time()))
     return parse(generate_latest(collector.registry))
 
 
@@ -57,7 +63,7 @@ def test_the_documentation_lists_all_metrics_and_no_others() -> None:
     documented = set(re.findall(r"^\| `(peerloom_\w+)`", page, re.M))
     exchange = replace(EXCHANGE, divergence=0.01)
     last = replace(ROUND, allowance_bits_per_s=1e7, sweep_s=30.0)
-    found = scrape_after(START, exchange, BUSY, SILENT, last, SAVED, SYNCED, VALIDATED, ALARM, WAITING)
+    found = scrape_after(START, exchange, BUSY, SILENT, last, SAVED, SYNCED, VALIDATED, ALARM) | scrape_after(WAITING)
     names = {key.partition(" ")[0] for key in found}
     scraped = {re.sub(r"(peerloom_exchange_seconds)_\w+", r"\1", name) for name in names}
     assert scraped == documented
@@ -65,6 +71,7 @@ def test_the_documentation_lists_all_metrics_and_no_others() -> None:
 
 def test_only_counters_exist_before_the_first_event() -> None:
     found = scrape_after()
+    assert found.pop("peerloom_state starting") == 1
     assert not any(found[key] for key in found if not key.endswith("_created"))
     assert "peerloom_loss_nats" not in found and "peerloom_round" not in found
 
@@ -73,6 +80,22 @@ def test_a_round_sets_gauges_and_adds_to_counters() -> None:
     found = scrape_after(START, ROUND, replace(ROUND, round=5, loss=2.0, seconds=4.0, stall_s=1.0))
     assert (found["peerloom_round"], found["peerloom_loss_nats"], found["peerloom_tokens_total"]) == (5, 2.0, 8192)
     assert (found["peerloom_tokens_per_second"], found["peerloom_stall_ratio"]) == (1024.0, 0.25)
+
+
+def test_a_stalled_peer_or_a_blocked_event_loop_reports_no_speed(tmp_path: Path) -> None:
+    assert (
+        scrape_after(START, ROUND, STALLED).items()
+        >= {"peerloom_state stalled": 1, "peerloom_tokens_per_second": 0, "peerloom_peers": 3}.items()
+    )
+    home = Home(tmp_path)
+    collector = StatusCollector(home)
+    with home.lock("9f3a", "12D3"):
+        for event in (START, EXCHANGE, ROUND):
+            collector.update(events.record(event, time.time()))
+        assert "peerloom_state training" in parse(generate_latest(collector.registry))
+        os.utime(home.lock_file, (0, 0))
+        found = parse(generate_latest(collector.registry))
+    assert [found[f"peerloom_{name}"] for name in ("state unresponsive", "tokens_per_second", "peers")] == [1, 0, 0]
 
 
 def test_exchanges_are_counted_by_outcome_and_skips_by_reason() -> None:
@@ -112,11 +135,11 @@ def test_an_address_that_cannot_be_used_is_a_config_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         for host, port in (("127.0.0.1", other.getsockname()[1]), ("203.0.113.9", 0)):
             with pytest.raises(ConfigError, match=f"listen on {host}:{port} .*; use another port, or HOST:PORT"):
-                serve_metrics(StatusCollector(), host, port).__enter__()
+                serve_metrics(StatusCollector(UNUSED_HOME), host, port).__enter__()
 
 
 def test_scrapes_see_counters_grow_while_events_are_logged() -> None:
-    collector, stop = StatusCollector(), threading.Event()
+    collector, stop = StatusCollector(UNUSED_HOME), threading.Event()
     records = [events.record(event, 0.0) for event in (EXCHANGE, ROUND, replace(BUSY, reason="other-word"))]
 
     def train() -> None:

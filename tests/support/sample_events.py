@@ -34,6 +34,7 @@ ROUND = events.Round(
     4, 16, 2.25, 1e-3, 4096, 8.0, 0.5, 3, 10, 5, 2, 9_000_000, 8_000_000, 0.25, 8, 8_800_000, 0.0, 0, 0
 )
 EXCHANGE = events.ExchangeDone("cd", "initiator", 4, 4, 2, 0.5, 1000, 2000, 0.5, 0.1, 2e7, 0.01)
+STALLED = events.Activity("stalled", 3)
 WAITING = events.Pause(4, "hours", "training resumes at 22:00")
 ALARM = events.Alarm("divergence", True, "the peers are 40% apart; give exchanges more bandwidth", 0.4, 0.3)
 BUSY = events.Skip("ef", "declined", "busy", "it is in another exchange; no action is needed")

@@ -255,8 +255,9 @@ async def test_pause_aborts_the_initial_download_which_restarts_on_resume(swarm:
     home.resume()
     await swarm.train(1, "ben")
     assert len(requests) == 2
-    assert [event["event"] for event in swarm.events("ben")][:5] == [
+    assert [event["event"] for event in swarm.events("ben")][:6] == [
         "pause",
+        "activity",
         "state-sync",
         "checkpoint",
         "state-decision",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -13,7 +14,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.support.process_swarm import ProcessSwarm
+from peer.monitoring.status import read_status
+from peer.net.addresses import parse_multiaddr
+from peer.storage.home import Home
+from tests.support.process_swarm import ProcessSwarm, run_peer
 
 pytestmark = pytest.mark.slow
 
@@ -71,6 +75,25 @@ def test_suspended_peer_times_out_in_seconds_and_rejoins_later(swarm: ProcessSwa
     for one, other in permutations(names, 2):  # a delta is applied on both sides
         applied = exchanges(one, other)
         swarm.until(lambda applied=applied, one=one, other=other: applied <= exchanges(other, one))  # type: ignore[misc]
+
+
+def test_status_shows_a_suspended_peer_and_a_bootstrap_node_with_a_new_key(swarm: ProcessSwarm) -> None:
+    home = Home(swarm.folder / "ann")
+    swarm.join("ann")
+    swarm.until(lambda: swarm.events("ann", "round"))
+    swarm.processes["ann"].send_signal(signal.SIGSTOP)
+    swarm.stop("bootstrap")
+    port = str(parse_multiaddr(swarm.bootstrap).port)
+    swarm.start("reinstalled", "bootstrap", "--port", port, "--home", swarm.folder / "reinstalled")
+    swarm.until(lambda: read_status(home).state == "unresponsive")
+    assert "Training" not in run_peer("status", "--home", home.path).stdout
+    assert read_status(Home(swarm.folder / "reinstalled")).state == "running"
+    swarm.processes["ann"].send_signal(signal.SIGCONT)
+    swarm.until(lambda: read_status(home).state == "alone" and "bootstrap" in read_status(home).alarms)
+    swarm.until(lambda: "another identity" in swarm.log("ann"))
+    findings = json.loads(run_peer("doctor", "--json", "--device", "cpu", "--home", home.path).stdout)["findings"]
+    (dht,) = [each for each in findings if each["check"] == "DHT"]
+    assert dht["level"] == "warning" and "another identity" in dht["detail"]
 
 
 def test_peer_trains_with_256_descriptors_and_little_shared_memory_and_never_forks_with_threads(

@@ -12,12 +12,13 @@ import pytest
 from peer.core.liveness import LIFE_S
 from peer.core.member import Claims, Member
 from peer.membership.member_list import PeerList
-from peer.monitoring.events import Event, Stop
-from peer.monitoring.status import fold
+from peer.monitoring.events import Activity, Event, Stop
+from peer.monitoring.status import assess, fold
 from peer.storage.home import Home
 from peer.web.dashboard import MAX_POINTS, Curve, HomeReader, columns, describe_activity, lines, peer_rows
 from tests.support.sample_events import (
     EXCHANGE,
+    NOON,
     ROLLED_BACK,
     ROUND,
     START,
@@ -34,28 +35,27 @@ ANNA, BEN = "anna" * 8, "benb" * 8
 
 
 @pytest.mark.parametrize(
-    ("running", "others", "logged", "state", "command"),
+    ("running", "logged", "state", "command"),
     [
-        (True, 0, (), "starting", ""),
-        (True, 0, (LINKED,), "alone", "peer join peerloom:abc"),
-        (True, 2, (LINKED,), "training", ""),
-        (True, 2, (LINKED, WAITING), "paused", ""),
-        (True, 2, (LINKED, replace(ROUND, round=200)), "finishing", ""),
-        (False, 0, (LINKED, Stop(200, "finished", "")), "finished", "peer export OUT"),
-        (False, 0, (LINKED, STOP), "stopped", "peer join"),
-        (False, 0, (LINKED, ROUND), "stopped", "peer join"),
-        (False, 0, (LINKED, Stop(4, "error", "the disk broke")), "stopped", ""),
+        (True, (), "starting", ""),
+        (True, (LINKED,), "alone", "peer join peerloom:abc"),
+        (True, (LINKED, Activity("waiting", 1)), "waiting", "peer join peerloom:abc"),
+        (True, (LINKED, ROUND), "isolated", "peer doctor"),
+        (True, (LINKED, WAITING), "paused", ""),
+        (False, (LINKED, Stop(200, "finished", "")), "finished", "peer export OUT"),
+        (False, (LINKED, STOP), "stopped", "peer join"),
+        (False, (LINKED, ROUND), "stopped", "peer join"),
+        (False, (LINKED, Stop(4, "error", "the disk broke")), "stopped", ""),
     ],
 )
 def test_every_state_suggests_a_command_that_applies(
-    running: bool, others: int, logged: tuple[Event, ...], state: str, command: str
+    running: bool, logged: tuple[Event, ...], state: str, command: str
 ) -> None:
-    status = replace(fold(records(*logged)), running=running)
-    found = describe_activity(status, others)
-    assert (found[0], found[2]) == (state, command)
-    named = describe_activity(replace(status, home="/some where"), others)[2]
+    status = assess(replace(fold(records(*logged)), running=running), NOON + 3600)
+    assert (status.state, describe_activity(status)[1]) == (state, command)
+    named = describe_activity(replace(status, home="/some where"))[1]
     assert named in (command, f"{command} --home '/some where'") and (running or not command or named != command)
-    assert not re.search("peer (join|export)", str(describe_activity(replace(status, is_library=True), others)))
+    assert not re.search("peer (join|export)", str(describe_activity(replace(status, is_library=True))))
 
 
 def test_row_shows_the_contribution_and_activity_of_a_peer() -> None:
@@ -64,15 +64,23 @@ def test_row_shows_the_contribution_and_activity_of_a_peer() -> None:
         Member("9f3a", ANNA, (), 5, 0, 99.0 + LIFE_S, claims),
         Member("9f3a", BEN, (), 9, 0, 40.0 + LIFE_S),
     )
-    rows = peer_rows(PeerList(100.0, 2, entries), fold(records(START, ROUND)))
+    own = assess(replace(fold(records(START, EXCHANGE, ROUND)), running=True), NOON)
+    rows = peer_rows(PeerList(100.0, 2, entries), 100.0, own)
     assert [dict(zip(columns("tokens"), row, strict=True)) for row in rows] == [
         dict(zip(columns("tokens"), cells, strict=True))
         for cells in [
-            ("you", "4", "2.250", "512", "25 %", "-", "training"),
-            ("benbbenb", "9", "-", "-", "-", "-", "silent for 60 s"),
+            ("you", "4", "2.250", "512", "25 %", "20 Mbit/s", "training"),
+            ("benbbenb", "9", "-", "-", "-", "-", "last seen 60 s ago"),
             ("annaanna", "5", "2.500", "1,536", "75 %", "20 Mbit/s", "exchanging with benbbenb"),
         ]
     ]
+
+
+def test_an_outdated_member_list_shows_no_rates_and_no_partners() -> None:
+    known = PeerList(100.0, 1, (Member("9f3a", ANNA, (), 5, 0, 100.0 + LIFE_S, Claims(2.5, 1536.0, 2e7, ("12D3",))),))
+    own, other = peer_rows(known, 700.0, assess(fold(records(START, ROUND, STOP)), NOON))
+    assert own[3:] == ("0", "-", "-", "stopped")
+    assert other[3:] == ("-", "-", "-", "last seen 10 min ago")
 
 
 @pytest.mark.parametrize("count", [1, 399, 400, 401, 5000])

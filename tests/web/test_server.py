@@ -15,10 +15,10 @@ from aiohttp.test_utils import TestClient, TestServer
 from peer.errors import ConfigError
 from peer.monitoring.status import read_status
 from peer.storage.home import Home
-from peer.web.dashboard import lines
+from peer.web.dashboard import lines, network_lines
 from peer.web.pages import HomePage
 from peer.web.server import MAX_REQUEST_BYTES, application, serve
-from tests.support.sample_events import EXCHANGE, ROUND, START, STOP, write_log
+from tests.support.sample_events import EXCHANGE, ROUND, START, STOP, daemon, write_log
 
 
 @pytest.fixture
@@ -43,13 +43,15 @@ async def test_page_figures_match_the_commands(home: Home) -> None:
     async with client(home) as page:
         figures = await (await page.get("/figures")).json()
     status = read_status(home)
-    assert figures["details"] == [list(pair) for pair in lines(status)]
+    assert figures["details"] == [list(pair) for pair in (*lines(status), *network_lines(status))]
     assert (figures["state"], figures["loss"]) == ("stopped", status.loss)
     assert [point[1:] for point in figures["curves"]["this peer"]] == [[4, 2.25]]
 
 
-def test_the_page_shows_the_peers_share_of_the_work(home: Home) -> None:
-    figures = HomePage(home).figures()
+def test_the_page_shows_the_peers_share_of_the_work_only_while_it_trains(home: Home) -> None:
+    assert ("speed", "0", "tokens/s") in HomePage(home).figures()["tiles"]
+    with daemon(home, START, replace(ROUND, work_share=0.25)):
+        figures = HomePage(home).figures()
     assert ("speed", "512", "tokens/s; 25 % of the effective work") in figures["tiles"]
     assert dict(figures["details"])["share"].startswith("25 %")
 
