@@ -20,11 +20,13 @@ from peer.daemon.trackers import event_listener
 from peer.errors import Unreachable
 from peer.lm.data import huggingface, token_files
 from peer.lm.manifest import Manifest
+from peer.lm.models import hub_download
 from peer.lm.multi_gpu import WorkerGroup, is_worker, launch_workers, run_worker
 from peer.lm.trainer import Trainer
 from peer.monitoring.events import Record, Stop
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from peer.swarm.download_limits import DownloadLimits
 from peer.system.cpu import lower_priority, run_in_thread
 from peer.system.progress import activity
 from peer.system.signals import on_shutdown_signal
@@ -167,7 +169,8 @@ def main(config: Config, on_event: Callable[[Record], None], options: Mapping[st
     _raise_file_limit()
     if is_worker(os.environ):
         run_worker(WorkerGroup(os.environ), config.device)
-    with huggingface.client.metered(config.rate_limits.throttle_download):
+    limits = DownloadLimits(config, Home(config.home))
+    with huggingface.client.metered(config.rate_limits.throttle_download), hub_download.limited(limits):
         chosen = fall_back_to_demo(config, options or {})
         return _run_daemon(chosen, on_event, options if chosen is config else None)
 

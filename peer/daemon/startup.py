@@ -21,8 +21,9 @@ from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.lm.export import download_base, download_run
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
-from peer.lm.models import configs
+from peer.lm.models import configs, hub
 from peer.net.join_link import JoinLink
+from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import toml
 
@@ -62,6 +63,8 @@ def open_run(
                 _report_data(config, run, home)
                 if config.init is None:
                     download_base(run, config, home)
+                elif hub.is_on_hub(config.init) and (run.lora or checkpoint.newest(home.path) is None):
+                    hub.local_folder(config.init)  # A download must end before the swarm takes over the traffic count.
             yield run
         except ConfigError as error:
             # Keep the run if only its data is missing, so that the user can simply restart with --data.

@@ -79,7 +79,7 @@ class LoraConfig:
             return cache
         if not (init or self.base):
             raise ConfigError("the base model is missing or damaged; pass its folder to peer join with --init")
-        folder = hub.local_folder(init or Path(self.base))
+        folder = hub.local_folder(init or Path(self.base), wait=init is not None)
         if _hash_files(folder) != self.files:
             raise ConfigError(f"checksum mismatch: '{folder}' is not the run's base model; change or omit --init")
         if init is None:

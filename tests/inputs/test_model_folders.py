@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import json
 import shutil
-from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 import torch
-from huggingface_hub.errors import RepositoryNotFoundError
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, GPT2Config, GPT2LMHeadModel
 
-from peer.errors import ConfigError, Unreachable
+from peer.errors import ConfigError
 from peer.lm.export import write_hf_folder
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, hub
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.storage.home import Home
+from tests.support.fake_huggingface_hub import FakeHub
 
 TEMPLATE = "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"
 
@@ -52,21 +50,9 @@ def change_weights(folder: Path, **more: torch.Tensor) -> None:
 
 
 @pytest.fixture
-def on_hub(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The same model in the Hub cache layout: files stored by hash, and a folder of symlinks to them."""
-
-    def download(name: str, allow_patterns: list[str], ignore_patterns: list[str], revision: str | None) -> str:
-        assert name == "some/chat" and ignore_patterns == ["*/*"]
-        (tmp_path / "snapshot").mkdir()
-        (tmp_path / "blobs").mkdir()
-        for number, path in enumerate(sorted(folder.iterdir())):
-            if any(fnmatch(path.name, each) for each in allow_patterns):
-                shutil.copy(path, tmp_path / "blobs" / f"{number}")
-                (tmp_path / "snapshot" / path.name).symlink_to(f"../blobs/{number}")
-        return str(tmp_path / "snapshot")
-
-    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
-    hub.local_folder.cache_clear()
+def on_hub(folder: Path, fake_hub: FakeHub) -> Path:
+    """The same model on the Hub."""
+    shutil.copytree(folder, fake_hub.folder / "some/chat")
     return Path("hf:some/chat")
 
 
@@ -92,23 +78,6 @@ def test_model_folder_round_trips_through_export(source: str, folder: Path, tmp_
     before, after = (load_file(each / "model.safetensors") for each in (folder, tmp_path / "out"))
     assert before.keys() == after.keys() and all(torch.equal(before[name], after[name]) for name in before)
     assert Manifest.load(tmp_path / "out" / "run.toml").run_id == run.run_id
-
-
-def test_missing_hub_model_is_distinguished_from_an_unreachable_hub(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    answer: Any = Mock(headers={})
-
-    def download(name: str, **_: Any) -> str:
-        raise {"no/model": RepositoryNotFoundError("404", response=answer), "no/hub": OSError("no route")}[name]
-
-    monkeypatch.setattr("huggingface_hub.snapshot_download", download)
-    with pytest.raises(ConfigError, match=r"the Hub has no model 'no/model' \(404\); check its name"):
-        hub.local_folder(Path("hf:no/model"))
-    with pytest.raises(Unreachable, match=r"'no/hub' cannot be downloaded from the Hub: no route; try again"):
-        hub.local_folder(Path("hf:no/hub"))
-    with pytest.raises(ConfigError, match="is not a valid Hub model; use hf:OWNER/NAME"):
-        hub.local_folder(Path("hf:a/b/c"))
 
 
 def test_special_tokens_without_an_embedding_are_not_used(folder: Path) -> None:

@@ -1,10 +1,11 @@
-"""A fake Hugging Face Hub that serves dataset listings and range requests from a folder.
+"""A fake Hugging Face Hub that serves listings and range requests from a folder.
 
-The files of the dataset OWNER/NAME are in FOLDER/OWNER/NAME/.
+The files of the dataset or model OWNER/NAME are in FOLDER/OWNER/NAME/.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import threading
@@ -20,6 +21,7 @@ import pytest
 import yaml
 
 from peer.lm.data import huggingface
+from peer.lm.models.hub import local_folder
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 
@@ -29,10 +31,15 @@ class FakeHub(ThreadingHTTPServer):
 
     Attributes:
         mode: "up", "failing" (503), "hanging" (no answer until the mode changes), "portal" (a login page for every
-            URL), "no-cdn" (the other host is blocked), "gated", or "truncating" (files end early).
+            URL), "no-cdn" (the other host is blocked), "gated", or "truncating" (files end early). For models,
+            there are also "no-range" (ranges are ignored) and "corrupting" (the first byte is wrong).
+        fault: A pair (n, mode). After n more bytes of a model's weights, the mode is set and the connection is cut.
+            In the mode "hanging", the connection stays open until the mode changes again.
         commit: The latest commit. All commits have the same files.
         sent_bytes: Bytes of files sent so far.
-        requests: Number of requests by rate limit bucket: "api", "datasets" (files) and "cdn".
+        requests: Number of requests by rate limit bucket: "api", "datasets" (files) and "cdn". Requests for a
+            model's files are counted under its owner.
+        tokens: The pairs of bucket and Authorization header that were seen.
         limited: Numbers of the file requests that are answered with 429 and `limit_headers`.
     """
 
@@ -45,6 +52,8 @@ class FakeHub(ThreadingHTTPServer):
         self.sent_bytes = 0
         self.mode, self.commit = "up", COMMIT
         self.requests = Counter[str]()
+        self.fault: tuple[int, str] | None = None
+        self.tokens = set[tuple[str, str]]()
         self.limited = set[int]()
         self.limit_headers = {"RateLimit": '"resolvers";r=0;t=1'}
         self.mode_changed = threading.Condition()
@@ -85,7 +94,12 @@ def fake_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeHu
 
     with serve_hub(tmp_path / "hub") as server:
         monkeypatch.setattr(constants, "ENDPOINT", server.endpoint)
+        template = server.endpoint + "/{repo_id}/resolve/{revision}/{filename}"
+        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub-cache"))
+        monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub-cache"))
+        local_folder.cache_clear()
         monkeypatch.setattr(huggingface, "client", huggingface.HubClient())
         monkeypatch.setenv("HF_ENDPOINT", server.endpoint)
         monkeypatch.setenv("HF_HUB_OFFLINE", "0")
@@ -106,6 +120,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         with hub.mode_changed:
             hub.mode_changed.wait_for(lambda: hub.mode != "hanging")
             hub.requests[bucket] += 1
+            hub.tokens.add((bucket, self.headers.get("authorization", "")))
             is_limited = bucket == "datasets" and hub.requests[bucket] in hub.limited
         if is_limited:
             self._send(429, b"", hub.limit_headers)
@@ -115,14 +130,61 @@ class _RequestHandler(BaseHTTPRequestHandler):
             self._send(200, b"<html>Please log in</html>")
         elif found := re.fullmatch(r"/api/datasets/([^/]+/[^/]+)/revision/(\w+)", url.path):
             self._send_listing(hub.folder / found[1], found[2], "blobs" in parse_qs(url.query))
+        elif found := re.fullmatch(r"/api/models/([^/]+/[^/]+)/revision/(\w+)", url.path):
+            self._send_model_info(hub.folder / found[1], found[2])
+        elif found := re.fullmatch(r"/api/models/([^/]+/[^/]+)/tree/[0-9a-f]{40}", url.path):
+            self._send_model_tree(hub.folder / found[1], int(url.query or 0))
         elif hub.mode == "gated":
             self._send(401, b"", {"X-Error-Code": "GatedRepo"})
         elif bucket == "datasets" and url.path.endswith(".parquet"):
             self._send(302, b"", {"Location": f"http://localhost:{hub.server_port}/cdn{url.path}"})
         elif found := re.search(r"/datasets/([^/]+/[^/]+)/resolve/[0-9a-f]{40}/(.+)", unquote(url.path)):
             self._send_file(hub.folder / found[1] / found[2])
+        elif bucket != "cdn" and url.path.endswith(".safetensors"):
+            self._send(302, b"", {"Location": f"http://localhost:{hub.server_port}/cdn{url.path}"})
+        elif found := re.search(r"/([^/]+/[^/]+)/resolve/[0-9a-f]{40}/(.+)", unquote(url.path)):
+            self._send_model_file(hub.folder / found[1] / found[2])
         else:
             self._send(404, b"")
+
+    def _send_model_info(self, root: Path, revision: str) -> None:
+        if not root.is_dir():
+            return self._send(401, b"{}", {"X-Error-Code": "RepoNotFound"})
+        commit = self.server.commit if revision == "main" else revision
+        self._send_json({"id": f"{root.parent.name}/{root.name}", "sha": commit})
+
+    def _send_model_tree(self, root: Path, page: int) -> None:
+        """Send two entries per page."""
+        entries, paths = [], sorted(root.iterdir())
+        for path in paths[2 * page : 2 * page + 2]:
+            raw = path.read_bytes() if path.is_file() else b""
+            entry: dict[str, Any] = {"type": "file" if path.is_file() else "directory", "path": path.name}
+            entry |= {"size": len(raw), "oid": hashlib.sha1(b"blob %d\0" % len(raw) + raw).hexdigest()}
+            if path.suffix == ".safetensors":
+                checksum = "*" * 64 if self.server.mode == "gated" else hashlib.sha256(raw).hexdigest()
+                entry["lfs"] = {"oid": checksum, "size": len(raw), "pointerSize": 134}
+            entries.append(entry)
+        link = {"Link": f'<{self.server.endpoint}{urlsplit(self.path).path}?{page + 1}>; rel="next"'}
+        self._send(200, json.dumps(entries).encode(), link if paths[2 * page + 2 :] else {})
+
+    def _send_model_file(self, path: Path) -> None:
+        hub, raw = self.server, path.read_bytes()
+        if hub.mode == "corrupting":
+            raw = bytes([raw[0] ^ 1]) + raw[1:]
+        first = 0 if hub.mode == "no-range" else int(self.headers.get("range", "bytes=0-")[6:-1])
+        fault = hub.fault if path.suffix == ".safetensors" else None
+        body = raw[first : first + fault[0]] if fault else raw[first:]
+        headers = {"Content-Length": str(len(raw) - first)}
+        if first:
+            headers["Content-Range"] = f"bytes {first}-{len(raw) - 1}/{len(raw)}"
+        hub.sent_bytes += len(body)
+        if fault:
+            hub.fault = None
+            hub.set_mode(fault[1])
+            self.close_connection = True
+        self._send(206 if first else 200, body, headers)
+        with hub.mode_changed:
+            hub.mode_changed.wait_for(lambda: hub.mode != "hanging")
 
     def _send_listing(self, root: Path, revision: str, sizes: bool) -> None:
         if not root.is_dir():

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 import re
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-from peer.errors import ConfigError, Unreachable
-from peer.system.files import FULL
+from peer.errors import ConfigError
 
 HUB = "hf:"
 REQUEST_TIMEOUT_S = 60.0
@@ -27,12 +25,17 @@ def is_on_hub(folder: str | Path) -> bool:
 
 
 @cache
-def local_folder(folder: Path) -> Path:
+def local_folder(folder: Path, wait: bool = True) -> Path:
     """Return a model's local folder, downloading a Hub model to the Hugging Face cache if necessary.
+
+    Args:
+        folder: A local folder, or hf:OWNER/NAME with an optional @REVISION.
+        wait: Whether to wait for an unreachable Hub before the download has begun. Pass False if the model has another
+            source. An outage during the download is always waited out.
 
     Raises:
         ConfigError: If the model does not exist, or the folder contains a broken symlink.
-        Unreachable: If the Hub cannot be reached.
+        Unreachable: If the Hub remains unreachable.
     """
     if not is_on_hub(folder):
         if folder.is_file():
@@ -43,33 +46,14 @@ def local_folder(folder: Path) -> Path:
     name = _NAME.fullmatch(str(folder))
     if name is None:
         raise ConfigError(f"'{folder}' is not a valid Hub model; use hf:OWNER/NAME, such as hf:openai-community/gpt2")
-    import huggingface_hub
-    from huggingface_hub.errors import GatedRepoError, HFValidationError, RepositoryNotFoundError
-
+    from peer.lm.models.hub_download import ModelDownload  # Imported lazily because huggingface_hub is slow to load.
     from peer.lm.models.tokenizer import COMPANIONS, FILE, OLD_FILES
 
     set_request_timeout()
+    # Pickled files and code are never downloaded.
     wanted = ["config.json", "*.safetensors", "*.safetensors.index.json", FILE, *COMPANIONS, *OLD_FILES]
-    logger.info("looking up %s on the Hugging Face Hub and downloading any missing files", name[1])
-    try:
-        # Skip pickled files and code. Subfolders are also skipped, because they hold the same model in other formats.
-        found = huggingface_hub.snapshot_download(
-            name[1], revision=name[2], allow_patterns=wanted, ignore_patterns=["*/*"]
-        )
-    except (GatedRepoError, RepositoryNotFoundError, HFValidationError) as error:
-        raise ConfigError(
-            f"the Hub has no model '{name[1]}' ({reason(error)}); check its name, and log in with `hf auth login` if "
-            "it is gated or private"
-        ) from error
-    except network_errors() as error:
-        if getattr(error, "errno", None) in (*FULL, errno.EACCES, errno.EROFS):
-            raise ConfigError(
-                f"cannot store model '{name[1]}' ({reason(error)}); set HF_HOME to a folder with enough free space"
-            ) from error
-        raise Unreachable(
-            f"model '{name[1]}' cannot be downloaded from the Hub: {reason(error)}; try again, or use a folder"
-        ) from error
-    return Path(found)
+    logger.info("looking up %s on the Hugging Face Hub", name[1])
+    return ModelDownload(name[1], name[2] or "main", wanted, wait).run()
 
 
 @cache

@@ -1,0 +1,76 @@
+"""Applies the user's limits to downloads that precede training, such as that of a pretrained model."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from contextlib import closing
+from datetime import date, datetime
+
+from peer.errors import Refusal
+from peer.monitoring.event_log import EventLog
+from peer.monitoring.events import Activity, Event, Pause
+from peer.net.limits import RateLimits
+from peer.storage.home import Home
+from peer.storage.traffic import MonthlyTraffic
+from peer.swarm.availability import Availability
+from peer.swarm.config import SwarmConfig
+from peer.system.progress import activity
+
+CHECK_S = 1.0
+FLUSH_S = 10.0
+
+logger = logging.getLogger(__name__)
+
+
+class DownloadLimits:
+    """Enforces --max-download, --quota, --hours and `peer pause` in a blocking download.
+
+    Call `flush` before a `Swarm` is opened in the same home, because the swarm continues the monthly traffic count.
+    """
+
+    def __init__(self, config: SwarmConfig, home: Home) -> None:
+        self._home = home
+        # The swarm adds everything that passes `config.rate_limits` to the monthly traffic, so that one is not used.
+        self._rate = RateLimits(max_download=config.max_download)
+        self._traffic = MonthlyTraffic(home.traffic)
+        self._availability = Availability(config, home, self._traffic)
+        self._flushed_s = time.monotonic()
+
+    def wait(self) -> None:
+        """Block until downloading is allowed."""
+        reported: Refusal | None = None
+        while (refusal := self._check()) is not None:
+            if refusal != reported:
+                reported = refusal
+                self._traffic.flush()
+                self._log(Pause(0, refusal.reason, refusal.detail))
+                logger.info("the download is suspended: %s", refusal.detail)
+            with activity(""):
+                time.sleep(CHECK_S)
+        if reported is not None:
+            self._log(Activity("syncing", 0))
+            logger.info("resuming the download")
+
+    def count(self, size_bytes: int) -> bool:
+        """Record received bytes, block as needed to limit the rate, and return whether the download may continue."""
+        self._traffic.add(size_bytes, date.today())
+        if time.monotonic() - self._flushed_s >= FLUSH_S:
+            self._flushed_s = time.monotonic()
+            self._traffic.flush()
+        self._rate.throttle_download(size_bytes)
+        return self._check() is None
+
+    def flush(self) -> None:
+        """Save the traffic count."""
+        self._traffic.flush()
+
+    def _check(self) -> Refusal | None:
+        return self._availability.check(datetime.now().astimezone())
+
+    def _log(self, event: Event) -> None:
+        """Log an event for `peer status`, unless this process has not locked the home yet."""
+        if (holder := self._home.holder()) is not None and holder.live and holder.pid == os.getpid():
+            with closing(EventLog(self._home.events)) as log:
+                log.write(event)
