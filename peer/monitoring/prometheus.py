@@ -59,7 +59,7 @@ def _training_metrics(status: Status) -> Iterator[Family]:
     if status.checkpoint_time:
         saved_s = datetime.fromisoformat(status.checkpoint_time).timestamp()
         yield _metric("checkpoint_timestamp_seconds", "Unix time of the last checkpoint", saved_s)
-    if status.paused:
+    if status.paused and status.state == "paused":
         yield _metric("paused", "1 while the peer is paused", {status.paused.reason: 1}, "reason")
     yield _metric("tokens_total", "number of training tokens processed", status.total_tokens)
     yield _metric("alarm", "1 while an alarm is active", dict.fromkeys(status.alarms, 1), "alarm")
