@@ -64,7 +64,7 @@ KILL_MARGIN_S = 15.0
 """Exchanges within this time of a partner's death or the run's end may be missing from its events."""
 
 APPLIED = "applied"
-CHOICES = ("proportion", "harmful")
+CHOICES = ("proportion",)
 """Reasons for which one side may refuse a delta that the other applies."""
 
 CLONE_NEWNS = 0x00020000
@@ -425,7 +425,7 @@ class FaultySwarm(EmulatedSwarm):
         return steps
 
     def mean_weights(self) -> Tensors:
-        """Return the mean of the latest checkpoints, excluding peers far behind, like `peer export --swarm`."""
+        """Return the mean of the latest checkpoints, excluding peers far behind."""
         states = []
         for member in self.members:
             if member.active and member.training:

@@ -46,6 +46,7 @@ LAYERS = [
 
 PURE_MODULES = [
     "peer.averaging.clipping",
+    "peer.averaging.trust",
     "peer.averaging.codec",
     "peer.averaging.delta",
     "peer.averaging.divergence",
@@ -55,6 +56,8 @@ PURE_MODULES = [
     "peer.averaging.protocol",
     "peer.averaging.slices",
     "peer.core",
+    "peer.lm.agreement",
+    "peer.lm.model_source",
     "peer.membership.sampling",
     "peer.membership.shards",
     "peer.net.dht_keys",

@@ -27,7 +27,7 @@ from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.identity import SIGNATURE_BYTES
 from peer.membership.member_list import require_compatible
 from peer.net.base import IncomingStream, Member, Network, open_request, refuse
-from peer.run import FetchFile, Run
+from peer.run import RESTRICTED, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_pieces
 from peer.system import toml
 from peer.system.files import check_bounds
@@ -40,7 +40,14 @@ MAX_READERS = 8
 SEARCH_S, POLL_S = 60.0, 1.0
 """`SEARCH_S` is the timeout for finding a peer that serves the definition. `POLL_S` is the DHT polling interval."""
 
+MIN_TRIES = 8
+"""Number of peers that are asked even if `SEARCH_S` has passed, so that a slow peer cannot use up the search."""
+
+DEFINITION_TIMEOUT_S = 600.0
+"""Time that one peer may take to send the definition and the tokenizer, in seconds."""
+
 _BUSY = Refusal("busy", "this peer is busy serving the run's definition; retry later")
+_NOT_SERVED = Refusal("run", "the run's manifest does not let peers serve this file; obtain it from its owner")
 
 RunT = TypeVar("RunT", bound=Run)
 T = TypeVar("T")
@@ -58,11 +65,14 @@ class RunConfigServer:
     async def serve(self, stream: IncomingStream, request: RunRequest) -> None:
         """Stream the requested file to the caller. Nothing is sent if the file does not exist.
 
+        A request for a restricted file is refused unless the run lists it as an attachment.
+
         Raises:
             Unreachable: If the caller disconnects.
         """
         busy = _BUSY if len({*self._readers} - {stream.peer_id}) >= MAX_READERS else None
-        if refusal := check_request(request, self._run_id) or busy:
+        is_withheld = request.file.startswith(RESTRICTED) and request.file not in self._attachments
+        if refusal := check_request(request, self._run_id) or (_NOT_SERVED if is_withheld else busy):
             await refuse(stream, refusal)
             return
         self._readers.append(stream.peer_id)
@@ -100,7 +110,10 @@ async def fetch_run_config(
 
     async def ask(member: Member) -> RunT:
         try:
-            return await _fetch_from(partial(_fetch_file, network, member), run_id, kind, folder / member.peer_id)
+            async with asyncio.timeout(DEFINITION_TIMEOUT_S):
+                return await _fetch_from(partial(_fetch_file, network, member), run_id, kind, folder / member.peer_id)
+        except TimeoutError:
+            raise Unreachable("the download is too slow") from None
         except OSError as error:
             advice = "free some space there, or set TMPDIR to another folder"
             raise ConfigError(f"this machine cannot write '{folder}' ({error.strerror}); {advice}") from error
@@ -120,26 +133,27 @@ async def _ask_peers(
 
     Raises:
         Unreachable: If no call succeeds within `search_s` seconds.
+        ConfigError: If only peers with another protocol version were found in that time.
     """
     end_s, why = time.monotonic() + search_s, "none was found"
+    found: list[Member] = []
     while time.monotonic() < end_s:
-        members, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
-        if members and not any(each.version.is_compatible for each in members):
-            # Fetch the full member list, because a sample may not include any of the compatible peers.
-            if not network.swarm_size(run_id).is_counted:
-                members = await network.members(run_id, everyone=True)
-            require_compatible(members)
-        members = [each for each in members if each.addresses and each.version.is_compatible]
+        found, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
+        # Fetch the full member list, because a sample may not include any of the compatible peers.
+        if found and not (network.swarm_size(run_id).is_counted or any(each.version.is_compatible for each in found)):
+            found = await network.members(run_id, everyone=True)
+        members = [each for each in found if each.addresses and each.version.is_compatible]
         random.Random().shuffle(members)
         # Peers with stale records are probably offline, so they are tried last.
-        for member in sorted(members, key=lambda each: not is_fresh(each, now_s)):
+        for tries, member in enumerate(sorted(members, key=lambda each: not is_fresh(each, now_s)), start=1):
             try:
                 return await ask(member)
             except (ProtocolError, Unreachable) as error:
                 why = f"{member.peer_id[:8]}: {error}"
-            if time.monotonic() > end_s:
+            if tries >= MIN_TRIES and time.monotonic() > end_s:
                 break
         await asyncio.sleep(POLL_S)
+    require_compatible(found)
     if network.is_isolated:
         raise Unreachable("the swarm is unreachable; check this machine's connection, or ask for a newer join link")
     raise Unreachable(

@@ -32,7 +32,9 @@ from peer.core.member import Claims
 from peer.core.state import State
 from peer.errors import ConfigError, PeerError, Refusal
 from peer.membership.amendment_store import AmendmentStore
+from peer.membership.duplicates import watch_for_duplicates
 from peer.membership.member_list import MemberList
+from peer.membership.organizer import is_organizer
 from peer.membership.shards import choose_shard
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import (
@@ -54,7 +56,7 @@ from peer.net.join_link import JoinLink
 from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import Replica
-from peer.replica.validator import GUARD_BATCHES, LossGuard, Validator
+from peer.replica.validator import Validator
 from peer.run import Run
 from peer.statesync.run_config import RunConfigServer
 from peer.statesync.state_manager import StateManager
@@ -83,6 +85,8 @@ connects to the swarm.
 
 EXCHANGE_GRACE_S = 1.5
 TASK_GRACE_S = 1.0
+MAX_SHARD_CHANGES = 4
+"""Limit per active period. A change restarts reading, so repeated false claims would make this peer repeat its data."""
 
 logger = logging.getLogger(__name__)
 
@@ -131,13 +135,7 @@ class Node:
         if self._has_replica:
             raise ConfigError("this swarm already has an optimizer; create a new peer.Swarm for each optimizer")
         config, run, home, events = self._config, self.run, self._home, self.events
-        if config.guard and validator.eval_fn is None:
-            raise ConfigError("the guard setting needs a validation loss; pass eval_fn to peer.Optimizer")
         self.replica, self._has_replica = validator.replica, True
-        if config.guard or not run.exchange.non_iid:
-            self.replica.guard = LossGuard(
-                lambda: validator.batch_losses(GUARD_BATCHES) if validator.dataset else [], config.guard
-            )
         validator.default_dataset = self.members.peer_id
         validator.epoch = lambda: self._info.epoch(self.replica.state.tokens)
         if config.yield_gpu and (gpu := gpu_usage.open_gpu(str(self.replica.device))):
@@ -206,7 +204,7 @@ class Node:
         )
         self.events.write(event)
         info.data_wait_s = 0.0
-        replica.observe_swarm(self.members.live, self.members.count)
+        self._call_soon(self._observe_swarm)
         if self.manager.validator.is_due and not replica.clock.run_is_over:
             self.manager.validate(stats.loss, self._gate.closed.is_set)
         if self.checkpoints.is_due:
@@ -308,7 +306,7 @@ class Node:
         if not await run_until(self.stopping, self._connect()) or (how := await self._start()) is None:
             return too_early
         if how == "over":
-            self.is_run_over, rounds = True, self.replica.clock.expected_rounds or self.members.expected_rounds
+            self.is_run_over, rounds = True, self.replica.clock.expected_rounds
             return Stop(rounds, "finished", f"all {rounds} rounds were already completed")
         if config.rounds:
             self._last_round = self._round + config.rounds
@@ -357,11 +355,14 @@ class Node:
         self._spawn(self.members.amendments.follow(self._network, lambda: self.members.live, self._apply_amendment))
         if checkpoint.newest(self._home.path) is None and not await self._gate.run(self._reach_bootstrap):
             return None
-        await self.members.check_versions(has_checkpoint=checkpoint.newest(self._home.path) is not None)
+        await self.members.refresh()
+        self.members.warn_of_other_versions()
         resumed = await self.sync.load_checkpoint(self._config.checkpoint)
         how = await self._gate.run(lambda: self._find_state(resumed))
         if how not in (None, "over"):
             self._log_link()
+            if is_organizer(self._home, self.run) and not self.run.closed:
+                self._spawn(watch_for_duplicates(self.members, self.run.definition_id))
         if how == "fresh-alone" and self._config.bootstrap:
             logger.warning(
                 "no other peers are online for this run, so training starts at round 0. If the run has already been "
@@ -376,8 +377,6 @@ class Node:
         replica, sync = self.replica, self.sync
         if resumed and not replica.check_finite():
             await sync.recover()
-        if not (resumed or self._config.serve or self._config.download_final) and await sync.is_run_over():
-            return "over"
         if replica.weights_status == "missing":
             await sync.download_initial_weights()
             return "caught-up"
@@ -433,7 +432,7 @@ class Node:
         first = (self._supervise(not replica.clock.run_is_over), self.state_server.run(), self._follow())
         last = (self.averager.run(), self.members.run(lambda: (state.round, state.shard), self._claims))
         tasks = [asyncio.create_task(each) for each in (*first, *last, self._gate.closed.wait())]
-        replica.observe_swarm(self.members.live, self.members.count)
+        self._observe_swarm()
         self._is_training = replica.is_active = True
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -532,16 +531,18 @@ class Node:
 
     async def _follow(self) -> None:
         """Periodically resolve conflicts over data shards and check whether another peer has a better state."""
+        changes = 0
         while True:
             await asyncio.sleep(TICK_S)
             shard = self.replica.state.shard
             # Change shards only if all peers are known or if most shards are free.
             can_move = self.members.knows_all or 2 * self.members.count < self.run.shards
-            others = self.members.live if can_move else []
+            others = self.members.live if can_move and changes < MAX_SHARD_CHANGES else []
             if any(each.shard == shard and each.peer_id < self.members.peer_id for each in others):
                 free = self._free_shard()
                 if free not in {member.shard for member in self.members.live}:
                     self.replica.state.shard = free
+                    changes += 1
             # Skip state sync while training is stalled, because a downloaded state would be outdated before the
             # training loop could load it.
             if not self.replica.clock.is_stalled:
@@ -551,6 +552,9 @@ class Node:
         """Return a data shard that no other peer is reading, if one exists."""
         taken = {member.shard for member in self.members.live}
         return choose_shard(self.members.peer_id, self.run.shards, taken)
+
+    def _observe_swarm(self) -> None:
+        self.averager.observe_swarm(self.members.count)
 
     def _claims(self) -> Claims:
         return replace(
@@ -581,7 +585,7 @@ class Node:
                     reachability = self._network.reachability
                     self._report_reachability(reachability)
                 if self._is_training:
-                    self.replica.observe_swarm(self.members.live, self.members.count)
+                    self._observe_swarm()
                 self._gate.update()
         finally:
             self._traffic.flush()

@@ -32,7 +32,10 @@ class FakeHub(ThreadingHTTPServer):
     Attributes:
         mode: "up", "failing" (503), "hanging" (no answer until the mode changes), "portal" (a login page for every
             URL), "no-cdn" (the other host is blocked), "gated", or "truncating" (files end early). For models,
-            there are also "no-range" (ranges are ignored) and "corrupting" (the first byte is wrong).
+            there are also "forbidden" (403), "no-range" (ranges are ignored) and "corrupting" (the first byte is
+            wrong).
+        model_access: How the Hub describes its models: "public", "gated" or "private". The caller is still allowed to
+            download them unless `mode` says otherwise.
         fault: A pair (n, mode). After n more bytes of a model's weights, the mode is set and the connection is cut.
             In the mode "hanging", the connection stays open until the mode changes again.
         commit: The latest commit. All commits have the same files.
@@ -51,6 +54,7 @@ class FakeHub(ThreadingHTTPServer):
         self.folder = folder
         self.sent_bytes = 0
         self.mode, self.commit = "up", COMMIT
+        self.model_access = "public"
         self.requests = Counter[str]()
         self.fault: tuple[int, str] | None = None
         self.tokens = set[tuple[str, str]]()
@@ -130,8 +134,10 @@ class _RequestHandler(BaseHTTPRequestHandler):
             self._send(200, b"<html>Please log in</html>")
         elif found := re.fullmatch(r"/api/datasets/([^/]+/[^/]+)/revision/(\w+)", url.path):
             self._send_listing(hub.folder / found[1], found[2], "blobs" in parse_qs(url.query))
-        elif found := re.fullmatch(r"/api/models/([^/]+/[^/]+)/revision/(\w+)", url.path):
-            self._send_model_info(hub.folder / found[1], found[2])
+        elif hub.mode == "forbidden":
+            self._send(403, b"")
+        elif found := re.fullmatch(r"/api/models/([^/]+/[^/]+)(?:/revision/(\w+))?", url.path):
+            self._send_model_info(hub.folder / found[1], found[2] or "main")
         elif found := re.fullmatch(r"/api/models/([^/]+/[^/]+)/tree/[0-9a-f]{40}", url.path):
             self._send_model_tree(hub.folder / found[1], int(url.query or 0))
         elif hub.mode == "gated":
@@ -151,7 +157,9 @@ class _RequestHandler(BaseHTTPRequestHandler):
         if not root.is_dir():
             return self._send(401, b"{}", {"X-Error-Code": "RepoNotFound"})
         commit = self.server.commit if revision == "main" else revision
-        self._send_json({"id": f"{root.parent.name}/{root.name}", "sha": commit})
+        access = self.server.model_access
+        flags = {"gated": "manual" if access == "gated" else False, "private": access == "private"}
+        self._send_json({"id": f"{root.parent.name}/{root.name}", "sha": commit, **flags})
 
     def _send_model_tree(self, root: Path, page: int) -> None:
         """Send two entries per page."""

@@ -57,6 +57,20 @@ def local_folder(folder: Path, wait: bool = True) -> Path:
 
 
 @cache
+def is_public(model: Path) -> bool:
+    """Return whether the Hub confirms that anyone can download hf:OWNER/NAME. False if the Hub does not answer."""
+    import huggingface_hub
+
+    repository = str(model).removeprefix(HUB).partition("@")[0]
+    errors: tuple[type[BaseException], ...] = (*network_errors(), ValueError)
+    try:
+        info = huggingface_hub.HfApi().model_info(repository, token=False, timeout=REQUEST_TIMEOUT_S)
+    except errors:
+        return False
+    return info.gated is False and not info.private
+
+
+@cache
 def set_request_timeout() -> None:
     """Apply `REQUEST_TIMEOUT_S` to all Hub requests, many of which have no timeout by default."""
     import huggingface_hub

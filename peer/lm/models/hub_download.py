@@ -25,7 +25,13 @@ from typing import Any, Protocol, TypeVar
 
 import huggingface_hub
 from huggingface_hub import constants
-from huggingface_hub.errors import HfHubHTTPError, HFValidationError, OfflineModeIsEnabled
+from huggingface_hub.errors import (
+    GatedRepoError,
+    HfHubHTTPError,
+    HFValidationError,
+    OfflineModeIsEnabled,
+    RepositoryNotFoundError,
+)
 from huggingface_hub.file_download import repo_folder_name
 from huggingface_hub.utils import build_hf_headers, filter_repo_objects, hf_raise_for_status  # type: ignore[attr-defined]
 
@@ -189,7 +195,7 @@ class ModelDownload:
         names = filter_repo_objects(found, allow_patterns=self._patterns, ignore_patterns=SUBFOLDERS)
         wanted = [found[name] for name in names]
         if not all(_CHECKSUM.fullmatch(each.checksum) for each in wanted):  # A checksum becomes a file name.
-            raise self._denied("it hides the checksums, as it does for a gated model")
+            raise self._access_denied()  # The Hub masks the checksums of a gated model.
         return commit, sorted(wanted, key=lambda each: -each.size_bytes)
 
     def _list_files(self, commit: str) -> Iterator[RemoteFile]:
@@ -353,7 +359,12 @@ class ModelDownload:
             status = error.response.status_code
             if status not in (401, 403, 404):
                 raise _Interrupted(f"HTTP {status} from {error.response.url.host}") from error
-            raise self._denied(reason(error)) from error
+            if isinstance(error, GatedRepoError) or (status != 404 and not isinstance(error, RepositoryNotFoundError)):
+                raise self._access_denied() from error
+            raise ConfigError(
+                f"the Hub has no model '{self._name}' ({reason(error)}); check its name. If it is private, ask its "
+                "owner for access, and log in with `hf auth login`"
+            ) from error
         except network_errors() as error:
             if isinstance(error, OSError) and not isinstance(error, ConnectionError | TimeoutError):
                 raise  # The HTTP client wraps its errors, so this one comes from the disk.
@@ -361,10 +372,10 @@ class ModelDownload:
             why = f"the Hub has been silent for {duration(IDLE_TIMEOUT_S)}" if is_silent else reason(error)
             raise _Interrupted(why) from error
 
-    def _denied(self, why: str) -> ConfigError:
+    def _access_denied(self) -> ConfigError:
         return ConfigError(
-            f"the Hub has no model '{self._name}' ({why}); check its name, and log in with `hf auth login` if it is "
-            "gated or private"
+            f"the Hub denies access to model '{self._name}'; request access at {constants.ENDPOINT}/{self._name}, then "
+            "log in with `hf auth login`, using a token that may read gated repositories"
         )
 
     def _unreachable(self, why: str) -> Unreachable:

@@ -1,0 +1,227 @@
+"""Trust in a partner, based on what its deltas have done to this peer's training loss.
+
+The *benefit* of a delta δ is the decrease in the loss along δ. It is estimated with the trapezoidal rule from the
+gradients of the inner steps just before and just after δ is applied:
+
+    benefit = −δ · (g_before + g_after) / 2
+
+The estimate is unbiased, because δ was computed before either gradient had changed the weights. It needs no validation
+set and no additional forward pass. Averaging with an honest partner removes noise from the weights, so it has a
+positive benefit, whereas an arbitrary direction has a negative one.
+
+A partner's *score* is the z-statistic Σx / √Σx² of its recent deltas, where x is the benefit minus a threshold that
+follows from the other partners. A negative score reduces the fraction of the partner's deltas that is applied. The
+deltas are still measured, so an honest partner that was behind regains its influence.
+
+Deltas of ordinary size do lasting harm only if they keep pointing in the same direction, whereas honest deltas are
+mostly noise. A partner's *persistence* is the cosine between its successive deltas of the same weights. A partner is
+presumed honest unless it is more persistent than the others, in which case it needs a high score.
+
+A new identity starts with half of the full influence, and inherits the score of the recent newcomers if that score is
+negative (the adaptive stranger policy of Feldman et al., EC 2004). Changing keys therefore does not clear a bad score.
+
+Amounts of exchanged weights are measured in *sweeps*, where one sweep is the whole model.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from statistics import median_high, median_low
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from peer.averaging.slices import Piece
+
+MEMORY_SWEEPS = 4.0
+"""Number of sweeps with a partner after which the weight of a measurement has decayed to 1/e."""
+
+MARGIN = 1 / 3
+"""Fraction by which a partner's benefit may be below the median without lowering its score."""
+
+ZERO_TRUST_SCORE, FULL_TRUST_SCORE = -2.0, -0.5
+"""Between these scores, the trust in an ordinary partner grows linearly from 0 to 1."""
+
+MAX_PERSISTENCE = 0.15
+PERSISTENCE_PENALTY = 15.0
+"""Persistence above the median partner's that is tolerated, and the decrease in the score per unit beyond that."""
+
+PERSISTENCE_SWEEPS = 0.25
+"""Amount of compared deltas over which the persistence is averaged."""
+
+DISTRUSTED_SCORE = -2.5
+"""Score below which a partner whose deltas raise the loss is reported to the user."""
+
+MIN_TRUST = 0.5
+"""Trust below which a partner has no effect on this peer's other exchanges."""
+
+NEWCOMER_SHARE = 0.5
+NEWCOMER_SWEEPS = 1.0
+"""The influence of a new identity grows from `NEWCOMER_SHARE` to 1 over this many sweeps."""
+
+RECENT_DELTAS = 32
+"""Number of recent deltas whose senders determine the threshold."""
+
+MAX_RECORDS = 256
+MAX_SKETCHES = 256
+"""Maximum number of partners that are tracked, and of pieces whose latest direction is stored for each of them."""
+
+Sketch = Mapping[Piece, NDArray[np.float32]]
+"""A fixed subset of the elements of each piece of a delta."""
+
+
+class Effect(NamedTuple):
+    """The measured effect of one delta.
+
+    Attributes:
+        benefit: Decrease in the loss per sweep and per unit of `pull`.
+        sweeps: Fraction of the model that the delta covers.
+        pull: Fraction of the delta that this peer would apply if it fully trusted the partner.
+        sketch: The direction of the delta, or None if the exchange produced no delta.
+    """
+
+    benefit: float
+    sweeps: float
+    pull: float
+    sketch: Sketch | None = None
+
+
+@dataclass
+class Record:
+    """Exponentially decaying sums over the deltas of one partner.
+
+    Attributes:
+        excess: Sum of x, the weighted benefit above the threshold.
+        excess_squares: Sum of x².
+        benefit: Sum of the weighted benefits.
+        weight: Sum of the weights.
+        persistence: Moving average of the cosine between successive deltas of the same piece.
+        sketches: The latest direction of each piece, least recently updated first.
+        measured_sweeps: Amount of deltas that have been measured. It does not decay.
+        applied_sweeps: Amount of deltas that have been applied. It does not decay.
+    """
+
+    excess: float = 0.0
+    excess_squares: float = 0.0
+    benefit: float = 0.0
+    weight: float = 0.0
+    persistence: float = 0.0
+    sketches: dict[Piece, NDArray[np.float32]] = field(default_factory=dict)
+    measured_sweeps: float = 0.0
+    applied_sweeps: float = 0.0
+
+    @property
+    def score(self) -> float:
+        """The z-statistic, which is about normal with unit variance if the benefit equals the threshold."""
+        return self.excess / math.sqrt(self.excess_squares) if self.excess_squares else 0.0
+
+    @property
+    def mean_benefit(self) -> float:
+        """The weighted mean of the benefits."""
+        return self.benefit / self.weight if self.weight else 0.0
+
+    def add(self, effect: Effect, threshold: float) -> None:
+        """Add a measurement, weighted by how far the delta moves the model."""
+        decay = math.exp(-effect.sweeps / MEMORY_SWEEPS)
+        weight = effect.sweeps * effect.pull
+        excess = weight * (effect.benefit - threshold)
+        self.excess = decay * self.excess + excess
+        self.excess_squares = decay**2 * self.excess_squares + excess**2
+        self.benefit = decay * self.benefit + weight * effect.benefit
+        self.weight = decay * self.weight + weight
+        self.measured_sweeps += effect.sweeps
+        if effect.sketch:
+            self._compare_direction(effect.sketch, effect.sweeps / sum(piece.size for piece in effect.sketch))
+
+    def _compare_direction(self, sketch: Sketch, sweeps_per_element: float) -> None:
+        for piece, values in sketch.items():
+            previous = self.sketches.pop(piece, None)
+            if previous is not None and (norms := math.hypot(*previous) * math.hypot(*values)):
+                share = 1 - math.exp(-piece.size * sweeps_per_element / PERSISTENCE_SWEEPS)
+                self.persistence += share * (float(previous @ values) / norms - self.persistence)
+            self.sketches[piece] = values
+        for piece in list(self.sketches)[:-MAX_SKETCHES]:
+            del self.sketches[piece]
+
+
+class PartnerTrust:
+    """The records of the `MAX_RECORDS` most recent partners."""
+
+    def __init__(self) -> None:
+        self._records: dict[str, Record] = {}  # least recently used first
+        self._newcomers = Record()
+        self._recent: deque[str] = deque(maxlen=RECENT_DELTAS)
+        self._threshold = 0.0
+        self._usual_persistence = 0.0
+
+    def trust(self, partner: str) -> float:
+        """Return a value from 0, if a partner's deltas clearly do not help, to 1."""
+        score = self._score(self._records.get(partner) or self._new_record())
+        return min(1.0, max(0.0, (score - ZERO_TRUST_SCORE) / (FULL_TRUST_SCORE - ZERO_TRUST_SCORE)))
+
+    def is_trusted(self, partner: str) -> bool:
+        """Return whether the trust in a partner is at least `MIN_TRUST`."""
+        return self.trust(partner) >= MIN_TRUST
+
+    def influence(self, partner: str) -> float:
+        """Return the factor, from 0 to 1, by which a partner's next delta is multiplied."""
+        record = self._records.get(partner, Record())
+        earned = min(1.0, record.applied_sweeps / NEWCOMER_SWEEPS)
+        return self.trust(partner) * (NEWCOMER_SHARE + (1 - NEWCOMER_SHARE) * earned)
+
+    @property
+    def distrusted(self) -> set[str]:
+        """The partners whose deltas clearly raise the loss."""
+        return {
+            partner
+            for partner, record in self._records.items()
+            if self._score(record) < DISTRUSTED_SCORE and record.mean_benefit < 0
+        }
+
+    def record_delta(self, partner: str, sweeps: float) -> None:
+        """Record that a delta has been received from a partner."""
+        self._use_record(partner).applied_sweeps += sweeps
+
+    def record_effect(self, partner: str, effect: Effect) -> None:
+        """Record the measured effect of a partner's delta."""
+        record = self._use_record(partner)
+        if record.measured_sweeps < NEWCOMER_SWEEPS:
+            self._newcomers.add(effect, self._threshold)
+        record.add(effect, self._threshold)
+        self._recent.append(partner)
+        self._update_standards()
+
+    def _score(self, record: Record) -> float:
+        excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE
+        return record.score - PERSISTENCE_PENALTY * max(0.0, excess)
+
+    def _update_standards(self) -> None:
+        """Derive the threshold and the usual persistence from the median of the recent partners.
+
+        If most partners raise this peer's loss, it is this peer that differs, for example because it has other data.
+        The peer itself votes for a benefit of 0, and all newcomers share one vote, so neither one partner nor a series
+        of new identities can lower the threshold.
+        """
+        records = [self._records.get(partner, Record()) for partner in set(self._recent)]
+        voters = [record for record in records if record.measured_sweeps >= NEWCOMER_SWEEPS]
+        if len(voters) < len(records):
+            voters.append(self._newcomers)
+        benefit = median_high([0.0, *(record.mean_benefit for record in voters)])
+        self._threshold = benefit - MARGIN * abs(benefit)
+        self._usual_persistence = max(0.0, median_low(record.persistence for record in voters))
+
+    def _use_record(self, partner: str) -> Record:
+        record = self._records.pop(partner, None) or self._new_record()
+        self._records[partner] = record
+        if len(self._records) > MAX_RECORDS:
+            del self._records[next(iter(self._records))]
+        return record
+
+    def _new_record(self) -> Record:
+        if self._score(self._newcomers) >= 0:
+            return Record()
+        return replace(self._newcomers, benefit=0.0, weight=0.0, measured_sweeps=0.0, sketches={})
