@@ -69,7 +69,7 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
             await download_attachment(network, run, RESTRICTED + name, size_bytes, sha256)
 
     try:
-        with activity(f"fetching the base model ({total}; --hours and --quota do not apply)"):
+        with activity(f"fetching the base model ({total})"):
             settings.find_base(folder)
         return
     except (ConfigError, Unreachable) as error:

@@ -82,7 +82,8 @@ class LoraConfig:
             return cache
         if not (init or self.base):
             raise ConfigError("the base model is missing or damaged; pass its folder to peer join with --init")
-        folder = hub.local_folder(init or Path(self.base), wait=init is not None)
+        may_ask_peers = init is None and self.serve != "never"
+        folder = hub.local_folder(init or Path(self.base), wait=not may_ask_peers)
         if _hash_files(folder) != self.files:
             raise ConfigError(f"checksum mismatch: '{folder}' is not the run's base model; change or omit --init")
         if init is None:
