@@ -12,7 +12,7 @@ import click
 
 from peer.daemon.config import Config
 from peer.errors import PeerError
-from peer.net.addresses import PREFIX
+from peer.net.join_link import PREFIX
 from peer.storage.home import HOME, Home
 from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread

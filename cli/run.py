@@ -20,8 +20,8 @@ from peer.errors import ConfigError
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import require_compatible
 from peer.monitoring.status import known_bootstraps
-from peer.net.addresses import JoinLink
 from peer.net.base import Network
+from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 from peer.system.progress import activity
 from peer.units import counted
@@ -210,7 +210,7 @@ def rollback(name: str, lr: float | None, finish_in: int | None, start_over: boo
 def show(**flags: Any) -> None:
     """Show the current amendment, and the connected, invited and blocked peers."""
     run, home, bootstraps = _resolve_run(flags)
-    from peer.net.network import ClientOptions, client_session
+    from peer.net.client import ClientOptions, client_session
 
     store = AmendmentStore(run, home.amendment(run.run_id) if run.organizer and home.path.is_dir() else None)
 
@@ -272,7 +272,7 @@ def _publish(
     """
     run, home, bootstraps = _resolve_run(flags)
     from peer.membership import organizer
-    from peer.net.network import ClientOptions, client_session
+    from peer.net.client import ClientOptions, client_session
 
     key, own_id = organizer.organizer_key(home, run), organizer.own_peer_id(home)
     click.get_current_context().with_resource(organizer.amendment_lock(home))

@@ -10,11 +10,11 @@ from peer.errors import ConfigError, Unreachable
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.monitoring.status import known_bootstraps
-from peer.net.addresses import JoinLink
 from peer.net.base import Network
+from peer.net.client import ClientOptions, client_session
 from peer.net.dht import KNOWN_FILE
+from peer.net.join_link import JoinLink
 from peer.net.limits import RateLimits
-from peer.net.network import ClientOptions, client_session
 from peer.run import RESTRICTED
 from peer.statesync.run_config import download_attachment, fetch_run_config
 from peer.storage.home import Home
@@ -69,7 +69,7 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
             await download_attachment(network, run, RESTRICTED + name, size_bytes, sha256)
 
     try:
-        with activity(f"fetching the base model ({total}; --hours and --quota do not apply)"):
+        with activity(f"fetching the base model ({total})"):
             settings.find_base(folder)
         return
     except (ConfigError, Unreachable) as error:

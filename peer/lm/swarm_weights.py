@@ -25,7 +25,7 @@ from peer.lm.model_source import Measurement, ModelSource, PeerReport
 from peer.lm.verification import Verifier
 from peer.membership.member_list import MemberList
 from peer.net.base import Network
-from peer.net.network import ClientOptions, client_session
+from peer.net.client import ClientOptions, client_session
 from peer.statesync.transfer import PIECE_BYTES, SNAPSHOT_S, Download, unpack_state, weights_layout
 from peer.system import files
 from peer.system.progress import activity

@@ -1,8 +1,7 @@
 """A peer's home folder, which stores its data.
 
-This module manages the pause flag, the traffic counter, the paths within the home folder, and the lock that prevents
-two daemons from using the same folder. HOME/traffic.json stores the number of bytes transferred in the current month
-(in local time), for example {"month": "2026-11", "bytes": 1234}.
+This module manages the pause flag, the paths within the home folder, and the lock that prevents two daemons from using
+the same folder.
 """
 
 from __future__ import annotations
@@ -16,9 +15,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from datetime import date
 from pathlib import Path
-from threading import Lock
+from threading import Event, Thread
 
 from peer.errors import ConfigError
 from peer.system import files, toml
@@ -33,6 +31,9 @@ LOCK_RETRY_S = 1.0
 
 Waiting is necessary because `Home.holder` also acquires the lock briefly.
 """
+
+RENEW_S = 1.0
+"""Interval at which the holder of the lock calls `Home.renew_lock`, in seconds."""
 
 
 _held_locks: set[int] = set()
@@ -53,7 +54,8 @@ class Holder:
 
     Attributes:
         started: Unix time at which the process acquired the lock.
-        live: Whether the process still holds the lock.
+        live: Whether the process still holds the lock. A suspended or hung process also does.
+        renewed: Unix time at which the process last called `Home.renew_lock`.
     """
 
     pid: int
@@ -61,6 +63,7 @@ class Holder:
     run_id: str
     peer_id: str
     live: bool
+    renewed: float
 
 
 class Home:
@@ -186,6 +189,7 @@ class Home:
                 os.ftruncate(file, 0)
                 os.pwrite(file, json.dumps(holder).encode() + b"\n", 0)
             self._lock = os.fstat(file)
+            self.renew_lock()
             yield
         finally:
             self._lock = None
@@ -195,6 +199,32 @@ class Home:
                 with suppress(OSError):
                     fcntl.flock(file, fcntl.LOCK_UN)
                 os.close(file)
+
+    def renew_lock(self) -> None:
+        """Record that the holder of the lock is responsive.
+
+        Only the modification time of the lock file changes, so this also works if the disk is full.
+        """
+        now_s = time.time()
+        with suppress(OSError):
+            os.utime(self.lock_file, (now_s, now_s))
+
+    @contextmanager
+    def renewing_lock(self) -> Iterator[None]:
+        """Renew the lock in a background thread, for blocking work that has no event loop."""
+        done = Event()
+
+        def renew() -> None:
+            while not done.wait(RENEW_S):
+                self.renew_lock()
+
+        thread = Thread(target=renew, name="lock renewal", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            thread.join()
 
     @property
     def lost(self) -> bool:
@@ -213,11 +243,12 @@ class Home:
         """Return the current or most recent holder of the lock, or None if the home folder has never been locked."""
         missing_or_empty = suppress(FileNotFoundError, NotADirectoryError, ValueError, TypeError)
         with self.checked_access(), missing_or_empty, self.lock_file.open("rb") as file:
+            renewed = os.fstat(file.fileno()).st_mtime
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                return Holder(**json.load(file), live=True)
-            return Holder(**json.load(file), live=False)
+                return Holder(**json.load(file), live=True, renewed=renewed)
+            return Holder(**json.load(file), live=False, renewed=renewed)
         return None
 
     def write_address(self, address: str) -> None:
@@ -281,40 +312,3 @@ class Home:
             self.pause_file.unlink()
             return True
         return False
-
-
-# ---------------------------------------------------------------- monthly traffic
-
-
-class MonthlyTraffic:
-    """Persistent counter of the bytes that a peer has transferred in the current month.
-
-    The counter starts at 0 if its file is missing or corrupted.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path, self._flushing = path, Lock()
-        # Each value is a (month, byte count) pair.
-        self._counted = self._saved = "", 0
-        with suppress(OSError, ValueError, LookupError, TypeError):
-            content = json.loads(path.read_bytes())
-            self._counted = self._saved = str(content["month"]), int(content["bytes"])
-
-    def add(self, size_bytes: int, today: date) -> None:
-        """Add sent or received bytes to the total for the current month."""
-        self._counted = f"{today:%Y-%m}", self.used_bytes(today) + size_bytes
-
-    def used_bytes(self, today: date) -> int:
-        """Return the number of bytes transferred this month."""
-        month, used_bytes = self._counted
-        return used_bytes if month == f"{today:%Y-%m}" else 0
-
-    def flush(self) -> None:
-        """Save the counter to disk if it has changed.
-
-        The caller must hold the lock on the home directory. Disk errors are ignored.
-        """
-        with self._flushing, suppress(OSError):
-            if (counted := self._counted) != self._saved:
-                files.write_atomically(self._path, json.dumps({"month": counted[0], "bytes": counted[1]}).encode())
-                self._saved = counted

@@ -17,7 +17,8 @@ from typing import TypeVar
 
 from peer.errors import Refusal
 from peer.net.base import cancel_tasks
-from peer.storage.home import Home, MonthlyTraffic
+from peer.storage.home import Home
+from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.config import DAY_MINUTES, SwarmConfig, clock
 from peer.system import gpu_usage
 from peer.system.progress import activity
@@ -111,7 +112,7 @@ class Gate:
 
     Args:
         check: Function that returns the reason the peer is unavailable, or None if the peer is available.
-        on_wait: Function that is called whenever the reason for waiting changes.
+        on_wait: Function that is called whenever the reason for waiting changes, and with None when the wait ends.
 
     Attributes:
         refusal: The result of the last check.
@@ -119,7 +120,7 @@ class Gate:
         closed: Event that is set while the peer is shutting down or unavailable.
     """
 
-    def __init__(self, check: Callable[[], Refusal | None], on_wait: Callable[[Refusal], None]) -> None:
+    def __init__(self, check: Callable[[], Refusal | None], on_wait: Callable[[Refusal | None], None]) -> None:
         self._check, self._on_wait = check, on_wait
         self.refusal: Refusal | None = None
         self.stopping, self.closed = asyncio.Event(), asyncio.Event()
@@ -148,6 +149,7 @@ class Gate:
         while not self.stopping.is_set():
             if (refusal := self.update()) is None:
                 if reported is not None:
+                    self._on_wait(None)
                     logger.info("resuming")
                 return True
             if refusal != reported:

@@ -9,7 +9,7 @@ import pytest
 import peer
 from peer.lm.manifest import Manifest
 from peer.membership.organizer import create_run, is_organizer
-from peer.net.addresses import JoinLink
+from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 from tests.support.join_command import start
 from tests.support.memory_network import MemoryHub, MemoryNetwork

@@ -242,7 +242,7 @@ async def test_pause_aborts_the_initial_download_which_restarts_on_resume(swarm:
     home.resume()
     await swarm.train(1, "ben")
     assert len(requests) == 2
-    kinds = [event["event"] for event in swarm.events("ben") if event["event"] != "checkpoint"]
+    kinds = [event["event"] for event in swarm.events("ben") if event["event"] not in ("checkpoint", "activity")]
     assert kinds[:4] == ["pause", "state-sync", "state-decision", "start"]
     await swarm.stop()
 
