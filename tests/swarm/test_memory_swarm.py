@@ -16,6 +16,7 @@ from peer.core.state import State
 from peer.core.version import PROTOCOL
 from peer.monitoring.status import fold
 from peer.net.base import IncomingStream
+from peer.optim.outer import OuterConfig
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.wire.peer_pb2 import Message, Offer, StateRequest
@@ -49,7 +50,8 @@ async def test_four_peers_train_and_exchange_until_the_run_is_over(tmp_path: Pat
         assert not fold(swarm.events(name)).alarms
     exchanges = [event for name in names for event in swarm.events(name, "exchange")]
     assert len(exchanges) >= 8
-    assert all(event["bytes_sent"] > 0 and event["delta_norm"] > 0 for event in exchanges)
+    assert all(event["bytes_sent"] > 0 for event in exchanges)
+    assert sum(event["delta_norm"] > 0 for event in exchanges) >= 8  # Peers that have not trained yet are equal.
     # a peer that started much earlier is far from the others, but closer than an independent model
     assert 0 < max(event["divergence"] or 0.0 for event in exchanges) < 1
 
@@ -100,6 +102,7 @@ async def test_finished_run_is_not_joined_again(tmp_path: Path) -> None:
 
 
 async def test_a_joiner_continues_with_the_donors_weights_momentum_and_round(swarm: MemorySwarm) -> None:
+    swarm.run = replace(swarm.run, outer=OuterConfig())  # The scale of the learning rate depends on measured speeds.
     swarm.join("ann")
     await swarm.train(3, "ann")
     swarm.join("ben")
