@@ -149,7 +149,7 @@ class Attack(NamedTuple):
     """What the attackers do, how many of the `PEERS` they are, and how the run's settings differ from `SETTINGS`."""
 
     corrupt: Corrupt
-    count: int = DISHONEST
+    attackers: int = DISHONEST
     settings: dict[str, Any] | None = None
 
 
@@ -163,7 +163,7 @@ def simulate(name: str, rounds: int, seed: int) -> Outcome:
     simulation = Simulation(config, load_corpus(config), torch.device("cpu"))
     assert isinstance(simulation.algorithm, AsyncGossip)
     nodes = list(simulation.algorithm.nodes.values())
-    honest = nodes[: PEERS - attack.count] if attack else nodes
+    honest = nodes[: PEERS - attack.attackers] if attack else nodes
     attackers = nodes[len(honest) :]
     for node in attackers:
         assert attack is not None
@@ -354,7 +354,7 @@ ATTACKS = {
 LIMITS = {
     "backdoor": Attack(plant_backdoor),
     "colluding, non_iid run": Attack(presenting(collude), settings={"exchange": {"non_iid": True}}),
-    "colluding, 5 of 8 peers": Attack(presenting(collude), count=5),
+    "colluding, 5 of 8 peers": Attack(presenting(collude), attackers=5),
 }
 """Attacks that the defense is not designed to stop. Their cost is reported, but does not affect the exit status."""
 

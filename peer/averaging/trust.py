@@ -51,6 +51,9 @@ MAX_PERSISTENCE = 0.1
 PERSISTENCE_PENALTY = 20.0
 """Persistence above the median partner's that is tolerated, and the decrease in the score per unit beyond that."""
 
+MAX_PENALTY = 5.0
+"""Largest decrease in the score. Only a partner whose deltas consistently beat the threshold makes up for it."""
+
 PERSISTENCE_SWEEPS = 0.25
 """Amount of compared deltas over which the persistence is averaged."""
 
@@ -201,7 +204,7 @@ class PartnerTrust:
 
     def _score(self, record: Record) -> float:
         excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE
-        return record.score - PERSISTENCE_PENALTY * max(0.0, excess)
+        return record.score - min(MAX_PENALTY, PERSISTENCE_PENALTY * max(0.0, excess))
 
     def _update_standards(self) -> None:
         """Derive the threshold and the usual persistence from the median of the recent partners.

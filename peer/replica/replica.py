@@ -100,6 +100,7 @@ class Replica:
         self._losses: list[Tensor | float] = []
         self._other_weights, self._other_peers = list[float](), 0
         self._confirmed_per_s = 0.0
+        self._max_weight = 0.0
         self._last_round: RoundStats | None = None
         # A token count that a majority of peers have reached, and the state revision for which it was computed.
         self._min_tokens = (0, 0)
@@ -154,7 +155,7 @@ class Replica:
             round_steps=clock.round_steps,
             run_steps=clock.run_steps,
             inner_momentum=momentum_of(self.optimizer),
-            max_pull=partner_pull(self.work_weight, max(self._other_weights, default=0.0)),
+            max_pull=partner_pull(self.work_weight, self._max_weight),
         )
         self.outer = self.run.outer.adapt(conditions)
 
@@ -283,8 +284,9 @@ class Replica:
             is_same_model = (other.generation, other.init_hash) == (own.generation, own.init_hash)
             return other.tokens if is_same_model and clock.limits.are_near(own.round, other.round) else 0
 
-        weights = [0.0 if each.peer_id in idle else each.summary.work_weight for each in sample]
-        self._other_weights = list(map(self.run.exchange.work_weight, weights))
+        weights = {each.peer_id: self.run.exchange.work_weight(each.summary.work_weight) for each in sample}
+        self._other_weights = list(weights.values())
+        self._max_weight = max((weight for peer_id, weight in weights.items() if peer_id not in idle), default=0.0)
         self._other_peers = peers
         speeds = [0.0 if each.peer_id in idle else self.run.exchange.speed(each.claims.tokens_per_s) for each in sample]
         own_per_s, is_closed = clock.work_per_s, self.run.closed

@@ -146,8 +146,8 @@ def test_the_sweep_time_is_measured_and_grows_without_exchanges() -> None:
 @pytest.mark.parametrize("claimed_s", [1e-9, 1e9])
 def test_a_quarter_of_the_peers_cannot_change_the_bandwidth_estimate(claimed_s: float) -> None:
     estimator = BandwidthEstimator()
-    for partner in range(5):
-        estimator.add(f"honest {partner}", 5_000_000, 8.0)
+    for number in range(5):
+        estimator.add(f"honest {number}", 5_000_000, 8.0)
     honest = estimator.bits_per_s
     for partner in ("eve", "mallory") * 5:
         estimator.add(partner, 5_000_000, claimed_s)

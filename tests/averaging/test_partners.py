@@ -192,8 +192,8 @@ def test_the_highest_random_number_chooses_the_last_eligible_peer() -> None:
 
 def test_least_recently_used_partner_is_chosen_first() -> None:
     members, scores = [replace(ANNA, peer_id=name) for name in ("ann", "ben", "cat")], PeerScores()
-    for member in members:
-        scores.record_exchange(member.peer_id)
+    for known in members:
+        scores.record_exchange(known.peer_id)
     order = []
     for seed in range(9):
         member = chosen(members, scores, seed=seed)

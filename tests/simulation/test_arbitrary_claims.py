@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import pytest
 import torch
-from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
@@ -60,7 +60,7 @@ VALUES: dict[int, st.SearchStrategy[Any]] = {
 }
 
 
-def lies_in(message: Descriptor, path: str) -> Iterator[st.SearchStrategy[tuple[str, Any]]]:
+def lies_in(message: Any, path: str) -> Iterator[st.SearchStrategy[tuple[str, Any]]]:
     """Yield a strategy for each field of a message, including nested ones."""
     for field in message.fields:
         if field.message_type is not None:

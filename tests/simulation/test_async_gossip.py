@@ -52,7 +52,9 @@ def test_lordo_updates_its_basis_in_every_round() -> None:
     assert all(node.counts.exchanges for node in gossip.nodes.values())
 
 
-def test_the_final_averaging_ends_on_the_mean_of_the_models() -> None:
+@pytest.mark.parametrize("is_defended", [False, True])
+def test_the_final_averaging_ends_on_one_model(is_defended: bool) -> None:
+    """That model is the mean, unless a peer has clipped a delta or applied only part of it."""
     experiment = default_experiment(3)
     world = make_world(replace(experiment, run=replace(experiment.run, inner_steps=16)))
     gossip = simulate_gossip(world, 3)
@@ -60,7 +62,8 @@ def test_the_final_averaging_ends_on_the_mean_of_the_models() -> None:
     middle = mean(before)
     distance = max(float((peer[name] - middle[name]).abs().max()) for peer in before for name in middle)
     assert distance > 0
-    trust_fully(gossip)
+    if not is_defended:
+        trust_fully(gossip)
     gossip.finish()
     for peer in weights(world):
-        assert_close(peer, middle, atol=0.05 * distance)
+        assert_close(peer, mean(weights(world)) if is_defended else middle, atol=0.05 * distance)

@@ -12,6 +12,7 @@ import torch
 from peer.lm.data.token_files import Corpus
 from peer.lm.evaluation import measure_losses
 from peer.simulation import results
+from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import ALGORITHMS, Experiment, Grid, SynchronousConfig
 from peer.simulation.results import Outcome, Point, Result
 from peer.simulation.runner import Job, Simulation, plan
@@ -22,6 +23,7 @@ from tests.support.virtual_swarm import (
     assert_close,
     make_experiment,
     mean,
+    trust_fully,
     weights,
 )
 
@@ -65,6 +67,8 @@ def test_peers_converge_without_training_after_the_last_round() -> None:
         simulation.advance()
     before, point = weights(simulation.world), simulation.measure()
     progress = [(state.step, state.round) for state in states]
+    assert isinstance(simulation.algorithm, AsyncGossip)
+    trust_fully(simulation.algorithm)
     finish()
     assert [(state.step, state.round) for state in states] == progress
     assert_close(mean(weights(simulation.world)), mean(before), atol=1e-6)

@@ -8,7 +8,6 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
-from peer.averaging.trust import NEWCOMER_SWEEPS, PartnerTrust
 from peer.core.state import Tensors, state_of
 from peer.lm.data.loader import single_source
 from peer.lm.data.sampler import Cursor, Sequences
@@ -77,11 +76,10 @@ def simulate_gossip(world: World, rounds: int) -> AsyncGossip:
 
 
 def trust_fully(gossip: AsyncGossip) -> None:
-    """Give all peers full influence on each other. `TOKENS` is noise, so their scores would otherwise be random."""
+    """Make all peers apply every delta in full. `TOKENS` is noise, so their scores would otherwise be random."""
     for node in gossip.nodes.values():
-        node._stats.trust = PartnerTrust()
-        for partner in gossip.nodes:
-            node.trust.record_delta(partner, NEWCOMER_SWEEPS)
+        node.trust.influence = lambda partner: 1.0  # type: ignore[method-assign]
+        node._deltas._clipper.clip = lambda rms, model_rms: dict.fromkeys(rms, 1.0)  # type: ignore[method-assign]
 
 
 class PlainPeer:
