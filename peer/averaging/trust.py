@@ -58,7 +58,11 @@ PERSISTENCE_SWEEPS = 0.25
 """Amount of compared deltas over which the persistence is averaged."""
 
 DISTRUSTED_SCORE = -2.5
-"""Score below which a partner whose deltas raise the loss is reported to the user."""
+DISTRUSTED_SWEEPS = 1.5
+"""A partner whose deltas raise the loss is reported once its score has stayed below this value for this many sweeps.
+
+The score of an honest partner can be low for a few deltas by chance, especially if training has reached a plateau.
+"""
 
 MIN_TRUST = 0.5
 """Trust below which a partner has no effect on this peer's other exchanges."""
@@ -105,6 +109,7 @@ class Record:
         weight: Sum of the weights.
         persistence: Moving average of the cosine between successive deltas of the same piece.
         sketches: The latest direction of each piece, least recently updated first.
+        distrusted_sweeps: Amount of deltas since the score was last above `DISTRUSTED_SCORE`.
         pull: The pull of the latest delta.
         measured_sweeps: Amount of deltas that have been measured. It does not decay.
         applied_sweeps: Amount of deltas that have been applied. It does not decay.
@@ -116,6 +121,7 @@ class Record:
     weight: float = 0.0
     persistence: float = 0.0
     sketches: dict[Piece, NDArray[np.float32]] = field(default_factory=dict)
+    distrusted_sweeps: float = 0.0
     pull: float = 0.0
     measured_sweeps: float = 0.0
     applied_sweeps: float = 0.0
@@ -186,7 +192,7 @@ class PartnerTrust:
         return {
             partner
             for partner, record in self._records.items()
-            if self._score(record) < DISTRUSTED_SCORE and record.mean_benefit < 0 and record.pull >= LIGHT_PULL
+            if record.distrusted_sweeps >= DISTRUSTED_SWEEPS and record.mean_benefit < 0 and record.pull >= LIGHT_PULL
         }
 
     def record_delta(self, partner: str, sweeps: float) -> None:
@@ -201,6 +207,8 @@ class PartnerTrust:
         record.add(effect, self._threshold)
         self._recent.append(partner)
         self._update_standards()
+        is_low = self._score(record) < DISTRUSTED_SCORE
+        record.distrusted_sweeps = record.distrusted_sweeps + effect.sweeps if is_low else 0.0
 
     def _score(self, record: Record) -> float:
         excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE

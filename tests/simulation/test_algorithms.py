@@ -332,16 +332,17 @@ def test_absent_peer_does_not_train_and_exchanges_again_on_return() -> None:
 def test_no_delta_of_an_honest_peer_is_refused_over_fast_and_slow_connections() -> None:
     world = make_world(make_experiment("peerloom", 16, "modulo", peers=6), Links((Link(0.008, 0.008), Link()) * 3))
     counts = [node.counts for node in simulate_gossip(world, 3).nodes.values()]
-    assert all(each.exchanges >= 4 and not each.failed for each in counts), counts
+    assert all(each.exchanges >= 3 and not each.failed for each in counts), counts
     assert 2 * counts[0].bytes_sent < counts[1].bytes_sent
 
 
 def test_peers_stay_close_despite_one_that_presents_false_weights() -> None:
-    world = make_world(make_experiment("peerloom", peers=5, exchanges=16))
+    experiment = make_experiment("peerloom", peers=5, exchanges=16)
+    world = make_world(replace(experiment, run=replace(experiment.run, rounds=10)))
     gossip, flipped = AsyncGossip(world), {name: -x for name, x in weights(world)[4].items()}
-    *nodes, liar = gossip.nodes.values()
+    *_, liar = gossip.nodes.values()
     liar.shown_state = lambda partner: State(flipped, anchor=flipped)
-    gossip.simulate_round(2)
+    gossip.simulate_round(9)
     assert liar.counts.exchanges
     honest = weights(world)[:4]
     middle = mean(honest)

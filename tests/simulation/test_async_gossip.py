@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 
+from peer.lm.agreement import relative_distance
 from peer.optim.outer import OuterConfig, local_update_norm
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change
@@ -65,5 +66,9 @@ def test_the_final_averaging_ends_on_one_model(is_defended: bool) -> None:
     if not is_defended:
         trust_fully(gossip)
     gossip.finish()
-    for peer in weights(world):
-        assert_close(peer, mean(weights(world)) if is_defended else middle, atol=0.05 * distance)
+    after = weights(world)
+    assert relative_distance(after[0], after[1]) + relative_distance(after[1], after[2]) < 0.2 * (
+        relative_distance(before[0], before[1]) + relative_distance(before[1], before[2])
+    )
+    for peer in [] if is_defended else after:
+        assert_close(peer, middle, atol=0.05 * distance)

@@ -78,7 +78,7 @@ def simulate_gossip(world: World, rounds: int) -> AsyncGossip:
 def trust_fully(gossip: AsyncGossip) -> None:
     """Make all peers apply every delta in full. `TOKENS` is noise, so their scores would otherwise be random."""
     for node in gossip.nodes.values():
-        node.trust.influence = lambda partner: 1.0  # type: ignore[method-assign]
+        node.trust.trust = node.trust.influence = lambda partner: 1.0  # type: ignore[method-assign]
         node._deltas._clipper.clip = lambda rms, model_rms: dict.fromkeys(rms, 1.0)  # type: ignore[method-assign]
 
 
