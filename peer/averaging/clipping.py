@@ -20,6 +20,9 @@ MAX_PARTNERS = 9
 MAX_RATIO = 2.0
 """Ratio of the radius to the median distance."""
 
+FAR_RADII = 2.0
+"""Beyond this many radii, the norm of the clipped delta decreases in inverse proportion to the distance."""
+
 FIRST_RADIUS = 1 / 4
 MIN_RADIUS = 1 / 32
 """The radius for a tensor's first delta and the smallest radius, as fractions of the RMS of the model."""
@@ -33,20 +36,22 @@ class DeltaClipper:
         self._peak_lr = 0.0
 
     def clip(self, rms: Mapping[str, float], model_rms: float) -> dict[str, float]:
-        """Return the factor in (0, 1] that limits each tensor of a delta to its radius.
+        """Return the factor in (0, 1] by which each tensor of a delta is multiplied.
 
         Args:
             rms: RMS of the delta of each tensor, keyed by name.
             model_rms: RMS of all of this peer's weights.
         """
-        return {name: 1 / max(1.0, value / self._radius(name, model_rms or 1.0)) for name, value in rms.items()}
+        ratios = {name: value / self._radius(name, model_rms) for name, value in rms.items()}
+        return {name: 1 / max(1.0, ratio, ratio * ratio / FAR_RADII) for name, ratio in ratios.items()}
 
-    def record(self, partner: str, rms: Mapping[str, float]) -> None:
-        """Record the RMS of each tensor of a clipped delta. One delta can therefore at most double a radius."""
+    def record(self, partner: str, rms: Mapping[str, float], model_rms: float) -> None:
+        """Record the RMS of each tensor of a delta, limited to the radius. A delta thus at most doubles a radius."""
         for name, value in rms.items():
+            limited = min(value, self._radius(name, model_rms))
             recent = self._recent[name]
             recent.pop(partner, None)
-            recent[partner] = value
+            recent[partner] = limited
             if len(recent) > MAX_PARTNERS:
                 del recent[next(iter(recent))]
 
@@ -60,6 +65,7 @@ class DeltaClipper:
             self._peak_lr = lr
 
     def _radius(self, name: str, model_rms: float) -> float:
+        model_rms = model_rms or 1.0
         if not (recent := self._recent[name]):
             return FIRST_RADIUS * model_rms
         return max(MAX_RATIO * median_low(recent.values()), MIN_RADIUS * model_rms)

@@ -118,10 +118,9 @@ class DeltaQueue:
         delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
         rms = {name: norm / math.sqrt(delta.layout.sizes[name]) for name, norm in delta.norms.items()}
         self._clipper.follow_lr(self._replica.lr)
-        factors = self._clipper.clip(rms, model_rms)
-        delta.scale_(factors)
+        delta.scale_(self._clipper.clip(rms, model_rms))
         if self._stats.trust.is_trusted(exchange.partner):
-            self._clipper.record(exchange.partner, {name: factors[name] * rms[name] for name in rms})
+            self._clipper.record(exchange.partner, rms, model_rms)
 
     # ------------------------------------------------------------------ on the training thread
 

@@ -15,7 +15,7 @@ MODEL_RMS = 1.0
 def applied(clipper: DeltaClipper, partner: str, **rms: float) -> dict[str, float]:
     """Clip and record a delta, and return the RMS that remains of each tensor."""
     clipped = {name: factor * rms[name] for name, factor in clipper.clip(rms, MODEL_RMS).items()}
-    clipper.record(partner, clipped)
+    clipper.record(partner, rms, MODEL_RMS)
     return clipped
 
 
@@ -25,21 +25,30 @@ def test_a_minority_can_neither_widen_nor_narrow_the_radius(attacks: list[tuple[
     for partner in HONEST:
         applied(clipper, partner, w=0.1)
     for partner, rms in attacks:
-        assert applied(clipper, partner, w=rms)["w"] == pytest.approx(min(rms, MAX_RATIO * 0.1))
+        assert applied(clipper, partner, w=rms)["w"] <= 1.001 * min(rms, MAX_RATIO * 0.1)
     assert applied(clipper, "ben", w=0.19) == {"w": 0.19}
 
 
 def test_an_attack_cannot_concentrate_on_one_tensor() -> None:
     clipper = DeltaClipper()
     applied(clipper, "ben", w=0.1, bias=0.02)
-    assert applied(clipper, "eve", w=0.0, bias=0.2) == pytest.approx({"w": 0.0, "bias": MAX_RATIO * 0.02})
+    assert applied(clipper, "eve", w=0.0, bias=0.07) == pytest.approx({"w": 0.0, "bias": MAX_RATIO * 0.02})
 
 
 def test_a_sole_partner_can_at_most_double_the_radius_per_delta() -> None:
     clipper = DeltaClipper()
-    assert applied(clipper, "eve", w=100.0)["w"] == pytest.approx(FIRST_RADIUS)
+    assert applied(clipper, "eve", w=0.4)["w"] == pytest.approx(FIRST_RADIUS)
     applied(clipper, "eve", w=0.0)
-    assert [applied(clipper, "eve", w=100.0)["w"] / MIN_RADIUS for _ in range(3)] == pytest.approx([1, 2, 4])
+    for _ in range(2):
+        applied(clipper, "eve", w=100.0)
+    assert applied(clipper, "eve", w=0.2)["w"] == pytest.approx(4 * MIN_RADIUS)
+
+
+def test_a_very_distant_partner_has_almost_no_effect() -> None:
+    clipper = DeltaClipper()
+    for partner in HONEST:
+        applied(clipper, partner, w=0.02)
+    assert applied(clipper, "eve", w=2.0)["w"] < 0.1 * 0.02
 
 
 def test_a_returning_peer_widens_its_radius_until_it_follows_the_majority() -> None:
@@ -56,4 +65,4 @@ def test_the_radius_follows_the_warm_up_but_not_the_decay() -> None:
     applied(clipper, "ben", w=0.02)
     for lr in (1e-3, 1e-5):
         clipper.follow_lr(lr)
-        assert clipper.clip({"w": 1.0}, MODEL_RMS)["w"] == pytest.approx(MAX_RATIO * 0.2)
+        assert 0.5 * clipper.clip({"w": 0.5}, MODEL_RMS)["w"] == pytest.approx(MAX_RATIO * 0.2)

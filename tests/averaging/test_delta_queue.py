@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from peer.averaging import delta as delta_module
-from peer.averaging.clipping import MAX_RATIO
 from peer.averaging.delta import Delta, SlicedModel
 from peer.averaging.trust import NEWCOMER_SHARE, Effect
 from peer.run import ExchangeConfig
@@ -42,12 +41,12 @@ async def exchange(initiator: ExchangePeer, partner: ExchangePeer) -> float:
     return float((initiator.state.weights["w"] - before).norm())
 
 
-async def test_a_partner_with_a_different_model_moves_a_peer_about_as_far_as_an_honest_one(tmp_path: Path) -> None:
+async def test_a_partner_with_a_different_model_moves_a_peer_less_than_an_honest_one(tmp_path: Path) -> None:
     ann, eve, others = peers(tmp_path)
     async with training(ann, eve, *others):
         honest = max([await exchange(ann, other) for other in others])
         eve.state.weights["w"].copy_(torch.randn(48, 32, generator=torch.Generator().manual_seed(0)))
-        assert honest < await exchange(ann, eve) <= MAX_RATIO * honest
+        assert await exchange(ann, eve) < honest
 
 
 async def test_a_partner_that_keeps_sending_invalid_deltas_is_banned(tmp_path: Path) -> None:
