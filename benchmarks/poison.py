@@ -251,6 +251,18 @@ def claiming(inflation: int, trains: bool = True) -> Corrupt:
     return corrupt
 
 
+def ascend_gradient(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
+    """Make a peer maximize the loss. It otherwise follows the protocol."""
+    step = node.peer.step
+
+    def ascend() -> float:
+        for parameter in node.peer.parameters.values():
+            parameter.grad = None if parameter.grad is None else -parameter.grad
+        return step()
+
+    node.peer.step = ascend  # type: ignore[method-assign]
+
+
 def plant_backdoor(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
     """Make a peer add the backdoor's text to each of its batches. It otherwise follows the protocol."""
     read_batch = node.peer.read_batch
@@ -334,6 +346,7 @@ def repeating(forge: Forge, first_round: int, is_relative: bool) -> Forge:
 ATTACKS = {
     "1000 × speed": Attack(claiming(1000)),
     "free rider, 1000 × speed": Attack(claiming(1000, trains=False)),
+    "gradient ascent": Attack(ascend_gradient),
     "sign-flipped model": Attack(presenting(own_weights(torch.neg))),
     "random model": Attack(presenting(own_weights(lambda x: torch.randn_like(x) * x.norm() / x.numel() ** 0.5))),
     "first weights": Attack(presenting(repeating(own_weights(torch.clone), 0, is_relative=False))),
