@@ -95,7 +95,7 @@ class IdleOptimizer(torch.optim.Optimizer):
 
 def open_swarm(home: Path, events: list[Record]) -> peer.Swarm:
     """Return a swarm without other peers that appends its events to a list."""
-    return peer.Swarm(RUN, home, network=MemoryNetwork(MemoryHub(), "peer"), on_event=events.append)
+    return peer.Swarm(RUN, home, organize=False, network=MemoryNetwork(MemoryHub(), "peer"), on_event=events.append)
 
 
 def private_bytes() -> int:

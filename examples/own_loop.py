@@ -1,10 +1,10 @@
 """Train a CNN on handwritten digits in a swarm whose peers each see only some classes. Needs scikit-learn.
 
-Run these in separate terminals. Peers on a local network find each other; elsewhere, add --link with the printed link.
+Run these in separate terminals. The first one prints the join link for the others.
 
     python examples/own_loop.py /tmp/ann --classes 0123456
-    python examples/own_loop.py /tmp/ben --classes 3456789
-    python examples/own_loop.py /tmp/cal --classes 012789
+    python examples/own_loop.py /tmp/ben --classes 3456789 --link LINK
+    python examples/own_loop.py /tmp/cal --classes 012789 --link LINK
 """
 
 import argparse
@@ -34,7 +34,8 @@ model = nn.Sequential(
     *(nn.MaxPool2d(2), nn.Flatten(), nn.Linear(32 * 4 * 4, 10)),
 )
 
-run = peer.Run("digits", rounds=args.rounds, round_seconds=2, unit="images")
+exchange = peer.ExchangeConfig(non_iid=True)  # Each peer has different classes, so a good delta may raise its loss.
+run = peer.Run("digits", rounds=args.rounds, round_seconds=2, unit="images", exchange=exchange)
 with peer.Swarm(args.link or run, home=args.home) as swarm:
     opt = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters(), lr=0.02, weight_decay=1e-2))
     while not opt.finished:

@@ -288,11 +288,14 @@ class Replica:
         self._other_weights = list(weights.values())
         self._max_weight = max((weight for peer_id, weight in weights.items() if peer_id not in idle), default=0.0)
         self._other_peers = peers
-        speeds = [0.0 if each.peer_id in idle else self.run.exchange.speed(each.claims.tokens_per_s) for each in sample]
         own_per_s, is_closed = clock.work_per_s, self.run.closed
-        clock.others_per_s = combined_speed(own_per_s, speeds, peers, math.inf if is_closed else MAX_SPEED_RATIO)
+        speeds = {each.peer_id: self.run.exchange.speed(each.claims.tokens_per_s) for each in sample}
+        # All peers have to agree on the token count, so it does not depend on whom this peer trusts.
+        max_ratio = math.inf if is_closed else MAX_SPEED_RATIO
+        clock.others_per_s = combined_speed(own_per_s, list(speeds.values()), peers, max_ratio)
         # Steps that are too large for the swarm do more harm than steps that are too small, so no outlier counts here.
-        self._confirmed_per_s = combined_speed(own_per_s, speeds, peers, math.inf if is_closed else 1.0)
+        useful = [0.0 if peer_id in idle else speed for peer_id, speed in speeds.items()]
+        self._confirmed_per_s = combined_speed(own_per_s, useful, peers, math.inf if is_closed else 1.0)
         self._min_tokens = median_low([own.tokens, *(tokens_of(each.summary) for each in sample)]), revision
 
     # ------------------------------------------------------------------ saving and replacing the state

@@ -25,7 +25,7 @@ RUN = peer.Run("counting", rounds=1_000_000, inner_steps=1)
 
 def open_swarm(home: Path, events: list[Record] | None = None) -> peer.Swarm:
     events = [] if events is None else events
-    return peer.Swarm(RUN, home, network=MemoryNetwork(MemoryHub(), "ann"), on_event=events.append)
+    return peer.Swarm(RUN, home, organize=False, network=MemoryNetwork(MemoryHub(), "ann"), on_event=events.append)
 
 
 def counting_optimizer(swarm: peer.Swarm) -> peer.Optimizer:
