@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import time
 from collections.abc import Coroutine, Iterator
@@ -34,17 +35,26 @@ The timeout is `IDLE_TIMEOUT_S` + `ROUND_TRIPS` × RTT + 2 × the compute time a
 TICK_S = 0.05
 IDLE_S = 0.25
 
+MAX_FINAL_DIVERGENCE = 0.05
+NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
+
+logger = logging.getLogger(__name__)
+
 
 class Averager(BaseAverager):
     """Network implementation of `BaseAverager` that manages streams, timeouts and worker threads.
 
-    The node calls `run` each time the peer starts or resumes participating in the swarm.
+    The node calls `run` each time the peer starts or resumes participating in the swarm. `block_advice` tells the user
+    how to block distrusted peers, with {} in place of their ids.
     """
 
     _members: MemberList
 
-    def __init__(self, budget: BandwidthBudget, members: MemberList, replica: Replica, events: EventLog) -> None:
+    def __init__(
+        self, budget: BandwidthBudget, members: MemberList, replica: Replica, events: EventLog, block_advice: str = ""
+    ) -> None:
         super().__init__(budget, members, replica, ExchangeStats(events), os.urandom(16))
+        self._block_advice = block_advice
         self._rtt_s = 0.0  # round-trip time of the last offer
         self._reported_bytes = 0
         self._one_ended = asyncio.Event()
@@ -67,7 +77,7 @@ class Averager(BaseAverager):
                 if checked_round != self._replica.clock.round:
                     checked_round = self._replica.clock.round
                     self._check_contribution()
-                    self._stats.report_distrusted({each.peer_id for each in self._members.live}, self._run)
+                    self._stats.report_distrusted({each.peer_id for each in self._members.live}, self._advice)
                 await asyncio.sleep(IDLE_S if isinstance(partner, Refusal) else TICK_S)
             raise self._deltas.fault
         finally:
@@ -84,6 +94,20 @@ class Averager(BaseAverager):
                     async with asyncio.timeout(left_s):
                         await self._one_ended.wait()
             self.abandon()
+
+    def check_convergence(self) -> None:
+        """Warn if the last exchanges of the final averaging show that the peers still have different models."""
+        if (divergence := self._stats.divergence.median or 0.0) > MAX_FINAL_DIVERGENCE:
+            remedy = "" if self._run.exchange.non_iid else f" {NON_IID_ADVICE}."
+            logger.warning(
+                f"the peers did not end on one model: their weights still differ by about {divergence:.0%}. Allow more "
+                f"bandwidth with --share or --max-upload.{remedy}"
+            )
+
+    @property
+    def _advice(self) -> str:
+        """What the user can do about distrusted peers, with {} in place of their ids."""
+        return ". ".join(filter(None, ["" if self._run.exchange.non_iid else NON_IID_ADVICE, self._block_advice]))
 
     def take_stall_s(self) -> float:
         """Return the time for which exchanges have stalled training since the last call, in seconds.

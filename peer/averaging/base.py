@@ -251,6 +251,14 @@ class BaseAverager(ABC):
         holding = [each for each in self._active if each.held_until_s > self._stats.now()] + self._deltas.pending
         return self._order.stalest({index for each in holding if each not in except_for for index in each.slices})
 
+    def _slices_for(self, partner: str, except_for: Sequence[Exchange] = ()) -> list[int]:
+        """Return the free slices in order of preference.
+
+        Exchanges with a distrusted partner leave the order unchanged, so a random order keeps them from repeating.
+        """
+        free = self._free_slices(except_for)
+        return free if self.trust.is_trusted(partner) else self._random.sample(free, len(free))
+
     def _pull(self, own: float, claimed: float) -> float:
         return partner_pull(own, self._run.exchange.work_weight(claimed))
 
@@ -334,7 +342,7 @@ class BaseAverager(ABC):
         Slices are chosen only now, so that they are not blocked by a partner that is distant or unreachable.
         """
         self._stats.scores.record_route(exchange.partner, is_relayed)
-        free = self._free_slices()
+        free = self._slices_for(exchange.partner)
         quota = self._slice_quota(exchange.partner, [each for each in self._open if each is not exchange])
         if not (count := min(1 + self.pacer.affordable_slices, len(free), quota)):
             exchange.declined = BUSY
@@ -407,7 +415,7 @@ class BaseAverager(ABC):
             return Refusal("budget", "no bandwidth to spare; retry later")
         # If two offers cross, the peer with the smaller id keeps the slices that it has offered.
         unanswered = [each for each in self._open if each.partner == partner and each.protocol is None]
-        free = self._free_slices(except_for=unanswered if partner < self._members.peer_id else ())
+        free = self._slices_for(partner, except_for=unanswered if partner < self._members.peer_id else ())
         # Unanswered offers do not count, because peers that are dialing each other would all decline.
         accepted = [each for each in self._open if each.protocol is not None]
         slices = choose_slices(offer.slices, free, min(count, self._slice_quota(partner, accepted)))
@@ -439,7 +447,7 @@ class BaseAverager(ABC):
             is_trusted = self.trust.is_trusted(exchange.partner)
             self._sweep.record(len(exchange.slices) if is_trusted else 0, self._stats.now())
             event = exchange.event(self._replica.clock.round, self.pacer.bandwidth.bits_per_s)
-            self._stats.done(event, is_light=exchange.pull < LIGHT_PULL or not is_trusted)
+            self._stats.done(event, is_light=exchange.pull < LIGHT_PULL)
             self._on_queued(exchange, adding)
         elif refusal is None:
             detail = "this peer stopped before the partner confirmed the exchange"

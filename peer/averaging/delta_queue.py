@@ -21,6 +21,9 @@ from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.trust import Effect
 from peer.replica.replica import Replica
 
+MAX_MEASUREMENTS = 8
+"""Maximum number of applied deltas that wait for the next gradient."""
+
 SKETCH_SIZE = 64
 """Number of elements of each piece by which the directions of two deltas are compared."""
 
@@ -31,7 +34,7 @@ class Measurement(NamedTuple):
     Attributes:
         exchange: The exchange that produced the delta.
         sample: Part of the clipped delta.
-        slope_before: Derivative of the loss along the delta, before the delta was applied.
+        slope_before: Derivative of the loss along the delta, before the delta was applied, or NaN if it is unknown.
     """
 
     exchange: Exchange
@@ -61,7 +64,7 @@ class DeltaQueue:
         self._clipper = DeltaClipper()
         self._random = generator
         self._positions = [generator.random() for _ in range(SKETCH_SIZE)]
-        self._measurements: list[Measurement] = []  # used only by the training thread
+        self._measurements: deque[Measurement] = deque(maxlen=MAX_MEASUREMENTS)  # used only by the training thread
         self._effects: deque[tuple[str, Effect]] = deque()  # from the training thread to the event loop
         self._stall_s = 0.0
         replica.step_hooks.append(self._finish_measurements)
@@ -92,13 +95,14 @@ class DeltaQueue:
             # The final model has already been saved, and the served weights must remain identical to it.
             if replica.is_final:
                 return
-            # An older gradient has already changed the weights from which the delta was computed.
-            is_measured = replica.state.step > step and not replica.run.exchange.non_iid
+            is_measured = not (replica.run.exchange.non_iid or replica.clock.run_is_over)
             batches = range(len(delta.layout.batches))
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)
             if sample is not None:
-                self._measurements.append(Measurement(exchange, sample, sample.slope(replica.state.weights)))
+                # An older gradient has already changed the weights from which the delta was computed.
+                slope = sample.slope(replica.state.weights) if replica.state.step > step else math.nan
+                self._measurements.append(Measurement(exchange, sample, slope))
             self._stall_s += time.perf_counter() - began_s
 
         return self._replica.queue.post(apply)
@@ -132,10 +136,13 @@ class DeltaQueue:
     def _finish_measurements(self) -> None:
         began_s = time.perf_counter()
         for exchange, sample, slope_before in self._measurements:
-            slope = (slope_before + sample.slope(self._replica.state.weights)) / 2
+            slope_after = sample.slope(self._replica.state.weights)
+            is_partial = not math.isfinite(slope_before)
+            slope = slope_after if is_partial else (slope_before + slope_after) / 2
             if math.isfinite(slope):
                 benefit = -exchange.sign * slope / exchange.sweeps
-                effect = Effect(benefit, exchange.sweeps, exchange.pull, sample.sketch(exchange.sign, self._positions))
+                sketch = sample.sketch(exchange.sign, self._positions)
+                effect = Effect(benefit, exchange.sweeps, exchange.pull, sketch, is_partial)
                 self._effects.append((exchange.partner, effect))
         self._measurements.clear()
         self._stall_s += time.perf_counter() - began_s

@@ -18,7 +18,6 @@ from peer.membership.member_list import MemberList
 from peer.monitoring import events
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Skip
-from peer.run import Run
 from peer.wire.peer_pb2 import Inquiry, Message, Outcome
 
 PASSING = ("busy", "starting", "stopping", "budget")
@@ -61,7 +60,7 @@ class ExchangeStats:
         self.scores = PeerScores()
         self.trust = PartnerTrust()
         self._log, self.now = events.write if events else lambda _: None, now
-        self._divergence = DivergenceMonitor()
+        self.divergence = DivergenceMonitor()
         self._no_partner = ""
         self._alarms: set[str] = set()
         self._reported: dict[str, str] = {}
@@ -74,8 +73,8 @@ class ExchangeStats:
         self.scores.reset_failures(exchange.partner)
         self._no_partner = ""
         self._log(exchange)
-        if self._divergence.add(None if is_light else exchange.divergence):
-            warning, divergence = self._divergence.warning, self._divergence.median or 0.0
+        if self.divergence.add(None if is_light else exchange.divergence):
+            warning, divergence = self.divergence.warning, self.divergence.median or 0.0
             detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"
             self._log(Alarm("divergence", warning is not None, detail, divergence, ALARM_ON))
 
@@ -109,7 +108,7 @@ class ExchangeStats:
             self._alarms ^= {what}
             self._log(Alarm(what, is_on, detail if is_on else f"the {what} alarm has been cleared"))
 
-    def report_distrusted(self, live: Set[str], run: Run) -> None:
+    def report_distrusted(self, live: Set[str], advice: str) -> None:
         """Raise, update or clear the alarm that lists the live partners that are distrusted or banned."""
         reasons = dict.fromkeys(live & self.trust.distrusted, "its deltas raise the training loss and are discarded")
         for partner in live:
@@ -117,7 +116,7 @@ class ExchangeStats:
                 reasons[partner] = "it keeps sending invalid data and is banned"
         if reasons != self._reported:
             self._reported = reasons
-            self._log(Alarm("distrust", bool(reasons), _describe_distrust(reasons, run)))
+            self._log(Alarm("distrust", bool(reasons), _describe_distrust(reasons, advice)))
 
     def _count(self, bytes_sent: int, bytes_received: int) -> None:
         self.counts.bytes_sent += bytes_sent
@@ -132,18 +131,14 @@ class ExchangeStats:
             self.scores.record_failure(partner, self.now(), record_expires_s)
 
 
-def _describe_distrust(reasons: Mapping[str, str], run: Run) -> str:
+def _describe_distrust(reasons: Mapping[str, str], advice: str) -> str:
     if not reasons:
         return "no partner is distrusted any longer"
     listed = sorted(reasons)[:MAX_LISTED]
     detail = "; ".join(f"peer {partner[:8]} is distrusted: {reasons[partner]}" for partner in listed)
     if len(reasons) > len(listed):
         detail += f"; and {len(reasons) - len(listed)} more"
-    if not run.exchange.non_iid:
-        detail += ". If peers are meant to train on different data, use a run with exchange.non_iid = true"
-    if run.organizer:
-        detail += f". The organizer can exclude them with: peer run block {' '.join(listed)}"
-    return detail
+    return f"{detail}. {advice.replace('{}', ' '.join(listed))}" if advice else detail
 
 
 class OutcomeCache(OrderedDict[bytes, bool]):

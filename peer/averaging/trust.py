@@ -90,12 +90,15 @@ class Effect(NamedTuple):
         sweeps: Fraction of the model that the delta covers.
         pull: Fraction of the delta that this peer would apply if it fully trusted the partner.
         sketch: The direction of the delta, or None if the exchange produced no delta.
+        is_partial: Whether only the gradient after the delta was available. An honest partner then has a benefit of
+            about 0, because the peer has moved to the minimum along the delta.
     """
 
     benefit: float
     sweeps: float
     pull: float
     sketch: Sketch | None = None
+    is_partial: bool = False
 
 
 @dataclass
@@ -110,7 +113,7 @@ class Record:
         persistence: Moving average of the cosine between successive deltas of the same piece.
         sketches: The latest direction of each piece, least recently updated first.
         distrusted_sweeps: Amount of deltas since the score was last above `DISTRUSTED_SCORE`.
-        pull: The pull of the latest delta.
+        is_reported: Whether the partner has been found harmful, and has not regained trust since.
         measured_sweeps: Amount of deltas that have been measured. It does not decay.
         applied_sweeps: Amount of deltas that have been applied. It does not decay.
     """
@@ -122,7 +125,7 @@ class Record:
     persistence: float = 0.0
     sketches: dict[Piece, NDArray[np.float32]] = field(default_factory=dict)
     distrusted_sweeps: float = 0.0
-    pull: float = 0.0
+    is_reported: bool = False
     measured_sweeps: float = 0.0
     applied_sweeps: float = 0.0
 
@@ -140,12 +143,11 @@ class Record:
         """Add a measurement, weighted by how far the delta moves the model."""
         decay = math.exp(-effect.sweeps / MEMORY_SWEEPS)
         weight = effect.sweeps * effect.pull
-        excess = weight * (effect.benefit - threshold)
+        excess = weight * (effect.benefit - (min(0.0, threshold) if effect.is_partial else threshold))
         self.excess = decay * self.excess + excess
         self.excess_squares = decay**2 * self.excess_squares + excess**2
         self.benefit = decay * self.benefit + weight * effect.benefit
         self.weight = decay * self.weight + weight
-        self.pull = effect.pull
         self.measured_sweeps += effect.sweeps
         if effect.sketch:
             self._compare_direction(effect.sketch, effect.sweeps / sum(piece.size for piece in effect.sketch))
@@ -188,12 +190,8 @@ class PartnerTrust:
 
     @property
     def distrusted(self) -> set[str]:
-        """The partners whose deltas clearly raise the loss, except for slow ones, which are expected to lag."""
-        return {
-            partner
-            for partner, record in self._records.items()
-            if record.distrusted_sweeps >= DISTRUSTED_SWEEPS and record.mean_benefit < 0 and record.pull >= LIGHT_PULL
-        }
+        """The partners whose deltas have clearly raised the loss, and that have not regained trust since."""
+        return {partner for partner, record in self._records.items() if record.is_reported}
 
     def record_delta(self, partner: str, sweeps: float) -> None:
         """Record that a delta has been received from a partner."""
@@ -209,6 +207,11 @@ class PartnerTrust:
         self._update_standards()
         is_low = self._score(record) < DISTRUSTED_SCORE
         record.distrusted_sweeps = record.distrusted_sweeps + effect.sweeps if is_low else 0.0
+        # Slow partners are expected to lag, so they are not reported.
+        if record.distrusted_sweeps >= DISTRUSTED_SWEEPS and record.mean_benefit < 0 and effect.pull >= LIGHT_PULL:
+            record.is_reported = True
+        elif self.is_trusted(partner):
+            record.is_reported = False
 
     def _score(self, record: Record) -> float:
         excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE

@@ -147,7 +147,11 @@ class PlanReporter:
 
     def _warn_if_slow(self) -> None:
         run, step_s = self._run, self._optimizer.progress.step_s
-        if run.round_seconds and step_s > max(SLOW_STEP_S, run.round_seconds / MIN_ROUND_STEPS):
+        if (
+            run.model != "gpt-nano"
+            and run.round_seconds
+            and step_s > max(SLOW_STEP_S, run.round_seconds / MIN_ROUND_STEPS)
+        ):
             small_step_s = step_s * SMALL_STEP_COST / (self._parameters * run.tokens_per_step)
             preset = SMALL_PRESET if small_step_s < min(step_s / 2, run.round_seconds / MIN_ROUND_STEPS) else "gpt-nano"
             options = [word for each in self._config.data for word in ("--data", each)]

@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from peer.core.member import Member
-from peer.core.state import State, all_finite, is_statistic, size_of
+from peer.core.state import State, Tensors, all_finite, copy_tensors, is_statistic, size_of
 from peer.core.summary import CLEAR_MARGIN, StateSummary
-from peer.core.validation import Validation, ValidationMonitor, with_margin
+from peer.core.validation import TOLERANCE, Validation, ValidationMonitor, with_margin
 from peer.errors import Cancelled
 from peer.optim.outer import reset_to_anchor
 from peer.replica.checkpointer import Checkpointer
@@ -24,6 +26,13 @@ The bound gives other peers enough time to read a new record and respond to it.
 """
 
 logger = logging.getLogger(__name__)
+
+
+class MeasuredModel(NamedTuple):
+    """A copy of the trained weights, and their validation loss."""
+
+    weights: Tensors
+    validation: Validation
 
 
 class StateManager:
@@ -69,6 +78,38 @@ class StateManager:
         """Validate the model now, and keep its weights if they are the best, regardless of the write budget."""
         if self._validate(training_loss, cancelled) and self.checkpoints is not None:
             self.checkpoints.keep_if_best(self.replica.state, force=True)
+
+    def remember_model(self, cancelled: Callable[[], bool] = bool) -> MeasuredModel | None:
+        """Measure the model and copy it to the CPU, or return None if its loss says nothing about other models."""
+        if self.replica.run.exchange.non_iid or not self.validator.dataset:
+            return None
+        with suppress(Cancelled):
+            if (validation := self.validator.measure({}, cancelled)) is not None:
+                weights = self.replica.state.weights
+                return MeasuredModel(
+                    {name: each.detach().to("cpu", copy=True) for name, each in weights.items()}, validation
+                )
+        return None
+
+    def restore_if_better(self, before: MeasuredModel, cancelled: Callable[[], bool] = bool) -> None:
+        """Restore the weights from before the final averaging if it has raised the loss, and make them final.
+
+        No gradients are computed during the final averaging, so a harmful partner cannot be recognized any earlier.
+        """
+        with suppress(Cancelled):
+            after = self.validator.measure({}, cancelled)
+            if after is None or after.loss <= with_margin(before.validation.loss, TOLERANCE):
+                return
+            state = self.replica.state
+            copy_tensors(state.weights, before.weights)
+            copy_tensors(state.anchor, before.weights)
+            self.replica.finalize()
+            logger.warning(
+                "the final averaging raised the validation loss from %.3f to %.3f, so this peer keeps its own weights, "
+                "which differ from those of the other peers; a partner may be dishonest",
+                before.validation.loss,
+                after.loss,
+            )
 
     def save(self) -> bool:
         """Save the state and wait until all checkpoints are on disk. If the weights are not finite, use the anchor.

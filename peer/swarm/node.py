@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import datetime
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -145,7 +146,7 @@ class Node:
         max_bytes = config.max_disk or run.disk_budget(sum(each.nbytes for each in self.replica.state.weights.values()))
         self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lost)
         self.manager = StateManager(validator, self.checkpoints, capture)
-        self.averager = Averager(config.bandwidth, self.members, self.replica, events)
+        self.averager = Averager(config.bandwidth, self.members, self.replica, events, self._block_advice())
         self.state_server = StateServer(self.replica, self.members)
         self.sync = StateSync(self.members, self.manager, home, events, self.averager.suspend)
         self._server = RequestServer(
@@ -468,6 +469,7 @@ class Node:
                 await self._wait_for_peers(missing)
             elif not clock.run_is_over:
                 has_trained = True
+                replica.is_final = False
                 await asyncio.sleep(5 * POLL_S)
             elif self._config.serve or not self.sync.has_finished:
                 # `has_finished` is False while the peer is waiting to download the weights for a rollback.
@@ -500,10 +502,15 @@ class Node:
         replica, clock = self.replica, self.replica.clock
         if self.run.exchange.per_round and self.members.live:
             logger.info("all rounds are done; running the final averaging")
+            before = await replica.queue.run(self.manager.remember_model)
             await self._wait_for_stragglers()
             await replica.queue.run(lambda _: clock.begin_round())
             while clock.run_is_over and clock.elapsed_s < self.averager.final_averaging_s:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
+            if clock.run_is_over:
+                self.averager.check_convergence()
+                if before is not None:
+                    await replica.queue.run(partial(self.manager.restore_if_better, before))
         if await replica.queue.run(lambda _: replica.check_finite()):
             await replica.queue.run(lambda cancelled: self.manager.validate(cancelled=cancelled))
 
@@ -558,6 +565,12 @@ class Node:
         """Return a data shard that no other peer is reading, if one exists."""
         taken = {member.shard for member in self.members.live}
         return choose_shard(self.members.peer_id, self.run.shards, taken)
+
+    def _block_advice(self) -> str:
+        """Return the sentence that explains how to block peers, with {} in place of their ids."""
+        if is_organizer(self._home, self.run):
+            return f"To exclude them, run: peer run block {{}}{self._home.option}"
+        return "The organizer can exclude them with: peer run block {}" if self.run.organizer else ""
 
     def _observe_swarm(self) -> None:
         self.averager.observe_swarm(self.members.count)

@@ -95,7 +95,10 @@ async def test_the_measured_benefit_is_the_decrease_of_a_quadratic_loss(
         ann.averager._deltas.update_trust()
     decreases = [NEWCOMER_SHARE * each.pull * each.sweeps * each.benefit for each in effects]
     assert after < 0.9 * before
-    assert decreases == pytest.approx([before - after] if steps_first and not non_iid else [], rel=1e-3)
+    assert [each.is_partial for each in effects] == ([] if non_iid else [not steps_first])
+    assert all(0 < each <= 1.001 * (before - after) for each in decreases)
+    if steps_first and not non_iid:
+        assert decreases == pytest.approx([before - after], rel=1e-3)
 
 
 def test_a_sample_of_a_large_delta_is_bounded_and_unbiased(monkeypatch: pytest.MonkeyPatch) -> None:

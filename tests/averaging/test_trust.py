@@ -93,6 +93,15 @@ def test_a_partner_that_is_more_persistent_than_the_others_has_to_be_better(
     assert all(map(trust.is_trusted, HONEST))
 
 
+def test_a_report_lasts_until_the_partner_has_regained_trust() -> None:
+    trust = PartnerTrust()
+    exchange(trust, HONEST | {"eve": -2.0})
+    exchange(trust, HONEST | {"eve": 0.1}, turns=200)  # Deltas that are discarded look harmless.
+    assert trust.distrusted == {"eve"}
+    exchange(trust, HONEST | {"eve": 1.0}, turns=200)
+    assert not trust.distrusted
+
+
 def test_a_sole_partner_cannot_set_its_own_threshold() -> None:
     assert exchange(PartnerTrust(), {"eve": -1.0})["eve"] < 0.05
 
