@@ -7,6 +7,7 @@ training thread              ─ step ─► g_before ────────�
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import random
 import time
@@ -24,8 +25,13 @@ from peer.replica.replica import Replica
 MAX_MEASUREMENTS = 8
 """Maximum number of applied deltas that wait for the next gradient."""
 
+MAX_UNMEASURED = 32
+"""Number of consecutive deltas without a gradient after which the user is warned."""
+
 SKETCH_SIZE = 64
 """Number of elements of each piece by which the directions of two deltas are compared."""
+
+logger = logging.getLogger(__name__)
 
 
 class Measurement(NamedTuple):
@@ -67,6 +73,7 @@ class DeltaQueue:
         self._measurements: deque[Measurement] = deque(maxlen=MAX_MEASUREMENTS)  # used only by the training thread
         self._effects: deque[tuple[str, Effect]] = deque()  # from the training thread to the event loop
         self._stall_s = 0.0
+        self._unmeasured = 0
         replica.step_hooks.append(self._finish_measurements)
 
     # ------------------------------------------------------------------ on the event loop
@@ -137,6 +144,12 @@ class DeltaQueue:
         began_s = time.perf_counter()
         for exchange, sample, slope_before in self._measurements:
             slope_after = sample.slope(self._replica.state.weights)
+            self._unmeasured = 0 if math.isfinite(slope_after) else self._unmeasured + 1
+            if self._unmeasured == MAX_UNMEASURED:
+                logger.warning(
+                    "harmful partners cannot be recognized, because the parameters have no finite dense gradients "
+                    "after the optimizer's step; clear the gradients only after step(), or use a closed run"
+                )
             is_partial = not math.isfinite(slope_before)
             slope = slope_after if is_partial else (slope_before + slope_after) / 2
             if math.isfinite(slope):

@@ -149,8 +149,8 @@ class PartwiseOptimizer(torch.optim.Optimizer):
     """Wraps an optimizer to update a few parameters at a time, so that only their state has to be on the GPU.
 
     The result is the same as updating all parameters at once, because each parameter has its own optimizer state. The
-    state of `offloaded` weights is kept on the CPU. `step` frees the gradients. If `step` raises an exception, some
-    weights may not have been updated, but the optimizer state remains valid.
+    state of `offloaded` weights is kept on the CPU. If `step` raises an exception, some weights
+    may not have been updated, but the optimizer state remains valid.
     """
 
     def __init__(
@@ -176,9 +176,12 @@ class PartwiseOptimizer(torch.optim.Optimizer):
         try:
             for part in batches_by_size(list(gradients), Tensor.numel, PART):
                 for weight in part:
-                    weight.grad = gradients.pop(weight)
+                    weight.grad = gradients[weight]
                 self._step_part(part)
         finally:
+            # The gradients are still needed to measure the effect of the deltas that follow this step.
+            for weight, gradient in gradients.items():
+                weight.grad = gradient
             if self._offloaded and (device := self._weights[0].device).type == "cuda":
                 event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
                 # Wait for the copies to finish, because the CPU may read the offloaded state after this step.

@@ -97,7 +97,9 @@ class ExchangePeer:
 
 
 def acquaint(*peers: ExchangePeer) -> None:
-    """Give the peers the full influence on each other that they would have earned after a few exchanges."""
+    """Give the peers the full influence on each other that they would have earned, and disable clipping."""
+    for peer in peers:
+        peer.averager._deltas._clipper.clip = lambda rms, model_rms: {}  # type: ignore[method-assign]
     for peer, partner in permutations(peers, 2):
         peer.averager.trust.record_delta(partner.name, NEWCOMER_SWEEPS)
 

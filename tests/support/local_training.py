@@ -57,6 +57,7 @@ class LocalPeer:
         self.trainer = trainer = trainer or Trainer(run, gradients(run), sequences(run))
         self.events, self.rounds = SimpleNamespace(write=lambda event: None), list[RoundStats]()
         self.averager = SimpleNamespace(pacer=Pacer(BandwidthBudget(), slice_bytes=1, now_s=0))
+        self.manager = SimpleNamespace(prepare_save=lambda: None)
         swarm = cast(Swarm, SimpleNamespace(run=run, info=TaskInfo(), node=self))
         self.optimizer = Optimizer(
             swarm, trainer.model, trainer.inner, offload=trainer.offload, share_frozen=not run.lora

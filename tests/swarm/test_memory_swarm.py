@@ -56,6 +56,12 @@ async def test_four_peers_train_and_exchange_until_the_run_is_over(tmp_path: Pat
     assert 0 < max(event["divergence"] or 0.0 for event in exchanges) < 1
 
 
+async def test_a_daemon_measures_the_benefit_of_its_partner(swarm: MemorySwarm) -> None:
+    await swarm.join_and_exchange("ann", "ben")
+    await swarm.until(lambda: swarm.node("ann").averager.trust._records["ben"].mean_benefit)
+    await swarm.stop()
+
+
 @pytest.mark.slow
 async def test_exchanges_continue_after_the_last_round(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, replace(tiny_run(rounds=2), inner_steps=None, round_seconds=2.0))
