@@ -29,7 +29,8 @@ if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
 os.environ["HF_HUB_OFFLINE"] = "1"
 for number in (signal.SIGHUP, signal.SIGINT):  # ignored under nohup and in background jobs
     if signal.getsignal(number) == signal.SIG_IGN:
-        signal.signal(number, lambda *_: None)  # unlike SIG_IGN, subprocesses do not inherit a handler
+        # Unlike SIG_IGN, subprocesses do not inherit a handler.
+        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("full", deadline=None, max_examples=100)
 settings.load_profile("quick")
