@@ -9,6 +9,7 @@ import torch
 
 from peer.lm.agreement import relative_distance
 from peer.optim.outer import OuterConfig, local_update_norm
+from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change
 from tests.support.virtual_swarm import (
@@ -29,7 +30,9 @@ def default_experiment(rounds: int) -> Experiment:
 
 def test_a_joiner_takes_over_the_momentum_and_the_gain_of_the_swarm() -> None:
     world = make_world(default_experiment(1000), changes=(Change(0, 2, False), Change(24, 2, True)))
-    gossip = simulate_gossip(world, 8)
+    gossip = AsyncGossip(world)
+    trust_fully(gossip)
+    gossip.simulate_round(7)
     *donors, joiner = world.peers
     assert (joiner.state.round, joiner.state.step) == (8, 0)
     assert pytest.approx(local_update_norm(joiner.state)) in [local_update_norm(donor.state) for donor in donors]
