@@ -26,7 +26,11 @@ async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_
     ann.averager.trust.influence = lambda partner: 1.0  # type: ignore[method-assign]  # Eve has earned it.
     await swarm.until(lambda: ann.replica.clock.run_is_over and eve.replica.clock.run_is_over)
     ignore_deltas(eve.averager)
-    await swarm.between_steps("eve", lambda state: [each.detach().mul_(-0.5) for each in state.weights.values()])
+    # Clipping would make the damage depend on how many exchanges fit into the final averaging.
+    ann.averager._deltas._clipper.clip = lambda rms, model_rms: {}  # type: ignore[method-assign]
+    await swarm.between_steps(
+        "eve", lambda state: [each.detach().copy_(each.roll(1)) for each in state.weights.values()]
+    )
     await swarm.end()
     assert any("keeps its own weights" in message for message in swarm.messages)
     assert swarm.events("ann", "validation")[-1]["loss"] < 4.5  # An untrained model has a loss of 5.5.
