@@ -458,7 +458,8 @@ class BaseAverager(ABC):
             self._stats.failed(exchange, refusal)
         # An exchange that fails after it has been accepted has wasted its slices, whatever reason the partner gives.
         if refusal is not None and refusal not in (BUSY, LEAVING) and exchange.sweeps:
-            self.trust.record_effect(exchange.partner, Effect(0.0, exchange.sweeps, exchange.pull))
+            wasted = Effect(0.0, exchange.sweeps, exchange.pull, self._replica.state.step)
+            self.trust.record_effect(exchange.partner, wasted)
         # Break the reference cycle between the protocol and the exchange. Otherwise, the delta would stay in memory
         # until the next full garbage collection.
         exchange.protocol = exchange.driver = None

@@ -155,7 +155,7 @@ class DeltaQueue:
             if math.isfinite(slope):
                 benefit = -exchange.sign * slope / exchange.sweeps
                 sketch = sample.sketch(exchange.sign, self._positions)
-                effect = Effect(benefit, exchange.sweeps, exchange.pull, sketch, is_partial)
+                effect = Effect(benefit, exchange.sweeps, exchange.pull, self._replica.state.step, sketch, is_partial)
                 self._effects.append((exchange.partner, effect))
         self._measurements.clear()
         self._stall_s += time.perf_counter() - began_s

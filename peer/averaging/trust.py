@@ -59,9 +59,11 @@ PERSISTENCE_SWEEPS = 0.25
 
 DISTRUSTED_SCORE = -2.5
 DISTRUSTED_SWEEPS = 1.5
-"""A partner whose deltas raise the loss is reported once its score has stayed below this value for this many sweeps.
+DISTRUSTED_STEPS = 64
+"""A partner whose deltas raise the loss is reported once its score has stayed this low for this many sweeps and steps.
 
-The score of an honest partner can be low for a few deltas by chance, especially if training has reached a plateau.
+The score of an honest partner can be low for a few deltas by chance, especially if training has reached a plateau. Its
+deltas also do raise the loss while it is a few steps behind, which can last for many sweeps on a fast connection.
 """
 
 MIN_TRUST = 0.5
@@ -89,6 +91,7 @@ class Effect(NamedTuple):
         benefit: Decrease in the loss per sweep and per unit of `pull`.
         sweeps: Fraction of the model that the delta covers.
         pull: Fraction of the delta that this peer would apply if it fully trusted the partner.
+        step: Number of inner steps that this peer had taken at the time of the measurement.
         sketch: The direction of the delta, or None if the exchange produced no delta.
         is_partial: Whether only the gradient after the delta was available. An honest partner then has a benefit of
             about 0, because the peer has moved to the minimum along the delta.
@@ -97,6 +100,7 @@ class Effect(NamedTuple):
     benefit: float
     sweeps: float
     pull: float
+    step: int
     sketch: Sketch | None = None
     is_partial: bool = False
 
@@ -113,6 +117,7 @@ class Record:
         persistence: Moving average of the cosine between successive deltas of the same piece.
         sketches: The latest direction of each piece, least recently updated first.
         distrusted_sweeps: Amount of deltas since the score was last above `DISTRUSTED_SCORE`.
+        low_since_step: The inner step at which the first of those deltas was measured.
         is_reported: Whether the partner has been found harmful, and has not regained trust since.
         measured_sweeps: Amount of deltas that have been measured. It does not decay.
         applied_sweeps: Amount of deltas that have been applied. It does not decay.
@@ -125,6 +130,7 @@ class Record:
     persistence: float = 0.0
     sketches: dict[Piece, NDArray[np.float32]] = field(default_factory=dict)
     distrusted_sweeps: float = 0.0
+    low_since_step: int = 0
     is_reported: bool = False
     measured_sweeps: float = 0.0
     applied_sweeps: float = 0.0
@@ -206,9 +212,13 @@ class PartnerTrust:
         self._recent.append(partner)
         self._update_standards()
         is_low = self._score(record) < DISTRUSTED_SCORE
+        if not record.distrusted_sweeps:
+            record.low_since_step = effect.step
         record.distrusted_sweeps = record.distrusted_sweeps + effect.sweeps if is_low else 0.0
+        low_steps = effect.step - record.low_since_step
+        has_lasted = record.distrusted_sweeps >= DISTRUSTED_SWEEPS and low_steps >= DISTRUSTED_STEPS
         # Slow partners are expected to lag, so they are not reported.
-        if record.distrusted_sweeps >= DISTRUSTED_SWEEPS and record.mean_benefit < 0 and effect.pull >= LIGHT_PULL:
+        if has_lasted and record.mean_benefit < 0 and effect.pull >= LIGHT_PULL:
             record.is_reported = True
         elif self.is_trusted(partner):
             record.is_reported = False

@@ -21,16 +21,20 @@ HONEST = dict.fromkeys(("ben", "cat", "dan", "fay", "gus"), 1.0)
 
 
 def exchange(
-    trust: PartnerTrust, benefits: Mapping[str, float], turns: int = 60, identity: Callable[[str], str] = str
+    trust: PartnerTrust,
+    benefits: Mapping[str, float],
+    turns: int = 60,
+    identity: Callable[[str], str] = str,
+    steps_per_turn: int = 8,
 ) -> dict[str, float]:
     """Let each partner send deltas in turn, and return its mean influence in the second half."""
     random, influences = Random(0), {name: list[float]() for name in benefits}
-    for _ in range(turns):
+    for turn in range(turns):
         for name, benefit in benefits.items():
             partner = identity(name)
             influences[name].append(trust.influence(partner))
             trust.record_delta(partner, SWEEPS)
-            trust.record_effect(partner, Effect(random.gauss(benefit, NOISE), SWEEPS, 0.5))
+            trust.record_effect(partner, Effect(random.gauss(benefit, NOISE), SWEEPS, 0.5, turn * steps_per_turn))
     return {name: fmean(values[turns // 2 :]) for name, values in influences.items()}
 
 
@@ -88,7 +92,7 @@ def test_a_partner_that_is_more_persistent_than_the_others_has_to_be_better(
         for partner in (*list(HONEST)[:partners], "eve"):
             values = (random.normal(size=64) + (partner == "eve") * direction).astype(np.float32)
             measured = random.normal(benefit if partner == "eve" else 1.0, NOISE)
-            trust.record_effect(partner, Effect(measured, SWEEPS, 0.5, {piece: values}))
+            trust.record_effect(partner, Effect(measured, SWEEPS, 0.5, 0, {piece: values}))
     assert trust.is_trusted("eve") == is_trusted
     assert all(map(trust.is_trusted, HONEST))
 
@@ -102,6 +106,13 @@ def test_a_report_lasts_until_the_partner_has_regained_trust() -> None:
     assert not trust.distrusted
 
 
+def test_a_partner_that_is_harmful_for_a_few_steps_loses_its_influence_but_is_not_reported() -> None:
+    """An honest peer that started a moment later looks like this on a fast connection."""
+    trust = PartnerTrust()
+    assert exchange(trust, HONEST | {"late": -2.0}, turns=60, steps_per_turn=1)["late"] < 0.1
+    assert not trust.distrusted
+
+
 def test_a_sole_partner_cannot_set_its_own_threshold() -> None:
     assert exchange(PartnerTrust(), {"eve": -1.0})["eve"] < 0.05
 
@@ -110,8 +121,8 @@ def test_many_small_helpful_deltas_do_not_pay_for_large_harmful_ones() -> None:
     trust = PartnerTrust()
     for _ in range(8):
         for _ in range(20):
-            trust.record_effect("eve", Effect(1.0, 1 / 16, pull=0.01))
-        trust.record_effect("eve", Effect(-1.0, 1 / 2, pull=1.0))
+            trust.record_effect("eve", Effect(1.0, 1 / 16, pull=0.01, step=0))
+        trust.record_effect("eve", Effect(-1.0, 1 / 2, pull=1.0, step=0))
     assert trust.trust("eve") < 0.1
 
 
