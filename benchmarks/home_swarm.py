@@ -29,6 +29,7 @@ from peer.cli.main import main as run_peer
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import HeldOutComparison
 from peer.lm.models import causal_lm
+from peer.net.hivemind_node import save_ports
 from peer.simulation.config import Experiment, Grid
 from peer.simulation.runner import HELDOUT_TOKENS, Simulation, load_corpus
 from peer.storage import checkpoint
@@ -43,6 +44,12 @@ DOWNLOAD_RATIO = 5
 
 QUEUE_PACKETS = 16
 """Size of a router's queue. The bandwidth is scaled down with the model, so 100 ms would not hold one packet."""
+
+DHT_PORT = 7700
+"""The DHT's packets are delayed but not shaped, because its traffic does not shrink with the model.
+
+It sends about 70 kbit/s, which is 1.4 % of a 5 Mbit/s connection but would be 40 % of the scaled-down one.
+"""
 
 MAX_DIFFERENCE = 0.2
 TIMEOUT_S = 7200.0
@@ -108,12 +115,16 @@ def train_daemons(experiment: Experiment, folder: Path) -> dict[str, Any]:
     run = replace(experiment.run, model="qwen3", peers=experiment.peers)
     step_s = link.step_s if experiment.peers > 1 else 0.0
     queue_ms = QUEUE_PACKETS * 1500 * 8 / (1000 * link.up_mbit)
-    line = Line(link.up_mbit, DOWNLOAD_RATIO * link.up_mbit, latency_ms=1000 * link.latency_s, queue_ms=queue_ms)
+    down_mbit = DOWNLOAD_RATIO * link.up_mbit
+    line = Line(link.up_mbit, down_mbit, latency_ms=1000 * link.latency_s, queue_ms=queue_ms, unshaped_port=DHT_PORT)
     with EmulatedSwarm(run, folder, [line] * experiment.peers) as swarm:
         swarm.start_bootstrap()
         for host in range(1, experiment.peers + 1):
+            home = Home(folder / f"peer-{host}")
+            home.path.mkdir(mode=0o700)
+            save_ports(home.path, 0, DHT_PORT)
             program = (sys.executable, __file__, "padded", str(step_s))
-            swarm.start_peer(host, swarm.join_command(host, Home(folder / f"peer-{host}"), program))
+            swarm.start_peer(host, swarm.join_command(host, home, program))
         swarm.wait(lambda: all(peer.events_of("stop") for peer in swarm.peers), TIMEOUT_S)
     tokens = fmean(sum(event["tokens"] for event in peer.events_of("round")) for peer in swarm.peers)
     return {

@@ -14,6 +14,7 @@ class Line:
         latency_ms: One-way latency, added to that of the other host.
         loss: Fraction of the packets that are lost in each direction.
         queue_ms: Longest wait for bandwidth before a packet is dropped.
+        unshaped_port: TCP port whose packets, in either direction, are delayed but use no bandwidth.
     """
 
     up_mbit: float = math.inf
@@ -21,6 +22,7 @@ class Line:
     latency_ms: float = 0.0
     loss: float = 0.0
     queue_ms: float = 100.0
+    unshaped_port: int | None = None
 
 
 @dataclass(frozen=True)

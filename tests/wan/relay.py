@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
+import socket
+import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import count
 
 from tests.wan.direction import Direction
-from tests.wan.lines import Lines
+from tests.wan.lines import Line, Lines
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,7 @@ class Relay:
     """
 
     def __init__(self, lines: Lines) -> None:
+        self._lines = lines.hosts
         self._islands = [0] * len(lines.hosts)
         self._ups = [Direction(line, line.up_mbit, f"{lines.seed} {n} up") for n, line in enumerate(lines.hosts)]
         self._downs = [Direction(line, line.down_mbit, f"{lines.seed} {n} down") for n, line in enumerate(lines.hosts)]
@@ -50,7 +53,7 @@ class Relay:
         self._sent_bytes[source] += len(packet)
         if self._islands[source] != self._islands[target]:
             return
-        core_s = self._ups[source].cross(now_s, len(packet))
+        core_s = _cross(self._ups[source], self._lines[source], now_s, packet)
         if core_s is not None:
             heappush(self._events, (core_s, next(self._numbers), False, target, packet))
 
@@ -63,7 +66,7 @@ class Relay:
                 self._received_bytes[target] += len(packet)
                 yield target, packet
             else:
-                end_s = self._downs[target].cross(at_s, len(packet))
+                end_s = _cross(self._downs[target], self._lines[target], at_s, packet)
                 if end_s is not None:
                     heappush(events, (end_s, number, True, target, packet))
 
@@ -80,3 +83,16 @@ class Relay:
             sum(direction.queue_drops for direction in both),
             sum(direction.losses for direction in both),
         )
+
+
+def _cross(direction: Direction, line: Line, now_s: float, packet: bytes) -> float | None:
+    """Return the time at which a packet reaches the other end of a connection, or None if it is dropped."""
+    if line.unshaped_port is not None and line.unshaped_port in _tcp_ports(packet):
+        return now_s + line.latency_ms / 1000
+    return direction.cross(now_s, len(packet))
+
+
+def _tcp_ports(packet: bytes) -> tuple[int, ...]:
+    """Return the source and target ports of an IPv4 packet, or nothing if the packet is not TCP."""
+    header_bytes = 4 * (packet[0] & 0xF)
+    return struct.unpack_from("!HH", packet, header_bytes) if packet[9] == socket.IPPROTO_TCP else ()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import socket
+import struct
 
 import pytest
 
@@ -27,6 +29,14 @@ def test_packet_crosses_the_source_uplink_and_the_target_downlink() -> None:
     [(at_s, target)] = arrivals(relay)
     assert at_s == pytest.approx(1.0 + 0.001 + 0.020 + 0.002 + 0.030)
     assert target == 1
+
+
+@pytest.mark.parametrize(("ports", "expected_s"), [((7700, 9), 0.05), ((9, 7700), 0.05), ((9, 9), 0.074)])
+def test_packets_of_the_unshaped_port_are_only_delayed(ports: tuple[int, int], expected_s: float) -> None:
+    relay = Relay(Lines((Line(1, 1, 20, unshaped_port=7700), Line(1, 1, 30, unshaped_port=7700))))
+    header = struct.pack("!B8xB10xHH", 0x45, socket.IPPROTO_TCP, *ports)
+    relay.send(0.0, 0, 1, header.ljust(1500, b"\0"))
+    assert arrivals(relay) == [(pytest.approx(expected_s), 1)]
 
 
 def test_infrequent_delivery_calls_do_not_change_packet_times() -> None:
