@@ -19,7 +19,8 @@ from peer.errors import Refusal
 from peer.net.base import cancel_tasks
 from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
-from peer.swarm.config import DAY_MINUTES, SwarmConfig, clock
+from peer.swarm.config import SwarmConfig
+from peer.swarm.hours import DAY_MINUTES, clock
 from peer.system import gpu_usage
 from peer.system.progress import activity
 from peer.units import exact_size

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from peer.daemon.config import Config
 from peer.errors import ConfigError
-from peer.swarm.config import DAY_MINUTES, DailyHours
+from peer.swarm.hours import DAY_MINUTES, DailyHours
 
 KEY = "12D3KooWP9TBWwJ4zU7iGMT7ZwaFK8MoTgYqcCLtKdFumW6AfJ2Z"
 ONE = f"/ip4/203.0.113.5/tcp/7700/p2p/{KEY}"

@@ -14,7 +14,7 @@ from peer.errors import Refusal
 from peer.storage.home import HOME, Home
 from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.availability import BUSY_CHECKS, IDLE_S, Availability, GpuYieldPolicy
-from peer.swarm.config import DailyHours
+from peer.swarm.hours import DailyHours
 
 NOON = datetime(2026, 11, 12, 12, 0, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
