@@ -67,8 +67,9 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.activity import ActivityReporter
-from peer.swarm.availability import Availability, Gate, GpuYieldPolicy, run_until
+from peer.swarm.availability import Availability, GpuYieldPolicy
 from peer.swarm.config import SwarmConfig
+from peer.swarm.gate import Gate, run_until
 from peer.swarm.request_server import RequestServer
 from peer.system import gpu_usage
 from peer.system.cpu import release_freed_memory
