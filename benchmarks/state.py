@@ -215,7 +215,9 @@ def resume(millions: int, home: Path) -> Row:
     with open_swarm(home, []) as swarm:
         with measured("resume") as row:
             peer.Optimizer(swarm, model, inner)
-        swarm.node.replica.weights_status = "initial"  # Skip the final checkpoint, which has already been measured.
+        # Skip the final checkpoint, which has already been measured.
+        assert swarm.node.components is not None
+        swarm.node.components.replica.weights_status = "initial"
     return row
 
 

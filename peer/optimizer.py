@@ -135,8 +135,8 @@ class Optimizer(torch.optim.Optimizer):
         self._replica = replica = Replica(swarm.run, state, optimizer, offload)
         swarm.info.model = swarm.info.model or type(model).__name__
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
-        validator = Validator(replica, eval_fn, self._node.events.write, lambda: in_eval_mode(model))
-        self._node.attach(validator, self._capture_state)
+        validator = Validator(replica, eval_fn, self._node.context.events.write, lambda: in_eval_mode(model))
+        self._components = self._node.attach(validator, self._capture_state)
         self._restore_groups()
         if _MODULES in state.extra:
             model.load_state_dict(state.extra[_MODULES], strict=False)
@@ -182,9 +182,9 @@ class Optimizer(torch.optim.Optimizer):
                     # round is not completed.
                     replica.queue.serve()
                     if replica.is_active and replica.clock.round_is_over and replica.check_finite():
-                        self._node.end_round()
+                        self._components.end_round()
             elif replica.is_active:
-                self._node.manager.prepare_save()
+                self._components.manager.prepare_save()
         self.poll()
         return result
 
@@ -198,7 +198,7 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
-        self._node.wait_for_turn()
+        self._node.wait_for_turn(self._components)
 
     def register_state(self, name: str, stateful: Stateful) -> None:
         """Register an object to be saved in this peer's checkpoints.
@@ -246,7 +246,7 @@ class Optimizer(torch.optim.Optimizer):
     def progress(self) -> Progress:
         """The current progress of this peer and its swarm."""
         clock = self._replica.clock
-        pacer = self._node.averager.pacer
+        pacer = self._components.averager.pacer
         return Progress(
             round=clock.round,
             rounds=clock.rounds,

@@ -64,6 +64,7 @@ PURE_MODULES = [
     "peer.statesync.donors",
     "peer.statesync.replacement",
     "peer.storage.retention",
+    "peer.swarm.life_cycle",
 ]
 """The modules and whole packages that use no socket, clock, file or global random state."""
 
@@ -125,7 +126,12 @@ LANGUAGE_MODEL_LIBRARIES = {"transformers", "datasets", "tokenizers", "huggingfa
 MACHINERY = (
     *(
         "peer.swarm.node",
+        "peer.swarm.active_period",
         "peer.swarm.availability",
+        "peer.swarm.components",
+        "peer.swarm.gate",
+        "peer.swarm.joining",
+        "peer.swarm.life_cycle",
         "peer.swarm.request_server",
         "peer.optim.outer",
         "peer.net.network",

@@ -132,7 +132,7 @@ class AsyncGossip:
 
 
 class VirtualNode(BaseAverager):
-    """Connects a virtual peer to its swarm, as `peer.swarm.node.Node` does for a real peer.
+    """Connects a virtual peer to its swarm, as `peer.swarm` does for a real peer.
 
     Attributes:
         step_end_s: Virtual time at which the current inner step ends, or infinity if no step is in progress.

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from peer.membership.member_list import MemberList
-from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Activity, Alarm
-from peer.replica.replica import Replica
+from peer.swarm.components import Components
+from peer.swarm.context import NodeContext
+from peer.swarm.life_cycle import LifeCycle, Phase
 
 CHECK_S = 1.0
 REPEAT_S = 600.0
@@ -18,79 +18,103 @@ STALL_S = 60.0
 STALL_STEPS = 5
 """Training is stalled if no step has completed for `STALL_S` seconds and for the duration of `STALL_STEPS` steps."""
 
-FIRST_STEP_S = 600.0
-"""Time allowed for the first step, which may include compilation."""
+LONG_JOB_S = 600.0
+"""Replaces `STALL_S` for work of unknown duration: loading the model, the first step, validation and saving."""
+
+_STARTING = (Phase.RESTORING, Phase.CONNECTING, Phase.LOADING, Phase.JOINING)
 
 
 class ActivityReporter:
     """Watches the training thread and the network from the event loop, and logs every change.
 
+    While the peer trains, the training thread must complete steps. At all other times, it must wait for the node and
+    call `record_poll`. A thread that does neither is reported as stalled.
+
     Args:
-        replica: The replica that the training thread updates.
-        members: The member list.
-        events: The log to write to.
-        awaited_peers: Function that returns how many more peers must join before training starts.
+        context: The parts of the node that do not need a replica.
+        life: The node's life cycle.
+        find_components: Function that returns the node's components, or None while the model is being loaded.
     """
 
-    def __init__(
-        self, replica: Replica, members: MemberList, events: EventLog, awaited_peers: Callable[[], int]
-    ) -> None:
-        self._replica = replica
-        self._members = members
-        self._events = events
-        self._awaited_peers = awaited_peers
-        self._step = replica.state.step
+    def __init__(self, context: NodeContext, life: LifeCycle, find_components: Callable[[], Components | None]) -> None:
+        self._context = context
+        self._life = life
+        self._find_components = find_components
+        self._polls = 0
+        self._evidence: tuple[str | None, int, int] | None = None
         self._logged: Activity | None = None
         self._bootstrap_problem = ""
         # Times are counted in checks, so that the time during which the whole process was suspended is excluded.
-        self._since_step_s = 0.0
+        self._silent_s = 0.0
         self._since_logged_s = 0.0
 
-    async def run(self, is_away: Callable[[], bool]) -> None:
-        """Report until cancelled. Nothing is logged while `is_away` returns True, which means paused or exiting."""
+    def record_poll(self) -> None:
+        """Record that the training thread is waiting for the node. This method can be called from any thread."""
+        self._polls += 1
+
+    async def run(self) -> None:
+        """Report until cancelled."""
         while True:
-            if is_away():
-                self._logged = None
-                self._since_step_s = 0.0
-            else:
-                self._report_activity()
-                self._report_bootstraps()
             await asyncio.sleep(CHECK_S)
+            self._silent_s += CHECK_S
+            self._since_logged_s += CHECK_S
+            self.report()
+            # An alarm that precedes the `start` event would be missing from the status.
+            if self._life.phase is Phase.ACTIVE:
+                self._report_bootstraps()
 
-    def report_leaving(self) -> None:
-        """Log that the peer has stopped training and is waiting for the training thread to save a checkpoint."""
-        self._logged = Activity("leaving", self._members.count)
-        self._events.write(self._logged)
-
-    def _report_activity(self) -> None:
-        phase = self._phase()
-        is_waiting_for_step = phase == "training" and self._replica.state.step == self._step
-        self._step = self._replica.state.step
-        self._since_step_s = self._since_step_s + CHECK_S if is_waiting_for_step else 0.0
-        step_s = self._replica.clock.step_s
-        if self._since_step_s > (max(STALL_S, STALL_STEPS * step_s) if step_s else FIRST_STEP_S):
-            phase = "stalled"
-        activity = Activity(phase, self._members.count)
-        self._since_logged_s += CHECK_S
+    def report(self) -> None:
+        """Log the activity if it has changed. Nothing is logged while the peer is paused or has left for good."""
+        phase = self._find_phase()
+        self._update_evidence(phase)
+        if phase is None:
+            self._logged = None
+            return
+        peers = 0 if phase == "starting" else self._context.members.count
+        activity = Activity("stalled" if self._silent_s > self._max_silence_s(phase) else phase, peers)
         if activity != self._logged or self._since_logged_s >= REPEAT_S:
-            self._events.write(activity)
+            self._context.events.write(activity)
             self._logged = activity
             self._since_logged_s = 0.0
 
-    def _phase(self) -> str:
-        replica = self._replica
-        if replica.weights_status == "missing":
+    def _find_phase(self) -> str | None:
+        """Return the `Activity.phase` of a peer that is not stalled, or None if there is nothing to report."""
+        phase = self._life.phase
+        if phase is Phase.LEAVING:
+            return "leaving"
+        if self._context.gate.closed.is_set():
+            return None
+        if phase in _STARTING:
+            return "starting"
+        components = self._find_components()
+        if components is None or phase not in (Phase.ACTIVE, Phase.SYNCING, Phase.PAUSED):
+            return None
+        replica = components.replica
+        if phase is Phase.PAUSED or replica.weights_status == "missing":
             return "syncing"
         if replica.clock.run_is_over:
             return "serving" if replica.is_final else "finishing"
-        if not replica.is_active:
+        if phase is Phase.SYNCING:
             return "syncing"
-        return "waiting" if self._awaited_peers() else "training"
+        return "waiting" if components.awaited_peers else "training"
+
+    def _update_evidence(self, phase: str | None) -> None:
+        components = self._find_components()
+        steps = 0 if components is None else components.replica.state.step
+        evidence = (phase, steps, 0 if phase == "training" else self._polls)
+        if evidence != self._evidence:
+            self._evidence = evidence
+            self._silent_s = 0.0
+
+    def _max_silence_s(self, phase: str) -> float:
+        components = self._find_components()
+        step_s = 0.0 if components is None else components.replica.clock.step_s
+        return max(STALL_S if phase == "training" and step_s else LONG_JOB_S, STALL_STEPS * step_s)
 
     def _report_bootstraps(self) -> None:
-        failures = self._members.network.bootstrap_failures
+        failures = self._context.network.bootstrap_failures
         problem = " ".join(each.detail for each in failures if each.found_key)
         if problem != self._bootstrap_problem:
             self._bootstrap_problem = problem
             detail = problem or "no bootstrap address answers with another identity anymore"
-            self._events.write(Alarm("bootstrap", bool(problem), detail))
+            self._context.events.write(Alarm("bootstrap", bool(problem), detail))

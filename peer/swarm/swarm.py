@@ -103,18 +103,17 @@ class Swarm:
     @property
     def run(self) -> Run:
         """The run's definition, which is downloaded if the swarm was created from a join link."""
-        return self.node.run
+        return self.node.context.run
 
     @property
     def link(self) -> str:
         """The link that other peers use to join this run. The link can be used once the optimizer has been created."""
-        self.node.wait_until(lambda: self.node.is_online or self.is_run_over)
-        return str(self.node.link)
+        return str(self.node.wait_for_link())
 
     @property
     def peer_id(self) -> str:
         """The peer id, which an organizer uses to invite or block this peer."""
-        return self.node.members.peer_id
+        return self.node.context.members.peer_id
 
     @property
     def is_run_over(self) -> bool:
@@ -157,7 +156,7 @@ class Swarm:
 
     async def wait_stopping(self) -> None:
         """Wait until the peer starts shutting down. Use this method inside an ``async with`` block."""
-        await self.node.stopping.wait()
+        await self.node.context.gate.stopping.wait()
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:

@@ -253,13 +253,13 @@ async def test_a_daemon_validates_replaces_its_state_and_recovers_from_nan(
     for source in ("anchor", "checkpoint"):
 
         def spoil(_: object, source: str = source) -> None:
-            state = swarm.daemons["ben"].swarm.node.replica.state
+            state = swarm.node("ben").replica.state
             for tensors in [state.weights] if source == "anchor" else [state.weights, state.anchor]:
                 next(iter(tensors.values())).detach().fill_(math.nan)
 
         await swarm.train(2, "ben")
         count = len(swarm.events("ben", "state-decision"))
-        await swarm.daemons["ben"].swarm.node.replica.queue.run(spoil)
+        await swarm.node("ben").replica.queue.run(spoil)
         await swarm.until(lambda: swarm.events("ben", "state-decision")[count:])  # noqa: B023
         assert swarm.events("ben", "state-decision")[count]["source"] == source
     await swarm.join("joiner", rounds=1)

@@ -75,10 +75,8 @@ async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offl
     sign_and_save(store, replace(store.current, version=3, lr=1e-4), key)
     await swarm.until(lambda: all(swarm.events(name, "round")[-1]["lr"] == 1e-4 for name in swarm.daemons))
 
-    present = max(daemon.swarm.node.replica.clock.round for daemon in swarm.daemons.values())
-    swarm.daemons["ann"].swarm.node.members.amendments.sign(
-        with_finish(replace(store.current, version=4), run, present, 20), key
-    )
+    present = max(swarm.node(name).replica.clock.round for name in swarm.daemons)
+    swarm.node("ann").members.amendments.sign(with_finish(replace(store.current, version=4), run, present, 20), key)
     for name, stop in (await swarm.end()).items():
         assert stop.reason == "finished" and stop.round >= present + 20
         assert swarm.events(name, "round")[-1]["lr"] == pytest.approx(1e-5)

@@ -300,7 +300,7 @@ async def test_joiner_gets_the_low_rank_state_but_no_adamw_state(tmp_path: Path)
     await swarm.until(lambda: len(swarm.events("ann", "round")) >= 2)
     swarm.join("ben")
     await swarm.until(lambda: swarm.events("ben", "round") and swarm.events("ben", "exchange"))
-    snapshot = swarm.daemons["ann"].swarm.node.state_server.snapshots[-1]
+    snapshot = swarm.node("ann").state_server.snapshots[-1]
     assert swarm.events("ben", "start")[0]["how"] == "caught-up"
     shapes = {entry.name: tuple(entry.shape) for entry in snapshot.header.tensors if entry.name.startswith("inner/")}
     assert shapes[f"inner/exp_avg/{ATTENTION}"] == (4, 48)
@@ -339,7 +339,7 @@ async def test_a_joiner_refuses_invalid_optimizer_state(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, low_rank(tiny_run(rounds=4000), rank=4))
     swarm.join("ann")
     await swarm.train(2, "ann")
-    replica = swarm.daemons["ann"].swarm.node.replica
+    replica = swarm.node("ann").replica
     with replica.queue.owner:  # stops training, which would repair the basis
         replica.inner_state["basis"][ATTENTION] *= 1.1
         swarm.join("ben")

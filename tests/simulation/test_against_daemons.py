@@ -28,7 +28,7 @@ async def test_simulator_and_daemons_agree_on_rounds_exchanges_and_loss(tmp_path
     run = replace(run, exchange=replace(run.exchange, codec="none", per_round=1, max_lag=20))
     swarm = MemorySwarm(tmp_path, run)
     await swarm.join_and_exchange(*DELAYS_S)
-    nodes = [daemon.swarm.node for daemon in swarm.daemons.values()]
+    nodes = [swarm.node(name) for name in swarm.daemons]
     for node, delay_s in zip(nodes, DELAYS_S.values(), strict=True):
         next(iter(node.replica.state.weights.values())).register_hook(lambda _, delay_s=delay_s: time.sleep(delay_s))  # type: ignore[no-untyped-call]
     await swarm.train(ROUNDS // 2, "ann")

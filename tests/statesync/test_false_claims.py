@@ -14,7 +14,7 @@ from peer.core.validation import Validation
 from peer.errors import ConfigError
 from peer.statesync.replacement import ReplacementPolicy, SwarmView, decide_replacement, find_donors
 from peer.statesync.sync import BUSY_S
-from peer.swarm.node import MAX_SHARD_CHANGES
+from peer.swarm.active_period import MAX_SHARD_CHANGES
 from peer.wire.peer_pb2 import Message
 from tests.statesync.test_replacement import WEEK_S, at, model, view
 from tests.statesync.test_sync import Joiner, change_a_shape
@@ -101,7 +101,7 @@ async def test_a_daemon_trains_despite_a_lone_stranger(tmp_path: Path, round: in
 
 
 async def test_a_stranger_cannot_chase_a_peer_between_shards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.swarm.node.TICK_S", 0.01)
+    monkeypatch.setattr("peer.swarm.active_period.TICK_S", 0.01)
     swarm, shards = MemorySwarm(tmp_path, replace(RUN, rounds=10**5)), []
     swarm.join("ben")
     await swarm.train(1, "ben")

@@ -18,7 +18,7 @@ from peer.lm.manifest import Manifest
 from peer.monitoring.events import Record, Stop
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from peer.swarm.node import Node
+from peer.swarm.components import Components
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.messages import collect_messages
 
@@ -79,9 +79,11 @@ class MemorySwarm:
             self.join(name)
         await self.until(lambda: all(self.events(name, "exchange") for name in names))
 
-    def node(self, name: str) -> Node:
+    def node(self, name: str) -> Components:
         """Return the internals of a started daemon."""
-        return self.daemons[name].swarm.node
+        components = self.daemons[name].swarm.node.components
+        assert components is not None, f"{name} has not loaded its model yet"
+        return components
 
     async def between_steps(self, name: str, job: Callable[[State], T]) -> T:
         """Run a job on a daemon's training thread."""

@@ -97,7 +97,7 @@ async def test_frozen_tensors_are_saved_and_sent_to_joiners_but_not_trained_or_e
     swarm = MemorySwarm(tmp_path, run_with(kind, rounds=400))
     swarm.join("ann")
     await swarm.train(2, "ann")
-    live = swarm.daemons["ann"].swarm.node.replica.state
+    live = swarm.node("ann").replica.state
     (name,) = FIXED[kind]
     assert [*live.fixed, *live.buffers] == [name]
     kept = [live.weights, live.anchor]

@@ -36,7 +36,8 @@ RUN = replace(RUN, inner=replace(RUN.inner, lr=0.01), exchange=replace(RUN.excha
 async def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemorySwarm]:
     """A swarm with millisecond rounds that validates after every round."""
     monkeypatch.setattr("peer.replica.validator.VALIDATION_SHARE", math.inf)
-    monkeypatch.setattr("peer.swarm.node.TICK_S", 0.1)
+    monkeypatch.setattr("peer.swarm.active_period.TICK_S", 0.1)
+    monkeypatch.setattr("peer.swarm.watchdog.TICK_S", 0.1)
     monkeypatch.setattr("peer.membership.amendment_store.COMPARE_S", 0.5)
     swarm = MemorySwarm(tmp_path, RUN)
     yield swarm
@@ -124,7 +125,6 @@ async def test_peer_recovers_from_a_nan_weight(swarm: MemorySwarm, source: str) 
         await start_donor(swarm, replace(donor.state, validation=None))
 
     checkpoints = swarm.node("ann").checkpoints
-    assert checkpoints is not None
 
     def spoil(state: State) -> None:
         for tensors in [state.weights] if source == "anchor" else [state.weights, state.anchor]:

@@ -17,8 +17,8 @@ from tests.support.process_swarm import ProcessSwarm, children, run_peer
 pytestmark = pytest.mark.slow
 
 ONE_TRY = """
-from peer.swarm import node
-node.BOOTSTRAP_TIMEOUT_S = 1
+from peer.swarm import joining
+joining.BOOTSTRAP_TIMEOUT_S = 1
 from peer.cli.main import main
 main()
 """
