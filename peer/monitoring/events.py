@@ -268,9 +268,9 @@ class ReachabilityChange(Event):
 class Activity(Event):
     """The peer's phase or its number of peers has changed. Unless the peer is paused, this is repeated every 10 min.
 
-    phase: "waiting" (for more peers), "training", "stalled" (the next inner step is long overdue), "syncing" (catching
-        up after a pause, or replacing non-finite weights), "finishing" (final averaging), "serving" (the final model)
-        or "leaving" (saving a checkpoint before a pause or an exit)
+    phase: "starting" (before the `start` event), "waiting" (for more peers), "training", "stalled" (the training thread
+        is long overdue), "syncing" (catching up after a pause, or replacing non-finite weights), "finishing" (final
+        averaging), "serving" (the final model) or "leaving" (saving a checkpoint before a pause or an exit)
     peers: number of known live peers, excluding this peer
     """
 

@@ -319,9 +319,9 @@ def _find_state(status: Status, now_s: float) -> tuple[str, float | None]:
         return "unresponsive", status.renewed
     if status.is_bootstrap:
         return "running", None
-    if status.paused and status.phase != "syncing":
+    if status.paused and status.phase not in ("starting", "syncing", "stalled"):
         return "paused", _unix_time(status.paused.time)
-    if not status.started:
+    if not status.started and status.phase != "stalled":
         return "starting", None
     began_s = _unix_time(status.phase_began)
     if status.phase != "training":
@@ -362,8 +362,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     if holder is not None and holder.live:
         # Daemons in containers can have the same process id, so the start time in the lock is also compared.
         if status.pid != holder.pid or _is_before(status.started, holder):
-            is_paused = status.paused and status.phase == "paused" and not _is_before(status.paused.time, holder)
-            status = Status(paused=status.paused if is_paused else None)
+            status = _status_before_start(status, holder)
         status = replace(status, running=True, pid=holder.pid, run_id=holder.run_id, peer_id=holder.peer_id)
         status.uptime_s = max(0.0, now_s - holder.started)
         status.renewed = holder.renewed
@@ -379,6 +378,15 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
         status.is_bootstrap, status.bootstraps = True, [address]
     month_bytes = MonthlyTraffic(home.traffic).used_bytes(date.today())
     return assess(replace(status, home=str(home.path), is_library=home.is_library, month_bytes=month_bytes), now_s)
+
+
+def _status_before_start(logged: Status, holder: Holder) -> Status:
+    """Return the status of a daemon that has not logged a `start` event, omitting what earlier daemons have logged."""
+    if logged.phase == "paused" and logged.paused and not _is_before(logged.paused.time, holder):
+        return Status(paused=logged.paused)
+    if logged.phase == "stalled" and not _is_before(logged.phase_began, holder):
+        return Status(phase=logged.phase, phase_began=logged.phase_began)
+    return Status()
 
 
 def _is_before(time: str, holder: Holder) -> bool:

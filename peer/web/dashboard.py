@@ -48,12 +48,12 @@ def describe_activity(status: Status) -> tuple[str, str]:
     if not status.running:
         return _describe_end(status, home)
     others = other_peers(status.peers)
-    stalled = "Not training: the loop is evaluating, waiting for data, or hung. If this persists, restart the peer."
+    stalled = "It is loading, evaluating, saving, waiting for data, or hung. If this persists, restart the peer."
     return {
         "starting": ("Loading the model, and downloading the latest state from other peers.", ""),
         "waiting": ("Waiting for more peers to join with:", status.invitation),
         "syncing": (f"Not training: catching up with the swarm for {lasted}.", ""),
-        "stalled": (f"The next step has been overdue for {lasted}. {stalled}", ""),
+        "stalled": (f"Not training: the training loop has been overdue for {lasted}. {stalled}", ""),
         "alone": ("Training alone until others join with:", status.invitation),
         "connecting": (f"Training, and trying to reach {others} for an exchange.", ""),
         "isolated": (

@@ -166,15 +166,16 @@ def test_daemon_that_starts_paused_reports_a_reason(home: Home) -> None:
 
 @pytest.mark.parametrize("pid", [1, PID], ids=["other", "same"])  # in a container every daemon has the same process id
 def test_a_starting_daemon_does_not_show_the_status_of_the_previous_one(home: Home, pid: int) -> None:
-    write_log(home, replace(START, pid=pid), SAVED, STOP)
+    write_log(home, replace(START, pid=pid), SAVED, STALLED, STOP)
     with home.lock("77", "other"):
         found = read_status(home)
         assert (found.running, found.run_id, found.peer_id, found.name) == (True, "77", "other", "")
-        assert found.stopped is None
+        assert found.stopped is None and found.state == "starting"
 
 
 # ---------------------------------------------------------------- states
 
+STARTING = events.Activity("starting", 0)
 JOINED = events.Activity("training", 3)
 
 
@@ -184,6 +185,9 @@ JOINED = events.Activity("training", 3)
         ((), 0, "starting"),
         ((WAITING,), 3600, "paused"),
         ((WAITING, events.Activity("syncing", 0)), 3600, "starting"),
+        ((WAITING, STARTING), 3600, "starting"),
+        ((STARTING, STALLED), 0, "stalled"),
+        ((STARTING, STALLED, STARTING), 0, "starting"),
         ((START, events.Activity("waiting", 1)), 3600, "waiting"),
         ((START,), 3600, "alone"),
         ((START, JOINED), 100, "connecting"),
@@ -197,6 +201,7 @@ JOINED = events.Activity("training", 3)
         ((START, EXCHANGE, ROUND, events.Activity("leaving", 3)), 3600, "leaving"),
         ((START, EXCHANGE, ROUND, WAITING), 3600, "paused"),
         ((START, EXCHANGE, ROUND, WAITING, events.Activity("syncing", 3)), 3600, "syncing"),
+        ((START, EXCHANGE, ROUND, WAITING, events.Activity("syncing", 3), STALLED), 0, "stalled"),
         ((START, EXCHANGE, ROUND, events.Activity("finishing", 3)), 0, "finishing"),
         ((START, EXCHANGE, ROUND, events.Activity("serving", 3)), 3600, "serving"),
     ],
