@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import gpu
+from benchmarks import gpu, soak
 from benchmarks.harness import Report, alternate, ratio_with_spread
 from peer.simulation.config import Grid
 from peer.simulation.network_model import Links
@@ -30,6 +30,7 @@ COMMANDS = (
     "poison",
     "reach",
     "scale",
+    "soak",
     "stall",
     "state",
     "step",
@@ -63,6 +64,19 @@ def test_two_variants_run_in_alternating_order() -> None:
     pairs = alternate(lambda: record("a", 2.0), lambda: record("b", 1.0), 3)
     assert order == ["a", "b", "b", "a", "a", "b"]
     assert ratio_with_spread(pairs) == {"ratio": 0.5, "lowest_ratio": 0.5, "highest_ratio": 0.5}
+
+
+@pytest.mark.parametrize(
+    ("values", "growth"),
+    [
+        ([100.0 + 0.5 * number for number in range(80)], 20.0),  # a leak, over half of the run
+        ([100.0] * 50 + [130.0] * 30, 30.0),  # a single leak that is never released
+        ([min(100.0, 10.0 * number) for number in range(80)], 0.0),  # a warm-up
+        ([500.0 if number % 5 == 4 else 100.0 for number in range(80)], 0.0),  # temporary buffers
+    ],
+)
+def test_the_soak_tells_leaks_from_warm_up_and_spikes(values: list[float], growth: float) -> None:
+    assert soak.measure_growth(values)[1] == growth
 
 
 @pytest.mark.parametrize("name", ["speedup", "grids/home_swarm", "grids/published"])
