@@ -40,7 +40,7 @@ from peer.system.subprocesses import ChildProcess, exit_with_parent, start_peer
 
 ROUND_S = 10.0
 STEP_S = 1.0
-EXCHANGES_PER_ROUND = 4
+EXCHANGES_PER_ROUND = 8
 STEADY_PEERS = 3
 PEERS = STEADY_PEERS + 3
 
@@ -50,8 +50,9 @@ PROGRESS_S = 60.0
 CHURN_S = 120.0
 """Interval between disruptions. It is shorter if the run would otherwise not contain every kind."""
 
-QUIET_S = 90.0
-"""Time without disruptions at the end of the run, in which the last restarted peer must catch up."""
+QUIET_S = 300.0
+MAX_QUIET_SHARE = 0.25
+"""Time without disruptions at the end, in which restarted peers must catch up, and its maximum share of the run."""
 
 EXIT_TIMEOUT_S = 60.0
 FINISH_TIMEOUT_S = 600.0
@@ -270,7 +271,7 @@ class Soak:
         self._began_cpu_s = self._cpu_s()
 
     def churn(self, random: Random) -> None:
-        """Disrupt one peer at a time, and sample the resource usage until the last round begins."""
+        """Disrupt one peer at a time, and sample the resource usage until shortly before the last round."""
         kinds = {
             "Ctrl-C": self._interrupt,
             "kill -9": self._kill,
@@ -278,8 +279,9 @@ class Soak:
             "SIGSTOP": self._suspend,
             "pause": self._pause,
         }
-        count = max(len(kinds), int((self._duration_s - QUIET_S) / CHURN_S))
-        interval_s = (self._duration_s - QUIET_S) / count
+        churn_s = self._duration_s - min(QUIET_S, MAX_QUIET_SHARE * self._duration_s)
+        count = max(len(kinds), int(churn_s / CHURN_S))
+        interval_s = churn_s / count
         for number, kind in zip(range(count), cycle(kinds)):
             self._sample_until((number + 0.3) * interval_s)
             # With the default interval, some outages last longer than `max_lag` rounds and the lifetime of a record.
