@@ -53,7 +53,7 @@ from peer.monitoring.events import TaskInfo
 from peer.optim.adamw import adamw
 from peer.optim.outer import outer_step
 from peer.replica.replica import Replica
-from peer.replica.step_queue import WeightsView
+from peer.replica.weights_view import WeightsView
 from peer.storage.home import Home
 from peer.system import gpu_usage
 from peer.units import rate, size

@@ -39,7 +39,7 @@ from peer.core.token_count import LIGHT_PULL, partner_pull
 from peer.core.version import PROTOCOL
 from peer.errors import Refusal
 from peer.replica.replica import Replica
-from peer.replica.step_queue import WeightsView
+from peer.replica.weights_view import WeightsView
 from peer.units import duration, rate
 from peer.wire.peer_pb2 import Answer, Offer
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.net.base import Stream, cancel_tasks
-from peer.replica.step_queue import WeightsView
+from peer.replica.weights_view import WeightsView
 
 LAST_MESSAGE_S = 0.5
 """Time for which an Abort message may delay the end of an exchange, in seconds."""

@@ -21,7 +21,8 @@ from peer.core.summary import StateSummary, WeightsStatus
 from peer.core.token_count import MAX_SPEED_RATIO, combined_speed, partner_pull
 from peer.optim.outer import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, local_update_norm, momentum_of, outer_step
 from peer.replica.round_clock import RoundClock
-from peer.replica.step_queue import StepQueue, WeightsLock
+from peer.replica.step_queue import StepQueue
+from peer.replica.weights_lock import WeightsLock
 from peer.run import Run
 from peer.system.profiling import profiled
 

@@ -16,7 +16,8 @@ from peer.averaging.exchange_driver import FRAME_S, MIN_FRAME_BYTES, ExchangeDri
 from peer.averaging.protocol import ExchangeProtocol, Phase
 from peer.core.state import State
 from peer.net.base import Stream
-from peer.replica.step_queue import WeightsLock, WeightsView
+from peer.replica.weights_lock import WeightsLock
+from peer.replica.weights_view import WeightsView
 from peer.wire.peer_pb2 import Ack, Frame, Message
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, no_fault, stuck
 from tests.support.memory_network import MemoryHub

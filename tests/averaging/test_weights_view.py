@@ -12,7 +12,8 @@ from peer.averaging.codec import CODECS
 from peer.averaging.delta import Batch
 from peer.averaging.slices import Piece
 from peer.core.state import State
-from peer.replica.step_queue import WeightsLock, WeightsView
+from peer.replica.weights_lock import WeightsLock
+from peer.replica.weights_view import WeightsView
 
 DEADLINE_S = 20.0
 

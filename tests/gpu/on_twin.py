@@ -30,7 +30,7 @@ from peer.lm.models import causal_lm
 from peer.lm.placement import Placement
 from peer.lm.trainer import Trainer
 from peer.optim.outer import outer_step
-from peer.replica.step_queue import WeightsView
+from peer.replica.weights_view import WeightsView
 from peer.run import ExchangeConfig
 from peer.storage import checkpoint
 from peer.storage.home import Home

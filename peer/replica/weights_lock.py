@@ -1,0 +1,118 @@
+"""The lock that orders updates of the weights and reads by other threads.
+
+The training thread holds `WeightsLock` while it applies an inner step, a delta or an outer step. Exchanges hold the
+lock while they read the weights. The lock is not held during forward and backward passes, so readers rarely wait. On a
+GPU, where operations run asynchronously, `SideStream` enforces the same ordering.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from threading import RLock, get_ident
+
+import torch
+
+
+class SideStream:
+    """The CUDA stream on which exchanges read the weights concurrently with training.
+
+    This class is a no-op on non-CUDA devices.
+
+        training      ─ forward, backward ─┬─ update ─┬─ forward, backward ─┬─ update ─
+                                     read ─┘          └─ read ──────────────┘
+
+    Each read waits for the last queued update, and each update waits for the last queued read. The synchronization uses
+    CUDA events, so it does not block the host. Calling `record_stream` is unnecessary because the weights outlive every
+    read, and temporary tensors are used and freed only on the side stream. Both `reading` and `updating` must be called
+    with `WeightsLock` held.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self.stream: torch.cuda.Stream | None = None
+        if device.type == "cuda":
+            self.stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+            self._read = self.stream.record_event()
+            # Record an event so that the first read waits until the weights have been initialized.
+            self._update = torch.cuda.current_stream(device).record_event()
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Run the enclosed operations on the side stream, between two updates."""
+        if self.stream is None:
+            yield
+            return
+        self.stream.wait_event(self._update)
+        try:
+            with torch.cuda.stream(self.stream):
+                yield
+        finally:
+            self._read = self.stream.record_event()
+
+    @contextmanager
+    def updating(self) -> Iterator[None]:
+        """Run the enclosed operations on the training stream, after all queued reads."""
+        if self.stream is None:
+            yield
+            return
+        training = torch.cuda.current_stream(self.stream.device)
+        training.wait_event(self._read)
+        try:
+            yield
+        finally:
+            self._update = training.record_event()
+
+
+CPU = torch.device("cpu")
+READER_BACKOFF_S = 0.0005
+
+
+class WeightsLock:
+    """Reentrant lock on the weights that gives training priority over readers."""
+
+    def __init__(self, device: torch.device = CPU) -> None:
+        self.side = SideStream(device)
+        self._lock = RLock()
+        self._holder: int | None = None
+        self._wanted = 0
+        self._waited_s = 0.0
+
+    @contextmanager
+    def for_update(self) -> Iterator[None]:
+        """Return a context manager that holds the lock while the weights are modified."""
+        began = time.perf_counter()
+        try:
+            self._wanted += 1
+            with self._lock:
+                self._waited_s += time.perf_counter() - began
+                with self._holding(), self.side.updating():
+                    yield
+        finally:
+            self._wanted -= 1
+
+    @contextmanager
+    def for_read(self) -> Iterator[None]:
+        """Hold the lock while reading the weights or modifying state that training reads only between steps."""
+        # The thread that already holds the lock must not wait. Either the training thread is waiting for this thread,
+        # or this is the training thread and it has already queued its update.
+        if self._holder == get_ident():
+            yield
+            return
+        while self._wanted > 0:
+            time.sleep(READER_BACKOFF_S)
+        with self._lock, self._holding(), self.side.reading():
+            yield
+
+    def take_waited_s(self) -> float:
+        """Return the time that the training thread spent waiting for the lock since the last call, in seconds."""
+        waited_s, self._waited_s = self._waited_s, 0.0
+        return waited_s
+
+    @contextmanager
+    def _holding(self) -> Iterator[None]:
+        before, self._holder = self._holder, get_ident()
+        try:
+            yield
+        finally:
+            self._holder = before

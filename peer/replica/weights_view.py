@@ -1,0 +1,77 @@
+"""Read access to the live weights for exchanges.
+
+The weights may change between two reads. Such changes are harmless because both peers still apply the same delta.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from peer.core.state import State, is_out_of_memory
+from peer.errors import ProtocolError
+from peer.replica.weights_lock import WeightsLock
+
+
+class WeightsView:
+    """Gives exchanges read access to the weights and the anchor.
+
+    Args:
+        state: The live state.
+        lock: The lock that protects the state.
+        lookahead: Function that returns the current value of `Replica.lookahead`.
+    """
+
+    def __init__(self, state: State, lock: WeightsLock, lookahead: Callable[[], float] = lambda: 0.0) -> None:
+        self._lookahead = lookahead
+        self._state = state
+        self._lock = lock
+        self._norm = 0.0
+        self._norm_round = -1
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        """Run the enclosed operations on the side stream, so that they do not wait for the training step.
+
+        Raises:
+            ProtocolError: If the device runs out of memory. This aborts an exchange without penalizing either peer.
+        """
+        try:
+            with torch.cuda.stream(self._lock.side.stream):
+                yield
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            detail = "this peer's device is out of memory; the exchange will be retried later"
+            raise ProtocolError("busy", detail) from None
+
+    def read(self, function: Callable[[State, float], Tensor]) -> Tensor:
+        """Apply `function` to the state and the lookahead. The result may be used only inside `computing`.
+
+        `function` runs under the weights lock and should take at most a few milliseconds. It must not synchronize with
+        the GPU. It must also not return a view of a weight, because the weight may change afterward.
+        """
+        with self._lock.for_read():
+            return function(self._state, self._lookahead())
+
+    def norm(self, recompute: bool = False) -> float:
+        """Return the L2 norm of the weights.
+
+        A finite norm is cached until the end of the round. Pass ``recompute=True`` to bypass the cache.
+        """
+        if recompute or self._norm_round != self._state.round or not math.isfinite(self._norm):
+            with self.computing():
+                norms = [self.read(partial(_norm_of, name)) for name in self._state.weights]
+                self._norm = math.hypot(*torch.stack(norms).tolist())
+            self._norm_round = self._state.round
+        return self._norm
+
+
+def _norm_of(name: str, state: State, lookahead: float) -> Tensor:
+    norm: Tensor = torch.linalg.vector_norm(state.weights[name].detach())
+    return norm
