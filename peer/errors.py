@@ -2,6 +2,7 @@
 
     PeerError
     ├── ConfigError     invalid input; the message suggests a fix
+    │   └── OutOfMemory too little memory for an operation, which has changed nothing
     ├── ProtocolError   the partner violated the wire protocol
     └── Unreachable     a lost connection, or a peer that is unresponsive or offline
 
@@ -65,6 +66,10 @@ class PeerError(Exception):
 
 class ConfigError(PeerError):
     """Raised for errors that the user can fix. The message identifies the invalid input and suggests a remedy."""
+
+
+class OutOfMemory(ConfigError):
+    """Raised when there is too little memory for an operation. The training state is unchanged."""
 
 
 class ProtocolError(PeerError):

@@ -135,7 +135,7 @@ class Optimizer(torch.optim.Optimizer):
         self._replica = replica = Replica(swarm.run, state, optimizer, offload)
         swarm.info.model = swarm.info.model or type(model).__name__
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
-        validator = Validator(replica, eval_fn, self._node.events.write, lambda: in_eval_mode(model))
+        validator = Validator(replica, eval_fn, self._node.events.write, lambda: in_eval_mode(model), swarm.home)
         self._node.attach(validator, self._capture_state)
         self._restore_groups()
         if _MODULES in state.extra:

@@ -19,7 +19,8 @@ from torch import Tensor
 
 from peer.averaging.codec import CODECS, Buffer, Codec, Shape
 from peer.averaging.slices import Piece, partition
-from peer.core.state import State, Tensors, is_statistic, upload
+from peer.core.scratch import Scratch
+from peer.core.state import State, Tensors, is_out_of_memory, is_statistic, upload
 
 MAX_BATCH = 2**21
 """Maximum number of elements in a batch. The codec needs about 50 bytes of temporary memory per element."""
@@ -209,23 +210,35 @@ class Delta:
         self._sample = DeltaSample(self.layout, order)
         return self._sample
 
-    def add_(self, factor: float, *models: Tensors) -> None:
+    def add_(self, factor: float, *models: Tensors, scratch: Scratch | None = None) -> None:
         """Add `factor` times the delta in place to each model, such as the weights and the anchor.
 
         The delta is decoded on the device of the first model. The other models may be offloaded to the CPU.
+
+        If `scratch` is given, the whole delta is added even if the device has no free memory. A batch that cannot be
+        decoded on the device is decoded on the CPU and uploaded into `scratch`, and is left out of the sample. Any
+        other error ends the call between two batches, so all models have received the same batches.
         """
         for number, (batch, part) in enumerate(self.layout.split(3, self._reply)):
             device = models[0][batch.pieces[0].name].device
-            rows = batch.codec.decode(part, batch.shape, self._seed, device)
-            for row, piece in zip(rows, batch.pieces, strict=True):
-                if piece.name in self._factors:
-                    row.mul_(self._factors[piece.name])
-            if self._sample is not None:
-                self._sample.keep(number, batch, rows)
-            copies = {rows.device: rows}  # A copy to the CPU blocks the host, so it is made only once per batch.
-            for model in models:
-                for index, piece in enumerate(batch.pieces):
-                    target = piece.view(model)
-                    if target.device not in copies:
-                        copies[target.device] = rows.to(target.device)
-                    target.add_(copies[target.device][index], alpha=factor)
+            try:
+                rows = self._decode(batch, part, device)
+                if self._sample is not None:
+                    self._sample.keep(number, batch, rows)
+            except (RuntimeError, MemoryError) as error:
+                if scratch is None or not is_out_of_memory(error):
+                    raise
+                rows = self._decode(batch, part, torch.device("cpu"))
+                rows = scratch.like(rows).copy_(rows)
+            targets = [(index, piece.view(model)) for model in models for index, piece in enumerate(batch.pieces)]
+            # A copy to the CPU blocks the host, so it is made only once per batch.
+            copies = {each: rows.to(each).unbind() for each in {target.device for _, target in targets}}
+            for index, target in targets:
+                target.add_(copies[target.device][index], alpha=factor)
+
+    def _decode(self, batch: Batch, part: Buffer, device: torch.device) -> Tensor:
+        rows = batch.codec.decode(part, batch.shape, self._seed, device)
+        for row, piece in zip(rows, batch.pieces, strict=True):
+            if piece.name in self._factors:
+                row.mul_(self._factors[piece.name])
+        return rows

@@ -20,6 +20,7 @@ from peer.averaging.delta import DeltaSample
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.trust import Effect
+from peer.core.state import SuppressOutOfMemory, is_out_of_memory
 from peer.replica.replica import Replica
 
 MAX_MEASUREMENTS = 8
@@ -58,7 +59,7 @@ class DeltaQueue:
 
     Attributes:
         pending: The exchanges whose deltas have not been applied yet.
-        fault: The exception raised while applying a delta, if any.
+        fault: The exception raised while applying a delta, if any. Running out of memory is not a fault.
     """
 
     def __init__(self, replica: Replica, stats: ExchangeStats, generator: random.Random) -> None:
@@ -107,8 +108,11 @@ class DeltaQueue:
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)
             if sample is not None:
+                slope = math.nan
                 # An older gradient has already changed the weights from which the delta was computed.
-                slope = sample.slope(replica.state.weights) if replica.state.step > step else math.nan
+                if replica.state.step > step:
+                    with SuppressOutOfMemory():
+                        slope = sample.slope(replica.state.weights)
                 self._measurements.append(Measurement(exchange, sample, slope))
             self._stall_s += time.perf_counter() - began_s
 
@@ -122,8 +126,12 @@ class DeltaQueue:
     def record_result(self, adding: Future[None] | asyncio.Future[None], exchange: Exchange) -> None:
         """Record that a queued delta has been applied, or that applying it has failed."""
         self.pending.remove(exchange)
-        if not adding.cancelled():
-            self.fault = self.fault or adding.exception()
+        if adding.cancelled() or (error := adding.exception()) is None:
+            return
+        if is_out_of_memory(error):
+            logger.warning("out of memory; dropping the delta of peer %s. Close other programs", exchange.partner[:8])
+        else:
+            self.fault = self.fault or error
 
     def _clip(self, exchange: Exchange) -> None:
         delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
@@ -142,20 +150,24 @@ class DeltaQueue:
 
     def _finish_measurements(self) -> None:
         began_s = time.perf_counter()
-        for exchange, sample, slope_before in self._measurements:
-            slope_after = sample.slope(self._replica.state.weights)
-            self._unmeasured = 0 if math.isfinite(slope_after) else self._unmeasured + 1
-            if self._unmeasured == MAX_UNMEASURED:
-                logger.warning(
-                    "harmful partners cannot be recognized, because the parameters have no finite dense gradients "
-                    "after the optimizer's step; clear the gradients only after step(), or use a closed run"
-                )
-            is_partial = not math.isfinite(slope_before)
-            slope = slope_after if is_partial else (slope_before + slope_after) / 2
-            if math.isfinite(slope):
-                benefit = -exchange.sign * slope / exchange.sweeps
-                sketch = sample.sketch(exchange.sign, self._positions)
-                effect = Effect(benefit, exchange.sweeps, exchange.pull, sketch, is_partial)
-                self._effects.append((exchange.partner, effect))
+        for measurement in self._measurements:
+            with SuppressOutOfMemory():
+                self._finish_measurement(*measurement)
         self._measurements.clear()
         self._stall_s += time.perf_counter() - began_s
+
+    def _finish_measurement(self, exchange: Exchange, sample: DeltaSample, slope_before: float) -> None:
+        slope_after = sample.slope(self._replica.state.weights)
+        self._unmeasured = 0 if math.isfinite(slope_after) else self._unmeasured + 1
+        if self._unmeasured == MAX_UNMEASURED:
+            logger.warning(
+                "harmful partners cannot be recognized, because the parameters have no finite dense gradients "
+                "after the optimizer's step; clear the gradients only after step(), or use a closed run"
+            )
+        is_partial = not math.isfinite(slope_before)
+        slope = slope_after if is_partial else (slope_before + slope_after) / 2
+        if math.isfinite(slope):
+            benefit = -exchange.sign * slope / exchange.sweeps
+            sketch = sample.sketch(exchange.sign, self._positions)
+            effect = Effect(benefit, exchange.sweeps, exchange.pull, sketch, is_partial)
+            self._effects.append((exchange.partner, effect))

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from peer.core.validation import Validation
+from peer.errors import OutOfMemory
 
 Tensors = dict[str, Tensor]
 """Mapping from parameter names to tensors, in the order in which the model defines them."""
@@ -24,8 +24,7 @@ SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation"
 class State:
     """The model and the optimizers of one peer.
 
-    The anchor and the optimizer state may be offloaded to the CPU. Use `on_device` to access these tensors on the
-    compute device.
+    The anchor and the optimizer state may be offloaded to the CPU.
 
     Attributes:
         weights: The averaged tensors (trainable parameters and running statistics). These are the model's own float32
@@ -77,7 +76,7 @@ class State:
 
         Infinite values are allowed in buffers because masks commonly contain them.
         """
-        return all_finite(self.weights) and not any(each.isnan().any() for each in self.buffers.values())
+        return all_finite(self.weights) and not any(map(has_nan, self.buffers.values()))
 
 
 class _LiveBuffers(Mapping[str, Tensor]):
@@ -148,13 +147,22 @@ def hash_tensors(weights: Mapping[str, Tensor]) -> str:
 def copy_tensors(targets: Mapping[str, Tensor], sources: Mapping[str, Tensor]) -> None:
     """Copy tensors by name, in place.
 
-    A target tensor is reallocated if it is an expanded view or has a different shape than the source tensor.
+    A target is reallocated unless `can_overwrite` is true for it. If that runs out of memory, no target has changed.
     """
+    new = {
+        name: targets[name].new_empty(source.shape)
+        for name, source in sources.items()
+        if not can_overwrite(targets[name], source)
+    }
     for name, source in sources.items():
-        target = targets[name]
-        if target.shape != source.shape or 0 in target.stride():
-            target.data = target.new_empty(source.shape)
-        target.copy_(source)
+        if name in new:
+            targets[name].data = new[name]
+        targets[name].copy_(source)
+
+
+def can_overwrite(target: Tensor, source: Tensor) -> bool:
+    """Return whether both tensors are dense and have the same shape, and `target` is not an expanded view."""
+    return target.layout == source.layout == torch.strided and target.shape == source.shape and 0 not in target.stride()
 
 
 def describe_mismatch(own: Mapping[str, tuple[int, ...]], other: Mapping[str, tuple[int, ...]]) -> str:
@@ -170,25 +178,24 @@ def is_out_of_memory(error: BaseException) -> bool:
 
     The error message is also checked because PyTorch has a dedicated exception class only for GPUs.
     """
-    return isinstance(error, (torch.OutOfMemoryError, MemoryError)) or any(
+    return isinstance(error, (torch.OutOfMemoryError, MemoryError, OutOfMemory)) or any(
         words in str(error) for words in ("out of memory", "not enough memory", "can't allocate memory", "ALLOC_FAILED")
     )
+
+
+class SuppressOutOfMemory:
+    """Context manager that skips the rest of its block after an out-of-memory error, like `contextlib.suppress`."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return error is not None and is_out_of_memory(error)
 
 
 def offloaded_copy(tensor: Tensor) -> Tensor:
     """Return a copy of a tensor on the CPU. If a GPU is available, pinned memory is used to speed up transfers."""
     return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=torch.cuda.is_available()).copy_(tensor)
-
-
-@contextmanager
-def on_device(tensor: Tensor, device: torch.device) -> Iterator[Tensor]:
-    """Yield a tensor on the compute device. An offloaded tensor is copied to the device and copied back on exit."""
-    if tensor.device == device:
-        yield tensor
-        return
-    copied = tensor.to(device, non_blocking=True, copy=True)
-    yield copied
-    tensor.copy_(copied)  # This copy must be blocking, because the CPU may read the tensor immediately.
 
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:
@@ -211,8 +218,23 @@ def l2_norm(tensor: Tensor) -> float:
 
 def all_finite(tensors: Mapping[str, Tensor]) -> bool:
     """Return whether all elements are finite, without allocating a temporary tensor as large as a parameter."""
-    extremes = (torch.stack(torch.aminmax(tensor.detach().to_dense())) for tensor in tensors.values() if tensor.numel())
-    return all(bool(each.isfinite().all()) for each in extremes)
+
+    def has_finite_extremes(tensor: Tensor) -> Tensor:
+        return torch.stack(torch.aminmax(tensor.to_dense())).isfinite().all()
+
+    return all(_check(has_finite_extremes, tensor.detach()) for tensor in tensors.values() if tensor.numel())
+
+
+def has_nan(tensor: Tensor) -> bool:
+    """Return whether any element is NaN."""
+    return _check(lambda each: each.isnan().any(), tensor)
+
+
+def _check(condition: Callable[[Tensor], Tensor], tensor: Tensor) -> bool:
+    """Evaluate a condition on the tensor's device, or on the CPU if that device is out of memory."""
+    with SuppressOutOfMemory():
+        return bool(condition(tensor))
+    return bool(condition(tensor.cpu()))
 
 
 def size_of(tensors: Mapping[str, Tensor]) -> int:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import torch
 
 from peer.core.state import is_out_of_memory
-from peer.errors import ConfigError
+from peer.errors import ConfigError, OutOfMemory
 
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
 
@@ -87,9 +87,9 @@ def _installation_advice(gpu: torch.device) -> str:
     return f"install a current build for CUDA: {install} --force-reinstall torch"
 
 
-def memory_error(device: torch.device, purpose: str) -> ConfigError:
-    """Return the exception for an unrecoverable out-of-memory error."""
-    return ConfigError(
+def memory_error(device: torch.device, purpose: str) -> OutOfMemory:
+    """Return the exception for an out-of-memory error that smaller micro-batches and offloading cannot avoid."""
+    return OutOfMemory(
         f"{device} has too little memory for {purpose}; close other programs that use it, or choose another --device "
         "or a smaller model"
     )

@@ -2,8 +2,8 @@
 
 Weights, gradients and activations stay on the GPU. Other state is offloaded one parameter at a time until training fits
 into GPU memory. State is offloaded in order of increasing frequency of use: first the anchor (used in outer steps and
-exchanges), and then the inner optimizer's state (used in every step). The steps still run on the GPU (see
-`peer.core.state.on_device`), so their results are bit-identical.
+exchanges), and then the inner optimizer's state (used in every step). The steps still run on the GPU, so their results
+are bit-identical.
 
 This module does not use torchao's CPUOffloadOptimizer, because that optimizer keeps a second copy of the weights, and
 deltas from other peers would not be applied to that copy.

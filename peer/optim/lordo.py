@@ -154,7 +154,8 @@ def next_basis(update: Tensor, old: Tensor) -> Tensor:
 def rotate(state: Mapping[str, Tensor], basis: Tensor, inner: InnerConfig) -> None:
     """Replace the basis and express the moments in the new basis, modifying `state` in place.
 
-    The transformation is always exact for u. It is exact for v if the rows of QᵀG are uncorrelated.
+    The transformation is always exact for u. It is exact for v if the rows of QᵀG are uncorrelated. After an
+    out-of-memory error, `state` is unchanged.
     """
     first, second, steps = state["exp_avg"], state["exp_avg_sq"], int(state["step"])
     if steps:
@@ -162,8 +163,8 @@ def rotate(state: Mapping[str, Tensor], basis: Tensor, inner: InnerConfig) -> No
         mean = first / (1 - inner.beta1**steps)
         square = second / (1 - inner.beta2**steps)
         turned = (turn * turn) @ (square - mean**2) + (turn @ mean) ** 2
+        first.copy_(turn @ first)  # This is the last allocation.
         second.copy_(turned.abs_().mul_(1 - inner.beta2**steps))
-        first.copy_(turn @ first)
     state["basis"].copy_(basis)
 
 

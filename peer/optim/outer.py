@@ -27,7 +27,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from peer.core.state import State, is_statistic, l2_norm, on_device
+from peer.core.scratch import Scratch
+from peer.core.state import State, is_statistic, l2_norm
 
 LAGS_PER_RUN = 40
 MAX_LAG_ROUNDS = 5.0
@@ -135,24 +136,29 @@ def momentum_of(optimizer: torch.optim.Optimizer) -> float:
 
 
 @torch.no_grad()
-def outer_step(state: State, gain: float, rate: float) -> None:
+def outer_step(state: State, gain: float, rate: float, scratch: Scratch | None = None) -> None:
     """Update the weights and the anchor in place.
 
-    A temporary tensor is allocated for only one parameter at a time. Non-finite weights do not reach the anchor, so
-    the anchor can be used to recover from them.
+    The step uses no memory other than `scratch`, so an out-of-memory error cannot interrupt it. Non-finite weights do
+    not reach the anchor, so the anchor can be used to recover from them.
 
     Args:
-        state: Weights and anchor; float32 tensors of matching shapes.
+        state: Weights and anchor; contiguous float32 tensors of matching shapes. The anchor may be on the CPU.
         gain: The gain A. If it is 1, the weights are left unchanged.
         rate: The ratio Δt / T, in the range (0, 1].
+        scratch: Buffers for temporary values. By default, they are allocated before anything is modified.
     """
-    for name, weight in state.weights.items():
-        with on_device(state.anchor[name], weight.device) as anchor:
-            update = (weight - anchor).nan_to_num_(0.0, 0.0, 0.0)
+    scratch = scratch or Scratch(state.weights)
+    for name, parameter in state.weights.items():
+        for weight, stored in zip(scratch.split(parameter), scratch.split(state.anchor[name]), strict=True):
+            is_offloaded = stored.device != weight.device
+            anchor = scratch.like(weight, 1).copy_(stored, non_blocking=True) if is_offloaded else stored
+            update = torch.sub(weight, anchor, out=scratch.like(weight)).nan_to_num_(0.0, 0.0, 0.0)
             anchor.add_(update, alpha=rate)
             if gain != 1 and not is_statistic(name):
                 weight.add_(update, alpha=(1 - 1 / gain) * rate)
-            del update
+            if is_offloaded:
+                stored.copy_(anchor)  # This copy must be blocking, because the CPU may read the anchor immediately.
 
 
 @torch.no_grad()

@@ -16,9 +16,20 @@ import torch
 from torch import Tensor
 
 from peer.core.member import Claims, Member
-from peer.core.state import SCALARS, State, Tensors, copy_tensors, offloaded_copy
+from peer.core.scratch import Scratch
+from peer.core.state import (
+    SCALARS,
+    State,
+    SuppressOutOfMemory,
+    Tensors,
+    can_overwrite,
+    copy_tensors,
+    is_out_of_memory,
+    offloaded_copy,
+)
 from peer.core.summary import StateSummary, WeightsStatus
 from peer.core.token_count import MAX_SPEED_RATIO, combined_speed, partner_pull
+from peer.errors import OutOfMemory
 from peer.optim.outer import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, local_update_norm, momentum_of, outer_step
 from peer.replica.round_clock import RoundClock
 from peer.replica.step_queue import StepQueue
@@ -33,8 +44,8 @@ Offload = Mapping[str, Collection[str]]
 class WeightDelta(Protocol):
     """A change to the weights, such as `peer.averaging.delta.Delta`."""
 
-    def add_(self, factor: float, *models: Tensors) -> None:
-        """Add `factor` times the delta in place to each model."""
+    def add_(self, factor: float, *models: Tensors, scratch: Scratch | None = None) -> None:
+        """Add `factor` times the delta in place to each model, using `scratch` if the device is out of memory."""
 
 
 @dataclass(frozen=True)
@@ -55,6 +66,9 @@ class Replica:
 
     Only the training thread changes the state. Other threads hold `lock` while reading the state and submit their
     changes to `queue`.
+
+    If the device runs out of memory, an outer step, a delta or a new state is applied completely or not at all. Each of
+    them has all the device memory that it depends on before it modifies the first tensor.
 
     Args:
         run: The definition of the run.
@@ -91,6 +105,7 @@ class Replica:
         self.queue = StepQueue(self.lock)
         state.started_s = self.clock.unix_time()
         state.anchor = {name: self._place("anchor", name, each.detach()) for name, each in state.weights.items()}
+        self._scratch = Scratch(state.weights)
         self.weights_status: WeightsStatus = "initial" if run.init_hash in ("", state.init_hash) else "missing"
         self.revision, self.is_active, self.is_final = 0, False, False
         self.sweep_s = math.inf
@@ -163,7 +178,7 @@ class Replica:
     @profiled("outer_step")
     def _outer_step(self) -> None:
         """Apply the momentum for the steps since the last outer step."""
-        outer_step(self.state, self.outer.gain, min(1.0, self._steps_since_outer / self.outer.lag_steps))
+        outer_step(self.state, self.outer.gain, min(1.0, self._steps_since_outer / self.outer.lag_steps), self._scratch)
         self._steps_since_outer = 0
 
     def count_step(self, loss: Tensor | float | None, work: int) -> None:
@@ -212,9 +227,12 @@ class Replica:
             if self._steps_since_outer:
                 self._outer_step()
             if hasattr(self.optimizer, "end_round"):
-                self.optimizer.end_round(lambda each: each.detach() - state.anchor[self._names[each]].to(each.device))
+                with SuppressOutOfMemory():
+                    self.optimizer.end_round(self._local_update)
             state.round += 1
-        norm = local_update_norm(state)
+        norm = math.nan
+        with SuppressOutOfMemory():
+            norm = local_update_norm(state)
         stats = RoundStats(clock.steps, float(losses.nanmean()), lr, clock.work, seconds, norm, self.optimizer_bytes)
         clock.next_round()
         self._last_round = stats
@@ -225,16 +243,24 @@ class Replica:
         """Add `delta`, scaled by `factor`, to the weights and the anchor."""
         parts = (self.state.weights, self.state.anchor)
         floors = [(each, each / 4) for part in parts for name, each in part.items() if name.endswith("running_var")]
-        delta.add_(factor, *parts)
-        # A delayed or lossily compressed delta could make a running variance negative.
-        for variance, floor in floors:
-            variance.clamp_(min=floor)
+        try:
+            delta.add_(factor, *parts, scratch=self._scratch)
+        finally:
+            # A delayed or lossily compressed delta could make a running variance negative.
+            for variance, floor in floors:
+                variance.clamp_(min=floor)
+
+    def _local_update(self, weight: Tensor) -> Tensor:
+        return weight.detach() - self.state.anchor[self._names[weight]].to(weight.device)
 
     def _round_losses(self) -> Tensor:
+        """Return the losses of this round's steps on the CPU."""
         losses = self._losses if self.clock.steps else []
         if losses and all(isinstance(each, Tensor) and not each.ndim for each in losses):
-            return torch.stack(losses).float()  # type: ignore[arg-type]
-        return torch.tensor([float(each.mean()) if isinstance(each, Tensor) else each for each in losses])
+            with SuppressOutOfMemory():
+                return torch.stack(losses).cpu().float()  # type: ignore[arg-type]
+        means = [float(each.cpu().mean()) if isinstance(each, Tensor) else each for each in losses]
+        return torch.tensor(means, device="cpu")
 
     # ------------------------------------------------------------------ the other peers
 
@@ -322,16 +348,35 @@ class Replica:
 
     @torch.no_grad()
     def load_state(self, state: State) -> None:
-        """Copy a checkpoint's state into the model and the optimizers."""
+        """Copy a checkpoint's state into the model and the optimizers. Existing tensors are overwritten in place.
+
+        Raises:
+            OutOfMemory: If tensors that this replica does not have yet cannot be allocated. Nothing has changed.
+        """
         own = self.state
-        copy_tensors(own.model_tensors, state.model_tensors)
+        sources = {
+            (slot, name): value
+            for slot, named in (*self._initial_inner.items(), *state.inner.items())
+            for name, value in named.items()
+        }
+        old = {(slot, name): value for slot, named in self.inner_state.items() for name, value in named.items()}
+        reused = {key: old[key] for key, value in sources.items() if _can_reuse(old.get(key), value)}
+        try:
+            new = {key: self._place_inner(key[1], value) for key, value in sources.items() if key not in reused}
+            copy_tensors(own.model_tensors, state.model_tensors)
+        except (RuntimeError, MemoryError) as error:
+            if not is_out_of_memory(error):
+                raise
+            raise OutOfMemory(
+                f"{self.device} has too little memory to load the training state; close other programs that use it"
+            ) from None
         copy_tensors(own.anchor, state.anchor)
         for name in (*SCALARS, "validation", "extra"):
             setattr(own, name, getattr(state, name))
         self.optimizer.state.clear()
-        for slot, named in (*self._initial_inner.items(), *state.inner.items()):
-            for name, value in named.items():
-                self.optimizer.state[own.weights[name]][slot] = self._place_inner(name, value)
+        for (slot, name), value in sources.items():
+            placed = reused[slot, name].copy_(value) if (slot, name) in reused else new[slot, name]
+            self.optimizer.state[own.weights[name]][slot] = placed
         self.weights_status, self.revision = "trained", self.revision + 1
         self._steps_since_outer = 0
         self.clock.begin_round(keep_deadline=True)
@@ -369,3 +414,10 @@ class Replica:
         is_fused = self.optimizer.defaults.get("fused") or self.optimizer.defaults.get("capturable")
         is_counter = not value.ndim and self.state.weights[name].ndim and not is_fused
         return value.clone() if is_counter else self._place("inner", name, value)
+
+
+def _can_reuse(old: Any, new: Any) -> bool:
+    """Return whether a slot of the inner optimizer can take a new value in place."""
+    if not (isinstance(old, Tensor) and isinstance(new, Tensor)):
+        return False
+    return can_overwrite(old, new) and old.dtype == new.dtype and old.is_contiguous()

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from numbers import Real
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from peer.core.state import copy_tensors
+from peer.core.state import can_overwrite, copy_tensors, is_out_of_memory
 from peer.core.validation import Validation, ValidationMonitor
-from peer.errors import Cancelled, ConfigError
+from peer.errors import Cancelled, ConfigError, OutOfMemory
 from peer.monitoring.events import Alarm, Evaluation, Event
+from peer.storage.temporary_copy import temporary_copy
 from peer.system.profiling import profiled
 from peer.system.progress import activity
 
@@ -40,6 +43,8 @@ _ADVICE = {
     "loss-spike": "check the data and the learning rate",
 }
 
+logger = logging.getLogger(__name__)
+
 
 class Validator:
     """Measures validation losses between inner steps and logs this peer's losses and any alarms they trigger.
@@ -49,6 +54,7 @@ class Validator:
         eval_fn: Function that computes the validation loss, or None if the loss cannot be measured.
         log: Callback that receives `Evaluation` and `Alarm` events.
         eval_mode: Function that returns the context manager in which `eval_fn` is called.
+        folder: Where copies of the weights are stored if CPU memory is scarce (see `temporary_copy`).
 
     Attributes:
         epoch: Function that returns the number of completed passes over the data, used for logging.
@@ -61,7 +67,9 @@ class Validator:
         eval_fn: EvalFn | None,
         log: Callable[[Event], None],
         eval_mode: Callable[[], AbstractContextManager[object]] = nullcontext,
+        folder: Path | None = None,
     ) -> None:
+        self.folder = folder
         self.replica, self.eval_fn, self.monitor = replica, eval_fn, ValidationMonitor()
         self.epoch: Callable[[], float | None] = lambda: None
         self._log, self._eval_mode, self._now = log, eval_mode, replica.clock.now
@@ -111,12 +119,22 @@ class Validator:
 
         Raises:
             Cancelled: If `cancelled` returns True.
+            OutOfMemory: If there is too little memory. The model has its own tensors again, and a warning is logged.
         """
         if self.eval_fn is None:
             return None
         began_s, dataset = self._now(), self.dataset
-        with activity("measuring the validation loss"), _swap_tensors(self.replica.state.model_tensors, tensors):
-            losses = self._batch_losses(cancelled)
+        own = self.replica.state.model_tensors
+        try:
+            with activity("measuring the validation loss"), _swap_tensors(own, tensors, self.folder):
+                losses = self._batch_losses(cancelled)
+        except (RuntimeError, MemoryError, OutOfMemory) as error:
+            if not is_out_of_memory(error):
+                raise
+            advice = f"{self.replica.device} is out of memory; close other programs, or evaluate smaller batches"
+            problem = str(error) if isinstance(error, OutOfMemory) else advice
+            logger.warning("the validation loss cannot be measured: %s", problem)
+            raise OutOfMemory(problem) from None
         self._ended_s = self._now()
         self._took_s = self._ended_s - began_s
         if not losses or dataset != self.dataset:
@@ -154,12 +172,16 @@ def in_eval_mode(model: nn.Module) -> Iterator[None]:
 
 
 @contextmanager
-def _swap_tensors(own: Mapping[str, Tensor], other: Mapping[str, Tensor]) -> Iterator[None]:
-    """Temporarily load tensors into a model. The original values are kept on the CPU to save GPU memory."""
-    kept = {name: own[name].detach().to("cpu", copy=True) for name in other if other[name] is not own[name]}
+def _swap_tensors(own: Mapping[str, Tensor], other: Mapping[str, Tensor], folder: Path | None) -> Iterator[None]:
+    """Temporarily load tensors into a model. Restoring the original values allocates no memory on the device."""
+    changed = {name: tensor for name, tensor in other.items() if tensor is not own[name]}
+    detached = {name: own[name].data for name, tensor in changed.items() if not can_overwrite(own[name], tensor)}
+    kept = temporary_copy({name: own[name] for name in changed if name not in detached}, folder)
     try:
-        copy_tensors(own, {name: other[name] for name in kept})
+        copy_tensors(own, changed)
         yield
     finally:
+        for name, data in detached.items():
+            own[name].data = data
         copy_tensors(own, kept)
         torch.clear_autocast_cache()

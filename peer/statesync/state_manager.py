@@ -13,11 +13,12 @@ from peer.core.member import Member
 from peer.core.state import State, Tensors, all_finite, copy_tensors, is_statistic, size_of
 from peer.core.summary import CLEAR_MARGIN, StateSummary
 from peer.core.validation import TOLERANCE, Validation, ValidationMonitor, with_margin
-from peer.errors import Cancelled
+from peer.errors import Cancelled, OutOfMemory
 from peer.optim.outer import reset_to_anchor
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.validator import Validator
 from peer.statesync.replacement import Decision, ReplacementPolicy, SwarmView, vote_on_tokens
+from peer.storage.temporary_copy import temporary_copy
 
 MIN_PATIENCE_S = 20.0
 """Lower bound on `ReplacementPolicy.patience_s`, in seconds.
@@ -80,15 +81,16 @@ class StateManager:
             self.checkpoints.keep_if_best(self.replica.state, force=True)
 
     def remember_model(self, cancelled: Callable[[], bool] = bool) -> MeasuredModel | None:
-        """Measure the model and copy it to the CPU, or return None if its loss says nothing about other models."""
+        """Measure and copy the model. Returns None if that fails or if its loss says nothing about other models."""
         if self.replica.run.exchange.non_iid or not self.validator.dataset:
             return None
-        with suppress(Cancelled):
+        try:
             if (validation := self.validator.measure({}, cancelled)) is not None:
-                weights = self.replica.state.weights
-                return MeasuredModel(
-                    {name: each.detach().to("cpu", copy=True) for name, each in weights.items()}, validation
-                )
+                return MeasuredModel(temporary_copy(self.replica.state.weights, self.validator.folder), validation)
+        except OutOfMemory as error:
+            logger.warning("the result of the final averaging will not be checked: %s", error)
+        except Cancelled:
+            pass
         return None
 
     def restore_if_better(self, before: MeasuredModel, cancelled: Callable[[], bool] = bool) -> None:
@@ -96,7 +98,7 @@ class StateManager:
 
         No gradients are computed during the final averaging, so a harmful partner cannot be recognized any earlier.
         """
-        with suppress(Cancelled):
+        with suppress(Cancelled, OutOfMemory):
             after = self.validator.measure({}, cancelled)
             if after is None or after.loss <= with_margin(before.validation.loss, TOLERANCE):
                 return
@@ -130,9 +132,10 @@ class StateManager:
         own = self.replica.state
         if self.checkpoints is not None and self.replica.weights_status == "trained":
             self.checkpoints.keep_replaced(own)
-        if state.generation != own.generation:
-            self.validator.monitor = ValidationMonitor()
+        generation = own.generation
         self.replica.catch_up(state)
+        if state.generation != generation:
+            self.validator.monitor = ValidationMonitor()
         if self.checkpoints is not None:
             self.checkpoints.save_in_background(self._capture())
 
@@ -167,11 +170,17 @@ class StateManager:
         """Decide whether to adopt a donor's state and act on that decision.
 
         The donor's model and the local model are evaluated on the same data, and the replacement rule compares the
-        results.
+        results. If memory runs out, this peer keeps its state, and the donor is not penalized.
 
         Raises:
             Cancelled: If `cancelled` returns True during a measurement.
         """
+        try:
+            return self._consider(state, donor, view, cancelled)
+        except OutOfMemory as error:
+            return Decision("keep", "unmeasured", str(error), self.replica.clock.round, self.replica.clock.age_s)
+
+    def _consider(self, state: State, donor: str, view: SwarmView, cancelled: Callable[[], bool]) -> Decision:
         replica, clock = self.replica, self.replica.clock
         claimed = replace(view.others[donor], generation=state.generation, init_hash=state.init_hash[:16])
         view = replace(view, own=replica.summary, others={**view.others, donor: claimed})
@@ -213,7 +222,7 @@ class StateManager:
         """
         try:
             validation = self.validator.measure({}, cancelled) if self.validator.dataset else None
-        except Cancelled:
+        except (Cancelled, OutOfMemory):
             return False
         if validation is None:
             return False

@@ -37,7 +37,7 @@ import numpy as np
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from peer.core.state import SCALARS, State, Tensors, all_finite
+from peer.core.state import SCALARS, State, Tensors, all_finite, has_nan
 from peer.core.validation import Validation
 from peer.errors import Cancelled, ConfigError
 from peer.storage import retention, tensor_file
@@ -556,8 +556,8 @@ def _checked_chunks(contents: Contents, cancelled: Callable[[], bool]) -> Iterat
         if cancelled():
             raise Cancelled
         part = _part_of(name)
-        has_nan = part == "buffers" and values.isnan().any()
-        if has_nan or (part in ("weights", "anchor", "inner") and not all_finite({name: values})):
+        is_invalid_buffer = part == "buffers" and has_nan(values)
+        if is_invalid_buffer or (part in ("weights", "anchor", "inner") and not all_finite({name: values})):
             raise NonFiniteState(f"the state of round {contents.state.round} contains NaN or infinity")
         yield name, values
 

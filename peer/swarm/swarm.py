@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 from threading import Thread
 from typing import Any, Self
 
@@ -110,6 +111,11 @@ class Swarm:
         """The link that other peers use to join this run. The link can be used once the optimizer has been created."""
         self.node.wait_until(lambda: self.node.is_online or self.is_run_over)
         return str(self.node.link)
+
+    @property
+    def home(self) -> Path:
+        """The folder that holds this peer's key, checkpoints and event log."""
+        return self._home.path
 
     @property
     def peer_id(self) -> str:

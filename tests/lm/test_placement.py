@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.profiler import ProfilerActivity, profile
 
-from peer.core.state import on_device, shapes_of
+from peer.core.state import shapes_of
 from peer.lm import placement
 from peer.lm.models import causal_lm
 from peer.lm.models.configs import resolve_config
@@ -74,14 +74,6 @@ def test_offloading_gives_bitwise_identical_weights(optimizer: Any, monkeypatch:
         assert_equal(here.state.anchor, other.state.anchor)
         for slot, tensors in here.replica.inner_state.items():
             assert_equal(tensors, other.replica.inner_state[slot])
-
-
-def test_offloaded_tensor_is_updated_through_a_device_copy() -> None:
-    tensor = torch.arange(3.0)
-    with on_device(tensor, torch.device("cpu", 1)) as copied:  # a distinct device to torch
-        copied.add_(1)
-        assert tensor.tolist() == [0, 1, 2]
-    assert tensor.tolist() == [1, 2, 3]
 
 
 # ---------------------------------------------------------------- memory estimates

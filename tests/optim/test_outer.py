@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 import math
-import weakref
 from dataclasses import replace
 
 import pytest
@@ -12,8 +10,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from peer.averaging.delta import MAX_BATCH
+from peer.core.scratch import Scratch
 from peer.core.state import State, Tensors
 from peer.optim.inner import InnerConfig
 from peer.optim.outer import Conditions, OuterConfig, local_update_norm, momentum_of, outer_step, reset_to_anchor
@@ -108,30 +107,16 @@ def test_an_outer_step_writes_into_the_live_parameters() -> None:
     assert all(parameter.requires_grad and parameter.grad_fn is None for parameter in model.parameters())
 
 
-class Allocations(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Counts large tensor allocations, and the peak number alive at once."""
-
-    def __init__(self, numel: int) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self.numel, self.total, self.most = numel, 0, 0
-        self.alive: list[weakref.ref[Tensor]] = []
-
-    def __torch_dispatch__(self, func, types, args=(), kwargs=None):  # type: ignore[no-untyped-def]
-        result = func(*args, **(kwargs or {}))
-        known = {given.data_ptr() for given in (*args, *(kwargs or {}).values()) if isinstance(given, Tensor)}
-        if isinstance(result, Tensor) and result.numel() >= self.numel and result.data_ptr() not in known:
-            self.total += 1
-            self.alive = [*(ref for ref in self.alive if ref() is not None), weakref.ref(result)]
-            self.most = max(self.most, len(self.alive))
-        return result
+def test_a_scratch_buffer_that_is_smaller_than_the_weights_gives_the_same_step() -> None:
+    weight, anchor = torch.randn(2, 50, 7, generator=torch.Generator().manual_seed(0))
+    whole, chunked = (State({"x": weight.clone()}, {"x": anchor.clone()}) for _ in range(2))
+    outer_step(whole, gain=3.0, rate=0.3)
+    outer_step(chunked, gain=3.0, rate=0.3, scratch=Scratch({"x": torch.empty(64)}))
+    assert chunked.weights["x"].equal(whole.weights["x"]) and chunked.anchor["x"].equal(whole.anchor["x"])
 
 
-def test_an_outer_step_holds_one_temporary_tensor_at_a_time() -> None:
-    state = state_of({str(k): torch.randn(64) for k in range(4)})
-    gc.collect()
-    with Allocations(64) as allocations:
-        outer_step(state, gain=3.0, rate=0.5)
-    assert (allocations.total, allocations.most) == (4, 1)
+def test_the_scratch_buffer_holds_a_batch_of_a_delta() -> None:
+    assert Scratch({"x": torch.empty(10**9, device="meta")}).size >= MAX_BATCH
 
 
 # ---------------------------------------------------------------- the rule

@@ -23,6 +23,17 @@ def test_other_weights_are_evaluated_and_local_weights_restored_even_if_cancelle
     assert not weight.any()
 
 
+def test_buffers_of_another_shape_and_expanded_buffers_get_their_own_storage_back() -> None:
+    replica = ManualReplica(RUN, {"w": torch.zeros(2)})
+    buffers = replica.state.buffers = {"grown": torch.ones(2), "expanded": torch.ones(1).expand(3)}
+    places = [each.data_ptr() for each in buffers.values()]
+    validator = Validator(replica, lambda: sum(float(each.sum()) for each in buffers.values()), print)
+    measured = validator.measure({"grown": torch.ones(5), "expanded": torch.arange(3.0) * 2})
+    assert measured is not None and measured.loss == 11
+    assert [each.data_ptr() for each in buffers.values()] == places
+    assert [each.tolist() for each in buffers.values()] == [[1, 1], [1, 1, 1]]
+
+
 @pytest.mark.parametrize("round_s", [2, 120])
 def test_validation_takes_between_one_and_two_percent_of_the_training_time(round_s: int) -> None:
     replica = ManualReplica(RUN, {"w": torch.zeros(2)})

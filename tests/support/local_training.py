@@ -58,7 +58,7 @@ class LocalPeer:
         self.events, self.rounds = SimpleNamespace(write=lambda event: None), list[RoundStats]()
         self.averager = SimpleNamespace(pacer=Pacer(BandwidthBudget(), slice_bytes=1, now_s=0))
         self.manager = SimpleNamespace(prepare_save=lambda: None)
-        swarm = cast(Swarm, SimpleNamespace(run=run, info=TaskInfo(), node=self))
+        swarm = cast(Swarm, SimpleNamespace(run=run, info=TaskInfo(), node=self, home=None))
         self.optimizer = Optimizer(
             swarm, trainer.model, trainer.inner, offload=trainer.offload, share_frozen=not run.lora
         )

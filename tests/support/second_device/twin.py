@@ -8,7 +8,8 @@ run and `--device auto` selects it.
 
 It cannot be uninstalled, so tests use it in subprocesses: `sitecustomize.py` installs it whenever this folder is on
 PYTHONPATH. Subprocesses append their races, and "computed" at their first matrix product, to the file TWIN_LOG.
-`CARD.before_op` is called with the name of each operation and may raise.
+`CARD.before_op` is called with the name of each operation and may raise. So may `CARD.on_allocation`, which is called
+for each operation that needs new memory on the device, before that operation has had any effect.
 
 It does not model speed, compilation, NCCL, real memory limits, pinned memory, reuse of freed memory across streams, or
 CUDA kernels. Its rules are based on knowledge of CUDA, not on measurements.
@@ -34,6 +35,7 @@ NAME = "twin"
 CARD = SimpleNamespace(
     capability=(8, 6), free_bytes=11 << 30, total_memory=12 << 30, uuid="none", before_op=lambda name: None
 )
+CARD.on_allocation = lambda name: None
 COUNTS: defaultdict[str, Counter[str]] = defaultdict(Counter)
 
 aten = torch.ops.aten
@@ -203,6 +205,13 @@ def _run(op, *args, **kwargs):
         raise RuntimeError(f"Expected all tensors to be on the same device, but found {NAME}:0 and cpu in {op}")
     if kind is aten.masked_fill_ and on_host:
         raise RuntimeError("expected self and mask to be on the same device")
+    is_view = op.is_view or kind is aten._unsafe_view
+    returns_new = any(each.alias_info is None and "Tensor" in str(each.type) for each in op._schema.returns)
+    # CUDA copies between the host and a non-contiguous tensor through a temporary tensor on the device.
+    is_transfer = (kind is aten.copy_ and on_host) or leaves
+    is_staged = is_transfer and any(isinstance(each, TwinTensor) and not each.is_contiguous() for each in given)
+    if is_staged or (returns_new and not (is_view or leaves)):
+        CARD.on_allocation(kind.__name__)
     result = op(*tree_map(_to_host, args), **tree_map(_to_host, kwargs))
     same = {id(_to_host(each)): each for each in given if id(each) in written}
 
@@ -216,7 +225,7 @@ def _run(op, *args, **kwargs):
         return same[id(value)]
 
     result = tree_map(back, result)
-    if not op.is_view and kind is not aten._unsafe_view and "empty" not in op.name():
+    if not is_view and "empty" not in op.name():
         with _lock:
             made = _tensors(result)
             used = [each for each in given + made if isinstance(each, TwinTensor)]
