@@ -22,16 +22,13 @@ from peer.core.state import shapes_of
 from peer.lm.lora import LoraConfig
 from peer.lm.manifest import LORA_LENGTH, Manifest
 from peer.lm.models.causal_lm import build_on_meta, trained_parameters
-from peer.lm.placement import SPARE_BYTES, choose_placement, pass_bytes, state_sizes
+from peer.lm.placement import DESKTOP_BYTES, SPARE_BYTES, choose_placement, pass_bytes, state_sizes
 from peer.optim import INNER_OPTIMIZERS
 from peer.optim.inner import InnerConfig
 
 MODELS = ("gpt-125m", "gpt-350m", "gpt-720m")
 CARDS = (8, 12, 16, 24)
 """GPU memory sizes in GiB."""
-
-TAKEN_BYTES = 2**30
-"""GPU memory used by the driver and a desktop."""
 
 HOST_BYTES = 2**34
 """CPU memory available for offloading: half of 32 GB."""
@@ -71,7 +68,7 @@ def measure_lora(lora: LoraConfig) -> Report:
     parts["adapters"] = 4 * sum(map(prod, shapes.values()))
     parts["optimizers"] = sum(sum(each.values()) for each in state_sizes(InnerConfig(lr=1e-3), shapes).values())
     parts["activations and gradients"] = pass_bytes(LLAMA_3B, shapes, LORA_LENGTH, torch.bfloat16, checkpointing=True)
-    parts["driver, desktop and workspace"] = TAKEN_BYTES + SPARE_BYTES
+    parts["driver, desktop and workspace"] = DESKTOP_BYTES + SPARE_BYTES
     rows = [{"part": part, "gb": each / 1e9} for part, each in (parts | {"total": sum(parts.values())}).items()]
     return Report(f"Llama 3.2 3B with LoRA of rank {lora.rank}", {"part": ("part", ""), "GB": ("gb", ".1f")}, rows)
 
@@ -90,7 +87,7 @@ def rows_of(model: str) -> list[dict[str, Any]]:
         state_bytes = sum(sum(each.values()) for each in sizes.values())
         row = {"model": model, "inner": optimizer, "bytes_per_parameter": 8 + state_bytes / count}
         for card in CARDS:
-            found = choose_placement(sizes, needed_bytes, card * 2**30 - TAKEN_BYTES - 4 * count, HOST_BYTES)
+            found = choose_placement(sizes, needed_bytes, card * 2**30 - DESKTOP_BYTES - 4 * count, HOST_BYTES)
             moved_bytes = sum(sizes[part][name] for part, names in found.moved.items() for name in names)
             row[f"moved_gb_{card}"] = None if found.missing_bytes else moved_bytes / 1e9
         rows.append(row)

@@ -33,7 +33,7 @@ _COLORS = {"ok": "green", "warning": "yellow", "error": "red"}
 def command(as_json: bool, **flags: Any) -> None:
     """Diagnose problems with this machine, its network and the swarm.
 
-    The GPU and the disk are always checked. If LINK, --bootstrap or a previously used home folder identifies a swarm,
+    The GPU, the disk and the RAM are checked. If LINK, --bootstrap or a previously used home folder identifies a swarm,
     the command also checks the DHT, the clock, the run, and both inbound and outbound connections. LINK and the options
     have the same meaning as for `peer join`.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import tempfile
@@ -14,6 +15,7 @@ from peer.daemon.config import Config
 from peer.errors import PeerError
 from peer.net.join_link import PREFIX
 from peer.storage.home import HOME, Home
+from peer.system.cpu import release_freed_memory
 from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread
 
@@ -95,10 +97,14 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
         run = download_run(config.link, config, Path(folder))
     else:
         run = Manifest.load(Home(config.home).manifest)
+    if merge or not (run.lora and flags["no_eval"]):
+        _check_memory(run, from_swarm=bool(count), evaluates=not flags["no_eval"])
     # An adapter refers to its base model by a path in the cache if that model is not on the Hub.
     if run.lora and (merge or (count and not run.lora.base and run.lora.serve == "always")):
         download_base(run, config, home)
     found = _verified_weights(run, config, home, out, count, flags)
+    gc.collect()  # Free the model that measured the loss before another one is built.
+    release_freed_memory()
     write_model(found, run, out, merge)
     click.echo(f"Wrote '{out}': run {run.name} at {found}.")
     click.echo(f"Validation loss: {found.validation_loss}.")
@@ -108,6 +114,16 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     click.echo("  from transformers import AutoModelForCausalLM, AutoTokenizer")
     click.echo(f"  model = AutoModelForCausalLM.from_pretrained({str(out)!r})")
     click.echo(f"  tokenizer = AutoTokenizer.from_pretrained({str(out)!r})")
+
+
+def _check_memory(run: Manifest, from_swarm: bool, evaluates: bool) -> None:
+    """Raise `ConfigError` if this machine is too small for the export, or warn if too little memory is available."""
+    from peer.lm.device import expected_backend
+    from peer.lm.host_memory import export_need
+
+    has_gpu = evaluates and expected_backend("auto").device.type == "cuda"
+    if warning := export_need(run, from_swarm, has_gpu).check():
+        logger.warning("%s", warning)
 
 
 def _verified_weights(

@@ -25,6 +25,7 @@ COMMANDS = (
     "finetune",
     "fuzz",
     "gpu",
+    "host_memory",
     "library",
     "memory",
     "poison",
@@ -116,6 +117,14 @@ def test_documented_gpu_memory_matches_the_benchmark() -> None:
     computed = [line.split() for line in ended.stdout.splitlines() if line.startswith("gpt-")]
     documented = [[cell for cell in row if cell != "–"] for row in rows("models.md", "Which model fits which GPU")]
     assert [[cell.strip("`") for cell in row] for row in documented] == computed
+
+
+@pytest.mark.slow
+def test_documented_cpu_memory_matches_the_benchmark() -> None:
+    ended = run("host_memory")
+    assert ended.returncode == 0, ended.stderr
+    computed = [line.split() for line in ended.stdout.splitlines() if line.startswith("gpt")]
+    assert [[cell.strip("`") for cell in row] for row in rows("models.md", "How much RAM a model needs")] == computed
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ import os
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
@@ -21,6 +22,10 @@ from peer.daemon.run_data import complete_run
 from peer.daemon.startup import requested_run
 from peer.errors import ConfigError, PeerError
 from peer.lm.device import choose_backend, unused_gpu_warning
+from peer.lm.host_memory import training_need
+from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
+from peer.lm.models import configs
+from peer.lm.placement import DESKTOP_BYTES
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import MemberList
 from peer.membership.organizer import own_peer_id
@@ -69,6 +74,10 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
     home = Home(config.home)
     report(check_device(config.device, installed_gpus()))
     report(check_disk(home, config.max_disk))
+    # The run of a link is checked once it has been downloaded.
+    if config.link is None and (config.run or config.model) and not home.is_library:
+        with suppress(ConfigError):  # An unusable device or run is reported by the other checks.
+            report(check_memory(requested_run(config), config))
     if not (bootstraps := known_bootstraps(home, config.bootstrap)):
         report(Finding("swarm", "warning", "skipped (no known peers); run peer doctor LINK, or pass --bootstrap"))
         return
@@ -95,6 +104,27 @@ def check_device(name: str, gpus: Sequence[str]) -> Finding:
     if warning := unused_gpu_warning(name, backends[0].device, gpus):
         return Finding("device", "warning", warning)
     return Finding("device", "ok", f"{', '.join(map(str, backends))}, torch {torch.__version__}")
+
+
+def check_memory(run: Manifest, config: Config) -> Finding:
+    """Check that this machine has enough CPU memory to train a run.
+
+    Raises:
+        ConfigError: If the device is unusable or the model cannot be built.
+    """
+    devices = config.device.split(",")
+    backend = choose_backend(devices[0], config.dtype)
+    gpu_bytes = None
+    if backend.device.type == "cuda":  # The free memory would be misleading while a peer or a game is running.
+        gpu_bytes = torch.cuda.get_device_properties(backend.device).total_memory - DESKTOP_BYTES
+    need = training_need(run, backend, len(devices), gpu_bytes)
+    try:
+        warning = need.check()
+    except ConfigError as error:
+        return Finding("memory", "error", str(error))
+    if warning and not Home(config.home).is_running:  # A running peer has already taken its memory.
+        return Finding("memory", "warning", warning)
+    return Finding("memory", "ok", str(need))
 
 
 def check_disk(home: Home, max_disk: int | None = None) -> Finding:
@@ -149,6 +179,23 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     report(check_run(run, amendments, own_id, known.count - len(known.live) + len(members)))
     if addresses := [address for member in members[:PROBED_PEERS] for address in member.addresses]:
         report(await check_connections(network, addresses))
+    if config.link is not None:
+        with suppress(ConfigError):  # The run may belong to a program that uses peerloom as a library.
+            report(await asyncio.to_thread(lambda: check_memory(_as_manifest(run), config)))
+
+
+def _as_manifest(run: Run) -> Manifest:
+    """Return the parts of a downloaded run that determine its memory. Its tokenizer is not downloaded.
+
+    Raises:
+        ConfigError: If the run does not train a language model.
+    """
+    if isinstance(run, Manifest):
+        return run
+    if not isinstance(model := run.task.get("config"), dict):
+        raise ConfigError(NOT_A_LANGUAGE_MODEL)
+    table = {key: run.task[key] for key in ("data", "inner", "lora") if key in run.task}
+    return replace(Manifest.of(table | {"model": configs.preset_text(model)}), exchange=run.exchange)
 
 
 def check_bootstraps(configured: Sequence[str], failures: Sequence[BootstrapFailure]) -> Finding:

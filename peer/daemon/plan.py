@@ -14,6 +14,7 @@ from peer.lm.manifest import Manifest
 from peer.optimizer import Progress
 from peer.storage.home import Home
 from peer.storage.retention import default_budget
+from peer.system import memory
 from peer.units import counted, duration, quantity, rate, size
 
 SETTLED_STEPS, SLOW_STEP_S = 10, 3.0
@@ -50,7 +51,7 @@ class PlanReporter:
         self._reported_measured = False
 
     def report_start(self) -> None:
-        """Log the run's model, data and length, and the expected disk usage and traffic."""
+        """Log the run's model, data and length, and the expected memory usage, disk usage and traffic."""
         config, run, progress = self._config, self._run, self._optimizer.progress
         trained = sum(each.numel() for group in self._optimizer.param_groups for each in group["params"])
         adapters = f" ({quantity(trained)} in LoRA adapters of rank {run.lora.rank})" if run.lora else ""
@@ -67,6 +68,7 @@ class PlanReporter:
             "data": run.data.description
             + (f", about {quantity(corpus // (run.peers or 1))} tokens" if corpus else own),
             "length": Amendment().describe_end(progress.rounds, progress.budget),
+            "memory": f"needs about {size(self._info.memory_bytes)} of {size(memory.installed_bytes())} of RAM",
             "disk": f"up to {size(disk_bytes)} of checkpoints in '{config.home}'",
             "traffic": f"exchanges use up to {hourly} per hour each way {link}"
             + ("; streaming the data downloads about 3 bytes per token" if is_streamed else "")

@@ -20,10 +20,11 @@ from peer.lm.data.loader import Mixture, SourceLoader, estimate_tokens
 from peer.lm.data.sampler import Ints, heldout_batches
 from peer.lm.device import Backend, choose_backend, unused_gpu_warning
 from peer.lm.gradient_accumulation import GradientAccumulator
+from peer.lm.host_memory import training_need
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.multi_gpu import DataParallelGradients, WorkerGroup, WorkerTask
-from peer.lm.placement import place_state
+from peer.lm.placement import free_gpu_bytes, place_state
 from peer.lm.trainer import Trainer, ValidationSet
 from peer.monitoring.events import TaskInfo
 from peer.storage import checkpoint
@@ -55,7 +56,7 @@ def set_up_training(
         The trainer and the validation set.
 
     Raises:
-        ConfigError: If the device, the model or the data cannot be used.
+        ConfigError: If the device, the model or the data cannot be used, or if the machine has too little memory.
     """
     device = config.device if workers is None else workers.device(config.device)
     backend = choose_backend(device, config.dtype, config.compile)
@@ -65,17 +66,24 @@ def set_up_training(
         (avoid_fragmentation if run.lora else keep_freed_memory)()
     tokenizer, length = run.load_tokenizer(), run.data.sequence_length
     causal_lm.check_tokenizer_fits(run.config, tokenizer.vocabulary_size, length)
+    info.processes = 1 if workers is None else workers.size
+    need = training_need(run, backend, info.processes, free_gpu_bytes(backend))
+    info.memory_bytes = need.total_bytes
+    if warning := need.check():
+        logger.warning("%s", warning)
     data = select_data(config, run)
     loader = SourceLoader(tokenizer, length, run.shards, run.seed, home.cache)
     reader = loader.open(data.train)
     gradients = _gradient_accumulator(config, run, home, backend, workers)
     logger.info("training on %s (micro-batch %d, batch %d)", backend, gradients.micro_batch, run.data.batch)
-    placement = place_state(run, backend, shapes_of(causal_lm.trained_parameters(gradients.model)))
+    release_freed_memory()  # On a GPU, this includes the copy of the model that was built on the CPU.
+    shapes = shapes_of(causal_lm.trained_parameters(gradients.model))
+    placement = place_state(run, backend, shapes, free_gpu_bytes(backend))
     if placement.reason:
         logger.info("%s", placement.reason)
     trainer = Trainer(run, gradients, reader, placement, info)
     info.model, info.dtype = run.model, str(backend.dtype).removeprefix("torch.")
-    info.processes, info.join_command = 1 if workers is None else workers.size, "peer join {}"
+    info.join_command = "peer join {}"
 
     def measure_corpus() -> None:
         with suppress(PeerError):  # Errors are ignored because the size is used only for display.
@@ -127,7 +135,6 @@ def _gradient_accumulator(
     if run.lora:
         base = run.lora.find_base(run.base_cache, config.init)
         model = run.lora.load(base, run.config, backend.dtype, run.seed)
-        release_freed_memory()
     else:
         model = _initial_model(config, run, home)
     if workers is None:

@@ -19,7 +19,9 @@ from peer.daemon.config import Config, SavedSettings
 from peer.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
 from peer.errors import ConfigError
 from peer.identity import Identity
+from peer.lm.device import expected_backend
 from peer.lm.download import download_base, download_run
+from peer.lm.host_memory import training_need
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
 from peer.net.join_link import JoinLink
@@ -62,6 +64,8 @@ def open_run(
             with home.renewing_lock():
                 _report_data(config, run, home)
                 run.check_serving(config.serve_base)
+                if run.lora or config.init:  # Check before the download. The exact need is checked with the device.
+                    training_need(run, expected_backend(config.device, config.dtype)).check()
                 if config.init is None:
                     download_base(run, config, home)
                 elif hub.is_on_hub(config.init) and (run.lora or checkpoint.newest(home.path) is None):

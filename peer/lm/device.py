@@ -115,6 +115,13 @@ def choose_backend(name: str, dtype: str = "auto", compiled: bool | None = None)
     return Backend(device, default_dtype(capability) if dtype == "auto" else DTYPES[dtype], compiled)
 
 
+def expected_backend(name: str, dtype: str = "auto") -> Backend:
+    """Predict the result of `choose_backend` without taking GPU memory. A GPU is assumed to be recent and usable."""
+    is_gpu = name.startswith(("auto", "cuda")) and torch.cuda.is_available()
+    default = torch.bfloat16 if is_gpu else torch.float32
+    return Backend(torch.device("cuda" if is_gpu else "cpu"), DTYPES.get(dtype, default))
+
+
 def default_dtype(capability: tuple[int, int] | None) -> torch.dtype:
     """Return the fastest dtype that is safe to use with the given CUDA compute capability.
 

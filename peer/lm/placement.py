@@ -11,7 +11,6 @@ deltas from other peers would not be applied to that copy.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import prod
@@ -26,6 +25,7 @@ from peer.lm.device import Backend
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.optim.inner import InnerConfig
+from peer.system import memory
 from peer.units import size
 
 PART = 2**26
@@ -36,6 +36,9 @@ A tensor that exceeds this limit is updated as a single chunk.
 
 SPARE_BYTES = 2**29
 """GPU memory reserved for library workspaces and fragmentation."""
+
+DESKTOP_BYTES = 2**30
+"""GPU memory that the driver and a desktop typically use."""
 
 HOST_SHARE = 0.5
 """Maximum fraction of CPU memory used for offloaded state."""
@@ -75,11 +78,10 @@ def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes
     for part in ("anchor", "inner"):
         before = missing
         for name, size_bytes in sizes.get(part, {}).items():
-            # PyTorch rounds the size of pinned memory allocations up to a power of two.
-            pinned_bytes = 1 << (size_bytes - 1).bit_length()
-            if missing > 0 and pinned_bytes <= host_bytes:
+            if missing > 0 and pinned_bytes(size_bytes) <= host_bytes:
                 moved.setdefault(part, []).append(name)
-                missing, host_bytes = missing - size_bytes, host_bytes - pinned_bytes
+                missing -= size_bytes
+                host_bytes -= pinned_bytes(size_bytes)
         if missing < before:
             reason += f"; {size(before - missing)} of {part} state is offloaded to the CPU"
     if missing > 0:
@@ -87,17 +89,28 @@ def choose_placement(sizes: Sizes, needed_bytes: int, gpu_bytes: int, host_bytes
     return Placement(moved, max(0, missing), reason)
 
 
-def place_state(run: Manifest, backend: Backend, shapes: Shapes) -> Placement:
-    """Choose a placement based on the currently free GPU memory.
+def pinned_bytes(size_bytes: int) -> int:
+    """Return the CPU memory that an offloaded tensor takes. PyTorch rounds pinned memory up to a power of two."""
+    return 1 << (size_bytes - 1).bit_length()
 
-    The weights must already be on the device.
 
-    Memory is reserved for a micro-batch of one sequence. Offloading is used only on NVIDIA and AMD GPUs.
+def free_gpu_bytes(backend: Backend) -> int | None:
+    """Return the free memory of an NVIDIA or AMD GPU, or None for other devices, which do not use offloading."""
+    return torch.cuda.mem_get_info(backend.device)[0] if backend.device.type == "cuda" else None
+
+
+def place_state(run: Manifest, backend: Backend, shapes: Shapes, free_bytes: int | None) -> Placement:
+    """Choose a placement that leaves memory for a micro-batch of one sequence.
+
+    Args:
+        run: The run's manifest.
+        backend: The training device.
+        shapes: Shapes of the trainable parameters.
+        free_bytes: The result of `free_gpu_bytes` once the weights are on the device.
     """
-    if backend.device.type != "cuda":
+    if free_bytes is None:
         return Placement()
-    free_bytes, _ = torch.cuda.mem_get_info(backend.device)
-    host_bytes = int(HOST_SHARE * os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+    host_bytes = int(HOST_SHARE * memory.installed_bytes())
     needed_bytes = SPARE_BYTES + pass_bytes(run.config, shapes, run.data.sequence_length, backend.dtype, bool(run.lora))
     return choose_placement(state_sizes(run.inner, shapes), needed_bytes, free_bytes, host_bytes)
 

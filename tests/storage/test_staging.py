@@ -16,7 +16,6 @@ from peer.errors import Cancelled
 from peer.storage import staging, tensor_file
 from peer.storage.staging import BLOCK_BYTES, OVERHEAD_BYTES, Blocks, StagedChunks, StagingBuffer
 from peer.storage.tensor_file import CHUNK_BYTES
-from peer.system import memory
 from tests.support.waiting import DEADLINE_S, wait_until
 
 CAPACITY_BYTES = 2 * CHUNK_BYTES
@@ -80,11 +79,3 @@ def test_checkpointing_takes_at_most_half_of_the_available_memory(
     checkpoint_gb: float, available_gb: float, expected_gb: float
 ) -> None:
     assert round(staging.host_bytes(int(checkpoint_gb * 1e9), int(available_gb * 1e9)) / 1e9, 2) == expected_gb
-
-
-def test_the_limit_of_a_container_lowers_the_available_memory(tmp_path: Path) -> None:
-    limit = tmp_path / "memory.max"
-    limit.write_text("max\n")
-    assert memory.available_bytes([limit, tmp_path / "missing"]) > 0
-    limit.write_text("1000000\n")
-    assert memory.available_bytes([limit]) == 0

@@ -1,0 +1,109 @@
+"""`peer.lm.host_memory`: the CPU memory that a run needs, and what a machine that is too small is told."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from click.testing import CliRunner
+
+from peer.cli import export
+from peer.daemon.config import Config
+from peer.daemon.diagnostics import Finding, check_memory, check_swarm
+from peer.daemon.startup import open_run
+from peer.errors import ConfigError
+from peer.lm.device import Backend
+from peer.lm.host_memory import export_need, training_need
+from peer.lm.lora import LoraConfig
+from peer.lm.manifest import Manifest
+from peer.net.join_link import JoinLink
+from peer.storage.home import Home
+from peer.units import size
+from tests.support.local_training import LocalPeer, tiny
+from tests.support.memory_network import MemoryNetwork
+from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.small_machine import set_memory
+
+CPU = Backend(torch.device("cpu"))
+GPU = Backend(torch.device("cuda"), torch.bfloat16)
+
+HUGE = tiny_run(config=tiny_run().config | {"n_embd": 2**20})
+"""A run with 13 trillion parameters."""
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muon", "lordo"])
+def test_the_estimate_for_a_cpu_counts_the_tensors_of_a_real_peer(optimizer: str) -> None:
+    run = tiny(optimizer=optimizer)
+    replica = LocalPeer(run).train().replica
+    weights_bytes = sum(each.nbytes for each in replica.state.weights.values())
+    parts = training_need(run, CPU).parts
+    assert parts["weights"] == weights_bytes
+    assert parts["anchor and optimizer state"] == pytest.approx(weights_bytes + replica.optimizer_bytes, abs=100)
+
+
+@pytest.mark.slow
+def test_gpt_720m_fits_a_pc_with_16_gb_and_a_smaller_gpu_needs_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_memory(monkeypatch, 16e9, 12e9)
+    run = Manifest.preset("gpt-720m")
+    large, small = (training_need(run, GPU, gpu_bytes=gpu_bytes) for gpu_bytes in (23 << 30, 11 << 30))
+    assert large.total_bytes < small.total_bytes
+    assert large.total_bytes < 12e9
+    assert export_need(run, from_swarm=True, has_gpu=True).total_bytes < 12e9
+
+
+@pytest.mark.parametrize(
+    ("total", "available", "swap", "level"),
+    [(16e9, 12e9, 0, "ok"), (16e9, 0, 0, "warning"), (1e9, 0, 8e9, "warning"), (0.5e9, 0.5e9, 0, "error")],
+)
+def test_a_small_machine_is_refused_and_a_busy_one_is_warned(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, total: float, available: float, swap: float, level: str
+) -> None:
+    set_memory(monkeypatch, total, available, swap)
+    monkeypatch.setattr("psutil.Process.memory_info", lambda _: SimpleNamespace(rss=0))
+    finding = check_memory(tiny(), Config(home=tmp_path, device="cpu"))
+    assert finding.level == level
+    assert size(training_need(tiny(), CPU).total_bytes) in finding.detail
+
+
+async def test_a_daemon_refuses_a_model_that_is_too_large_before_it_builds_or_downloads_it(tmp_path: Path) -> None:
+    swarm = MemorySwarm(tmp_path, HUGE)
+    with pytest.raises(ConfigError, match=r"needs about .* GB of RAM.*smaller model"):
+        await swarm.join("ann", device="cpu")
+    assert not swarm.events("ann", "start")
+
+
+def test_a_base_model_that_is_too_large_is_not_downloaded(tmp_path: Path) -> None:
+    files = (("config.json", 1, ""), ("model.safetensors", 10**13, ""))
+    run = replace(HUGE, lora=LoraConfig(rank=1, base=f"hf:owner/name@{'0' * 40}", files=files))
+    home = Home(tmp_path)
+    home.create()
+    run.store(home)
+    config = Config(home=tmp_path, run=home.manifest, model="", device="cpu")
+    with pytest.raises(ConfigError, match="GB of RAM"), open_run(config, home, {}, bool):
+        pass
+
+
+async def test_the_plan_the_doctor_and_the_export_state_the_need(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = replace(tiny_run(rounds=10**6), config=tiny_run().config | {"n_inner": 128})
+    swarm = MemorySwarm(tmp_path, run)
+    swarm.join("ann", device="cpu")
+    await swarm.train(1, "ann")
+    network = MemoryNetwork(swarm.hub, "doctor")
+    await network.start(lambda stream: stream.close())
+    findings: list[Finding] = []
+    link = JoinLink.to(run.run_id, run.organizer, ())
+    await check_swarm(network, Config(home=tmp_path / "new", link=link, model="", device="cpu"), findings.append)
+    await swarm.stop()
+    need = f"needs about {size(training_need(run, CPU).total_bytes)}"
+    assert any(need in message for message in swarm.messages if message.startswith("plan:"))
+    assert [need in each.detail for each in findings if each.check == "memory"] == [True]
+
+    set_memory(monkeypatch, 0.5e9, 0.5e9)
+    arguments = [str(tmp_path / "out"), "--home", str(tmp_path / "ann"), "--swarm", "3"]
+    with pytest.raises(ConfigError, match=r"exporting .* of RAM"):
+        CliRunner().invoke(export.command, arguments, catch_exceptions=False)
