@@ -174,11 +174,12 @@ def in_eval_mode(model: nn.Module) -> Iterator[None]:
 @contextmanager
 def _swap_tensors(own: Mapping[str, Tensor], other: Mapping[str, Tensor], folder: Path | None) -> Iterator[None]:
     """Temporarily load tensors into a model. Restoring the original values allocates no memory on the device."""
-    changed = {name: tensor for name, tensor in other.items() if tensor is not own[name]}
-    detached = {name: own[name].data for name, tensor in changed.items() if not can_overwrite(own[name], tensor)}
+    changed = [name for name in other if other[name] is not own[name]]
+    detached = {name: own[name].data for name in changed if not can_overwrite(own[name], other[name])}
     kept = temporary_copy({name: own[name] for name in changed if name not in detached}, folder)
     try:
-        copy_tensors(own, changed)
+        for name in changed:  # `other` may compute its tensors on access.
+            copy_tensors(own, {name: other[name]})
         yield
     finally:
         for name, data in detached.items():
