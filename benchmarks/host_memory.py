@@ -30,7 +30,10 @@ CPU = Backend(torch.device("cpu"))
 GPU = Backend(torch.device("cuda"), torch.bfloat16)
 TEXT = ROOT / "tests/support/chapter.txt"
 LOCAL_ONLY = ("--listen", "127.0.0.1", "--no-lan", "--no-port-mapping")
-SAMPLE_S = 0.05
+SAMPLE_S = 0.1
+
+SCARCE = "import psutil; usage = psutil.virtual_memory()._replace(available=0); psutil.virtual_memory = lambda: usage"
+"""Makes a command see no spare memory, so that the buffers that adapt to the available memory stay at their minimum."""
 
 ESTIMATED = {
     "model": ("model", ""),
@@ -95,7 +98,8 @@ def peak_memory(*arguments: str) -> dict[str, Any]:
     log(f"peer {arguments[0]}")
     private_bytes = 0
     rss_bytes = 0
-    with subprocess.Popen([*PEER, *arguments], stdout=sys.stderr) as command:
+    *python, program = PEER
+    with subprocess.Popen([*python, f"{SCARCE}; {program}", *arguments], stdout=sys.stderr) as command:
         process = psutil.Process(command.pid)
         while command.poll() is None:
             with suppress(psutil.Error):
