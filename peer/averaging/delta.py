@@ -238,7 +238,7 @@ class Delta:
 
     def _decode(self, batch: Batch, part: Buffer, device: torch.device) -> Tensor:
         rows = batch.codec.decode(part, batch.shape, self._seed, device)
-        for row, piece in zip(rows, batch.pieces, strict=True):
+        for index, piece in enumerate(batch.pieces):
             if piece.name in self._factors:
-                row.mul_(self._factors[piece.name])
+                rows[index].mul_(self._factors[piece.name])
         return rows

@@ -22,10 +22,14 @@ class Scratch:
         self.size = max(1, min(MAX_ELEMENTS, sum(weight.numel() for weight in weights.values())))
         example = next(iter(weights.values())).detach()
         self._buffers = [example.new_empty(self.size) for _ in range(2)]
+        self._views: dict[tuple[int, torch.Size], Tensor] = {}
 
     def like(self, tensor: Tensor, index: int = 0) -> Tensor:
-        """Return a view of buffer 0 or 1 that is shaped like a contiguous tensor of at most `size` elements."""
-        return self._buffers[index].as_strided(tensor.shape, tensor.stride())
+        """Return a view of buffer 0 or 1 that has the shape of a tensor with at most `size` elements."""
+        key = index, tensor.shape
+        if (view := self._views.get(key)) is None:
+            view = self._views[key] = self._buffers[index][: tensor.numel()].view(tensor.shape)
+        return view
 
     def split(self, tensor: Tensor) -> tuple[Tensor, ...]:
         """Split a contiguous tensor into views of at most `size` elements."""

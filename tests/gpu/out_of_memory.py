@@ -129,7 +129,7 @@ def outcomes(prepare: Callable[[], tuple[Peer, Callable[[], object]]], keys: Cal
     before = state_of(peer)
     operation()
     after = state_of(peer)
-    found = []
+    found: list[str] = []
     for first in count():
         for fails in (first.__eq__, first.__le__):
             peer, operation = prepare()
