@@ -135,7 +135,8 @@ class Optimizer(torch.optim.Optimizer):
         self._replica = replica = Replica(swarm.run, state, optimizer, offload)
         swarm.info.model = swarm.info.model or type(model).__name__
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
-        validator = Validator(replica, eval_fn, self._node.context.events.write, lambda: in_eval_mode(model))
+        log = self._node.context.events.write
+        validator = Validator(replica, eval_fn, log, lambda: in_eval_mode(model), swarm.home)
         self._components = self._node.attach(validator, self._capture_state)
         self._restore_groups()
         if _MODULES in state.extra:

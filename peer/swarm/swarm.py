@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 from threading import Thread
 from typing import Any, Self
 
@@ -109,6 +110,11 @@ class Swarm:
     def link(self) -> str:
         """The link that other peers use to join this run. The link can be used once the optimizer has been created."""
         return str(self.node.wait_for_link())
+
+    @property
+    def home(self) -> Path:
+        """The folder that holds this peer's key, checkpoints and event log."""
+        return self._home.path
 
     @property
     def peer_id(self) -> str:
