@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import shutil
+from collections.abc import Callable, Coroutine
 from pathlib import Path
+from typing import Any
 
 from peer.errors import ConfigError, Unreachable
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
+from peer.lm.models.hub_download import Limits, current_limits
 from peer.monitoring.status import known_bootstraps
-from peer.net.base import Network
+from peer.net.base import Network, cancel_tasks
 from peer.net.client import ClientOptions, client_session
 from peer.net.dht import KNOWN_FILE
 from peer.net.join_link import JoinLink
@@ -21,6 +25,11 @@ from peer.storage.home import Home
 from peer.swarm.config import SwarmConfig
 from peer.system.progress import activity
 from peer.units import size
+
+CHECK_S = 1.0
+"""Interval at which a download from peers is compared with the user's limits, in seconds."""
+
+Work = Coroutine[Any, Any, None]
 
 logger = logging.getLogger(__name__)
 
@@ -77,15 +86,47 @@ def download_base(run: Manifest, config: SwarmConfig, home: Home | None) -> None
             raise type(error)(f"the organizer does not let peers serve the base model, and {error}") from error
         if settings.serve == "fallback" and not isinstance(error, Unreachable):
             raise
-        logger.info("downloading the base model (%s) from peers to '%s', ignoring --quota: %s", total, folder, error)
+        logger.info("downloading the base model (%s) from peers to '%s': %s", total, folder, error)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(folder).free < settings.size_bytes - stored_bytes():
             raise OSError(f"{total} of free disk space is required")
         with activity(lambda: f"downloading the base model: {size(stored_bytes())} of {total}"):
-            client_session(client_options(run, config, home), download)
+            _download_within(current_limits(), client_options(run, config, home), download)
     except OSError as error:
         raise ConfigError(f"cannot store the base model in '{folder}' ({error}); choose another HF_HOME") from error
+
+
+def _download_within(limits: Limits | None, options: ClientOptions, download: Callable[[Network], Work]) -> None:
+    """Run a resumable download, and disconnect whenever the user's limits suspend it."""
+    if limits is None:
+        client_session(options, download)
+        return
+    try:
+        limits.wait()
+        while not client_session(options, lambda network: run_metered(limits, network, download(network))):
+            limits.wait()
+    finally:
+        limits.flush()
+
+
+async def run_metered(limits: Limits, network: Network, download: Work) -> bool:
+    """Count the traffic of a download. Return True once it is complete, or False if the limits have stopped it."""
+    counted_bytes = network.transferred_bytes
+    task = asyncio.create_task(download)
+    try:
+        while True:
+            done, _ = await asyncio.wait({task}, timeout=CHECK_S)
+            new_bytes = network.transferred_bytes - counted_bytes
+            counted_bytes += new_bytes
+            may_continue = await asyncio.to_thread(limits.count, new_bytes)
+            if done:
+                task.result()
+                return True
+            if not may_continue:
+                return False
+    finally:
+        await cancel_tasks([task])
 
 
 def client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> ClientOptions:

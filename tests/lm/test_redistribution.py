@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import date
 from pathlib import Path
 
 import pytest
@@ -14,19 +16,25 @@ from peer.cli.main import group
 from peer.core.version import PROTOCOL
 from peer.daemon.config import Config
 from peer.errors import ConfigError, Unreachable
-from peer.lm.download import download_base
+from peer.lm.download import download_base, run_metered
 from peer.lm.manifest import Manifest
 from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, hub
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.net.base import open_request
 from peer.run import RESTRICTED
+from peer.storage.home import Home
+from peer.storage.traffic import MonthlyTraffic
+from peer.swarm.config import SwarmConfig
+from peer.swarm.download_limits import DownloadLimits
 from peer.wire.peer_pb2 import Message, RunRequest
 from tests.support.fake_donor import start_client
 from tests.support.fake_huggingface_hub import FakeHub
 from tests.support.join_command import start
+from tests.support.memory_network import MemoryHub
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.messages import collect_messages
+from tests.support.virtual_time import use_virtual_time
 
 ON_HUB = "hf:some/model"
 FOLDER = "hub/some/model"
@@ -117,6 +125,25 @@ def test_a_volunteer_without_the_hub_asks_peers_only_if_the_manifest_allows_it(
     assert ("no bootstrap address" in str(raised.value)) == asks_peers
     if not asks_peers and mode != "offline":
         assert f"request access at {fake_hub.endpoint}/some/model" in str(raised.value)
+
+
+@pytest.mark.parametrize(("quota", "used_bytes"), [("1GB", 1_000_000), ("250kB", 300_000)])
+async def test_a_download_from_peers_counts_toward_the_quota_and_stops_at_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quota: str, used_bytes: int
+) -> None:
+    use_virtual_time(monkeypatch)
+    home, network = Home(tmp_path), await start_client(MemoryHub(), "client")
+    limits = DownloadLimits(SwarmConfig.of({"quota": quota}), home)
+
+    async def download() -> None:
+        await asyncio.sleep(0.5)
+        for _ in range(10):
+            network.transferred_bytes += 100_000
+            await asyncio.sleep(1)
+
+    assert await run_metered(limits, network, download()) == (quota == "1GB")
+    limits.flush()
+    assert MonthlyTraffic(home.traffic).used_bytes(date.today()) == network.transferred_bytes == used_bytes
 
 
 @pytest.mark.parametrize("serve_base", [False, True])

@@ -88,6 +88,11 @@ def limited(limits: Limits) -> Iterator[None]:
         _limits = previous
 
 
+def current_limits() -> Limits | None:
+    """Return the limits of the enclosing `limited` context, if any."""
+    return _limits
+
+
 class _Interrupted(Exception):
     """Raised when a request has failed in a way that a retry may fix."""
 
