@@ -167,8 +167,8 @@ def describe(record: Record) -> str | None:
         case "alarm":
             return f"{'alarm' if record['on'] else 'alarm cleared'}: {record['detail']}"
         case "state-sync":
-            donor, seconds = record["donor"][:8], record["seconds"]
-            return f"downloaded the state of round {record['round']} from {donor} in {seconds:.1f} s"
+            donors = record["donor"][:8] if record["donors"] == 1 else f"{record['donors']} peers"
+            return f"downloaded the state of round {record['round']} from {donors} in {record['seconds']:.1f} s"
         case "stop" if record["reason"] != "error":  # Errors are printed separately when the command exits.
             return f"stopped ({record['reason']}): {record['detail']}"
     return None

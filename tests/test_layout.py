@@ -61,7 +61,9 @@ PURE_MODULES = [
     "peer.membership.sampling",
     "peer.membership.shards",
     "peer.net.dht_keys",
+    "peer.statesync.blocks",
     "peer.statesync.donors",
+    "peer.statesync.quantization",
     "peer.statesync.replacement",
     "peer.storage.retention",
 ]

@@ -32,7 +32,7 @@ class State:
             tensors, not copies.
         anchor: A trailing average of the weights, which is the state of the outer optimizer (see `peer.optim.outer`).
         inner: State of the inner optimizer, indexed by slot name and then by parameter name. This field is populated
-            only in checkpoints and downloaded states.
+            only in checkpoints.
         round: Number of completed rounds.
         step: Number of inner steps that this peer has taken.
         work: Amount of work done in these inner steps, measured in `Run.unit`.

@@ -161,7 +161,7 @@ class PartwiseOptimizer(torch.optim.Optimizer):
         self._optimizer, self._weights, self._offloaded = optimizer, list(weights), set(offloaded)
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("end_round", "check_state"):  # see `peer.optim`
+        if name == "end_round":  # see `peer.optim`
             return getattr(self._optimizer, name)
         raise AttributeError(name)
 

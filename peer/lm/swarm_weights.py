@@ -8,13 +8,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import tempfile
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median_low
-
-import torch
 
 from peer.core.member import Member
 from peer.core.state import Tensors, state_of
@@ -26,7 +23,10 @@ from peer.lm.verification import Verifier
 from peer.membership.member_list import MemberList
 from peer.net.base import Network
 from peer.net.client import ClientOptions, client_session
-from peer.statesync.transfer import PIECE_BYTES, SNAPSHOT_S, Download, unpack_state, weights_layout
+from peer.statesync.blocks import Layout
+from peer.statesync.download import Download
+from peer.statesync.state_file import StateFile, file_bytes
+from peer.statesync.transfer import PIECE_BYTES, SLOW_TIMEOUT_S
 from peer.system import files
 from peer.system.progress import activity
 from peer.units import counted, size
@@ -44,10 +44,10 @@ PATIENCE_S, USUAL_BITS_PER_S = 10.0, 20e6
 """A download is overdue after `PATIENCE_S` seconds plus the time that it would take at `USUAL_BITS_PER_S`."""
 
 MAX_CONCURRENT = 2
-"""Maximum number of downloads in memory. A second download starts only if the first one is overdue."""
+"""Maximum number of concurrent downloads. A second download starts only if the first one is overdue."""
 
 SLOWEST_BITS_PER_S = 5e5
-"""A download is abandoned once it has fallen `SNAPSHOT_S` seconds behind this rate."""
+"""A download is abandoned once it has fallen `SLOW_TIMEOUT_S` seconds behind this rate."""
 
 
 @dataclass(frozen=True)
@@ -140,7 +140,7 @@ class WeightsFetcher:
         self._run = run
         self._members = members
         self._folder = folder
-        self._layout = weights_layout(state_of(run.build_on_meta(), with_frozen=not run.lora))
+        self._layout = Layout.of(state_of(run.build_on_meta(), with_frozen=not run.lora), is_exact=True)
         self._search_end_s = time.monotonic() + search_s
         self._comparison = _Comparison(verifier)
         self._asked: set[str] = set()
@@ -177,7 +177,7 @@ class WeightsFetcher:
         )
 
     async def _collect(self, count: int) -> None:
-        overdue_s = PATIENCE_S + 8 * Download(self._run, self._layout).size_bytes / USUAL_BITS_PER_S
+        overdue_s = PATIENCE_S + 8 * self._layout.size_bytes / USUAL_BITS_PER_S
         is_overdue = False
         while len(self._comparison) <= 2 * count and not self._has_majority(count):
             if len(self._downloads) < (MAX_CONCURRENT if is_overdue else 1):
@@ -233,45 +233,42 @@ class WeightsFetcher:
         return None
 
     async def _download(self, member: Member) -> _Candidate:
-        download = Download(self._run, self._layout)
+        """Download a model and map it from a deleted file, so that the system can evict it from memory."""
+        try:
+            with files.scratch_folder(str(self._folder)) as folder:
+                download = await self._fill(StateFile(folder / "weights", self._layout), member)
+                state = await asyncio.to_thread(download.state, member)
+        except OSError as error:
+            advice = files.disk_error_advice(error, self._folder, file_bytes(self._layout))
+            raise ConfigError(f"cannot store the downloaded weights: {advice}") from error
+        if state.generation != self._generation:
+            raise ProtocolError("rollback", "the peer's weights do not match the latest rollback")
+        return _Candidate(member.peer_id, state.round, download.headers[member.peer_id].tokens, state.model_tensors)
+
+    async def _fill(self, file: StateFile, member: Member) -> Download:
         clock = asyncio.get_running_loop().time
         received_bytes = 0
 
-        def extend_deadline(donor: Member, done_bytes: int, total_bytes: int) -> None:
+        def extend_deadline(donor: Member, done_bytes: int) -> None:
             nonlocal received_bytes
             # A donor that starts over earns no time for the bytes that it has sent before.
             if done_bytes > received_bytes and not deadline.expired():
                 received_bytes = done_bytes
                 earned_s = 8 * PIECE_BYTES / SLOWEST_BITS_PER_S
-                deadline.reschedule(min((deadline.when() or 0.0) + earned_s, clock() + SNAPSHOT_S))
+                deadline.reschedule(min((deadline.when() or 0.0) + earned_s, clock() + SLOW_TIMEOUT_S))
 
         def describe() -> str:
-            return f"downloading from peer {member.peer_id[:8]}: {size(received_bytes)} of {size(download.size_bytes)}"
+            done = f"{size(received_bytes)} of {size(self._layout.size_bytes)}"
+            return f"downloading from peer {member.peer_id[:8]}: {done}"
 
+        download = Download(self._members.network, self._run, file, extend_deadline)
         try:
-            async with asyncio.timeout(SNAPSHOT_S) as deadline:
+            async with asyncio.timeout(SLOW_TIMEOUT_S) as deadline:
                 with activity(describe):
-                    state = await download.run(self._members, member, extend_deadline)
+                    await download.fetch_from(member)
         except TimeoutError:
             raise Unreachable("the peer sends its weights too slowly") from None
-        if state.generation != self._generation:
-            raise ProtocolError("rollback", "the peer's weights do not match the latest rollback")
-        weights = await asyncio.to_thread(self._move_to_disk, state.model_tensors)
-        return _Candidate(member.peer_id, state.round, download.tokens, weights)
-
-    def _move_to_disk(self, weights: Tensors) -> Tensors:
-        """Return a copy that is mapped from a deleted file, so that the operating system can evict it from memory."""
-        count = sum(tensor.numel() for tensor in weights.values())
-        try:
-            with tempfile.NamedTemporaryFile(dir=self._folder, prefix=".peer-weights-") as file:
-                for tensor in weights.values():
-                    file.write(tensor.numpy().data)
-                file.flush()
-                values = torch.from_file(file.name, shared=False, size=count, dtype=torch.float32)
-        except OSError as error:
-            advice = files.disk_error_advice(error, self._folder, 4 * count)
-            raise ConfigError(f"cannot store the downloaded weights: {advice}") from error
-        return unpack_state(values, self._layout).model_tensors
+        return download
 
 
 def swarm_weights(

@@ -322,12 +322,13 @@ class Checkpoint(Event):
 
 @dataclass(frozen=True)
 class StateDownload(Event):
-    """The training state was downloaded from another peer.
+    """The training state was downloaded from other peers.
 
-    donor: peer id of the donor
-    round: rounds completed by the donor
-    size_bytes: bytes downloaded
+    donor: peer id of the first donor
+    round: rounds completed by that donor when the download began
+    size_bytes: bytes downloaded, without those of an earlier attempt that was resumed
     seconds: wall time of the download
+    donors: number of donors that contributed to the state
     """
 
     kind = "state-sync"
@@ -335,6 +336,7 @@ class StateDownload(Event):
     round: int
     size_bytes: int
     seconds: float
+    donors: int = 1
 
 
 @dataclass(frozen=True)

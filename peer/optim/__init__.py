@@ -1,13 +1,8 @@
 """The outer optimizer and the inner optimizers that can be selected in a manifest.
 
 To add an inner optimizer, write a module with a callable ``(weights, config, seed) -> torch.optim.Optimizer`` and
-register it in `INNER_OPTIMIZERS`. Any optimizer, registered or not, may define two optional methods that
-`peer.replica.replica.Replica` uses:
-
-* ``end_round(local_update)`` is called before each outer step. The argument maps each parameter to its local update.
-* ``check_state(state)`` validates another peer's optimizer state, whose tensors are indexed by slot and parameter name.
-  It returns an error message, or None if the state is valid. If this method is defined, joining peers download the
-  part of the optimizer's state that exists before the first step.
+register it in `INNER_OPTIMIZERS`. Any optimizer, registered or not, may define the method ``end_round(local_update)``,
+which `peer.replica.replica.Replica` calls at the end of each round. Its argument maps a parameter to its local update.
 """
 
 INNER_OPTIMIZERS = {

@@ -42,15 +42,12 @@ Shape = tuple[int, ...]
 RANK_DIVISOR = 12
 """Divisor applied to a matrix's smaller dimension to obtain the default rank (e.g., a width of 768 gives rank 64)."""
 
-MAX_MOMENT_RATIO = 10.0
-
 
 class Lordo(MatrixOptimizer):
     """Optimizer that applies LoRDO to the matrices of hidden layers and AdamW to all other weights.
 
-    The state of each matrix is allocated at construction, because a joining peer may download it before the first step.
-    This state consists of the scalar `step`, the moments `exp_avg` (u) and `exp_avg_sq` (v) of shape r × q, and `basis`
-    (Q) of shape p × r.
+    The state of each matrix is allocated at construction. It consists of the scalar `step`, the moments `exp_avg` (u)
+    and `exp_avg_sq` (v) of shape r × q, and `basis` (Q) of shape p × r.
     """
 
     def __init__(self, weights: Tensors, inner: InnerConfig, seed: int = 0) -> None:
@@ -74,27 +71,6 @@ class Lordo(MatrixOptimizer):
         for weight in self._matrices.values():
             state = self.state[weight]
             rotate(state, next_basis(as_wide(local_update(weight)), state["basis"]), self._inner)
-
-    @staticmethod
-    def check_state(state: Mapping[str, Tensors]) -> str | None:
-        """Validate downloaded optimizer state, whose tensors are indexed by slot and parameter name.
-
-        The first moments are clamped in place to `MAX_MOMENT_RATIO` times the root of the second moments. Training
-        rarely exceeds this ratio, and a larger one would let the donor dictate an arbitrarily large step.
-
-        Returns:
-            An error message, or None if the state is valid.
-        """
-        for slot, tensors in state.items():
-            for name, tensor in tensors.items():
-                if slot in ("step", "exp_avg_sq") and bool((tensor < 0).any()):
-                    return f"{slot} of {name} is negative"
-                if slot == "basis" and not torch.allclose(tensor.mT @ tensor, torch.eye(tensor.shape[1]), atol=1e-3):
-                    return f"the basis of {name} is not orthonormal"
-        for name, first in state.get("exp_avg", {}).items():
-            limit = MAX_MOMENT_RATIO * state["exp_avg_sq"][name].sqrt()
-            first.clamp_(-limit, limit)
-        return None
 
 
 def low_rank_step(weight: Tensor, gradient: Tensor, state: Mapping[str, Tensor], inner: InnerConfig, lr: float) -> None:

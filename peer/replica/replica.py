@@ -68,8 +68,6 @@ class Replica:
         revision: Number of times the state has been replaced.
         sweep_s: Time in which this peer exchanges the whole model once, in seconds. The averager updates this value.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
-        shared_slots: Shapes of the inner optimizer's tensors that joining peers download, keyed by (slot, parameter
-            name).
         is_active: Whether the peer is participating in the swarm.
         is_final: Whether the run is over and the weights must no longer change.
     """
@@ -110,8 +108,6 @@ class Replica:
             }
             for slot, named in self.inner_state.items()
         }
-        shared = self._initial_inner if hasattr(optimizer, "check_state") else {}
-        self.shared_slots = {(slot, name): tuple(each.shape) for slot in shared for name, each in shared[slot].items()}
 
     # ------------------------------------------------------------------ training
 

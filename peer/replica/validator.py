@@ -158,7 +158,8 @@ def _swap_tensors(own: Mapping[str, Tensor], other: Mapping[str, Tensor]) -> Ite
     """Temporarily load tensors into a model. The original values are kept on the CPU to save GPU memory."""
     kept = {name: own[name].detach().to("cpu", copy=True) for name in other if other[name] is not own[name]}
     try:
-        copy_tensors(own, {name: other[name] for name in kept})
+        for name in kept:  # `other` may compute its tensors on access.
+            copy_tensors(own, {name: other[name]})
         yield
     finally:
         copy_tensors(own, kept)

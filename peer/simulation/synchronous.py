@@ -20,11 +20,13 @@ import math
 import random
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from dataclasses import replace
 
 import torch
 from torch import Tensor
 from torch.nn.utils import parameters_to_vector
 
+from peer.core.state import size_of
 from peer.simulation.compressed_updates import all_reduce_4bit, sparsify_2bit
 from peer.simulation.config import SYNCHRONOUS, Graph, SynchronousConfig
 from peer.simulation.network_model import allreduce_bytes
@@ -70,7 +72,12 @@ class OuterOptimizer:
 
     def catch_up(self, donor: OuterOptimizer) -> None:
         """Download the donor's weights and optimizer state, and discard this peer's unsent updates."""
-        self._peer.replica.catch_up(donor._peer.serve_state()[0])
+        source = donor._peer
+        # All peers of synchronous LoRDO share one basis, so its state is copied with the weights.
+        inner = source.replica.inner_state
+        low_rank = {slot: {name: inner[slot][name] for name in inner.get("basis", ())} for slot in inner}
+        self._peer.replica.catch_up(replace(source.state, inner=low_rank))
+        source.sent_bytes += 2 * size_of(source.state.weights) + sum(map(size_of, low_rank.values()))
         self.start.copy_(donor.start)
         self.error = self.start.new_zeros(())
         self._sgd.load_state_dict(deepcopy(donor._sgd.state_dict()))

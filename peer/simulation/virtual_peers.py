@@ -24,7 +24,7 @@ from peer.replica.replica import Replica
 from peer.simulation.config import Experiment
 from peer.simulation.gradients import BatchedGradients
 from peer.simulation.network_model import Change, Links, Presence
-from peer.statesync.transfer import pack_state, state_layout, unpack_state
+from peer.statesync.blocks import Layout
 
 MIN_SHARDS = 16
 """Minimum number of data shards.
@@ -68,10 +68,21 @@ class VirtualPeer:
 
     def serve_state(self) -> tuple[State, int]:
         """Return the training state served to joining peers, along with its size in bytes."""
-        values = pack_state(self.replica)
-        self.sent_bytes += values.nbytes
-        state = unpack_state(values, state_layout(self.replica))
-        return replace(state, round=self.state.round, init_hash=self.state.init_hash), values.nbytes
+        layout = Layout.of(self.state)
+        self.sent_bytes += layout.size_bytes
+        state = simulate_download(layout, [self.state] * len(layout.blocks))
+        return replace(state, round=self.state.round, init_hash=self.state.init_hash), layout.size_bytes
+
+
+def simulate_download(layout: Layout, sources: Sequence[State]) -> State:
+    """Return the tensors that a joiner decodes if each block is read from the state at its index in `sources`."""
+    decoded = torch.empty(layout.decoded_elements, dtype=torch.float32, device="cpu")
+    for index, (block, source) in enumerate(zip(layout.blocks, sources, strict=True)):
+        payload = layout.encode([[each.cpu() for each in tensors] for tensors in layout.read(source, index)])
+        for segment, tensors in zip(block, layout.decode(index, payload), strict=True):
+            for offset, tensor in zip(segment.offsets, tensors, strict=True):
+                decoded[offset : offset + segment.length] = tensor
+    return layout.unpack(decoded)
 
 
 class World:

@@ -21,7 +21,7 @@ A published `StateSummary` is unverified. Summaries are used to select the state
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from statistics import median_high, median_low
 from typing import Literal
@@ -37,7 +37,7 @@ from peer.core.summary import (
     outclasses,
 )
 from peer.core.token_count import tokens_at_round
-from peer.core.validation import Validation
+from peer.core.validation import Validation, with_margin
 
 NOISE_MARGIN = 0.02
 """Relative difference in validation loss that is treated as noise. Smaller differences do not trigger a download."""
@@ -201,6 +201,30 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
         detail = f"only one peer reports that the run is nearly over, but {_describe(measured, own.validation)}"
         return Decision("keep", "unproven", detail, own.round, own.age_s)
     return decision
+
+
+def check_mixture(
+    view: SwarmView, donor: str, helpers: Collection[str], measured: Validation | None
+) -> Decision | None:
+    """Return the decision to keep the own state if weights that `helpers` contributed to are not good enough.
+
+    Being better than an untrained model is not enough here, because one dishonest donor out of several would then
+    decide the result. The weights must also be nearly as good as the best of their donors reports to be. A donor that
+    reports a false loss can only make this check stricter.
+    """
+    own = view.own
+    reports = [view.others[each].validation for each in (donor, *helpers) if each in view.others]
+    reported = min((each.loss for each in reports if each is not None), default=math.inf)
+    decision = decide_replacement(view, donor, measured)
+    if decision.action != "replace":
+        why = decision.detail
+    elif measured is None and view.can_measure:
+        why = "no validation data is available yet"
+    elif measured is not None and measured.loss > with_margin(reported, CLEAR_MARGIN):
+        why = f"the validation loss is {measured.loss:.3f}, but a donor reports {reported:.3f}"
+    else:
+        return None
+    return Decision("keep", "mixed", f"{why}; completing the download from a single donor", own.round, own.age_s)
 
 
 def _compare(view: SwarmView, donor: str, measured: Validation | None) -> Decision:
@@ -383,8 +407,15 @@ class ReplacementPolicy:
         history = {donor: self._rejected.get(donor, (0, now_s)) for donor in find_donors(self._at(view, now_s))}
         return {donor: count for donor, (count, until_s) in history.items() if now_s >= until_s}
 
-    def decide(self, view: SwarmView, donor: str, measured: Validation | None, now_s: float) -> Decision:
-        """Return the result of `decide_replacement` and, if the donor is rejected, back off from that donor."""
+    def decide(
+        self, view: SwarmView, donor: str, measured: Validation | None, now_s: float, helpers: Collection[str] = ()
+    ) -> Decision:
+        """Return the result of `decide_replacement` and, if the donor is rejected, back off from that donor.
+
+        If `helpers` have sent a part of the weights, a failure of `check_mixture` is held against nobody.
+        """
+        if helpers and (failure := check_mixture(self._at(view, now_s), donor, helpers, measured)):
+            return failure
         decision = decide_replacement(self._at(view, now_s), donor, measured)
         # Also back off from a donor that remains at a different round or overstates its model. Otherwise, the donor
         # would be selected again, and the state of this peer would be replaced repeatedly.

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
+
+from torch import Tensor
 
 from peer.core.member import Member
 from peer.core.state import State, Tensors, all_finite, copy_tensors, is_statistic, size_of
@@ -33,6 +35,24 @@ class MeasuredModel(NamedTuple):
 
     weights: Tensors
     validation: Validation
+
+
+class _Extrapolation(Mapping[str, Tensor]):
+    """A model's tensors after one more local update. Each is computed on access, so the model is never copied."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._tensors = state.model_tensors
+
+    def __getitem__(self, name: str) -> Tensor:
+        is_trained = name in self._state.weights and not is_statistic(name)
+        return self._tensors[name].lerp(self._state.anchor[name], -1.0) if is_trained else self._tensors[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._tensors)
+
+    def __len__(self) -> int:
+        return len(self._tensors)
 
 
 class StateManager:
@@ -163,11 +183,18 @@ class StateManager:
         self.policy.patience_s = max(MIN_PATIENCE_S, 2 * clock.limits.max_lag * clock.round_s, min_patience_s)
         return self.policy.find_donors(self.view(members), clock.now())
 
-    def consider(self, state: State, donor: str, view: SwarmView, cancelled: Callable[[], bool] = bool) -> Decision:
+    def consider(
+        self,
+        state: State,
+        donor: str,
+        view: SwarmView,
+        cancelled: Callable[[], bool] = bool,
+        helpers: Collection[str] = (),
+    ) -> Decision:
         """Decide whether to adopt a donor's state and act on that decision.
 
         The donor's model and the local model are evaluated on the same data, and the replacement rule compares the
-        results.
+        results. `helpers` are the ids of other donors that have sent a part of the state.
 
         Raises:
             Cancelled: If `cancelled` returns True during a measurement.
@@ -180,7 +207,7 @@ class StateManager:
             view = replace(view, own=replace(view.own, validation=self._measure_baseline(measured.dataset, cancelled)))
         elif measured is not None and not view.needs_state:
             view = replace(view, own=self._measure_own_weights(measured.dataset, cancelled))
-        decision = self.policy.decide(view, donor, measured, clock.now())
+        decision = self.policy.decide(view, donor, measured, clock.now(), helpers)
         if decision.action == "replace":
             is_verified = measured is not None and view.own.validation is not None
             if not is_verified and decision.reason != "rollback" and len(view.candidates) == 1:
@@ -243,9 +270,7 @@ class StateManager:
 
     def _check_anchor(self, state: State, max_loss: float, cancelled: Callable[[], bool]) -> None:
         """Discard a donor's outer momentum if following it for one local update raises the loss above `max_loss`."""
-        trained = {name: weight for name, weight in state.weights.items() if not is_statistic(name)}
-        ahead = {name: weight.lerp(state.anchor[name], -1.0) for name, weight in trained.items()}
-        measured = self.validator.measure(state.model_tensors | ahead, cancelled)
+        measured = self.validator.measure(_Extrapolation(state), cancelled)
         # The negated comparison is also true if the loss is NaN.
         if measured is None or not measured.loss <= max_loss:
             state.anchor = state.weights

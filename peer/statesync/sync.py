@@ -4,8 +4,7 @@ This module carries out the decisions made by `peer.statesync.replacement` in th
 
     records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
 
-A download contains the donor's weights, anchor and low-rank inner optimizer state. AdamW's moments are twice
-the size of the model, so they are reset to zero instead of being downloaded.
+`peer.statesync.fetcher` performs the download, and `peer.statesync.state_manager` the last three steps.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
-from typing import NamedTuple
 
 from peer.core.liveness import LIFE_S, is_fresh
 from peer.core.member import Member
@@ -27,15 +25,15 @@ from peer.core.validation import ValidationMonitor
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Skip, StateDecision, StateDownload
+from peer.monitoring.events import Skip, StateDecision
 from peer.optim.outer import reset_to_anchor
 from peer.statesync.donors import rank_donors
-from peer.statesync.replacement import RecoveryPolicy
+from peer.statesync.fetcher import Candidate, StateFetcher
+from peer.statesync.replacement import Decision, RecoveryPolicy
 from peer.statesync.state_manager import StateManager
-from peer.statesync.transfer import Download, state_layout
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from peer.units import duration, size
+from peer.units import counted, duration
 from peer.wire.peer_pb2 import Message, SummaryRequest
 
 MAX_DONORS = 8
@@ -59,26 +57,7 @@ BUSY_S, MAX_BUSY_S = 600.0, 3600.0
 Peers that have already trained retry in the background instead of waiting.
 """
 
-DOWNLOAD_TIMEOUT_S, MIN_BITS_PER_S = 300.0, 1e6
-"""The download timeout is `DOWNLOAD_TIMEOUT_S` plus the time needed to transfer the state at `MIN_BITS_PER_S`.
-
-The timeout doubles each time it expires, because this peer's own connection may be the bottleneck.
-"""
-
-MAX_DOUBLINGS = 4
-
-PROGRESS_S = 2.0
-
-_INVALID_STATE = ("malformed", "non-finite", "init-hash", "oversized", "shapes")
-
 logger = logging.getLogger(__name__)
-
-
-class Candidate(NamedTuple):
-    """A downloaded state and its donor."""
-
-    state: State
-    donor: Member
 
 
 class StateSync:
@@ -99,17 +78,15 @@ class StateSync:
     ) -> None:
         self._members, self._manager, self._home, self._events = members, manager, home, events
         self._replica, self._run, self._suspend_exchanges = manager.replica, manager.replica.run, suspend_exchanges
-        self._download, self._recovery = Download(self._run, state_layout(manager.replica)), RecoveryPolicy()
-        self._generation = self._timeouts = 0
-        self._pause_s, self._next_s, self._progress_s, self._download_s = FIRST_PAUSE_S, 0.0, 0.0, 0.0
+        self.fetcher = StateFetcher(members, manager, home, events)
+        self._recovery = RecoveryPolicy()
+        self._generation = 0
+        self._pause_s = FIRST_PAUSE_S
+        self._next_s = self._download_s = 0.0
         # Time until which donors are ignored unless they are most of the swarm.
         self._minority_s = 0.0
         # Use a separate generator so that the training script's global random state is not affected.
         self._random = random.Random()
-        # Maps each peer id to a description of how that peer's model differs from the local model.
-        self._mismatches: dict[str, str] = {}
-        self.busy_donors = 0
-        """Number of donors in the last search that declined because they were busy serving other peers."""
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -251,12 +228,13 @@ class StateSync:
     async def catch_up(self) -> bool:
         """Look for a better state before training starts, and return whether a donor's state was adopted."""
         await self._follow_rollback()
-        for _ in range(MAX_DONORS + 1):
+        for _ in range(MAX_DONORS + 2):  # The first download may be a mixture.
             if (candidate := await self._wait_for_donor()) is None:
                 break
-            if await self._consider(candidate):
+            decision = await self._consider(candidate)
+            if decision.action == "replace":
                 return True
-            if not self._manager.view().needs_state:
+            if not (self._manager.view().needs_state or decision.reason == "mixed"):
                 break
         return False
 
@@ -264,9 +242,9 @@ class StateSync:
         """Download a state before training. A peer that has no trained weights waits for busy donors."""
         pause_s, began_s = FIRST_PAUSE_S, time.monotonic()
         while (candidate := await self.fetch(is_waiting=True)) is None and self._manager.view().needs_state:
-            if time.monotonic() - began_s >= min(BUSY_S * self.busy_donors, MAX_BUSY_S):
+            if time.monotonic() - began_s >= min(BUSY_S * self.fetcher.busy_donors, MAX_BUSY_S):
                 break
-            logger.info("all %d donors are serving other peers; retrying shortly", self.busy_donors)
+            logger.info("all %d donors are serving other peers; retrying shortly", self.fetcher.busy_donors)
             # Add jitter so that waiting peers do not all retry at the same time.
             await asyncio.sleep(pause_s * self._random.uniform(0.5, 1.5))
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
@@ -279,8 +257,9 @@ class StateSync:
             ConfigError: If the model's tensor shapes are known to differ from those of every live peer. A single
                 such peer causes only a warning.
         """
-        if len(live := self._members.live) > 1 and all(each.peer_id in self._mismatches for each in live):
-            raise ConfigError(f"{self._mismatches[live[0].peer_id]}; build the same model as the other peers")
+        mismatches = self.fetcher.mismatches
+        if len(live := self._members.live) > 1 and all(each.peer_id in mismatches for each in live):
+            raise ConfigError(f"{mismatches[live[0].peer_id]}; build the same model as the other peers")
 
     async def poll(self) -> None:
         """Look for a better state during training.
@@ -294,7 +273,8 @@ class StateSync:
         if not (self._choose_donors(live) or any(have_different_inits(own, each.summary) for each in live)):
             self._pause_s = FIRST_PAUSE_S
             if live:
-                self._download.clear()
+                self.fetcher.can_mix = True
+                await self.fetcher.delete()
         elif time.monotonic() >= self._next_s:
             if (candidate := await self.fetch()) is not None:
                 await self._consider(candidate)
@@ -302,7 +282,7 @@ class StateSync:
             self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
 
     async def fetch(self, is_waiting: bool = False) -> Candidate | None:
-        """Download the state of the best available donor, resuming a partial download if possible.
+        """Download a state from the best available donors, resuming a partial download if possible.
 
         If this peer has trained weights, donors that are a minority of the swarm cannot keep it from training. Their
         downloads also have a separate time budget, so they cannot keep it from following the majority either.
@@ -311,26 +291,34 @@ class StateSync:
             is_waiting: Whether training waits for the result.
 
         Returns:
-            The state and its donor, or None if no donor provided a state.
+            The state and its donors, or None if no donor provided a state.
+
+        Raises:
+            ConfigError: If the download cannot be stored, and training waits for it because it has no other weights.
         """
-        self.busy_donors = 0
+        self.fetcher.busy_donors = 0
         await self._members.refresh()
         members = await self._update_summaries(self._choose_donors(self._extrapolate_members()))
         count, began_s = len(self._find_donors(members)), time.monotonic()
         is_minority = 2 * count <= len(members) and not self._manager.view().needs_state
         if is_minority and (is_waiting or began_s < self._minority_s):
             return None
-        for donor in self._choose_donors(members):
-            asked_s = time.monotonic()
-            state = await self._fetch_from(donor)
-            if is_minority:
-                self._minority_s = began_s + (time.monotonic() - began_s) / DOWNLOAD_SHARE
-            elif state is not None:
-                self._download_s = time.monotonic() - asked_s
-                self._next_s = asked_s + self._download_s / DOWNLOAD_SHARE
-            if state is not None:
-                return Candidate(state, donor)
-        return None
+        if not (donors := self._choose_donors(members)):
+            return None
+        try:
+            candidate = await self.fetcher.fetch(donors)
+        except ConfigError as error:
+            if is_waiting and self._replica.weights_status != "trained":
+                raise
+            self._events.write(Skip(None, "failed", "state-sync", str(error)))
+            await self.fetcher.delete()  # This peer's own checkpoints are more important.
+            candidate = None
+        if is_minority:
+            self._minority_s = began_s + (time.monotonic() - began_s) / DOWNLOAD_SHARE
+        elif candidate is not None:
+            self._download_s = candidate.seconds
+            self._next_s = time.monotonic() + candidate.seconds * (1 / DOWNLOAD_SHARE - 1)
+        return candidate
 
     def _find_donors(self, members: list[Member]) -> dict[str, int]:
         return self._manager.find_donors(members, self._download_s / DOWNLOAD_SHARE)
@@ -364,7 +352,8 @@ class StateSync:
         previously rejected are listed last.
         """
         rejections = self._find_donors(members)
-        begun, now_s = self._download.donor, self._members.now()
+        begun = self.fetcher.donor
+        now_s = self._members.now()
 
         def order(donor: Member) -> tuple[bool, bool, int]:
             return donor.peer_id != begun, not is_fresh(donor, now_s), rejections[donor.peer_id]
@@ -402,66 +391,17 @@ class StateSync:
 
         return [member for member in await asyncio.gather(*map(ask, members)) if member is not None]
 
-    async def _fetch_from(self, donor: Member) -> State | None:
-        download, began_s = self._download, time.monotonic()
-        timeout_s = (DOWNLOAD_TIMEOUT_S + 8 * download.size_bytes / MIN_BITS_PER_S) * 2**self._timeouts
-        try:
-            async with asyncio.timeout(timeout_s):
-                state = await download.run(self._members, donor, self._on_progress)
-            self._check_download(state)
-        except TimeoutError:
-            self._timeouts = min(self._timeouts + 1, MAX_DOUBLINGS)
-            if not self._manager.view().needs_state:
-                self._manager.policy.reject(donor.peer_id, time.monotonic())
-            detail = f"the download did not finish within {duration(timeout_s)}; one of the two connections is too slow"
-            self._events.write(Skip(donor.peer_id, "failed", "state-sync", detail))
-            return None
-        except (ProtocolError, Unreachable) as error:
-            if isinstance(error, ProtocolError):
-                self.busy_donors += error.reason == "busy"
-                if error.reason == "shapes":
-                    self._mismatches[donor.peer_id] = error.detail
-                    self._mismatches = dict(list(self._mismatches.items())[-MAX_DONORS:])
-                    logger.warning("cannot train with peer %s: %s", donor.peer_id[:8], error.detail)
-                if error.reason in _INVALID_STATE:
-                    self._manager.policy.reject(donor.peer_id, time.monotonic())
-                if download.donor == donor.peer_id:
-                    download.clear()
-            self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
-            return None
-        self._events.write(StateDownload(donor.peer_id, state.round, download.size_bytes, time.monotonic() - began_s))
-        return state
-
-    def _check_download(self, state: State) -> None:
-        own_hash = self._replica.state.init_hash
-        # Partners would refuse exchanges with a peer that adopted this hash. The state would also never be replaced,
-        # because summaries contain only a prefix of the hash.
-        if state.init_hash != own_hash and state.init_hash[:16] in ("", own_hash[:16]):
-            raise ProtocolError("init-hash", "the donor's hash of the initial weights is invalid")
-        if state.inner and (flaw := self._replica.optimizer.check_state(state.inner)):  # type: ignore[attr-defined]
-            raise ProtocolError("malformed", f"the donor's inner optimizer state is invalid: {flaw}")
-
-    def _on_progress(self, donor: Member, done_bytes: int, size_bytes: int) -> None:
-        if (refusal := self._members.check_access(donor.peer_id)) is not None:
-            raise ProtocolError(refusal.reason, refusal.detail)
-        if donor.summary.generation < self._manager.view().generation:
-            raise ProtocolError("rollback", "the organizer rolled the run back during the download")
-        if time.monotonic() - self._progress_s > PROGRESS_S:
-            self._progress_s = time.monotonic()
-            done = f"{size(done_bytes)} of {size(size_bytes)}"
-            logger.info("downloading the state of peer %s: %s", donor.peer_id[:8], done)
-
     # ------------------------------------------------------------------ measuring and replacing
 
-    async def _consider(self, candidate: Candidate) -> bool:
-        """Validate a downloaded state, apply the replacement rule, and return whether the state was adopted."""
+    async def _consider(self, candidate: Candidate) -> Decision:
+        """Validate a downloaded state, apply the replacement rule, and delete the download unless it is still used."""
         donor, replica = candidate.donor.peer_id, self._replica
         await self._members.refresh()
         view = self._manager.view([candidate.donor, *await self._update_summaries([candidate.donor])])
         viewed_s = replica.clock.now()
 
-        def consider(cancelled: Callable[[], bool]) -> bool:
-            decision = self._manager.consider(candidate.state, donor, view, cancelled)
+        def consider(cancelled: Callable[[], bool]) -> Decision:
+            decision = self._manager.consider(candidate.state, donor, view, cancelled, candidate.helpers)
             # On a slow device, the swarm may complete further rounds while this peer evaluates and saves the models.
             round = self._round_after(decision.round, replica.clock.now() - viewed_s, candidate.donor)
             if decision.action != "keep" and round > decision.round:
@@ -471,10 +411,22 @@ class StateSync:
                 "rejoin": f"moving to the swarm's round {round} without adopting",
                 "keep": "rejected",
             }[decision.action]
-            detail = f"{outcome} the weights of peer {donor[:8]}: {decision.detail}"
+            others = f" and {counted(len(candidate.helpers), 'other')}" if candidate.helpers else ""
+            detail = f"{outcome} the weights of peer {donor[:8]}{others}: {decision.detail}"
             is_replaced = decision.action == "replace"
             self._events.write(StateDecision(replica.clock.round, donor, is_replaced, decision.reason, detail))
-            return is_replaced
+            return decision
 
-        with self._suspend_exchanges():
-            return await replica.queue.run(consider)
+        try:
+            with self._suspend_exchanges():
+                decision = await replica.queue.run(consider)
+        except asyncio.CancelledError:
+            # The job may still adopt what it has measured, so no later download may write to the same file.
+            await self.fetcher.delete()
+            raise
+        if decision.reason == "mixed":
+            self.fetcher.can_mix = False
+        else:
+            self.fetcher.can_mix |= decision.action == "replace"
+            await self.fetcher.delete()
+        return decision

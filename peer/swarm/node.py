@@ -60,9 +60,9 @@ from peer.replica.replica import Replica
 from peer.replica.validator import Validator
 from peer.run import Run
 from peer.statesync.run_config import RunConfigServer
+from peer.statesync.server import StateServer
 from peer.statesync.state_manager import StateManager
 from peer.statesync.sync import StateSync
-from peer.statesync.transfer import StateServer
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
@@ -147,7 +147,7 @@ class Node:
         self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lost)
         self.manager = StateManager(validator, self.checkpoints, capture)
         self.averager = Averager(config.bandwidth, self.members, self.replica, events, self._block_advice())
-        self.state_server = StateServer(self.replica, self.members)
+        self.state_server = StateServer(self.replica, self.members, home.path)
         self.sync = StateSync(self.members, self.manager, home, events, self.averager.suspend)
         self._server = RequestServer(
             self.members, self._run_config, self.averager, self.state_server, self._check_active

@@ -13,7 +13,7 @@ from peer.net.base import IncomingStream, refuse
 from peer.net.limits import ConnectionLimiter
 from peer.run import RESTRICTED
 from peer.statesync.run_config import RunConfigServer
-from peer.statesync.transfer import StateServer
+from peer.statesync.server import StateServer
 from peer.wire.peer_pb2 import Message
 
 

@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Message(_message.Message):
-    __slots__ = ("offer", "answer", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "piece", "summary_request", "summary", "run_request", "amendment_request", "amendment_update")
+    __slots__ = ("offer", "answer", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "block_request", "block_header", "piece", "summary_request", "summary", "run_request", "amendment_request", "amendment_update")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +19,8 @@ class Message(_message.Message):
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     STATE_REQUEST_FIELD_NUMBER: _ClassVar[int]
     STATE_HEADER_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HEADER_FIELD_NUMBER: _ClassVar[int]
     PIECE_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_REQUEST_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
@@ -36,13 +38,15 @@ class Message(_message.Message):
     outcome: Outcome
     state_request: StateRequest
     state_header: StateHeader
+    block_request: BlockRequest
+    block_header: BlockHeader
     piece: Piece
     summary_request: SummaryRequest
     summary: Summary
     run_request: RunRequest
     amendment_request: AmendmentRequest
     amendment_update: AmendmentUpdate
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ...) -> None: ...
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "summary")
@@ -163,34 +167,34 @@ class SummaryRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StateRequest(_message.Message):
-    __slots__ = ("protocol", "run_id", "snapshot_id", "offset", "weights_only")
+    __slots__ = ("protocol", "run_id", "exact", "skip_frozen", "snapshot_id")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
+    EXACT_FIELD_NUMBER: _ClassVar[int]
+    SKIP_FROZEN_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
-    OFFSET_FIELD_NUMBER: _ClassVar[int]
-    WEIGHTS_ONLY_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
-    snapshot_id: str
-    offset: int
-    weights_only: bool
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., snapshot_id: _Optional[str] = ..., offset: _Optional[int] = ..., weights_only: bool = ...) -> None: ...
+    exact: bool
+    skip_frozen: bool
+    snapshot_id: int
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exact: bool = ..., skip_frozen: bool = ..., snapshot_id: _Optional[int] = ...) -> None: ...
 
 class StateHeader(_message.Message):
-    __slots__ = ("snapshot_id", "round", "init_hash", "tensors", "tokens", "generation")
-    SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("round", "init_hash", "tensors", "tokens", "snapshot_id", "generation")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     INIT_HASH_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
-    snapshot_id: str
     round: int
     init_hash: str
     tensors: _containers.RepeatedCompositeFieldContainer[TensorEntry]
     tokens: int
+    snapshot_id: int
     generation: int
-    def __init__(self, snapshot_id: _Optional[str] = ..., round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., tokens: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., tokens: _Optional[int] = ..., snapshot_id: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
 
 class TensorEntry(_message.Message):
     __slots__ = ("name", "shape")
@@ -199,6 +203,18 @@ class TensorEntry(_message.Message):
     name: str
     shape: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class BlockRequest(_message.Message):
+    __slots__ = ("index",)
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    def __init__(self, index: _Optional[int] = ...) -> None: ...
+
+class BlockHeader(_message.Message):
+    __slots__ = ("round",)
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    def __init__(self, round: _Optional[int] = ...) -> None: ...
 
 class Piece(_message.Message):
     __slots__ = ("payload",)

@@ -272,7 +272,7 @@ RECORDS = st.fixed_dictionaries(
     optional={"version": st.just(Version()) | st.builds(Version, UINT64, st.text()), "expires_s": st.floats()},
 )
 HEADERS = st.fixed_dictionaries(
-    {"round": UINT64, "tokens": UINT64, "snapshot_id": st.text(), "init_hash": st.text()},
+    {"round": UINT64, "tokens": UINT64, "snapshot_id": UINT64, "init_hash": st.text().map("same".__add__) | st.text()},
     optional={"generation": UINT64},
 )
 FACTORS = st.sampled_from([0.0, 1.0]) | st.floats(-2, 2) | st.floats(width=32)

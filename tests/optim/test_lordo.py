@@ -1,4 +1,4 @@
-"""LoRDO, tested against its equations, singular vectors and torch's AdamW, and the transfer of its state."""
+"""LoRDO, tested against its equations, singular vectors and torch's AdamW."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ from peer.optim.lordo import (
     next_basis,
     rotate,
 )
-from peer.statesync.transfer import state_layout, unpack_state
 from peer.storage import checkpoint
 from tests.support.local_training import (
     LocalPeer,
@@ -294,54 +293,14 @@ def test_new_bases_come_from_the_local_update_without_deltas() -> None:
 # ---------------------------------------------------------------- in a swarm
 
 
-async def test_joiner_gets_the_low_rank_state_but_no_adamw_state(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, low_rank(tiny_run(rounds=4000), rank=4))
-    swarm.join("ann")
-    await swarm.until(lambda: len(swarm.events("ann", "round")) >= 2)
-    swarm.join("ben")
-    await swarm.until(lambda: swarm.events("ben", "round") and swarm.events("ben", "exchange"))
-    snapshot = swarm.daemons["ann"].swarm.node.state_server.snapshots[-1]
-    assert swarm.events("ben", "start")[0]["how"] == "caught-up"
-    shapes = {entry.name: tuple(entry.shape) for entry in snapshot.header.tensors if entry.name.startswith("inner/")}
-    assert shapes[f"inner/exp_avg/{ATTENTION}"] == (4, 48)
-    assert shapes[f"inner/basis/{ATTENTION}"] == (16, 4)
-    assert shapes[f"inner/step/{ATTENTION}"] == ()
-    assert not any("wte" in name for name in shapes)
-    await swarm.stop()
-    loaded = checkpoint.load(tmp_path / "ben", swarm.run.run_id)
-    assert loaded is not None
-    steps, mine = loaded.state.inner["step"], loaded.state.step
-    values = torch.frombuffer(snapshot.content, dtype=torch.float32)
-    given = unpack_state(values, state_layout(swarm.node("ann").replica))
-    assert int(steps[ATTENTION]) == int(given.inner["step"][ATTENTION]) + mine
-    assert int(steps["transformer.wte.weight"]) == mine
-
-
-@pytest.mark.parametrize(("slot", "factor"), [("basis", 1.1), ("exp_avg_sq", -1.0), ("step", -1.0)])
-@pytest.mark.parametrize("rank", [3, 1000])
-def test_trained_state_is_valid_and_corrupted_state_is_not(slot: str, factor: float, rank: int) -> None:
-    peer = LocalPeer(low_rank(tiny(), rank=rank)).train(3)
-    state = peer.replica.inner_state
-    assert peer.trainer.inner.check_state(state) is None
-    state[slot][ATTENTION] *= factor
-    assert f"{slot} of {ATTENTION}" in peer.trainer.inner.check_state(state)
-
-
-def test_a_donors_moments_cannot_dictate_a_large_step() -> None:
-    peer = LocalPeer(low_rank(tiny(), rank=3)).train(1)
-    state = peer.replica.inner_state
-    state["exp_avg"][ATTENTION].fill_(1e6)
-    assert peer.trainer.inner.check_state(state) is None
-    assert peer.train(1).replica.state.weights[ATTENTION].abs().max() < 1
-
-
-async def test_a_joiner_refuses_invalid_optimizer_state(tmp_path: Path) -> None:
+async def test_a_joiner_builds_its_own_low_rank_state(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, low_rank(tiny_run(rounds=4000), rank=4))
     swarm.join("ann")
     await swarm.train(2, "ann")
-    replica = swarm.daemons["ann"].swarm.node.replica
-    with replica.queue.owner:  # stops training, which would repair the basis
-        replica.inner_state["basis"][ATTENTION] *= 1.1
-        swarm.join("ben")
-        await swarm.until(lambda: "not orthonormal" in str([swarm.messages, swarm.events("ben")]))
+    swarm.join("ben")
+    await swarm.train(1, "ben")
+    assert swarm.events("ben", "start")[0]["how"] == "caught-up"
     await swarm.stop()
+    loaded = checkpoint.load(tmp_path / "ben", swarm.run.run_id)
+    assert loaded is not None
+    assert 0 < int(loaded.state.inner["step"][ATTENTION]) <= loaded.state.step

@@ -244,15 +244,14 @@ def test_after_an_all_reduce_all_peers_have_the_same_lordo_bases() -> None:
     assert all(torch.equal(basis, first) for basis in others)
 
 
-def test_a_joiner_downloads_its_donors_weights_anchor_and_lordo_bases() -> None:
-    world = make_world(replace(lordo("peerloom"), peers=2), changes=(Change(0, 1, False), Change(6, 1, True)))
+def test_a_joiner_downloads_its_donors_weights_and_anchor_in_two_bytes_per_parameter() -> None:
+    world = make_world(make_experiment("peerloom", peers=2), changes=(Change(0, 1, False), Change(6, 1, True)))
     simulate_gossip(world, 2)
     donor, joiner = world.peers
     assert (joiner.state.round, joiner.state.step) == (2, 0)
-    assert_close(joiner.state.weights, donor.state.weights, atol=0)
-    assert_close(joiner.state.anchor, donor.state.anchor, atol=0)
-    assert torch.equal(*bases(world))
-    assert 2 * world.model_bytes < donor.sent_bytes < 3 * world.model_bytes
+    assert_close(joiner.state.weights, donor.state.weights, atol=1e-3)
+    assert_close(joiner.state.anchor, donor.state.anchor, atol=2e-3)
+    assert 0.4 * world.model_bytes < donor.sent_bytes < 0.5 * world.model_bytes
 
 
 # ---------------------------------------------------------------- time

@@ -97,7 +97,7 @@ def test_a_donor_serves_its_current_weights_in_the_middle_of_a_round() -> None:
     donor = world.peers[0]
     world.compute_gradients([donor])
     donor.step()
-    assert_close(donor.serve_state()[0].weights, donor.state.weights, atol=0)
+    assert_close(donor.serve_state()[0].weights, donor.state.weights, atol=5e-4)  # A step moves them by 2e-3.
 
 
 @pytest.mark.parametrize(

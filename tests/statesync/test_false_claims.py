@@ -17,8 +17,9 @@ from peer.statesync.sync import BUSY_S
 from peer.swarm.node import MAX_SHARD_CHANGES
 from peer.wire.peer_pb2 import Message
 from tests.statesync.test_replacement import WEEK_S, at, model, view
-from tests.statesync.test_sync import Joiner, change_a_shape
+from tests.statesync.test_sync import change_a_shape
 from tests.support.fake_donor import RUN, FakeDonor, initial_weights, refuse_calls, start_donors
+from tests.support.joiner import Joiner
 from tests.support.memory_network import MemoryHub
 from tests.support.memory_swarm import MemorySwarm
 from tests.support.virtual_time import use_virtual_time
@@ -50,6 +51,28 @@ CASES = {
 @pytest.mark.parametrize(("swarm", "loss", "action", "round"), CASES.values(), ids=CASES)
 def test_progress_is_measured_or_confirmed(swarm: SwarmView, loss: float, action: str, round: int) -> None:
     assert decide(swarm, loss) == (action, round)
+
+
+@pytest.mark.parametrize(
+    ("reported", "loss", "reason"),
+    [
+        ((2.0, 2.0), 2.1, "untrained"),
+        ((2.0, 2.0), 3.0, "mixed"),
+        ((9.0, 2.0), 3.0, "mixed"),
+        ((2.0, 9.0), 3.0, "mixed"),
+        ((2.0, 0.1), 2.0, "mixed"),
+        ((9.0, 9.0), 9.0, "mixed"),
+        ((2.0, 2.0), None, "mixed"),
+    ],
+)
+def test_a_mixture_must_be_as_good_as_its_best_donor_and_counts_against_nobody(
+    reported: tuple[float, float], loss: float | None, reason: str
+) -> None:
+    policy, swarm = ReplacementPolicy(10.0), view(FRESH, *(at(40, each) for each in reported))
+    measured = None if loss is None else Validation(loss, 0, "another set")
+    swarm = replace(swarm, own=replace(FRESH, validation=Validation(5.5, 0, "another set")))
+    assert policy.decide(swarm, "0", measured, 0, helpers={"1"}).reason == reason
+    assert policy.find_donors(swarm, 1) == {"0": 0, "1": 0}
 
 
 def test_a_joiner_follows_a_majority_that_is_worse_than_the_initial_weights() -> None:

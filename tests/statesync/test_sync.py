@@ -1,27 +1,15 @@
-"""`peer.statesync.sync`: a joiner gets an exact copy of one donor's state despite failures."""
+"""`peer.statesync.sync`: a peer finds a donor and reaches the swarm's round despite failures."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 
-from peer.lm.manifest import Manifest
-from peer.membership.member_list import MemberList
-from peer.monitoring import event_log
-from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Record
-from peer.net.base import Stream
-from peer.replica.validator import Validator
-from peer.statesync.state_manager import StateManager
-from peer.statesync.sync import Candidate, StateSync
-from peer.statesync.transfer import MAX_SNAPSHOTS
-from peer.storage.home import Home
+from peer.statesync.server import MAX_READERS
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import (
     LAG,
@@ -29,85 +17,23 @@ from tests.support.fake_donor import (
     EndOfStream,
     FakeDonor,
     Fault,
-    die_after,
+    blocks_by_donor,
     is_state_of,
     refuse_calls,
     stall,
     start_donors,
-    weights_of,
 )
-from tests.support.forwarding_stream import ForwardingStream
-from tests.support.manual_replica import ManualReplica
-from tests.support.memory_network import MemoryHub, MemoryNetwork
+from tests.support.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner, PacedNetwork
+from tests.support.memory_network import MemoryHub
 from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
 from tests.support.virtual_time import use_virtual_time
-
-STATE_BYTES, PIECE_BYTES, PIECES = 63_488, 4096, 16
-
-KEPT = 12
-"""Number of chunks received before a download is interrupted."""
-
-Pace = Callable[[], Awaitable[object]]
-NO_PAUSE: Pace = partial(asyncio.sleep, 0)
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.statesync.transfer.PAUSE_S", 0.01)
-    monkeypatch.setattr("peer.statesync.transfer.PIECE_BYTES", PIECE_BYTES)
+    monkeypatch.setattr("peer.statesync.download.PAUSE_S", 0.01)
+    monkeypatch.setattr("peer.statesync.blocks.BLOCK_ELEMENTS", BLOCK_ELEMENTS)
     monkeypatch.setattr("peer.statesync.sync.FIRST_PAUSE_S", 0.1)
-
-
-class PacedNetwork(MemoryNetwork):
-    """Waits for `pace` before every message of a stream except the first, and counts received `pieces`."""
-
-    def __init__(self, hub: MemoryHub, name: str, pace: Pace) -> None:
-        super().__init__(hub, name)
-        self.pace = pace
-        self.pieces = 0
-
-    async def dial(self, address: str, timeout_s: float) -> Stream:
-        return _PacedStream(self, await super().dial(address, timeout_s))
-
-
-class _PacedStream(ForwardingStream):
-    def __init__(self, network: PacedNetwork, stream: Stream) -> None:
-        super().__init__(stream)
-        self._network = network
-
-    async def receive(self, timeout_s: float) -> Message | None:
-        if self.received_bytes:
-            await self._network.pace()
-        message = await super().receive(timeout_s)
-        if message is not None and message.HasField("piece"):
-            self._network.pieces += 1
-        return message
-
-
-class Joiner:
-    """A peer without a state."""
-
-    def __init__(
-        self, hub: MemoryHub, folder: Path, name: str = "new", pace: Pace = NO_PAUSE, run: Manifest = RUN
-    ) -> None:
-        self.network, self.home = PacedNetwork(hub, name, pace), Home(folder / name)
-        self.home.create()
-        self.replica, events = ManualReplica(run, weights_of(0)), EventLog(self.home.events)
-        self.replica.weights_status, self.replica.is_active = "initial", False
-        manager = StateManager(Validator(self.replica, lambda: 1.0, events.write))
-        self.members = MemberList(self.network, run)
-        self.sync = StateSync(self.members, manager, self.home, events)
-
-    async def fetch(self) -> Candidate:
-        """Download a state, retrying while donors are busy."""
-        await self.network.start(refuse_calls)
-        while (found := await self.sync.fetch()) is None:
-            assert self.sync.busy_donors
-            await asyncio.sleep(0.1)
-        return found
-
-    def events(self, kind: str) -> list[Record]:
-        return [event for event in event_log.read(self.home.events) if event["event"] == kind]
 
 
 async def test_joiner_late_in_the_first_round_gets_the_current_weights(tmp_path: Path) -> None:
@@ -122,22 +48,11 @@ async def test_joiner_late_in_the_first_round_gets_the_current_weights(tmp_path:
     assert await joiner.sync.fetch() is None  # a peer that is already training is not behind
     joiner.replica.weights_status = "initial"
     found = await joiner.sync.fetch()
-    assert found is not None and found.state.round == 0
-    assert all(torch.equal(found.state.weights[name], weight) for name, weight in ann.state.weights.items())
+    assert found is not None and is_state_of(found.state, ann)
+    torch.testing.assert_close(found.state.anchor, ann.state.anchor, rtol=0, atol=1e-3)
 
 
 # ---------------------------------------------------------------- donors that fail
-
-
-async def test_full_state_comes_from_the_next_donor_after_one_dies(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    ann, ben = await start_donors(hub, ann=12, ben=11)
-    ann.fault = die_after(PIECES // 2)
-    joiner = Joiner(hub, tmp_path)
-    found = await joiner.fetch()
-    assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
-    assert [(skip["partner"], skip["reason"]) for skip in joiner.events("skip")] == [("ann", "state-sync")]
-    assert joiner.events("state-sync")[0]["size_bytes"] == STATE_BYTES
 
 
 async def send_nan(donor: FakeDonor, message: Message) -> None:
@@ -165,6 +80,16 @@ async def omit_the_init_hash(donor: FakeDonor, message: Message) -> None:
         message.state_header.init_hash = ""
 
 
+async def change_the_generation(donor: FakeDonor, message: Message) -> None:
+    if message.HasField("state_header"):
+        message.state_header.generation += 1
+
+
+async def omit_the_block_header(donor: FakeDonor, message: Message) -> None:
+    if message.HasField("block_header"):
+        message.Clear()
+
+
 @pytest.mark.parametrize(
     ("fault", "detail"),
     [
@@ -174,6 +99,8 @@ async def omit_the_init_hash(donor: FakeDonor, message: Message) -> None:
         (stall, "the remote peer sent no data"),
         (change_a_shape, "shapes: "),
         (omit_the_init_hash, "init-hash: "),
+        (change_the_generation, "rollback: "),
+        (omit_the_block_header, "malformed: "),
     ],
 )
 async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_asked(
@@ -196,7 +123,8 @@ async def test_trickling_donor_times_out(tmp_path: Path, monkeypatch: pytest.Mon
     hub = MemoryHub()
     eve, ben = await start_donors(hub, eve=12, ben=11)
     eve.fault = lambda donor, message: asyncio.sleep(19)  # just within the timeout of each message
-    assert is_state_of((await Joiner(hub, tmp_path).fetch()).state, ben)
+    found = await Joiner(hub, tmp_path).fetch()
+    assert found.donor.peer_id == "ben" and blocks_by_donor(found.state, eve, ben) == {"eve": 7, "ben": BLOCKS - 7}
 
 
 async def test_a_donor_with_an_implausible_round_is_not_asked(tmp_path: Path) -> None:
@@ -253,75 +181,11 @@ async def test_without_a_donor_a_peer_continues_from_its_own_state_and_reports_t
     assert [event["round"] for event in swarm.events("ben", "round")] == [1, 2]
 
 
-# ---------------------------------------------------------------- interrupted downloads
-
-
-async def interrupt_download(hub: MemoryHub, folder: Path) -> Joiner:
-    """Start a download, and disconnect the joiner after `KEPT` chunks."""
-    enough = asyncio.Event()
-
-    async def pace() -> None:
-        if joiner.network.pieces == KEPT and not enough.is_set():
-            enough.set()
-            await asyncio.Event().wait()
-
-    joiner = Joiner(hub, folder, pace=pace)
-    fetching = asyncio.create_task(joiner.fetch())
-    async with asyncio.timeout(DEADLINE_S):
-        await enough.wait()
-    hub.kill("new")
-    fetching.cancel()
-    await asyncio.wait({fetching})
-    return joiner
-
-
-async def test_an_interrupted_download_resumes_from_the_same_donor(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    ann, ben = await start_donors(hub, ann=12, ben=11)
-    joiner = await interrupt_download(hub, tmp_path)
-    await ben.publish(15)  # it would be asked first by now
-    assert is_state_of((await joiner.fetch()).state, ann)
-    assert (joiner.network.pieces, ben.served) == (PIECES, 0)
-
-
-async def test_chunks_of_two_snapshots_are_never_mixed(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    ann, ben = await start_donors(hub, ann=12, ben=11)
-    joiner = await interrupt_download(hub, tmp_path)
-    ann.server.snapshots.clear()  # as after a restart of the donor
-    ann.state.weights, ann.state.round = ben.state.anchor, 13
-    found = await joiner.fetch()
-    assert found.donor.peer_id == "ann" and is_state_of(found.state, ann)
-    joiner = await interrupt_download(hub, tmp_path)
-    hub.kill("ann")
-    found = await joiner.fetch()
-    assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
-
-
-async def test_a_donor_keeps_snapshots_for_disconnected_readers_but_never_more_than_two(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    (ann,) = await start_donors(hub, ann=12)
-    joiner = await interrupt_download(hub, tmp_path)
-    for number in range(4):  # other joiners get newer ones
-        ann.state.round += LAG
-        await ann.publish(ann.state.round)
-        found = await Joiner(hub, tmp_path, f"other{number}").fetch()
-        assert found.state.round == ann.state.round
-        ann.server.drop_unused()
-        assert len(ann.server.snapshots) == MAX_SNAPSHOTS
-    found = await joiner.fetch()
-    assert found.state.round == 12
-    assert joiner.network.pieces == PIECES
-
-
 # ---------------------------------------------------------------- during training
 
 
 @pytest.mark.slow
-async def test_twenty_concurrent_joiners_get_the_state_while_their_donors_train(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tests.support.memory_network.PIPE_BYTES", 4096)  # donors notice that a joiner does not read
+async def test_twenty_concurrent_joiners_get_the_state_while_their_donors_train(tmp_path: Path) -> None:
     swarm, donors = MemorySwarm(tmp_path, tiny_run(rounds=100_000)), ("ann", "ben")
     for name in donors:
         swarm.join(name)
@@ -339,13 +203,12 @@ async def test_twenty_concurrent_joiners_get_the_state_while_their_donors_train(
     exchanges = {name: len(swarm.events(name, "exchange")) for name in donors}
     await swarm.until(lambda: all(len(swarm.events(name, "round")) >= rounds[name] + 20 for name in donors))
     await swarm.until(lambda: all(len(swarm.events(name, "exchange")) > exchanges[name] for name in donors))
-    assert all(len(swarm.node(name).state_server.snapshots) <= MAX_SNAPSHOTS for name in donors)
+    assert all(len(set(swarm.node(name).state_server.readers)) <= MAX_READERS for name in donors)
 
     gate.set()
     async with asyncio.timeout(DEADLINE_S):
         assert all([(await task).state.round > 0 for task in fetching])
     assert all(len(joiner.events("state-sync")) == 1 for joiner in joiners)
-    assert all(len(swarm.node(name).state_server.snapshots) <= MAX_SNAPSHOTS for name in donors)
     await swarm.stop()
 
 
@@ -370,14 +233,14 @@ async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains
     swarm = MemorySwarm(tmp_path, run)  # where only the donors reach new rounds
     donors = await start_donors(swarm.hub, run, ann=10, ben=10, cat=10)
 
-    async def advance(rounds: int = 2) -> None:
+    async def advance(rounds: int = 1) -> None:
         for donor in donors:
             donor.state.round += rounds
             await donor.publish(donor.state.round)
 
-    swarm.join("dan", network=PacedNetwork(swarm.hub, "dan", advance))  # two rounds per chunk
+    swarm.join("dan", network=PacedNetwork(swarm.hub, "dan", advance))  # two rounds per block
     await swarm.until(lambda: bool(swarm.events("dan", "start")))
-    assert swarm.events("dan", "start")[0]["round"] == donors[0].state.round >= 10 + 2 * PIECES
+    assert swarm.events("dan", "start")[0]["round"] == donors[0].state.round >= 10 + 2 * BLOCKS
 
     # It falls behind again, and downloads while it trains.
     await advance(3 * LAG)
@@ -386,7 +249,7 @@ async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains
     await swarm.until(lambda: clock.round == donors[0].state.round)
     downloads = swarm.events("dan", "state-sync")
     assert len(downloads) == 2
-    assert downloads[1]["round"] <= clock.round - 2 * PIECES
+    assert downloads[1]["round"] <= clock.round - 2 * BLOCKS
     await swarm.stop()
 
 

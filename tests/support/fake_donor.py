@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import tempfile
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 import torch
+from torch.nn.utils import parameters_to_vector
 
 from peer.core.liveness import LIFE_S
 from peer.core.member import Claims, Member
@@ -20,7 +24,8 @@ from peer.lm.models import causal_lm
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
 from peer.run import Run
-from peer.statesync.transfer import StateServer, weights_layout
+from peer.statesync import blocks
+from peer.statesync.server import StateServer
 from peer.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
@@ -42,11 +47,8 @@ def weights_of(seed: int) -> Tensors:
     return {name: weight + 0.05 * initial_weights(1000 + seed)[name] for name, weight in initial_weights(0).items()}
 
 
-WEIGHTS_LAYOUT = weights_layout(State(weights_of(0)))
-
-
 class FakeDonor:
-    """A peer that serves its state. `served` counts downloads; `fault` is called before each message is sent."""
+    """A peer that serves its state. `served` counts streams; `fault` is called before each message is sent."""
 
     def __init__(self, hub: MemoryHub, name: str, seed: int, round: int, run: Run = RUN) -> None:
         self.hub, self.name, self.run = hub, name, run
@@ -64,7 +66,7 @@ class FakeDonor:
     def serve_run(self, run: Run) -> None:
         """Serve the state under the given run."""
         self.replica.run = run
-        self.server = StateServer(self.replica, self.members)
+        self.server = StateServer(self.replica, self.members, Path(tempfile.gettempdir()))
 
     async def start(self) -> None:
         """Accept requests, and publish a record."""
@@ -122,15 +124,19 @@ async def refuse_calls(stream: Stream) -> None:
     """Serve nothing."""
 
 
+def blocks_by_donor(state: State, *donors: FakeDonor) -> Counter[str]:
+    """Count the blocks whose weights equal those of each donor, up to rounding. "?" counts the other blocks."""
+    own, *others = (parameters_to_vector(each.weights.values()) for each in (state, *(each.state for each in donors)))
+    is_close = (torch.stack(others) - own).abs() <= 1e-3  # (donor, element)
+    matches = [block.all(dim=1).tolist() for block in torch.split(is_close, blocks.BLOCK_ELEMENTS, dim=1)]
+    return Counter(donors[each.index(True)].name if any(each) else "?" for each in matches)
+
+
 def is_state_of(state: State, donor: FakeDonor) -> bool:
-    """Return whether a downloaded state is bitwise identical to the donor's."""
+    """Return whether a downloaded state has the donor's round, identity and weights."""
     theirs = donor.state
-    return (
-        state.round == theirs.round
-        and state.init_hash == theirs.init_hash
-        and all(torch.equal(state.weights[name], each) for name, each in theirs.weights.items())
-        and all(torch.equal(state.anchor[name], each) for name, each in theirs.anchor.items())
-    )
+    is_described = (state.round, state.init_hash) == (theirs.round, theirs.init_hash)
+    return is_described and blocks_by_donor(state, donor).keys() == {donor.name}
 
 
 # ---------------------------------------------------------------- faults

@@ -37,7 +37,7 @@ from peer.statesync import run_config
 from peer.wire import peer_pb2 as wire
 from tests.support.fuzz_exchange import corrupt_exchange
 from tests.support.fuzz_input import SEEDS, damaged, worded
-from tests.support.fuzz_statesync import ANSWERS, REQUEST, ask_donor, download
+from tests.support.fuzz_statesync import ANSWERS, REQUESTS, ask_donor, download
 
 HANDFUL = 25
 """Number of inputs per Hypothesis draw; batching is much faster."""
@@ -227,7 +227,7 @@ PARSERS = (
         (ProtocolError, DecodeError),
         cost=15,
     ),
-    Parser("state request", worded(REQUEST), lambda drawn: asyncio.run(ask_donor(drawn)), cost=10),
+    Parser("state request", REQUESTS, lambda drawn: asyncio.run(ask_donor(*drawn)), cost=10),
     Parser("state", ANSWERS, lambda drawn: asyncio.run(download(*drawn)), (ProtocolError, Unreachable), cost=10),
     Parser("manifest", damaged(MANIFESTS).map(_text), Manifest.parse, (ConfigError,), cost=3),
     Parser("model config", damaged([LLAMA.encode()]).map(_text), configs.resolve_config, (ConfigError,)),

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import torch
 from hypothesis import strategies as st
 
 from peer.core.member import Member
+from peer.core.state import State
 from peer.core.version import PROTOCOL
-from peer.errors import ProtocolError
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Serve
 from peer.run import Run
-from peer.statesync.transfer import Download, StateServer
-from peer.wire.peer_pb2 import Message, Piece, StateHeader, StateRequest, TensorEntry
+from peer.statesync.blocks import Layout
+from peer.statesync.download import Download
+from peer.statesync.server import StateServer
+from peer.statesync.state_file import StateFile
+from peer.statesync.transfer import receive_answer
+from peer.wire.peer_pb2 import BlockHeader, BlockRequest, Message, Piece, StateHeader, StateRequest, TensorEntry
 from tests.support.fuzz_input import worded
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_network import MemoryHub, MemoryNetwork
@@ -25,16 +31,24 @@ TIMEOUT_S = 20.0
 RUN = Run("test", rounds=100, inner_steps=4)
 SHAPES: dict[str, tuple[int, ...]] = {"w": (4, 3), "bias": (5,)}
 REQUEST = StateRequest(protocol=PROTOCOL, run_id=RUN.run_id)
-PAYLOAD = torch.arange(17, dtype=torch.float32).numpy().tobytes()
+REQUESTS = st.tuples(worded(REQUEST), st.just(BlockRequest())) | st.tuples(st.just(REQUEST), worded(BlockRequest()))
+"""A joiner's messages, one of which is corrupted."""
+
+WEIGHTS = {name: torch.ones(shape) for name, shape in SHAPES.items()}
+LAYOUT = Layout.of(State(WEIGHTS))
 HEADER = StateHeader(
-    snapshot_id="s",
     round=7,
     init_hash="0" * 64,
     tensors=[TensorEntry(name=f"weights/{name}", shape=shape) for name, shape in SHAPES.items()],
 )
-PIECE = Piece(payload=PAYLOAD)
-ANSWERS = st.tuples(worded(HEADER), st.just(PIECE)) | st.tuples(st.just(HEADER), worded(PIECE))
-"""A donor's messages: a corrupted header and a valid chunk, or vice versa."""
+BLOCK = BlockHeader(round=7)
+PIECE = Piece(payload=LAYOUT.encode(LAYOUT.read(State(WEIGHTS, WEIGHTS), 0)))
+ANSWERS = st.one_of(
+    st.tuples(worded(HEADER), st.just(BLOCK), st.just(PIECE)),
+    st.tuples(st.just(HEADER), worded(BLOCK), st.just(PIECE)),
+    st.tuples(st.just(HEADER), st.just(BLOCK), worded(PIECE)),
+)
+"""A donor's messages, one of which is corrupted."""
 
 
 @asynccontextmanager
@@ -54,26 +68,30 @@ async def _network_with_donor(serve: Serve) -> AsyncIterator[MemoryNetwork]:
         raise error
 
 
-async def download(header: StateHeader, piece: Piece) -> None:
+async def download(header: StateHeader, block: BlockHeader, piece: Piece) -> None:
     """Download the state from a donor that sends the given messages."""
 
     async def serve(stream: IncomingStream) -> None:
         await stream.receive(TIMEOUT_S)
         await stream.send(Message(state_header=header), TIMEOUT_S)
-        await stream.send(Message(piece=piece), TIMEOUT_S)
+        if await stream.receive(TIMEOUT_S) is not None:
+            await stream.send(Message(block_header=block), TIMEOUT_S)
+            await stream.send(Message(piece=piece), TIMEOUT_S)
 
     async with _network_with_donor(serve) as network:
-        expected = {entry.name: tuple(entry.shape) for entry in HEADER.tensors}
-        donor = Member(RUN.run_id, "ann", ("ann:1",), 7, 0, 0.0)
-        download = Download(RUN, expected)
-        state = await download._resume(MemberList(network, RUN), donor, lambda *_: None)  # without retries
+        with tempfile.TemporaryDirectory() as folder:
+            donor = Member(RUN.run_id, "ann", ("ann:1",), 7, 0, 0.0)
+            download = Download(network, RUN, StateFile(Path(folder, "state"), LAYOUT), lambda *_: None)
+            await download._call(donor)  # without retries
+            state = download.state(donor)
     assert {name: tuple(weight.shape) for name, weight in state.weights.items()} == SHAPES
+    assert state.is_finite
 
 
-async def ask_donor(request: StateRequest) -> None:
+async def ask_donor(request: StateRequest, block: BlockRequest) -> None:
     """Send a request to a real donor; raises `ProtocolError` if it refuses."""
     replica = ManualReplica(RUN, {name: torch.zeros(shape) for name, shape in SHAPES.items()}, 9)
-    donor = StateServer(replica, MemberList(MemoryNetwork(MemoryHub(), "ann"), RUN))
+    donor = StateServer(replica, MemberList(MemoryNetwork(MemoryHub(), "ann"), RUN), Path(tempfile.gettempdir()))
 
     async def serve(stream: IncomingStream) -> None:
         message = await stream.receive(TIMEOUT_S)
@@ -83,10 +101,8 @@ async def ask_donor(request: StateRequest) -> None:
     async with _network_with_donor(serve) as network:
         stream = await network.dial("ann:1", TIMEOUT_S)
         await stream.send(Message(state_request=request), TIMEOUT_S)
-        answer = await stream.receive(TIMEOUT_S)
+        await stream.send(Message(block_request=block), TIMEOUT_S)
+        answers = [await receive_answer(stream, TIMEOUT_S) for _ in range(3)]
         await stream.close()
-    assert isinstance(answer, Message)
-    if answer.HasField("abort"):
-        raise ProtocolError(answer.abort.reason, answer.abort.detail)
-    assert answer.HasField("state_header")
-    assert not any(snapshot.readers for snapshot in donor.snapshots)
+    assert [answer and answer.WhichOneof("body") for answer in answers] == ["state_header", "block_header", "piece"]
+    assert not donor.readers

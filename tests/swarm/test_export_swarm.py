@@ -66,10 +66,10 @@ LIAR = """
 import torch
 from peer.cli.main import main
 from peer.replica.replica import Replica
-from peer.statesync import transfer
+from peer.statesync.blocks import Layout
 
-pack_state = transfer.pack_state
-transfer.pack_state = lambda replica: torch.randn_like(pack_state(replica))
+encode = Layout.encode
+Layout.encode = lambda layout, values: encode(layout, [list(map(torch.randn_like, each)) for each in values])
 Replica.work_weight = 1e15
 main()
 """

@@ -19,7 +19,7 @@ from peer.net.base import IncomingStream
 from peer.optim.outer import OuterConfig
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from peer.wire.peer_pb2 import Message, Offer, StateRequest
+from peer.wire.peer_pb2 import BlockRequest, Message, Offer, StateRequest
 from tests.support.fake_donor import start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.waiting import wait_until
@@ -114,9 +114,10 @@ async def test_a_joiner_continues_with_the_donors_weights_momentum_and_round(swa
     swarm.join("ben")
     await swarm.until(lambda: swarm.events("ben", "start"))
     (download,), (start,) = swarm.events("ben", "state-sync"), swarm.events("ben", "start")
-    snapshot = swarm.node("ann").state_server.snapshots[-1]
     assert start["how"] == "caught-up"
-    assert snapshot.header.round == download["round"] <= start["round"]  # the donor may have advanced since
+    assert 3 <= download["round"] <= start["round"]  # the donor may have advanced since
+    assert download["size_bytes"] <= 2 * start["parameters"]
+    assert not Home(swarm.folder / "ben").download.exists()
     await swarm.until(lambda: swarm.events("ben", "exchange") and swarm.events("ben", "round"))
     await swarm.until(lambda: swarm.events("ben", "checkpoint"))  # after a crash it need not be downloaded again
     assert swarm.events("ben", "checkpoint")[0]["round"] == start["round"]
@@ -170,7 +171,8 @@ async def test_peer_that_leaves_during_a_checkpoint_saves_again_afterwards(
 
 
 @pytest.mark.slow
-async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm) -> None:
+async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peer.statesync.server.PIECE_BYTES", 1024)
     swarm.join("ann")
     await swarm.train(1, "ann")
     donor, sent = swarm.node("ann").state_server, []
@@ -189,14 +191,14 @@ async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm) -> None:
                 await swarm.until(lambda: donor._closed)
 
         async def receive(self, timeout_s: float) -> Message | None:
-            raise NotImplementedError
+            return Message(block_request=BlockRequest(index=0))
 
         async def close(self) -> None:
             pass
 
     request = StateRequest(protocol=PROTOCOL, run_id=swarm.run.run_id)
     await donor.serve(JoinerStream(), request)
-    assert sent == ["state_header", *["piece"] * 3, "abort"]
+    assert sent == ["state_header", "block_header", *["piece"] * 3, "abort"]
     await swarm.stop()
 
 

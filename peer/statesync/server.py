@@ -1,0 +1,223 @@
+"""Serve the blocks of this peer's state while it trains.
+
+A joiner gets each block from the live state, so a donor keeps no copy and holds the weights lock no longer than an
+exchange does. The blocks of a download therefore belong to different steps, a difference that training soon removes. An
+export is not trained any further, so exact requests are served from a snapshot on disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from peer.core.state import State
+from peer.errors import ProtocolError, Refusal
+from peer.membership.member_list import MemberList
+from peer.net.base import IncomingStream, Stream, refuse
+from peer.replica.replica import Replica
+from peer.replica.step_queue import WeightsView
+from peer.statesync.blocks import BlockValues, Layout
+from peer.statesync.state_file import Source, StateFile
+from peer.statesync.transfer import IDLE_TIMEOUT_S, PIECE_BYTES, SLOW_TIMEOUT_S, check_request
+from peer.system import files
+from peer.wire.peer_pb2 import BlockHeader, Message, Piece, StateHeader, StateRequest, TensorEntry
+
+MAX_READERS = 8
+"""Maximum number of peers that download at the same time. Further requests are refused as "busy"."""
+
+SNAPSHOT_BYTES_PER_S = 1_000_000
+"""Maximum average rate at which other peers can make this peer write snapshots. Until then, a snapshot is reused."""
+
+CLEANUP_INTERVAL_S = 1.0
+
+FIRST_ROUND = 0.25
+"""Fraction of the first round during which a peer's weights still count as the initial weights."""
+
+_STOPPING = Refusal("stopping", "this peer is leaving the swarm; try another peer")
+_BUSY = Refusal("busy", "this peer is serving too many downloads; try another peer or retry later")
+
+
+@dataclass(eq=False)
+class Snapshot:
+    """A copy of the model whose tensors are mapped from a deleted file.
+
+    Attributes:
+        revision: `Replica.revision` at the time of the copy.
+        last_read_s: Value of `time.monotonic` when the last reader left.
+        readers: Number of streams that are reading the snapshot.
+    """
+
+    snapshot_id: int
+    state: State
+    revision: int
+    last_read_s: float
+    readers: int = 0
+
+
+class StateServer:
+    """Serves this peer's state to joiners and exports.
+
+    Args:
+        replica: The replica whose state is served.
+        members: Provides the access list.
+        folder: An existing folder on the disk that holds the snapshot.
+
+    Attributes:
+        readers: Peer ids of the current readers, with one entry per open stream.
+        snapshot: The only snapshot, if there is one.
+    """
+
+    def __init__(self, replica: Replica, members: MemberList, folder: Path) -> None:
+        self._run = replica.run
+        self._replica = replica
+        self._members = members
+        self._folder = folder
+        self._view = WeightsView(replica.state, replica.lock)
+        self.readers: list[str] = []
+        self.snapshot: Snapshot | None = None
+        self._next_snapshot_s = 0.0
+        self._live_id = secrets.randbits(63)
+        self._snapshot_lock = asyncio.Lock()
+        self._encoding_lock = asyncio.Lock()  # All readers together occupy at most one thread.
+        self._closed = False
+
+    async def serve(self, stream: IncomingStream, request: StateRequest) -> None:
+        """Send the header, and then each block that the reader requests.
+
+        Raises:
+            Unreachable: If the connection to the reader is lost.
+        """
+        busy = _BUSY if len({*self.readers} - {stream.peer_id}) >= MAX_READERS else None
+        if refusal := check_request(request, self._run.run_id) or busy:
+            await refuse(stream, refusal)
+            return
+        self.readers.append(stream.peer_id)
+        snapshot = None
+        try:
+            if request.exact and not self._replica.is_final:
+                snapshot = await self._open_snapshot(request.snapshot_id)
+            await self._send_state(stream, request, snapshot)
+        except ProtocolError as error:
+            await refuse(stream, Refusal(error.reason, error.detail))
+        finally:
+            self.readers.remove(stream.peer_id)
+            if snapshot is not None:
+                snapshot.readers -= 1
+                snapshot.last_read_s = time.monotonic()
+
+    async def serve_summary(self, stream: Stream) -> None:
+        """Send the current summary of the state.
+
+        Raises:
+            Unreachable: If the connection to the caller is lost.
+        """
+        summary = self._replica.summary
+        if summary.round == 0 and self._replica.clock.fraction < FIRST_ROUND:
+            summary = replace(summary, weights="initial")
+        await stream.send(Message(summary=summary.to_wire()), IDLE_TIMEOUT_S)
+
+    async def run(self) -> None:
+        """Free an unused snapshot periodically until cancelled. Cancellation ends all downloads in progress."""
+        self._closed = False
+        try:
+            while True:
+                await asyncio.sleep(CLEANUP_INTERVAL_S)
+                self.drop_unused()
+        finally:
+            self._closed = True
+            self.snapshot = None
+
+    def drop_unused(self) -> None:
+        """Free the snapshot if a new reader would not get it, and its last reader has had time to reconnect."""
+        snapshot = self.snapshot
+        if snapshot is None or snapshot.readers:
+            return
+        if time.monotonic() >= max(self._next_snapshot_s, snapshot.last_read_s + SLOW_TIMEOUT_S):
+            self.snapshot = None
+
+    # ------------------------------------------------------------------ blocks
+
+    async def _send_state(self, stream: IncomingStream, request: StateRequest, snapshot: Snapshot | None) -> None:
+        revision = self._replica.revision
+        state = snapshot.state if snapshot else self._replica.state
+        layout = Layout.of(state, request.exact, request.skip_frozen)
+        header = StateHeader(
+            round=state.round,
+            generation=state.generation,
+            init_hash=state.init_hash,
+            tensors=[TensorEntry(name=name, shape=shape) for name, shape in layout.shapes.items()],
+            tokens=state.work,
+        )
+        if request.exact:
+            header.snapshot_id = snapshot.snapshot_id if snapshot else self._live_id + revision
+        await stream.send(Message(state_header=header), IDLE_TIMEOUT_S)
+        while (message := await stream.receive(SLOW_TIMEOUT_S)) is not None:
+            index = message.block_request.index
+            if not message.HasField("block_request") or index >= len(layout.blocks):
+                raise ProtocolError("malformed", "expected a request for a block of the state")
+            async with self._encoding_lock:
+                payload = await asyncio.to_thread(self._encode, layout, state, index)
+            if snapshot is None and self._replica.revision != revision:
+                return  # The state has been replaced. The reader reconnects and checks the new header.
+            await stream.send(Message(block_header=BlockHeader(round=state.round)), IDLE_TIMEOUT_S)
+            for at in range(0, len(payload), PIECE_BYTES):
+                if refusal := self._members.check_access(stream.peer_id) or (_STOPPING if self._closed else None):
+                    raise ProtocolError(refusal.reason, refusal.detail)
+                await stream.send(Message(piece=Piece(payload=payload[at : at + PIECE_BYTES])), IDLE_TIMEOUT_S)
+
+    def _encode(self, layout: Layout, state: State, index: int) -> bytes:
+        return layout.encode(self._read(layout, state, index))
+
+    def _read(self, layout: Layout, state: State, index: int) -> BlockValues:
+        """Copy a block to the CPU. The weights lock is held only for a copy on the device.
+
+        Raises:
+            ProtocolError: If the device runs out of memory.
+        """
+        if state is not self._replica.state:
+            return layout.read(state, index)
+        with self._view.computing():
+            with self._replica.lock.for_read():
+                values = layout.read(state, index)
+            return [[tensor.cpu() for tensor in tensors] for tensors in values]
+
+    # ------------------------------------------------------------------ the snapshot
+
+    async def _open_snapshot(self, wanted: int) -> Snapshot | None:
+        """Add a reader to a recent snapshot or to the wanted one. Return None if the live state has to be served."""
+        async with self._snapshot_lock:
+            snapshot = self.snapshot
+            is_due = time.monotonic() >= self._next_snapshot_s
+            is_reusable = snapshot is not None and (snapshot.snapshot_id == wanted or not is_due)
+            if not is_reusable and is_due and not (snapshot and snapshot.readers):
+                snapshot = self.snapshot = None  # Free its disk space first.
+                layout = Layout.of(self._replica.state, is_exact=True)
+                self._next_snapshot_s = time.monotonic() + layout.size_bytes / SNAPSHOT_BYTES_PER_S
+                with suppress(OSError):
+                    await asyncio.to_thread(self._take_snapshot, layout)
+                snapshot = self.snapshot
+            elif not is_reusable:
+                return None
+            if snapshot is None or snapshot.revision != self._replica.revision:
+                return None
+            snapshot.readers += 1
+            return snapshot
+
+    def _take_snapshot(self, layout: Layout) -> None:
+        """Copy the model block by block, which takes seconds instead of the minutes of a download."""
+        revision = self._replica.revision
+        live = self._replica.state
+        with files.scratch_folder(str(self._folder)) as folder:
+            file = StateFile(folder / "snapshot", layout)
+            for index in range(len(layout.blocks)):
+                if self._closed:
+                    return
+                file.write(index, self._read(layout, live, index), Source(""))
+            state = replace(
+                file.map(), round=live.round, generation=live.generation, init_hash=live.init_hash, work=live.work
+            )
+        self.snapshot = Snapshot(1 + secrets.randbits(63), state, revision, time.monotonic())
