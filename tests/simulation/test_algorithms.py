@@ -245,7 +245,7 @@ def test_after_an_all_reduce_all_peers_have_the_same_lordo_bases() -> None:
 
 
 def test_a_joiner_downloads_its_donors_weights_and_anchor_in_two_bytes_per_parameter() -> None:
-    world = make_world(make_experiment("peerloom", peers=2), changes=(Change(0, 1, False), Change(6, 1, True)))
+    world = make_world(make_experiment("peerloom", 0, peers=2), changes=(Change(0, 1, False), Change(6, 1, True)))
     simulate_gossip(world, 2)
     donor, joiner = world.peers
     assert (joiner.state.round, joiner.state.step) == (2, 0)
