@@ -29,9 +29,9 @@ import psutil
 import torch
 
 from peer.errors import ConfigError
-from peer.lm.manifest import Manifest
 from peer.monitoring.event_log import Tail
 from peer.monitoring.events import Record
+from peer.run import Run
 from peer.storage.home import Home
 from peer.system.cpu import release_freed_memory
 from peer.system.subprocesses import ChildProcess, core_count
@@ -249,7 +249,7 @@ class EmulatedSwarm:
     Use it as a context manager, which kills all processes on exit. `lines` describes the peers' connections.
     """
 
-    def __init__(self, run: Manifest, folder: Path, lines: Sequence[Line], mtu: int = 1500) -> None:
+    def __init__(self, run: Run, folder: Path, lines: Sequence[Line], mtu: int = 1500) -> None:
         self.folder = folder
         self.run_file = folder / "run.toml"
         self.peers: list[EmulatedPeer] = []

@@ -1,23 +1,27 @@
 #!/usr/bin/env python3
 """Measure the time and the memory that it takes to move the whole state of a large model.
 
-A real `peer.Optimizer` whose steps do no computation. README.md in this folder explains the table.
+Real peers whose steps do no computation. README.md in this folder explains the table.
 """
 
 from __future__ import annotations
 
 import gc
+import json
 import os
 import shutil
 import sys
 import time
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from statistics import median
 from threading import Event, Thread
 from typing import Any
+from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
@@ -26,12 +30,27 @@ import torch
 from torch import nn
 
 import peer
-from benchmarks.harness import BenchmarkError, Report, alternate, log, run_benchmark, run_in_process
+from benchmarks.harness import (
+    STARTUP_TIMEOUT_S,
+    BenchmarkError,
+    EmulatedPeer,
+    EmulatedSwarm,
+    Report,
+    alternate,
+    log,
+    run_benchmark,
+    run_in_process,
+)
+from peer.core.validation import Validation
 from peer.monitoring.events import Record
+from peer.run import ExchangeConfig
+from peer.statesync import blocks
 from peer.storage import staging
 from peer.system import memory
 from peer.system.cpu import release_freed_memory
+from peer.units import counted
 from tests.support.memory_network import MemoryHub, MemoryNetwork
+from tests.wan import Line
 
 MILLIONS = 720
 """The number of parameters of `gpt-720m`, in millions."""
@@ -39,6 +58,13 @@ MILLIONS = 720
 STEPS_PER_ROUND = 4
 RUN = peer.Run("state", rounds=10_000, inner_steps=STEPS_PER_ROUND)
 SAMPLE_S = 0.05
+
+JOIN_RUN = peer.Run("join", rounds=10_000, inner_steps=STEPS_PER_ROUND, exchange=ExchangeConfig(per_round=0))
+LATENCY_MS = 10.0
+"""One-way latency of each host's connection; a round trip takes four times as long."""
+
+JOINS = {"1": (1, False), "3": (3, False), "killed": (3, True)}
+"""The number of donors of each join, and whether the joiner is killed halfway and restarted."""
 
 Row = dict[str, Any]
 
@@ -48,6 +74,9 @@ COLUMNS = {
     "vs torch.save": ("stall_ratio", ".2f"),
     "longest step s": ("longest_step_s", ".2f"),
     "total s": ("total_s", ".2f"),
+    "speed-up": ("speedup", ".2f"),
+    "bytes/parameter": ("bytes_per_parameter", ".2f"),
+    "with headers": ("wire_bytes_per_parameter", ".2f"),
     "extra GB": ("extra_gb", ".2f"),
     "bound GB": ("bound_gb", ".2f"),
     "peak RSS GB": ("peak_rss_gb", ".2f"),
@@ -59,15 +88,18 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--part", action="append", choices=PARTS, help="only this part; repeatable")
     parser.add_argument("--millions", type=int, default=MILLIONS, help=f"millions of parameters (default: {MILLIONS})")
-    parser.add_argument("--repeats", type=int, default=3, help="measurements per row (default: 3)")
+    parser.add_argument("--repeats", type=int, default=3, help="measurements per checkpoint row (default: 3)")
     parser.add_argument("--step-seconds", type=float, default=3.0, help="duration of a step (default: 3)")
+    parser.add_argument("--join", action="append", choices=JOINS, help="only this number of donors; repeatable")
+    parser.add_argument("--mbit", type=float, default=20.0, help="upload rate of each donor (default: 20)")
     run_benchmark(parser, measure)
 
 
 def measure(options: Namespace, folder: Path) -> Report:
     """Return the rows of the selected parts."""
     rows = [row for part in options.part or PARTS for row in PARTS[part](options, folder / part)]
-    return Report(f"{options.millions} M parameters on the CPU; medians of {options.repeats}", COLUMNS, rows)
+    columns = {heading: column for heading, column in COLUMNS.items() if any(column[0] in row for row in rows)}
+    return Report(f"{options.millions} M parameters on the CPU", columns, rows)
 
 
 # ------------------------------------------------------------------ a peer that does not compute
@@ -98,23 +130,23 @@ def open_swarm(home: Path, events: list[Record]) -> peer.Swarm:
     return peer.Swarm(RUN, home, organize=False, network=MemoryNetwork(MemoryHub(), "peer"), on_event=events.append)
 
 
-def private_bytes() -> int:
-    """Return the resident memory of this process without mapped files, which the system can evict. Linux only."""
-    info = psutil.Process().memory_info()
+def private_bytes(process: psutil.Process) -> int:
+    """Return the resident memory of a process without mapped files, which the system can evict. Linux only."""
+    info = process.memory_info()
     return int(info.rss - info.shared)
 
 
 @contextmanager
-def measured(operation: str) -> Iterator[Row]:
-    """Yield a row that receives the duration and the peak memory of the block."""
+def measured(operation: str, pid: int | None = None) -> Iterator[Row]:
+    """Yield a row that receives the duration of the block, and the peak memory of this or another process."""
     row: Row = {"operation": operation}
-    process = psutil.Process()
-    samples = [(private_bytes(), process.memory_info().rss)]
+    process = psutil.Process(pid)
+    samples = [(private_bytes(process), process.memory_info().rss)]
     done = Event()
 
     def sample() -> None:
         while not done.wait(SAMPLE_S):
-            samples.append((private_bytes(), process.memory_info().rss))
+            samples.append((private_bytes(process), process.memory_info().rss))
 
     sampler = Thread(target=sample, daemon=True)
     sampler.start()
@@ -125,7 +157,9 @@ def measured(operation: str) -> Iterator[Row]:
         done.set()
     row["total_s"] = time.perf_counter() - began_s
     sampler.join()
-    row["extra_gb"] = max(0, max(private for private, _ in samples) - private_bytes()) / 1e9
+    # The memory of another process is compared with its beginning, because it is not known when it has been freed.
+    baseline_bytes = private_bytes(process) if pid is None else samples[0][0]
+    row["extra_gb"] = max(0, max(private for private, _ in samples) - baseline_bytes) / 1e9
     row["peak_rss_gb"] = max(rss for _, rss in samples) / 1e9
 
 
@@ -219,7 +253,142 @@ def resume(millions: int, home: Path) -> Row:
     return row
 
 
-PARTS: dict[str, Callable[[Namespace, Path], list[Row]]] = {"checkpoint": measure_checkpoints}
+# ------------------------------------------------------------------ joining
+
+
+def measure_joins(options: Namespace, folder: Path) -> list[Row]:
+    """Return a row for each join, and one for the donor that takes part in all of them."""
+    joins = {name: JOINS[name] for name in JOINS if name in (options.join or JOINS)}
+    count = max(donors for donors, _ in joins.values())
+    lines = [*[Line(up_mbit=options.mbit, latency_ms=LATENCY_MS)] * count, Line(latency_ms=LATENCY_MS)]
+    rows = []
+    with EmulatedSwarm(JOIN_RUN, folder, lines, mtu=9000 if options.mbit >= 100 else 1500) as swarm:
+        swarm.start_bootstrap()
+        donors = [start(swarm, "run_donor", host, options.millions, f"donor-{host}") for host in range(1, count + 1)]
+        swarm.wait(lambda: all(donor.events_of("start") for donor in donors), STARTUP_TIMEOUT_S)
+        with measured("donor", donors[0].child.process.pid) as served:
+            for name, (used, is_killed) in joins.items():
+                log(f"joining: {name}")
+                for donor in donors[:used]:
+                    (donor.home.path / "ready").touch()
+                    swarm.wait(partial(has_reported, donor, "ready"), STARTUP_TIMEOUT_S)
+                rows.append(join(swarm, count + 1, f"joiner-{name}", options, is_killed))
+        served["stall_s"] = max((event["seconds"] for event in donors[0].events_of("waited")), default=0.0)
+    model_bytes = 4 * options.millions * 10**6
+    for row in rows:
+        row["bound_gb"] = blocks.host_bytes(model_bytes) / 1e9
+        if "1" in joins and "total_s" in row:
+            row["speedup"] = rows[0]["total_s"] / row["total_s"]
+    del served["total_s"]
+    return [*rows, served | {"bound_gb": blocks.host_bytes(model_bytes, is_joining=False) / 1e9}]
+
+
+def join(swarm: EmulatedSwarm, host: int, name: str, options: Namespace, is_killed: bool) -> Row:
+    """Run a joiner until it has adopted a state, and return its row."""
+    parameters = options.millions * 10**6
+    before_bytes = swarm.network.traffic(host).received_bytes
+
+    def received_bytes() -> int:
+        return swarm.network.traffic(host).received_bytes - before_bytes
+
+    timeout_s = STARTUP_TIMEOUT_S + 32 * options.millions / options.mbit
+    joiner = start(swarm, "run_joiner", host, options.millions, name)
+    if is_killed:
+        swarm.wait(lambda: received_bytes() > parameters, timeout_s)
+        swarm.peers.remove(joiner)
+        joiner.child.process.kill()
+        joiner.child.process.wait()
+        joiner = start(swarm, "run_joiner", host, options.millions, name)
+    swarm.wait(partial(has_reported, joiner, "joined"), timeout_s)
+    if [event["replaced"] for event in joiner.events_of("state-decision")] != [True]:
+        raise BenchmarkError(f"the joiner did not adopt its first download{joiner.child.log_tail()}")
+    (download,) = joiner.events_of("state-sync")
+    (row,) = joiner.events_of("joined")
+    operation = f"join from {counted(download['donors'], 'donor')}"
+    return {
+        "operation": f"{operation}, after kill -9" if is_killed else operation,
+        **({} if is_killed else {"total_s": download["seconds"]}),
+        "bytes_per_parameter": download["size_bytes"] / parameters,
+        "wire_bytes_per_parameter": received_bytes() / parameters,
+        "extra_gb": row["extra_gb"],
+        "peak_rss_gb": row["peak_rss_gb"],
+    }
+
+
+def start(swarm: EmulatedSwarm, function: str, host: int, millions: int, name: str) -> EmulatedPeer:
+    """Start `run_donor` or `run_joiner` on a host."""
+    settings = {"announce": swarm.network.address(host), "bootstrap": [swarm.bootstrap_address], "lan": False}
+    code = f"from benchmarks.state import {function} as run; run({millions}, {str(swarm.folder / name)!r}, {settings})"
+    return swarm.start_peer(host, (sys.executable, "-c", code), name)
+
+
+def has_reported(process: EmulatedPeer, kind: str) -> bool:
+    """Return whether a peer has printed an event of this kind."""
+    return bool(process.events_of(kind))
+
+
+def report(record: Record) -> None:
+    """Print an event."""
+    sys.stdout.write(json.dumps({"time": datetime.now(UTC).isoformat(), **record}) + "\n")
+    sys.stdout.flush()
+
+
+def initial_matrix() -> torch.Tensor:
+    """Return the value of every matrix before training. Training adds 1."""
+    return torch.randn(1000, 1000, generator=torch.Generator().manual_seed(0))
+
+
+def run_donor(millions: int, home: str, settings: dict[str, Any]) -> None:
+    """Serve a trained model once HOME/ready exists, and report how long training waits for the weights lock.
+
+    All matrices and their anchors share one tensor, so the state takes no CPU memory, as if it were on a GPU.
+    """
+    values = initial_matrix()
+    model = nn.ParameterList(nn.Parameter(values) for _ in range(millions))
+    with ExitStack() as stack:
+        stack.enter_context(patch("peer.replica.replica.Replica._place", lambda *arguments: arguments[-1]))
+        stack.enter_context(patch("peer.statesync.sync.StateSync.poll"))  # Donors that are not ready must not join.
+        swarm = stack.enter_context(peer.Swarm(JOIN_RUN, home, organize=False, on_event=report, **settings))
+        replica = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))._replica
+        while not Path(home, "ready").exists():
+            time.sleep(SAMPLE_S)
+        values += 1
+        replica.state.round = 1
+        replica.state.validation = Validation(1.0, 1, "benchmark")
+        replica.weights_status = "trained"
+        report({"event": "ready"})
+        longest_s = 0.0
+        while True:
+            time.sleep(SAMPLE_S)
+            began_s = time.perf_counter()
+            with replica.lock.for_update():
+                waited_s = time.perf_counter() - began_s
+            if waited_s > longest_s:
+                longest_s = waited_s
+                report({"event": "waited", "seconds": waited_s})
+
+
+def run_joiner(millions: int, home: str, settings: dict[str, Any]) -> None:
+    """Download, measure and adopt a state, report the memory, and exit without a checkpoint."""
+    values = initial_matrix()
+    model = nn.ParameterList(values.clone() for _ in range(millions))
+
+    def loss() -> float:
+        """Return 1 for the trained weights and 2 for the initial ones, judging by a sample of each matrix."""
+        errors = [(weight[::100] - values[::100] - 1).square().mean() for weight in model.parameters()]
+        return 1 + float(torch.stack(errors).mean())
+
+    with (
+        patch("peer.replica.checkpointer.Checkpointer.save_in_background"),
+        peer.Swarm(JOIN_RUN, home, organize=False, on_event=report, **settings) as swarm,
+    ):
+        with measured("join") as row:
+            optimizer = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()), eval_fn=loss)
+        optimizer._replica.weights_status = "initial"  # Skip the final checkpoint.
+    report({"event": "joined", **row})
+
+
+PARTS: dict[str, Callable[[Namespace, Path], list[Row]]] = {"checkpoint": measure_checkpoints, "join": measure_joins}
 """The parts of the benchmark. Each receives the options and a folder of its own, and returns rows of `COLUMNS`."""
 
 if __name__ == "__main__":

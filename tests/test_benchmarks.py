@@ -25,6 +25,7 @@ COMMANDS = (
     "finetune",
     "fuzz",
     "gpu",
+    "join_loss",
     "library",
     "memory",
     "poison",
@@ -120,7 +121,7 @@ def test_documented_gpu_memory_matches_the_benchmark() -> None:
 
 @pytest.mark.slow
 def test_checkpoints_stay_within_their_memory_bound_and_loading_copies_nothing() -> None:
-    ended = run("state", "--millions", "20", "--repeats", "1", "--step-seconds", "0.1", "--json")
+    ended = run("state", "--part=checkpoint", "--millions=20", "--repeats=1", "--step-seconds=0.1", "--json")
     assert ended.returncode == 0, ended.stderr
     _, periodic, final, resume = json.loads(ended.stdout)["rows"]
     weights_gb = 4 * 20e6 / 1e9
