@@ -150,7 +150,7 @@ async def test_one_donor_is_used_if_a_mixture_cannot_be_checked(hub: MemoryHub, 
 
 
 async def test_twenty_joiners_spread_over_the_donors(hub: MemoryHub, tmp_path: Path) -> None:
-    donors = await start_trained(hub, **{f"donor{number}": 12 for number in range(6)})
+    donors = await start_trained(hub, RUN, **{f"donor{number}": 12 for number in range(6)})
     readers = Counter[str]()
 
     def count_readers(send: Fault) -> Fault:

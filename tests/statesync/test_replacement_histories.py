@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 
@@ -287,7 +288,9 @@ class HighestRoundWins(ReplacementPolicy):
         is_behind = honest and median_low(honest.values()) > threshold
         return {name: -round for name, round in honest.items()} if is_behind else {}
 
-    def decide(self, view: SwarmView, donor: str, measured: Validation | None, now_s: float) -> Decision:
+    def decide(
+        self, view: SwarmView, donor: str, measured: Validation | None, now_s: float, helpers: Collection[str] = ()
+    ) -> Decision:
         return Decision("replace", "behind", "", view.others[donor].round, view.own.age_s)
 
 
