@@ -24,6 +24,7 @@ from peer.lm.device import Backend
 from peer.lm.gradient_accumulation import MAX_CPU_ADAPTER_TOKENS, MICRO_TOKENS
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
+from peer.statesync import blocks
 from peer.storage import staging
 from peer.system import memory
 from peer.units import size
@@ -97,7 +98,7 @@ class _ModelSize:
     @property
     def transfer_bytes(self) -> int:
         """Memory for downloading or serving a state, which passes between memory and the disk one tensor at a time."""
-        return 4 * self.largest
+        return blocks.TRANSFER_BYTES + 4 * self.largest
 
 
 def training_need(run: Manifest, backend: Backend, processes: int = 1, gpu_bytes: int | None = None) -> MemoryNeed:

@@ -17,9 +17,9 @@ from peer.monitoring.events import Amended, Round
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import RoundStats
 from peer.replica.validator import Validator
+from peer.statesync.server import StateServer
 from peer.statesync.state_manager import StateManager
 from peer.statesync.sync import StateSync
-from peer.statesync.transfer import StateServer
 from peer.swarm.context import NodeContext
 from peer.swarm.request_server import RequestServer
 from peer.system.profiling import profiled
@@ -48,7 +48,7 @@ class Components:
         self.checkpoints = Checkpointer(home.path, run.run_id, events, max_bytes, lost=lambda: home.lost)
         self.manager = StateManager(validator, self.checkpoints, capture)
         self.averager = Averager(context.config.bandwidth, members, replica, events, _block_advice(context))
-        self.state_server = StateServer(replica, members)
+        self.state_server = StateServer(replica, members, context.home.path)
         self.sync = StateSync(members, self.manager, home, events, self.averager.suspend)
         self.requests = RequestServer(members, context.run_config, self.averager, self.state_server, self._check_active)
 
