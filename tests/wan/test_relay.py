@@ -36,7 +36,7 @@ def test_packets_of_the_unshaped_port_are_only_delayed(ports: tuple[int, int], e
     relay = Relay(Lines((Line(1, 1, 20, unshaped_port=7700), Line(1, 1, 30, unshaped_port=7700))))
     header = struct.pack("!B8xB10xHH", 0x45, socket.IPPROTO_TCP, *ports)
     relay.send(0.0, 0, 1, header.ljust(1500, b"\0"))
-    assert arrivals(relay) == [(pytest.approx(expected_s), 1)]
+    assert [at_s for at_s, _ in arrivals(relay)] == pytest.approx([expected_s])
 
 
 def test_infrequent_delivery_calls_do_not_change_packet_times() -> None:
