@@ -15,7 +15,9 @@ deltas are still measured, so an honest partner that was behind regains its infl
 
 Deltas of ordinary size do lasting harm only if they keep pointing in the same direction, whereas honest deltas are
 mostly noise. A partner's *persistence* is the cosine between its successive deltas of the same weights. A partner is
-presumed honest unless it is more persistent than the others, in which case it needs a high score.
+presumed honest unless it is more persistent than the others, in which case it needs a high score. A much faster
+partner is persistent too, because it is always ahead. It needs only a positive score: this peer adopts its weights
+almost entirely, so its deltas have a benefit only if its model is better.
 
 A new identity starts with half of the full influence, and inherits the score of the recent newcomers if that score is
 negative (the adaptive stranger policy of Feldman et al., EC 2004). Changing keys therefore does not clear a bad score.
@@ -51,8 +53,11 @@ MAX_PERSISTENCE = 0.1
 PERSISTENCE_PENALTY = 20.0
 """Persistence above the median partner's that is tolerated, and the decrease in the score per unit beyond that."""
 
-MAX_PENALTY = 5.0
-"""Largest decrease in the score. Only a partner whose deltas consistently beat the threshold makes up for it."""
+MAX_PENALTY, MAX_LEADER_PENALTY = 5.0, 2.0
+"""Largest decrease in the score of a partner with a pull of at most ½, and of a partner with a pull of 1.
+
+Only a partner whose deltas consistently beat the threshold makes up for it.
+"""
 
 PERSISTENCE_SWEEPS = 0.25
 """Amount of compared deltas over which the persistence is averaged."""
@@ -113,7 +118,8 @@ class Record:
         excess: Sum of x, the weighted benefit above the threshold.
         excess_squares: Sum of x².
         benefit: Sum of the weighted benefits.
-        weight: Sum of the weights.
+        weight: Sum of the weights, each of which is the product of a delta's size in sweeps and its pull.
+        sweeps: Sum of the sizes.
         persistence: Moving average of the cosine between successive deltas of the same piece.
         sketches: The latest direction of each piece, least recently updated first.
         distrusted_sweeps: Amount of deltas since the score was last above `DISTRUSTED_SCORE`.
@@ -127,6 +133,7 @@ class Record:
     excess_squares: float = 0.0
     benefit: float = 0.0
     weight: float = 0.0
+    sweeps: float = 0.0
     persistence: float = 0.0
     sketches: dict[Piece, NDArray[np.float32]] = field(default_factory=dict)
     distrusted_sweeps: float = 0.0
@@ -145,6 +152,11 @@ class Record:
         """The weighted mean of the benefits."""
         return self.benefit / self.weight if self.weight else 0.0
 
+    @property
+    def mean_pull(self) -> float:
+        """The mean of the pulls, weighted by the sizes of the deltas."""
+        return self.weight / self.sweeps if self.sweeps else 0.0
+
     def add(self, effect: Effect, threshold: float) -> None:
         """Add a measurement, weighted by how far the delta moves the model."""
         decay = math.exp(-effect.sweeps / MEMORY_SWEEPS)
@@ -154,6 +166,7 @@ class Record:
         self.excess_squares = decay**2 * self.excess_squares + excess**2
         self.benefit = decay * self.benefit + weight * effect.benefit
         self.weight = decay * self.weight + weight
+        self.sweeps = decay * self.sweeps + effect.sweeps
         self.measured_sweeps += effect.sweeps
         if effect.sketch:
             self._compare_direction(effect.sketch, effect.sweeps / sum(piece.size for piece in effect.sketch))
@@ -225,7 +238,9 @@ class PartnerTrust:
 
     def _score(self, record: Record) -> float:
         excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE
-        return record.score - min(MAX_PENALTY, PERSISTENCE_PENALTY * max(0.0, excess))
+        lead = max(0.0, 2 * record.mean_pull - 1)
+        max_penalty = MAX_PENALTY + lead * (MAX_LEADER_PENALTY - MAX_PENALTY)
+        return record.score - min(max_penalty, PERSISTENCE_PENALTY * max(0.0, excess))
 
     def _update_standards(self) -> None:
         """Derive the threshold and the usual persistence from the median of the recent partners.
@@ -252,4 +267,4 @@ class PartnerTrust:
     def _new_record(self) -> Record:
         if self._score(self._newcomers) >= 0:
             return Record()
-        return replace(self._newcomers, benefit=0.0, weight=0.0, measured_sweeps=0.0, sketches={})
+        return replace(self._newcomers, benefit=0.0, weight=0.0, sweeps=0.0, measured_sweeps=0.0, sketches={})

@@ -97,6 +97,19 @@ def test_a_partner_that_is_more_persistent_than_the_others_has_to_be_better(
     assert all(map(trust.is_trusted, HONEST))
 
 
+@pytest.mark.parametrize(("benefit", "is_trusted"), [(3.0, True), (0.0, False)])
+def test_a_slow_peer_follows_a_much_faster_partner_whose_model_is_better(benefit: float, is_trusted: bool) -> None:
+    trust, random = PartnerTrust(), np.random.default_rng(0)
+    piece, progress = Piece("w", 0, 64, 1), random.normal(size=64)
+    for turn in range(8):  # Eight measurements cannot reach a score above √8.
+        for partner in HONEST:
+            noise = random.normal(size=64).astype(np.float32)
+            trust.record_effect(partner, Effect(random.normal(1.0, NOISE), SWEEPS, 0.5, turn, {piece: noise}))
+        values = (random.normal(size=64) + progress).astype(np.float32)
+        trust.record_effect("fast", Effect(random.normal(benefit, NOISE), SWEEPS, 0.98, turn, {piece: values}))
+    assert trust.is_trusted("fast") == is_trusted
+
+
 def test_a_report_lasts_until_the_partner_has_regained_trust() -> None:
     trust = PartnerTrust()
     exchange(trust, HONEST | {"eve": -2.0})
