@@ -16,6 +16,7 @@ from torch.testing import assert_close
 
 import peer
 from peer.monitoring.status import read_status
+from peer.statesync.blocks import WEIGHT_BITS
 from peer.storage.home import Home
 from peer.swarm import activity
 from tests.support.memory_network import MemoryHub, MemoryNetwork
@@ -56,7 +57,8 @@ async def test_joiner_gets_the_full_model_from_an_idle_peer(tmp_path: Path) -> N
         ann = await User().join(stack, hub := MemoryHub(), tmp_path / "ann", seed=1)
         await ann.train(20)
         ben = await User().join(stack, hub, tmp_path / "ben", seed=2)
-        assert_close(ben.model.state_dict(), ann.model.state_dict(), rtol=0, atol=0)
+        largest = max(float(each.abs().max()) for each in ann.model.state_dict().values())
+        assert_close(ben.model.state_dict(), ann.model.state_dict(), rtol=0, atol=largest / 2 ** (WEIGHT_BITS - 1))
         assert ben.opt.progress.round == 2 and ben.opt.shard != ann.opt.shard
         await ben.train(1)
 

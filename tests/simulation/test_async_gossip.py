@@ -35,7 +35,9 @@ def test_a_joiner_takes_over_the_momentum_and_the_gain_of_the_swarm() -> None:
     gossip.simulate_round(7)
     *donors, joiner = world.peers
     assert (joiner.state.round, joiner.state.step) == (8, 0)
-    assert pytest.approx(local_update_norm(joiner.state)) in [local_update_norm(donor.state) for donor in donors]
+    # Rounding to 4 bits adds noise of up to 20% of the norm, which increases the norm by 2%.
+    norms = [local_update_norm(donor.state) for donor in donors]
+    assert pytest.approx(local_update_norm(joiner.state), rel=0.02) in norms
     assert local_update_norm(joiner.state) > 0
     gossip.simulate_round(8)
     assert joiner.replica.outer.gain == pytest.approx(donors[0].replica.outer.gain, rel=0.1)
