@@ -60,6 +60,7 @@ PURE_MODULES = [
     "peer.lm.model_source",
     "peer.membership.sampling",
     "peer.membership.shards",
+    "peer.monitoring.upload",
     "peer.net.dht_keys",
     "peer.statesync.blocks",
     "peer.statesync.donors",

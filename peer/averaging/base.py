@@ -446,7 +446,7 @@ class BaseAverager(ABC):
         if refusal is None and (adding := self._deltas.add(exchange)) is not None:
             is_trusted = self.trust.is_trusted(exchange.partner)
             self._sweep.record(len(exchange.slices) if is_trusted else 0, self._stats.now())
-            event = exchange.event(self._replica.clock.round, self.pacer.bandwidth.bits_per_s)
+            event = exchange.event(self._replica.clock.round, self.pacer.bandwidth.bits_per_s, self.pacer.allowance)
             self._stats.done(event, is_light=exchange.pull < LIGHT_PULL)
             self._on_queued(exchange, adding)
         elif refusal is None:

@@ -124,8 +124,8 @@ class Exchange:
             return Refusal("diverged", "the local weights contain NaN or infinity")
         return self.protocol.refusal
 
-    def event(self, round: int, up_bits_per_s: float | None) -> events.ExchangeDone:
-        """Return the log event for an applied exchange, given this peer's round and its estimated bandwidth."""
+    def event(self, round: int, up_bits_per_s: float | None, allowance_bits_per_s: float) -> events.ExchangeDone:
+        """Return the log event for an applied exchange, given this peer's round, estimated bandwidth and allowance."""
         sent, received = self.bytes
         return events.ExchangeDone(
             partner=self.partner,
@@ -142,4 +142,5 @@ class Exchange:
             delta_norm=self.delta.norm,
             divergence=self.divergence,
             exchange_id=self.exchange_id.hex(),
+            allowance_bits_per_s=allowance_bits_per_s,
         )

@@ -208,6 +208,7 @@ class ExchangeDone(Event):
     divergence: distance of the two peers' weights from their mean before the exchange, relative to the norm of the
         mean, or null if it was not measured
     exchange_id: identifier of the exchange (32 hexadecimal digits), shared by both peers
+    allowance_bits_per_s: rate at which exchanges may upload, as in the `round` event
     """
 
     kind = "exchange"
@@ -225,6 +226,7 @@ class ExchangeDone(Event):
     delta_norm: float
     divergence: float | None = None
     exchange_id: str = ""
+    allowance_bits_per_s: float | None = None
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from statistics import median
 from peer.errors import REASONS, ConfigError
 from peer.monitoring import event_log
 from peer.monitoring.events import Evaluation, Record
+from peer.monitoring.upload import Upload, merge_uploads
 from peer.storage.home import Holder, Home
 from peer.storage.traffic import MonthlyTraffic
 from peer.system import files
@@ -34,6 +35,9 @@ ISOLATED_ROUNDS = 2
 
 TRAINING_STATES = ("training", "connecting", "isolated", "alone")
 """The states in which the peer takes inner steps."""
+
+AVERAGING_STATES = ("training", "finishing")
+"""The states in which the peer completes exchanges."""
 
 OFFLINE_STATES = ("stopped", "finished", "unresponsive", "paused")
 """The states in which the peer is not in contact with other peers."""
@@ -71,8 +75,12 @@ class Status:
         total_tokens: Number of training tokens processed.
         loss: Training loss of the last round, or None if no round has completed or the loss was not finite.
         validation: The latest `validation` event, or None before the first evaluation and after a rollback.
-        up_bits_per_s: Estimated upload bandwidth in bits per second.
-        sent_bits_per_s: Rate at which exchanges uploaded during the last round, in bits per second.
+        up_bits_per_s: Estimated upload capacity of the connection in bits per second. It can exceed `max_upload`.
+        upload: What exchanges have sent in the current and the previous round, or None before the first exchange. If
+            the peer is no longer averaging, this is the last period in which it was.
+        round_upload: The part of `upload` that belongs to the current round.
+        was_alone: Whether the peer has been paused or without other peers since its last exchange.
+        sent_bits_per_s: Mean rate of `upload` in bits per second, or None unless the peer is averaging.
         allowance_bits_per_s: Rate at which exchanges may upload, in bits per second.
         sweep_s: Measured time in which the whole model is exchanged once, in seconds.
         gain: Gain of the outer momentum, or None before the first round.
@@ -161,6 +169,9 @@ class Status:
     delta_norm: float | None = None
     divergence: float | None = None
     divergences: list[float] = field(default_factory=list)
+    upload: Upload | None = None
+    round_upload: Upload | None = None
+    was_alone: bool = False
     sent_bits_per_s: float | None = None
     allowance_bits_per_s: float | None = None
     sweep_s: float | None = None
@@ -251,6 +262,7 @@ def _set_activity(status: Status, phase: str, peers: int, time: str) -> None:
         status.phase_began = time
     status.phase = phase
     status.peers = peers
+    status.was_alone = status.was_alone or not peers
 
 
 def _add_round(status: Status, record: Record) -> None:
@@ -258,6 +270,10 @@ def _add_round(status: Status, record: Record) -> None:
     status.tokens_per_s = record["tokens"] / seconds if seconds else None
     status.round_tokens = record["tokens"]
     status.total_tokens += record["tokens"]
+    if status.round_upload and status.round_upload.sent_bytes:
+        status.upload = status.round_upload
+        now_s = _unix_time(record["time"])
+        status.round_upload = Upload(now_s, now_s, 0)
     # The counters in a `round` event also include exchanges whose events are no longer in the log.
     for name in _COUNTS:
         setattr(status, name, max(getattr(status, name), record[name]))
@@ -266,10 +282,11 @@ def _add_round(status: Status, record: Record) -> None:
 def _add_exchange(status: Status, record: Record) -> None:
     status.exchanges += 1
     status.last_exchange = record["time"]
-    status.peers = max(status.peers, 1)  # The partner may not be in the member list yet.
     _add_bytes(status, record)
-    for name in ("up_bits_per_s", "rtt_s", "delta_norm"):
-        if record[name] is not None:
+    _add_upload(status, record)
+    status.peers = max(status.peers, 1)  # The partner may not be in the member list yet.
+    for name in ("up_bits_per_s", "allowance_bits_per_s", "rtt_s", "delta_norm"):
+        if record.get(name) is not None:
             setattr(status, name, record[name])
     if record["divergence"] is not None:
         status.divergences = [*status.divergences, record["divergence"]][-RECENT_EXCHANGES:]
@@ -286,6 +303,22 @@ def _add_skip(status: Status, record: Record) -> None:
     if record["partner"] is not None and reason != "state-sync":
         status.failed += record["outcome"] == "failed"
         status.declined += record["outcome"] == "declined"
+        if status.upload and not status.was_alone and (record["bytes_sent"] or reason == "budget"):
+            _add_upload(status, record)
+
+
+def _add_upload(status: Status, record: Record) -> None:
+    ended_s = _unix_time(record["time"])
+    is_refusal = record.get("reason") == "budget"
+    new = Upload(ended_s - record.get("seconds", 0.0), ended_s, record["bytes_sent"], int(is_refusal))
+    # Time spent alone or paused does not count toward the rate.
+    if status.upload is None or status.was_alone:
+        status.upload = new
+        status.round_upload = new
+        status.was_alone = False
+        return
+    status.upload = merge_uploads([status.upload, new])
+    status.round_upload = merge_uploads([status.round_upload, new]) if status.round_upload else new
 
 
 def _add_bytes(status: Status, record: Record) -> None:
@@ -303,8 +336,12 @@ def assess(status: Status, now_s: float) -> Status:
     status = replace(status, state=state, state_s=None if since_s is None else max(0.0, now_s - since_s))
     if state not in TRAINING_STATES:
         status.tokens_per_s = 0.0
-    if state != "training":
+    if state in AVERAGING_STATES and status.upload:
+        status.upload = replace(status.upload, ended_s=max(now_s, status.upload.ended_s))
+        status.sent_bits_per_s = status.upload.bits_per_s
+    else:
         status.sent_bits_per_s = None
+    if state != "training":
         status.sweep_s = None
     if state in OFFLINE_STATES:
         status.peers = 0

@@ -12,7 +12,8 @@ from peer.core.member import Claims, Member
 from peer.errors import printable
 from peer.membership.member_list import PeerList
 from peer.monitoring.event_log import Record, Tail
-from peer.monitoring.status import OFFLINE_STATES, TRAINING_STATES, Status, read_status, update
+from peer.monitoring.status import AVERAGING_STATES, OFFLINE_STATES, TRAINING_STATES, Status, read_status, update
+from peer.monitoring.upload import limiting_option
 from peer.net.dht_keys import KEYS_PER_READ, number_of_keys
 from peer.storage.home import Home
 from peer.units import counted, describe_epoch, duration, exact_size, percent, rate, size, throughput
@@ -97,7 +98,7 @@ def lines(status: Status) -> list[tuple[str, str]]:
 def network_lines(status: Status) -> list[tuple[str, str]]:
     """Return rows with the addresses of a running peer, and with the measurements of its most recent exchanges."""
     rows = []
-    measured = [f"upload bandwidth {rate(status.up_bits_per_s)}"] if status.up_bits_per_s else []
+    measured = [f"estimated upload capacity {rate(status.up_bits_per_s)}"] if status.up_bits_per_s else []
     if status.rtt_s is not None:
         measured.append(f"round-trip time {1000 * status.rtt_s:.0f} ms")
     if status.last_exchange:
@@ -127,6 +128,7 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
     if status.state not in OFFLINE_STATES:
         yield "reachable", status.reachability
     yield "upload", _upload(status)
+    yield "upload limit", _upload_limit(status)
     yield "divergence", "not known yet" if status.divergence is None else percent(status.divergence)
 
 
@@ -153,13 +155,30 @@ def _exchanges(status: Status) -> str:
 
 
 def _upload(status: Status) -> str:
-    """Describe what the exchanges of the last round actually sent."""
-    if status.sent_bits_per_s is None or not status.allowance_bits_per_s or not status.exchanges:
+    """Describe what the most recent exchanges actually sent."""
+    if (upload := status.upload) is None:
         return ""
-    text = f"sent {rate(status.sent_bits_per_s)} in the last round, of {rate(status.allowance_bits_per_s)} allowed"
-    if status.sweep_s and status.sent_bits_per_s:
+    if status.state not in AVERAGING_STATES:
+        return f"nothing now; sent {rate(upload.bits_per_s)} in the last {duration(upload.seconds)} of averaging"
+    text = f"sent {rate(upload.bits_per_s)} in the last {duration(upload.seconds)}"
+    if status.sweep_s:
         text += f"; the whole model is averaged once every {duration(status.sweep_s)}"
     return text
+
+
+def _upload_limit(status: Status) -> str:
+    """Name the option that determines the allowance, and say whether that limit or the partners set the rate."""
+    allowance = status.allowance_bits_per_s
+    if status.upload is None or not allowance:
+        return ""
+    text = f"{rate(allowance)}, set by {limiting_option(allowance, status.max_upload, status.max_download)}"
+    if status.state not in AVERAGING_STATES:
+        return text
+    return {
+        "allowance": f"{text}; this is what limits the upload",
+        "partners": f"{text}; not reached, because partners have less bandwidth to spare",
+        "other": f"{text}; not reached",
+    }[status.upload.find_bottleneck(allowance)]
 
 
 def traffic(status: Status) -> dict[str, str]:
@@ -186,9 +205,10 @@ SHORT_ID = 8
 def columns(unit: str) -> tuple[str, ...]:
     """Return the column headings of the peer table.
 
-    The "of total" column shows each peer's fraction of the total throughput.
+    The "of total" column shows each peer's fraction of the total throughput, and "capacity" shows the estimated upload
+    capacity of its connection.
     """
-    return "peer", "round", "loss", f"{unit}/s", "of total", "uplink", "state"
+    return "peer", "round", "loss", f"{unit}/s", "of total", "capacity", "state"
 
 
 def peer_rows(known: PeerList, now_s: float, own: Status | None = None) -> list[tuple[str, ...]]:

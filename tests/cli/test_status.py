@@ -242,8 +242,8 @@ def run(home: Home, *flags: str) -> Result:
 
 @pytest.mark.usefixtures("utc", "noon")
 def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) -> None:
-    exchange = replace(EXCHANGE, divergence=0.0079)
-    last = replace(ROUND, work_share=0.125, sent_bits_per_s=4e6, allowance_bits_per_s=1e7, sweep_s=30.0)
+    exchange = replace(EXCHANGE, divergence=0.0079, bytes_sent=4_000_000, seconds=8.0)
+    last = replace(ROUND, work_share=0.125, allowance_bits_per_s=1e7, sweep_s=30.0)
     with daemon(home, START, exchange, ALARM, last, SILENT, BUSY, BUSY, SAVED):
         lines = run(home).output.splitlines()
     assert lines[0] == f"peer 12D3 is running (PID {PID}, uptime 0 s)"
@@ -256,15 +256,77 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
         "share": "12 % of the swarm's effective work, with 3 other peers",
         "exchanges": "10 done, 7 declined, 3 failed; reasons: busy 2, silent 1",
         "traffic": "sent 9.0 MB, received 8.0 MB, relayed 0 B, this month 0 B",
-        "upload": "sent 4 Mbit/s in the last round, of 10 Mbit/s allowed; the whole model is averaged once every 30 s",
+        "upload": "sent 4 Mbit/s in the last 8 s; the whole model is averaged once every 30 s",
+        "upload limit": "10 Mbit/s, set by --share; not reached",
         "divergence": "0.79 %",
         "alarm": ALARM.detail,
         "last failure": "silent with ab, 2026-01-31 12:00:00: no message for 10 s; check the connection",
         "checkpoint": "round 4, 2026-01-31 12:00:00",
-        "network": "upload bandwidth 20 Mbit/s, round-trip time 100 ms, last exchange 2026-01-31 12:00:00",
+        "network": "estimated upload capacity 20 Mbit/s, round-trip time 100 ms, last exchange 2026-01-31 12:00:00",
         "address": "h:1",
         "bootstrap": "/ip4/1.2.3.4/tcp/1/p2p/Q",
     }
+
+
+def rows(home: Home) -> dict[str, str]:
+    return {line[:15].strip(): line[16:] for line in run(home).output.splitlines()[1:]}
+
+
+MEGABIT = replace(EXCHANGE, bytes_sent=125_000, seconds=1.0, allowance_bits_per_s=1e6)
+NO_BANDWIDTH = replace(BUSY, reason="budget")
+
+
+def test_the_sending_rate_is_shown_from_the_first_exchange_until_after_the_exit(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = NOON
+    monkeypatch.setattr(time, "time", lambda: now_s)
+
+    def exchange(count: int, every_s: float) -> None:
+        nonlocal now_s
+        for _ in range(count):
+            now_s += every_s
+            log.write(replace(MEGABIT, seconds=every_s))
+        home.renew_lock()
+
+    with daemon(home, START, JOINED) as log:
+        assert "upload" not in rows(home)
+        exchange(10, every_s=2.0)
+        assert rows(home)["upload"] == "sent 500 kbit/s in the last 20 s"
+        now_s += 20
+        assert rows(home)["upload"] == "sent 250 kbit/s in the last 40 s"
+        log.write(ROUND)
+        exchange(10, every_s=1.0)
+        log.write(ROUND)
+        assert rows(home)["upload"] == "sent 1 Mbit/s in the last 10 s"
+
+        log.write(replace(JOINED, peers=0))
+        now_s += 600
+        home.renew_lock()
+        log.write(replace(ROUND, peers=0))
+        assert rows(home)["upload"] == "nothing now; sent 1 Mbit/s in the last 10 s of averaging"
+        log.write(JOINED)
+        exchange(5, every_s=4.0)
+        assert rows(home)["upload"] == "sent 250 kbit/s in the last 20 s"
+    now_s += 600
+    assert rows(home)["upload"] == "nothing now; sent 250 kbit/s in the last 20 s of averaging"
+
+
+@pytest.mark.parametrize(
+    ("start", "seconds", "skip", "expected"),
+    [
+        (replace(START, max_upload=1e6), 1.0, NO_BANDWIDTH, "--max-upload; this is what limits"),
+        (replace(START, max_upload=5e6), 1.0, BUSY, "--share; this is what limits"),
+        (replace(START, max_upload=5e6, max_download=1e6), 1.0, BUSY, "--max-download; this is what limits"),
+        (replace(START, max_upload=1e6), 5.0, NO_BANDWIDTH, "--max-upload; not reached, because partners"),
+    ],
+)
+@pytest.mark.usefixtures("noon")
+def test_the_command_names_the_limit_that_binds(
+    home: Home, start: events.Start, seconds: float, skip: events.Skip, expected: str
+) -> None:
+    with daemon(home, start, replace(MEGABIT, seconds=seconds), skip):
+        assert rows(home)["upload limit"].startswith(f"1 Mbit/s, set by {expected}")
 
 
 def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:

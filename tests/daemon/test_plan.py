@@ -40,4 +40,3 @@ async def test_a_daemon_reports_an_assumed_bandwidth_then_a_measured_one_and_wha
     sent_bits = sum(each["sent_bits_per_s"] * each["seconds"] for each in rounds)
     assert sent_bits == pytest.approx(8 * rounds[-1]["bytes_sent"], rel=0.01)
     assert sent_bits > 0
-    assert fold(swarm.events("ann")).sent_bits_per_s == rounds[-1]["sent_bits_per_s"]
