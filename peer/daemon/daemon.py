@@ -8,6 +8,7 @@ import os
 import resource
 from collections.abc import Callable, Mapping
 from contextlib import closing, nullcontext
+from copy import copy
 from typing import Any
 
 from peer import Optimizer, Swarm
@@ -24,6 +25,7 @@ from peer.lm.models import hub_download
 from peer.lm.multi_gpu import WorkerGroup, is_worker, launch_workers, run_worker
 from peer.lm.trainer import Trainer
 from peer.monitoring.events import Record, Stop
+from peer.monitoring.status import Status, update
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.swarm.download_limits import DownloadLimits
@@ -49,14 +51,24 @@ class Daemon:
         run: The run's manifest.
         home: The peer's data directory.
         workers: The group of worker processes, if the peer trains on multiple GPUs.
+        on_event: Callback that receives each record of the event log, as for `Swarm`.
         **options: Additional arguments passed to `Swarm`.
     """
 
     def __init__(
-        self, config: Config, run: Manifest, home: Home, workers: WorkerGroup | None = None, **options: Any
+        self,
+        config: Config,
+        run: Manifest,
+        home: Home,
+        workers: WorkerGroup | None = None,
+        *,
+        on_event: Callable[[Record], None] | None = None,
+        **options: Any,
     ) -> None:
         self._config, self._run, self._home, self._workers = config, run, home, workers
-        self.swarm = Swarm(run, home, organize=False, config=config, **options)
+        self._on_event = on_event
+        self._status = Status()
+        self.swarm = Swarm(run, home, organize=False, config=config, on_event=self._record_event, **options)
         self.trainer: Trainer | None = None
         self._is_stopping = self._is_interrupted = False
 
@@ -97,6 +109,11 @@ class Daemon:
         assert swarm.end is not None
         return swarm.end
 
+    def _record_event(self, record: Record) -> None:
+        self._status = update(copy(self._status), record)  # The training thread may be reading the previous status.
+        if self._on_event is not None:
+            self._on_event(record)
+
     def _abandon_step(self) -> None:
         if self.trainer is not None:
             self.trainer.gradients.abandon()
@@ -129,7 +146,7 @@ class Daemon:
                         optimizer.poll()
                     else:
                         trainer.step(optimizer)
-                        plan.update()
+                        plan.update(self._status)
 
     def _explain_end_of_run(self) -> None:
         home = self._home.option

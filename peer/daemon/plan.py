@@ -7,11 +7,12 @@ import shlex
 
 from peer import Optimizer, Swarm
 from peer.core.amendment import Amendment
+from peer.daemon.bandwidth_report import BandwidthReporter
 from peer.daemon.config import Config
 from peer.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
 from peer.lm.manifest import Manifest
-from peer.optimizer import Progress
+from peer.monitoring.status import Status
 from peer.storage.home import Home
 from peer.storage.retention import default_budget
 from peer.system import memory
@@ -31,10 +32,6 @@ SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
 
 EXAMPLE_BITS_PER_S = 20e6
 
-SCARCE_BITS_PER_TOKEN = 100
-AMPLE_BITS_PER_TOKEN = 600
-"""Upload per trained token below which bandwidth is the main limit, and above which it hardly matters."""
-
 logger = logging.getLogger(__name__)
 
 
@@ -47,8 +44,7 @@ class PlanReporter:
         self._is_cpu = all(each.is_cpu for group in optimizer.param_groups for each in group["params"])
         self._reported_time = self._warned_of_epochs = False
         self._round = optimizer.progress.round
-        self._reported_assumed = False
-        self._reported_measured = False
+        self._bandwidth = BandwidthReporter(config)
 
     def report_start(self) -> None:
         """Log the run's model, data and length, and the expected memory usage, disk usage and traffic."""
@@ -76,10 +72,13 @@ class PlanReporter:
         }
         logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
 
-    def update(self) -> None:
+    def update(self, status: Status) -> None:
         """Log the estimated remaining time, the bits per token and any warnings.
 
         This method is called after every step, but logs each message only once.
+
+        Args:
+            status: The peer's status according to the events that it has logged so far.
         """
         progress, self._steps = self._optimizer.progress, self._steps + 1
         is_slow_cpu = progress.step_s > SLOW_STEP_S and self._is_cpu
@@ -93,9 +92,12 @@ class PlanReporter:
             # The warning suggests a smaller preset, which is not an option for a pretrained model.
             if not self._run.is_pretrained:
                 self._warn_if_slow()
+            if self._run.exchange.per_round:
+                allowance = progress.allowance_bits_per_s if progress.bandwidth_bits_per_s else None
+                self._bandwidth.report_forecast(own, allowance)
         if progress.round != self._round:
             self._round = progress.round
-            self._report_bandwidth(progress)
+            self._bandwidth.report_round(status)
         epochs = self._forecast(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
         if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):
             self._warned_of_epochs = True
@@ -121,16 +123,6 @@ class PlanReporter:
         done = f"is {progress.fraction:.0%} done ({counted(progress.steps, 'step')})"
         state = done if progress.steps else "is still in its first step"
         return f"round {progress.round + 1} {state}; the run ends in {duration(left_s)}"
-
-    def _report_bandwidth(self, progress: Progress) -> None:
-        """Log the bits per token after a round, and once more if the bandwidth had not been measured by then."""
-        is_measured = progress.bandwidth_bits_per_s is not None
-        was_reported = self._reported_measured if is_measured else self._reported_assumed
-        if was_reported or not self._run.exchange.per_round:
-            return
-        self._reported_assumed = True
-        self._reported_measured = is_measured
-        logger.info(describe_bandwidth(progress.allowance_bits_per_s, progress.work_per_s, is_measured))
 
     def _forecast(self, tokens_per_s: float) -> tuple[float, float]:
         """Estimate the remaining time in seconds and the final token count for the given throughput."""
@@ -162,26 +154,3 @@ class PlanReporter:
                 f"this machine is too slow for {run.model} ({counted(max(1, int(run.round_seconds / step_s)), 'step')} "
                 f"per round, compared with hundreds on a GPU); try a smaller model: {command}"
             )
-
-
-def describe_bandwidth(allowance_bits_per_s: float, tokens_per_s: float, is_measured: bool) -> str:
-    """Describe how many bits a peer may upload per trained token, and whether this limits training.
-
-    Args:
-        allowance_bits_per_s: Rate at which exchanges may upload.
-        tokens_per_s: The peer's training speed.
-        is_measured: Whether the allowance is based on a measured bandwidth instead of an assumed one. An assumed
-            bandwidth is deliberately low, so no conclusion is drawn from it.
-    """
-    bits = allowance_bits_per_s / tokens_per_s
-    figure = f"{bits:,.0f} bits per token ({rate(allowance_bits_per_s)} at {tokens_per_s:,.0f} tokens/s)"
-    if not is_measured:
-        return f"with an assumed bandwidth, this peer may upload {figure}; the first exchanges will measure it"
-    remedy = "raise --share or --max-upload if the connection has capacity to spare"
-    if bits < SCARCE_BITS_PER_TOKEN:
-        verdict = f"bandwidth is the main limit on what this peer contributes; {remedy}"
-    elif bits <= AMPLE_BITS_PER_TOKEN:
-        verdict = f"bandwidth is not the main limit, but more of it would speed up training; {remedy}"
-    else:
-        verdict = "bandwidth hardly matters at this training speed"
-    return f"with the measured bandwidth, this peer may upload {figure}, so {verdict}"
