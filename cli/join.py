@@ -13,6 +13,7 @@ import click
 
 from peer.daemon.config import MODEL, REMEMBERED, Config, forget_options, options_to_remember, reused_options
 from peer.monitoring.events import Record
+from peer.monitoring.wording import STATE_SOURCES
 from peer.storage.home import HOME, Home
 from peer.system.cpu import use_one_arena
 from peer.system.progress import activity, heartbeat
@@ -147,7 +148,7 @@ def describe(record: Record) -> str | None:
             parameters = f"{quantity(record['parameters'])} parameters"
             return (
                 f"peer {record['peer_id'][:8]} joined run {record['run_id'][:8]} ({record['name']}, {parameters}) "
-                f"at round {record['round']} ({record['how']}); training on {record['device']} in {record['dtype']}"
+                f"at round {record['round']}, starting {STATE_SOURCES[record['how']]}"
             )
         case "round":
             return _round(record)
@@ -164,13 +165,16 @@ def describe(record: Record) -> str | None:
             return f"exchange{_peer(record['partner'])} failed: {record['detail']}"
         case "amendment":
             return f"the organizer has amended the run: {record['detail']}"
+        case "alarm" if record["what"] == "waiting":  # The user has asked for this wait.
+            return str(record["detail"])
         case "alarm":
             return f"{'alarm' if record['on'] else 'alarm cleared'}: {record['detail']}"
         case "state-sync":
             donors = record["donor"][:8] if record["donors"] == 1 else f"{record['donors']} peers"
             return f"downloaded the state of round {record['round']} from {donors} in {record['seconds']:.1f} s"
         case "stop" if record["reason"] != "error":  # Errors are printed separately when the command exits.
-            return f"stopped ({record['reason']}): {record['detail']}"
+            why = "on request" if record["reason"] == "signal" else record["reason"]
+            return f"stopped ({why}): {record['detail']}"
     return None
 
 

@@ -72,7 +72,7 @@ def screen(status: Status, known: PeerList | None, now_s: float, losses: Sequenc
     known = known or PeerList(now_s, 0, ())
     own = Table.grid(Column(style="cyan", no_wrap=True), Column(overflow="fold"), padding=(0, 1))
     for label, text in lines(status):
-        if label in ("now", "alarm"):  # These rows may contain commands, which must not be truncated.
+        if label in ("now", "start", "alarm"):  # These rows may contain commands, which must not be truncated.
             own.add_row(label, Text(text, style="red" if label == "alarm" else ""))
         else:
             own.add_row(label, Text(text, no_wrap=True, overflow="ellipsis"))

@@ -14,6 +14,7 @@ from peer.membership.member_list import PeerList
 from peer.monitoring.event_log import Record, Tail
 from peer.monitoring.status import AVERAGING_STATES, OFFLINE_STATES, TRAINING_STATES, Status, read_status, update
 from peer.monitoring.upload import limiting_option
+from peer.monitoring.wording import describe_reason, describe_reasons
 from peer.net.dht_keys import KEYS_PER_READ, number_of_keys
 from peer.storage.home import Home
 from peer.units import counted, describe_epoch, duration, exact_size, percent, rate, size, throughput
@@ -86,13 +87,21 @@ def lines(status: Status) -> list[tuple[str, str]]:
     rows = [("now", " ".join(describe_activity(status))), ("run", f"{status.name} {status.run_id}")]
     if status.started:
         rows += _training_lines(status)
-    rows += [("alarm", detail) for detail in status.alarms.values()]
+    if status.state == "waiting":
+        rows.append(("start", status.alarms.get("waiting", "")))
+    rows += [("alarm", detail) for detail in problems(status)]
     if failure := status.last_failure:
-        partner = f" with {failure.partner}" if failure.partner else ""
-        rows.append(("last failure", f"{failure.reason}{partner}, {_local_time(failure.time)}: {failure.detail}"))
+        partner = f" (peer {failure.partner})" if failure.partner else ""
+        what = describe_reason(failure.reason) + partner
+        rows.append(("last failure", f"{what}, {_local_time(failure.time)}: {failure.detail}"))
     if status.checkpoint_time:
         rows.append(("checkpoint", f"round {status.checkpoint_round}, {_local_time(status.checkpoint_time)}"))
     return [(label, printable(text.strip(), None)) for label, text in rows if text.strip()]
+
+
+def problems(status: Status) -> list[str]:
+    """Return the descriptions of the active alarms. Waiting for peers before the start is not a problem."""
+    return [detail for what, detail in status.alarms.items() if what != "waiting"]
 
 
 def network_lines(status: Status) -> list[tuple[str, str]]:
@@ -149,9 +158,10 @@ def _loss(status: Status) -> str:
 
 
 def _exchanges(status: Status) -> str:
-    counts = sorted(status.skipped.items(), key=lambda item: -item[1])
-    reasons = f"; reasons: {', '.join(f'{reason} {count}' for reason, count in counts)}" if counts else ""
-    return f"{status.exchanges} done, {status.declined} declined, {status.failed} failed{reasons}"
+    counts = f"{status.exchanges} done, {status.declined} declined, {status.failed} failed"
+    # Being alone is a state of the peer, not the outcome of an exchange.
+    reasons = describe_reasons({reason: count for reason, count in status.skipped.items() if reason != "alone"})
+    return f"{counts} ({reasons})" if reasons else counts
 
 
 def _upload(status: Status) -> str:

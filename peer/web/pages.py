@@ -26,6 +26,7 @@ from peer.web.dashboard import (
     lines,
     network_lines,
     peer_rows,
+    problems,
     tokens_per_s,
     traffic,
 )
@@ -69,7 +70,7 @@ class HomePage:
             "state": state,
             "sentence": sentence,
             "command": command,
-            "alarms": list(status.alarms.values()),
+            "alarms": problems(status),
             "button": None if state == "finished" else "resume" if self.home.paused_s is not None else "pause",
             "loss": status.loss,
             "tiles": [

@@ -197,6 +197,20 @@ def test_an_event_is_printed_as_one_line(event: events.Event) -> None:
     assert len((describe(events.record(event, 0.0)) or "").splitlines()) == 1
 
 
+@pytest.mark.parametrize(
+    ("event", "code"),
+    [
+        *((replace(START, how=how), how) for how in ("fresh", "fresh-alone", "resumed", "caught-up")),
+        (events.Alarm("waiting", True, "waiting for 1 more peer"), "alarm"),
+        (events.Alarm("waiting", False, "training begins"), "alarm"),
+        (STOP, "signal"),
+    ],
+)
+def test_internal_codes_are_not_printed(event: events.Event, code: str) -> None:
+    line = describe(events.record(event, 0.0))
+    assert line and code not in line
+
+
 def test_repeated_partner_failures_are_printed_once_until_an_exchange_succeeds() -> None:
     out = io.StringIO()
     printer = Printer(out)

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 
 from peer.cli.home import pause_command, resume_command
 from peer.cli.home import status_command as command
-from peer.errors import ConfigError
+from peer.errors import REASONS, ConfigError
 from peer.monitoring import events
 from peer.monitoring.status import Incident, fold, read_status
 from peer.storage.home import Home
@@ -254,13 +254,13 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
         "speed": "512 tokens/s, 8 s per round, waited 3.1% for exchanges, 0.0% for data",
         "now": "Training and averaging with other peers.",
         "share": "12 % of the swarm's effective work, with 3 other peers",
-        "exchanges": "10 done, 7 declined, 3 failed; reasons: busy 2, silent 1",
+        "exchanges": "10 done, 7 declined, 3 failed (partner busy: 2, timed out: 1)",
         "traffic": "sent 9.0 MB, received 8.0 MB, relayed 0 B, this month 0 B",
         "upload": "sent 4 Mbit/s in the last 8 s; the whole model is averaged once every 30 s",
         "upload limit": "10 Mbit/s, set by --share; not reached",
         "divergence": "0.79 %",
         "alarm": ALARM.detail,
-        "last failure": "silent with ab, 2026-01-31 12:00:00: no message for 10 s; check the connection",
+        "last failure": "timed out (peer ab), 2026-01-31 12:00:00: no message for 10 s; check the connection",
         "checkpoint": "round 4, 2026-01-31 12:00:00",
         "network": "estimated upload capacity 20 Mbit/s, round-trip time 100 ms, last exchange 2026-01-31 12:00:00",
         "address": "h:1",
@@ -327,6 +327,21 @@ def test_the_command_names_the_limit_that_binds(
 ) -> None:
     with daemon(home, start, replace(MEGABIT, seconds=seconds), skip):
         assert rows(home)["upload limit"].startswith(f"1 Mbit/s, set by {expected}")
+
+
+def test_every_reason_is_shown_in_plain_words(home: Home) -> None:
+    write_log(home, START, *(replace(SILENT, reason=reason) for reason in REASONS))
+    listed = rows(home)["exchanges"].partition("(")[2].removesuffix(")").split(", ")
+    counts = dict(each.split(": ") for each in listed)
+    assert not counts.keys() & {*REASONS, "unknown reason"}
+    assert sum(map(int, counts.values())) == len(REASONS - {"alone"})
+
+
+def test_waiting_for_peers_is_not_shown_as_an_alarm(home: Home) -> None:
+    with daemon(home, START, events.Activity("waiting", 0), events.Alarm("waiting", True, "waiting for 1 more peer")):
+        assert rows(home)["start"] == "waiting for 1 more peer"
+        assert "alarm" not in rows(home)
+    assert not rows(home).keys() & {"start", "alarm"}
 
 
 def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:

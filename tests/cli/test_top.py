@@ -70,7 +70,7 @@ def test_screen_shows_the_status_and_a_loss_curve() -> None:
     rounds = [replace(ROUND, round=number, loss=10.0 - number) for number in range(4, 8)]
     text = render(*rounds, SILENT, width=120)
     assert "7 of 200, loss 3.0000" in text
-    assert "10 done, 5 declined, 3 failed; reasons: silent 1" in text
+    assert "10 done, 5 declined, 3 failed (timed out: 1)" in text
     assert " ".join(next(line for line in text.splitlines() if "losses" in line).split()) == "losses █ 6.000"
 
 

@@ -1,0 +1,50 @@
+"""Plain words for the codes that events contain. The codes themselves appear only in JSON and in metrics."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+STATE_SOURCES = {
+    "fresh": "from the initial weights",
+    "fresh-alone": "from the initial weights",
+    "resumed": "from a checkpoint",
+    "caught-up": "with the weights of another peer",
+}
+"""Descriptions of `events.Start.how`."""
+
+_REASON_GROUPS = {
+    "no partner available": ("alone", "backoff"),
+    "partner busy": ("busy", "too-many"),
+    "partner out of bandwidth": ("budget",),
+    "peer paused": ("paused", "hours", "quota", "gpu"),
+    "peer starting or leaving": ("starting", "stopping"),
+    "run finished": ("finished",),
+    "partner unreachable": ("address", "unreachable"),
+    "connection lost": ("lost", "in-doubt"),
+    "timed out": ("silent", "late"),
+    "too many rounds apart": ("lag",),
+    "one model outdated": ("quality", "rollback"),
+    "peer not admitted": ("blocked", "uninvited", "banned", "identity"),
+    "different version": ("protocol",),
+    "different run or model": ("run", "init-hash", "shapes"),
+    "duplicate peer id": ("self",),
+    "invalid data": ("malformed", "oversized", "checksum", "truncated", "replayed"),
+    "weights not finite": ("non-finite", "diverged"),
+    "weights too far apart": ("proportion",),
+    "state download failed": ("state-sync",),
+}
+_REASON_WORDS = {reason: words for words, reasons in _REASON_GROUPS.items() for reason in reasons}
+
+
+def describe_reason(reason: str) -> str:
+    """Return a few words for one of `peer.errors.REASONS`, or "unknown reason" for any other string."""
+    return _REASON_WORDS.get(reason, "unknown reason")
+
+
+def describe_reasons(counts: Mapping[str, int]) -> str:
+    """Format counts that are keyed by reason as "partner busy: 2, timed out: 1", starting with the highest."""
+    totals = Counter[str]()
+    for reason, count in counts.items():
+        totals[describe_reason(reason)] += count
+    return ", ".join(f"{words}: {count}" for words, count in totals.most_common())
