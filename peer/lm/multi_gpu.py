@@ -258,7 +258,7 @@ def _unreachable_if_lost() -> Iterator[None]:
         first_line = (str(error).splitlines() or [""])[0]
         raise Unreachable(
             f"the worker processes have lost their connection ({first_line}); check the output of the process that "
-            "exited first, then restart the peer to resume from the last checkpoint"
+            "exited first, then restart the peer"
         ) from error
 
 

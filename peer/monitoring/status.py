@@ -72,6 +72,8 @@ class Status:
         round_s: Duration of the last round in seconds.
         round_tokens: Number of training tokens processed in the last round.
         tokens_per_s: Training throughput in the last round, in tokens per second, or 0 if the peer is not training.
+        work_share: This peer's share of the swarm's work in the last round, or None if it is alone or was alone
+            in that round.
         total_tokens: Number of training tokens processed.
         loss: Training loss of the last round, or None if no round has completed or the loss was not finite.
         validation: The latest `validation` event, or None before the first evaluation and after a rollback.
@@ -90,6 +92,7 @@ class Status:
         skipped: Number of declined or failed exchanges and downloads, keyed by reason.
         reachability: Human-readable description of how other peers connect to this peer.
         month_bytes: Bytes sent and received in this calendar month.
+        has_checkpoint: Whether the home directory contains a checkpoint. The log does not show whether it was deleted.
         state_syncs: Number of state downloads from other peers since training began.
         paused: Details of the current pause, or None if the daemon is not paused.
         stopped: Details of the shutdown, or None if the daemon is still running or was killed.
@@ -146,11 +149,12 @@ class Status:
     round_s: float | None = None
     round_tokens: int = 0
     tokens_per_s: float | None = None
-    work_share: float = 1.0
+    work_share: float | None = None
     total_tokens: int = 0
     stall_s: float = 0.0
     data_wait_s: float = 0.0
     bad_rows: int = 0
+    has_checkpoint: bool = False
     checkpoint_round: int | None = None
     checkpoint_time: str | None = None
     state_syncs: int = 0
@@ -262,7 +266,9 @@ def _set_activity(status: Status, phase: str, peers: int, time: str) -> None:
         status.phase_began = time
     status.phase = phase
     status.peers = peers
-    status.was_alone = status.was_alone or not peers
+    if not peers:
+        status.was_alone = True
+        status.work_share = None
 
 
 def _add_round(status: Status, record: Record) -> None:
@@ -270,6 +276,8 @@ def _add_round(status: Status, record: Record) -> None:
     status.tokens_per_s = record["tokens"] / seconds if seconds else None
     status.round_tokens = record["tokens"]
     status.total_tokens += record["tokens"]
+    if not record["peers"]:
+        status.work_share = None
     if status.round_upload and status.round_upload.sent_bytes:
         status.upload = status.round_upload
         now_s = _unix_time(record["time"])
@@ -413,6 +421,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
         status.pid = None
     if address:
         status.is_bootstrap, status.bootstraps = True, [address]
+    status.has_checkpoint = any(home.checkpoints.glob("[!.]*/*"))
     month_bytes = MonthlyTraffic(home.traffic).used_bytes(date.today())
     return assess(replace(status, home=str(home.path), is_library=home.is_library, month_bytes=month_bytes), now_s)
 

@@ -77,6 +77,11 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
             return "All rounds are done. List the checkpoints with:", f"peer checkpoints{home}"
         return "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
     why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine was shut down."
+    if not status.has_checkpoint:
+        why += " It has no checkpoint, so it will start over or download the model from other peers."
+        if status.is_library:
+            return f"{why} Run your training script to start it.", ""
+        return f"{why} Start it with:", f"peer join{home}"
     if status.is_library:
         return f"{why} Start your training script again to resume from the checkpoint.", ""
     return f"{why} Resume from the checkpoint with:", f"peer join{home}"
@@ -128,8 +133,9 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
         waits = f"waited {status.stall_s / round_s:.1%} for exchanges, {status.data_wait_s / round_s:.1%} for data"
         speed = f"{throughput(status.round_tokens / round_s)} {status.unit}/s, {round_s:.3g} s per round, {waits}"
         yield "speed" if status.state in TRAINING_STATES else "last speed", speed
-    if status.round_s and status.state in TRAINING_STATES:
-        yield "share", f"{percent(status.work_share)} of the swarm's effective work, with {other_peers(status.peers)}"
+    if status.state in TRAINING_STATES:
+        share = f"; this peer did {percent(status.work_share)} of the last round's work" if status.work_share else ""
+        yield "swarm", other_peers(status.peers) + share
     if status.bad_rows:
         yield "data", f"{counted(status.bad_rows, 'bad row')} skipped"
     yield "exchanges", _exchanges(status)

@@ -62,7 +62,8 @@ class HomePage:
         if status.is_bootstrap:
             return {"name": "peerloom", "state": state, "sentence": sentence, "command": command}
         reader = self._reader
-        share = f"; {percent(status.work_share)} of the effective work" if state in TRAINING_STATES else ""
+        work_share = status.work_share if state in TRAINING_STATES else None
+        share = f"; {percent(work_share)} of the swarm's work" if work_share else ""
         is_offline = state in OFFLINE_STATES
         details = [*lines(status), *network_lines(status)]
         return {

@@ -11,13 +11,16 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
+import torch
 from click.testing import CliRunner, Result
 
 from peer.cli.home import pause_command, resume_command
 from peer.cli.home import status_command as command
+from peer.core.state import state_of
 from peer.errors import REASONS, ConfigError
 from peer.monitoring import events
 from peer.monitoring.status import Incident, fold, read_status
+from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.process_swarm import Processes
 from tests.support.sample_events import (
@@ -253,7 +256,7 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
         "round": "4 of 200, loss 2.2500",
         "speed": "512 tokens/s, 8 s per round, waited 3.1% for exchanges, 0.0% for data",
         "now": "Training and averaging with other peers.",
-        "share": "12 % of the swarm's effective work, with 3 other peers",
+        "swarm": "3 other peers; this peer did 12 % of the last round's work",
         "exchanges": "10 done, 7 declined, 3 failed (partner busy: 2, timed out: 1)",
         "traffic": "sent 9.0 MB, received 8.0 MB, relayed 0 B, this month 0 B",
         "upload": "sent 4 Mbit/s in the last 8 s; the whole model is averaged once every 30 s",
@@ -342,6 +345,26 @@ def test_waiting_for_peers_is_not_shown_as_an_alarm(home: Home) -> None:
         assert rows(home)["start"] == "waiting for 1 more peer"
         assert "alarm" not in rows(home)
     assert not rows(home).keys() & {"start", "alarm"}
+
+
+@pytest.mark.parametrize(
+    ("logged", "expected"),
+    [
+        ((replace(ROUND, work_share=0.51), replace(JOINED, peers=0)), "0 other peers"),
+        ((replace(ROUND, work_share=0.51, peers=0),), "0 other peers"),
+        ((replace(ROUND, peers=0), JOINED), "3 other peers"),
+    ],
+)
+def test_a_share_of_the_work_needs_other_peers(home: Home, logged: tuple[events.Event, ...], expected: str) -> None:
+    with daemon(home, START, *logged):
+        assert rows(home)["swarm"] == expected
+
+
+def test_resuming_is_suggested_only_if_a_checkpoint_exists(home: Home) -> None:
+    write_log(home, START, ROUND, SAVED, STOP)
+    assert "no checkpoint" in rows(home)["now"]
+    checkpoint.save(home.path, state_of(torch.nn.Linear(1, 1)), "9f3a")
+    assert "Resume from the checkpoint" in rows(home)["now"]
 
 
 def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:

@@ -52,8 +52,8 @@ def test_the_page_shows_the_peers_share_of_the_work_only_while_it_trains(home: H
     assert ("speed", "0", "tokens/s") in HomePage(home).figures()["tiles"]
     with daemon(home, START, replace(ROUND, work_share=0.25)):
         figures = HomePage(home).figures()
-    assert ("speed", "512", "tokens/s; 25 % of the effective work") in figures["tiles"]
-    assert dict(figures["details"])["share"].startswith("25 %")
+    assert ("speed", "512", "tokens/s; 25 % of the swarm's work") in figures["tiles"]
+    assert "25 %" in dict(figures["details"])["swarm"]
 
 
 async def test_home_without_a_peer_suggests_a_command(tmp_path: Path) -> None:
