@@ -9,6 +9,8 @@ import click
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
+from peer.system.progress import loading_torch
+
 from .help import Command, examples, option
 from .main import INTERRUPTED
 
@@ -81,10 +83,11 @@ def command(
     results. A table of all finished runs is printed and saved as compare.md and compare.json in the output folder.
     Plots are saved in the same folder.
     """
-    from peer.lm.device import choose_device
-    from peer.simulation import plots, results, runner
-    from peer.simulation.config import Grid
-    from peer.system.subprocesses import core_count
+    with loading_torch():
+        from peer.lm.device import choose_device
+        from peer.simulation import plots, results, runner
+        from peer.simulation.config import Grid
+        from peer.system.subprocesses import core_count
 
     grid = Grid.load(file, data)
     chosen = {(each.label, each.run.seed) for each in grid.chosen(only, seeds)}

@@ -12,6 +12,7 @@ import click
 from peer import __version__
 from peer.daemon.config import MODEL, Config
 from peer.errors import printable
+from peer.system.progress import loading_torch
 
 from .help import (
     ADDRESSES,
@@ -41,7 +42,8 @@ def command(as_json: bool, **flags: Any) -> None:
     prevent a peer from participating.
     """
     config = Config.load(flags)
-    from peer.daemon.diagnostics import Finding, diagnose  # Imported lazily because torch is slow to load.
+    with loading_torch():
+        from peer.daemon.diagnostics import Finding, diagnose
 
     findings: list[Finding] = []
 

@@ -14,7 +14,7 @@ from peer.lm import EVALUATED_TOKENS
 from peer.lm.models import hub
 from peer.storage.home import HOME
 from peer.system.files import expand_user
-from peer.system.progress import activity
+from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
 from peer.units import size
 
@@ -61,10 +61,11 @@ def command(
     model = model or home
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     Config.of({"device": device})  # Validate the device name.
-    from peer.daemon.run_data import with_validation_data
-    from peer.lm.device import choose_device
-    from peer.lm.evaluation import evaluate, heldout_text  # Imported lazily because torch is slow to load.
-    from peer.lm.loading import load_model
+    with loading_torch():
+        from peer.daemon.run_data import with_validation_data
+        from peer.lm.device import choose_device
+        from peer.lm.evaluation import evaluate, heldout_text
+        from peer.lm.loading import load_model
 
     where = choose_device(device)
     found = load_model(expand_user(model or HOME), checkpoint)

@@ -16,7 +16,7 @@ from peer.errors import PeerError
 from peer.net.join_link import PREFIX
 from peer.storage.home import HOME, Home
 from peer.system.cpu import release_freed_memory
-from peer.system.progress import activity
+from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
 
 from .help import Command, bootstrap_option, checkpoint_option, examples, home_option, link_argument, option
@@ -87,9 +87,10 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
         raise click.UsageError("--bootstrap only applies to downloads; add --swarm K.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     config, home = _settings(flags)
-    from peer.lm.download import download_base, download_run  # Imported lazily because torch is slow to load.
-    from peer.lm.manifest import Manifest
-    from peer.lm.model_folder import check_free, write_model
+    with loading_torch():
+        from peer.lm.download import download_base, download_run
+        from peer.lm.manifest import Manifest
+        from peer.lm.model_folder import check_free, write_model
 
     check_free(out)
     if flags["link"] and config.link:

@@ -14,6 +14,7 @@ import click
 
 from peer.storage.home import HOME
 from peer.system.files import expand_user
+from peer.system.progress import activity
 from peer.system.signals import Interrupts, interrupt_main_thread
 
 from .help import Command, examples, option
@@ -80,10 +81,11 @@ def command(
         raise click.UsageError("Specify either --model or --home, but not both.")
     click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
     prompt = _read(prompt)
-    from peer.lm.loading import load_model  # Imported lazily because torch is slow to load.
-    from peer.lm.models.generation import generate_text
+    with activity("loading the model"):  # Not announced, so that a quick run prints nothing but the text.
+        from peer.lm.loading import load_model
+        from peer.lm.models.generation import generate_text
 
-    found = load_model(expand_user(model or home or HOME))
+        found = load_model(expand_user(model or home or HOME))
     if raw:
         found.tokenizer.chat = None
     if not found.tokenizer.chat:

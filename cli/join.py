@@ -16,7 +16,7 @@ from peer.monitoring.events import Record
 from peer.monitoring.wording import STATE_SOURCES
 from peer.storage.home import HOME, Home
 from peer.system.cpu import use_one_arena
-from peer.system.progress import activity, heartbeat
+from peer.system.progress import activity, heartbeat, loading_torch
 from peer.system.signals import exit_process
 from peer.units import counted, describe_epoch, quantity, size
 
@@ -90,12 +90,11 @@ def command(**flags: Any) -> None:
     config, reused = load_config(flags)
     printer = Printer(sys.stdout)
     print_messages(Printer(sys.stderr).print if config.json else printer.print)
-    logger.info("starting; loading torch takes a few seconds")
     if reused:
         logger.info("%s", reused)
     use_one_arena()
-    with activity("loading torch"):
-        from peer.daemon.daemon import main  # Imported lazily because torch is slow to load.
+    with loading_torch():
+        from peer.daemon.daemon import main
 
     main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
     exit_process(0)

@@ -23,7 +23,7 @@ from peer.monitoring.status import known_bootstraps
 from peer.net.base import Network
 from peer.net.join_link import JoinLink
 from peer.storage.home import Home
-from peer.system.progress import activity
+from peer.system.progress import activity, loading_torch
 from peer.units import counted
 
 from .help import Command, examples, model_option, option, settings
@@ -61,9 +61,10 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     and to invite or block peers.
     """
     config = Config.load(flags)
-    from peer.daemon.run_data import pin_corpus, pin_paths, plan_length
-    from peer.lm.manifest import Manifest
-    from peer.membership.organizer import create_run
+    with loading_torch():
+        from peer.daemon.run_data import pin_corpus, pin_paths, plan_length
+        from peer.lm.manifest import Manifest
+        from peer.membership.organizer import create_run
 
     run = Manifest.choose(config.run, config.model, config.inner, config.init, config.lora, config.serve_base)
     run = replace(run, name=name or run.name, peers=config.peers or run.peers)

@@ -12,6 +12,7 @@ import click
 from click.core import ParameterSource
 
 from peer.errors import ConfigError
+from peer.system.progress import loading_torch
 from peer.system.signals import Interrupts
 
 from .compare import Bar
@@ -163,9 +164,10 @@ command.add_command(compare)
 def _simulate(device: str, out: Path | None, json: bool, **flags: Any) -> None:
     from rich.console import Console
 
-    from peer.lm.device import choose_device
-    from peer.simulation import config, plots, results, runner
-    from peer.simulation.runner import Simulation, load_corpus
+    with loading_torch():
+        from peer.lm.device import choose_device
+        from peer.simulation import config, plots, results, runner
+        from peer.simulation.runner import Simulation, load_corpus
 
     experiment = config.experiment(flags["algorithm"], flags["seed"], _table(flags))
     out = _folder(out, f"simulate-{experiment.algorithm}-{experiment.run.seed}")

@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.table import Table
 
 from peer.daemon.config import Config
-from peer.system.progress import activity
+from peer.system.progress import activity, loading_torch
 from peer.system.signals import Interrupts, interrupt_main_thread
 from peer.units import counted, size
 
@@ -50,7 +50,8 @@ def command(peers: int, model: str | None, home: str | None, json: bool, **flags
     Ctrl-C stops training early. The exit status is 0 if every daemon completed all rounds.
     """
     config = Config.of(flags)
-    from peer.daemon.local_swarm import run_swarm, swarm_manifest
+    with loading_torch():
+        from peer.daemon.local_swarm import run_swarm, swarm_manifest
 
     run = swarm_manifest(model or "", peers, config.rounds, config.data, file=config.run, init=config.init)
     with Interrupts(interrupt_main_thread), ExitStack() as stack:

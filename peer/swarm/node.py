@@ -47,6 +47,7 @@ from peer.swarm.joining import find_final_round, join_swarm, start_event
 from peer.swarm.life_cycle import LifeCycle, Phase, Trigger
 from peer.swarm.watchdog import Watchdog
 from peer.system import gpu_usage
+from peer.system.progress import activity
 
 POLL_S = 0.02
 
@@ -255,7 +256,9 @@ class Node:
         self._advance(Trigger.DONE)
 
         # JOINING
-        if (how := await join_swarm(components, self._spawn)) is None:
+        with activity("joining the swarm"):
+            how = await join_swarm(components, self._spawn)
+        if how is None:
             return self._stop_early()
         if how == "over":
             self._advance(Trigger.RUN_OVER)
@@ -340,7 +343,8 @@ class Node:
         logger.debug("entering the phase '%s' (%s)", self.phase.value, trigger.value)
 
     async def _connect(self) -> bool:
-        await self.context.network.start(self._serve)
+        with activity("starting the network"):
+            await self.context.network.start(self._serve)
         return True
 
     async def _wait_for_components(self) -> Components | None:

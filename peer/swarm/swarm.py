@@ -30,6 +30,7 @@ from peer.storage.home import Home
 from peer.swarm.config import SwarmConfig
 from peer.swarm.node import Node
 from peer.system.cpu import run_in_thread, use_one_executor_thread
+from peer.system.progress import heartbeat
 from peer.system.signals import defer_interrupt
 from peer.units import counted
 
@@ -167,6 +168,7 @@ class Swarm:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             stack.enter_context(_default_logging())
+            logger.info("starting a peer in '%s'", self._home.path)
             loop = stack.enter_context(_background_loop())
             asyncio.run_coroutine_threadsafe(self.__aenter__(), loop).result()
             self._background = stack.pop_all()
@@ -250,16 +252,23 @@ def _background_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 @contextmanager
 def _default_logging() -> Iterator[None]:
-    """Print messages from the "peer" logger to stderr unless the program has configured logging."""
+    """Print progress and other messages of the "peer" logger to stderr unless the program has configured logging."""
     package, handler = logging.getLogger("peer"), logging.StreamHandler()
     with ExitStack() as stack:
         if not package.hasHandlers() and not package.level:
             handler.setFormatter(logging.Formatter("peer: %(message)s"))
+            handler.addFilter(_record_output)
             package.addHandler(handler)
             package.setLevel(logging.INFO)
             stack.callback(package.removeHandler, handler)
             stack.callback(package.setLevel, logging.NOTSET)
+            stack.enter_context(heartbeat.running())
         yield
+
+
+def _record_output(_: logging.LogRecord) -> bool:
+    heartbeat.record_output()
+    return True
 
 
 def _log_event(record: Record) -> None:

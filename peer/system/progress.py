@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -74,3 +75,12 @@ class Heartbeat:
 
 heartbeat = Heartbeat()
 activity = heartbeat.activity
+
+
+@contextmanager
+def loading_torch() -> Iterator[None]:
+    """Announce a block that imports torch, which can take minutes on a busy machine."""
+    if "torch" not in sys.modules:
+        logger.info("loading torch, which takes a few seconds")
+    with activity("loading torch"):
+        yield

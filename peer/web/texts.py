@@ -60,7 +60,8 @@ async def generate(home: Home, prompt: str, *options: str, nice: int = TEXT_NICE
         _, errors = await asyncio.wait_for(process.communicate(), IDLE_TIMEOUT_S)
         if process.returncode:
             reason = errors.decode(errors="replace").strip().rpartition("\n")[2].removeprefix("peer: ")
-            raise Unreachable(reason or "the text generation process was killed; try again")
+            is_killed = process.returncode < 0 or not reason
+            raise Unreachable("the text generation process was killed; try again" if is_killed else reason)
     except TimeoutError:
         raise Unreachable("text generation timed out; try again") from None
     finally:

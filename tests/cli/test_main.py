@@ -105,6 +105,24 @@ def test_quick_commands_import_no_large_library(
     assert done.stdout.splitlines()[-1] == "[]"
 
 
+@pytest.mark.parametrize(
+    "arguments",
+    [["join"], pytest.param(["doctor"], marks=pytest.mark.slow), pytest.param(["swarm"], marks=pytest.mark.slow)],
+    ids=str,
+)
+def test_a_slow_command_writes_to_a_pipe_before_it_imports_torch(arguments: list[str], tmp_path: Path) -> None:
+    script = (
+        "import os, sys\n"
+        "sys.addaudithook(lambda event, values: event == 'import' and values[0] == 'torch' and os._exit(42))\n"
+        "from peer.cli.main import main\n"
+        "main()"
+    )
+    command = [sys.executable, "-P", "-c", script, *arguments, "--home", str(tmp_path / "home")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 42
+    assert "loading torch" in done.stdout + done.stderr
+
+
 def test_the_reference_matches_the_current_help() -> None:
     assert (ROOT / "docs" / "cli.md").read_text() == reference(), "run: make docs"
 
