@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import KW_ONLY, dataclass, replace
@@ -54,6 +55,8 @@ Because packets are often lost on Wi-Fi, the timeout allows enough time to send 
 """
 
 LAN_DIAL_TIMEOUT_S = 2.0
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -143,6 +146,12 @@ class InternetNetwork:
             await self._transport.start(serve, port, self._relay, self._listen)
             if self._announce is None:
                 self._host = self._listen or await _own_host(self._bootstraps)
+            elif not await _is_resolvable(self._host):
+                logger.warning(
+                    "the announced name '%s' cannot be resolved from this machine, so other peers may be unable to "
+                    "connect; check the spelling of --announce and the name's DNS record",
+                    self._host,
+                )
             await self._dht.start(dht_port, self._listen)
             await asyncio.to_thread(save_ports, self._home, self._transport.port, self._dht.port)
             self._tasks = [asyncio.create_task(self._monitor.run()), asyncio.create_task(self._advertise())]
@@ -330,6 +339,14 @@ def _two_ports(port: int, dht_first: bool) -> tuple[int, int]:
     if port >= MAX_PORT:
         raise ConfigError(f"--port {port} is too high because the next port is also used; choose a lower port")
     return (port + 1, port) if dht_first else (port, port + 1)
+
+
+async def _is_resolvable(host: str) -> bool:
+    """Return whether a host is an IP address, or a name that resolves within `LOOK_UP_TIMEOUT_S`."""
+    with suppress(OSError, UnicodeError):
+        async with asyncio.timeout(LOOK_UP_TIMEOUT_S):
+            return bool(await asyncio.get_running_loop().getaddrinfo(host, None))
+    return False
 
 
 async def _own_host(bootstraps: Sequence[Multiaddr]) -> str:

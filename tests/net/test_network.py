@@ -22,6 +22,7 @@ from peer.net.limits import RateLimits
 from peer.net.network import Endpoint, InternetNetwork
 from tests.net.discovery import local, record_of
 from tests.net.streams import HELLO, S, end_at_once
+from tests.support.messages import collect_messages
 
 KEY = "12D3KooWFif5sUGT1UfvoSmQbZVf82WbfYunwJkBNGcxBN8AKLde"
 StartNetwork = Callable[..., Awaitable[InternetNetwork]]
@@ -66,15 +67,19 @@ async def test_a_peer_announces_loopback_if_its_bootstrap_is_on_this_machine(sta
 
 
 async def test_the_announced_address_is_used(start: StartNetwork) -> None:
-    a = await start("a", announce="peer.example.org:7700")
-    assert [location_of(address) for address in a.addresses] == ["peer.example.org:7700"]
+    messages = collect_messages()
+    a = await start("a", announce="peer.invalid:7700")
+    assert any("'peer.invalid' cannot be resolved" in each for each in messages)
+    assert [location_of(address) for address in a.addresses] == ["peer.invalid:7700"]
     [multiaddr] = a.bootstraps
-    assert multiaddr.startswith("/dns/peer.example.org/tcp/7701/p2p/12D3KooW")
+    assert multiaddr.startswith("/dns/peer.invalid/tcp/7701/p2p/12D3KooW")
 
 
 async def test_announced_host_uses_the_local_ports(start: StartNetwork) -> None:
     port = find_free_ports()
+    messages = collect_messages()
     a = await start("a", announce="2001:db8::5", port=port)
+    assert not any("--announce" in each for each in messages)
     assert [location_of(address) for address in a.addresses] == [f"[2001:db8::5]:{port}"]
     assert [text.split("/p2p/")[0] for text in a.bootstraps] == [f"/ip6/2001:db8::5/tcp/{port + 1}"]
 
