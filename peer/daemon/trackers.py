@@ -8,6 +8,8 @@ from __future__ import annotations
 import importlib.util
 import json
 import logging
+import netrc
+import os
 import queue
 import threading
 from collections.abc import Callable, Iterator
@@ -15,6 +17,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from peer.daemon.config import Config
 from peer.errors import ConfigError
@@ -134,6 +137,7 @@ def _log_to_wandb(project: str, home: Path, run: Manifest, start: Record, record
     """Log metrics to Weights & Biases.
 
     A new W&B run is created each time the daemon starts. The W&B runs of all peers in the swarm belong to one group.
+    Without an account, or if the server cannot be reached at startup, the run is logged offline.
     """
     import wandb
 
@@ -142,8 +146,33 @@ def _log_to_wandb(project: str, home: Path, run: Manifest, start: Record, record
     )
     config = {"run": json.loads(run.canonical()), "peer": {name: start[name] for name in _START_FIELDS}}
     name, group = start["peer_id"][:8], start["run_id"]
-    with wandb.init(project=project, dir=home, name=name, group=group, config=config, settings=settings) as tracker:
+    init = partial(wandb.init, project=project, dir=home, name=name, group=group, config=config, settings=settings)
+
+    def init_offline(why: str) -> wandb.Run:
+        logger.warning(f"--log wandb {why}, so it logs to '{home / 'wandb'}'; upload the logs later with: wandb sync")
+        return init(mode="offline")
+
+    if "WANDB_MODE" not in os.environ and not _has_wandb_account(os.environ.get("WANDB_BASE_URL", settings.base_url)):
+        tracker = init_offline("found no account (see wandb login)")
+    else:
+        try:
+            tracker = init()
+        except (wandb.Error, TimeoutError) as error:
+            reason = str(error).partition("\n")[0] or "no answer"
+            tracker = init_offline(f"could not connect to its server ({reason})")
+    with tracker:
         # Use a custom step metric, because the built-in W&B step cannot decrease after a rollback.
         tracker.define_metric("*", step_metric="round")
         for record in records:
             tracker.log({**scalars(record), "round": record["round"]})
+
+
+def _has_wandb_account(url: str) -> bool:
+    """Return whether wandb has credentials for a server. Without any, it would prompt for them on the terminal."""
+    if os.environ.get("WANDB_API_KEY") or os.environ.get("WANDB_IDENTITY_TOKEN_FILE"):
+        return True
+    try:
+        hosts = netrc.netrc(os.environ.get("NETRC")).hosts
+    except (OSError, netrc.NetrcParseError):
+        return False
+    return urlsplit(url).netloc in hosts

@@ -97,7 +97,16 @@ def test_tensorboard_curves_continue_after_a_restart(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_wandb_logs_the_rounds_and_the_manifest(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("variables", "why"),
+    [
+        ({"WANDB_MODE": "offline"}, ""),
+        ({}, "found no account"),
+        ({"WANDB_API_KEY": "0" * 40, "WANDB_BASE_URL": "http://127.0.0.1:1"}, "could not connect"),
+    ],
+    ids=["requested", "no account", "no server"],
+)
+def test_wandb_logs_the_rounds_and_the_manifest_offline(tmp_path: Path, variables: dict[str, str], why: str) -> None:
     script = f"""
 import json, sys
 from pathlib import Path
@@ -107,6 +116,7 @@ from peer.lm.manifest import Manifest
 from peer.daemon import trackers
 config = Config(home=Path({str(tmp_path)!r}), log=("wandb:our-project",))
 trackers.CLOSE_TIMEOUT_S = 120.0
+trackers.WANDB_INIT_TIMEOUT_S = 10.0
 print_messages(print)
 with trackers.event_listener(config, Manifest.preset("gpt-nano"), lambda record: None) as log:
     for line in sys.stdin:
@@ -117,13 +127,13 @@ with trackers.event_listener(config, Manifest.preset("gpt-nano"), lambda record:
     done = subprocess.run(
         [sys.executable, "-P", "-W", "error", "-c", script],
         input=lines,
-        env={**environment, "HOME": str(tmp_path), "WANDB_MODE": "offline"},
+        env={**environment, "HOME": str(tmp_path), "NETRC": str(tmp_path / "none"), **variables},
         capture_output=True,
         text=True,
         timeout=180,
     )
     assert done.returncode == 0, done.stderr
-    assert not done.stdout
+    assert why in done.stdout and len(done.stdout.splitlines()) == bool(why), done.stdout
     (folder,) = (tmp_path / "wandb").glob("offline-run-*")
     (file,) = folder.glob("run-*.wandb")
     history, run = wandb_records(file)
