@@ -15,7 +15,7 @@ import click
 from click.exceptions import NoArgsIsHelpError
 
 from peer import __version__
-from peer.errors import PeerError, Unreachable
+from peer.errors import PeerError, Unreachable, suggest
 from peer.system.progress import heartbeat
 from peer.system.signals import Interrupts, exit_process, has_worker_threads, interrupt_main_thread
 
@@ -65,6 +65,15 @@ class Commands(click.Group):
         module, name = ("home", f"{cmd_name}_command") if cmd_name in HOME_COMMANDS else (cmd_name, "command")
         command: click.Command = getattr(import_module(f".{module}", __package__), name)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Resolve a subcommand. Click's own suggestions only cover commands that are registered in advance."""
+        name = args[0]
+        if name not in COMMANDS and not name.startswith("-") and not ctx.resilient_parsing:
+            raise click.UsageError(f"No such command {name!r}{suggest(name, COMMANDS)}.", ctx)
+        return super().resolve_command(ctx, args)
 
 
 @click.group(name="peer", cls=Commands, context_settings={"max_content_width": WIDTH})

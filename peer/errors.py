@@ -12,7 +12,9 @@ logged as a `peer.monitoring.events.Skip` event.
 
 from __future__ import annotations
 
+import difflib
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 _REASONS = """
@@ -53,6 +55,12 @@ def refusal_from_peer(reason: str, detail: str) -> Refusal:
     """
     quoted = printable(detail or reason).replace('"', "'")
     return Refusal(reason if _REASON.fullmatch(reason) else "malformed", f'the remote peer reported: "{quoted}"')
+
+
+def suggest(word: str, valid: Iterable[str]) -> str:
+    """Return a message suffix such as " (did you mean 'join'?)", or an empty string if no valid word is similar."""
+    matches = difflib.get_close_matches(word.lower(), list(valid), n=1)
+    return f" (did you mean '{matches[0]}'?)" if matches else ""
 
 
 def printable(text: str, max_length: int | None = _MAX_DETAIL_LENGTH) -> str:

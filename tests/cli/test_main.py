@@ -130,7 +130,8 @@ def test_the_reference_matches_the_current_help() -> None:
 # ------------------------------------------------------------------ usage errors
 
 MISTAKES: list[tuple[Sequence[str], int, str]] = [
-    (["jion"], 2, "No such command 'jion'"),
+    (["jion"], 2, r"No such command 'jion' \(did you mean 'join'\?\)"),
+    (["xyz"], 2, r"No such command 'xyz'\. "),
     (["join", "--prot", "1"], 2, r"No such option:? '?--prot'?.*--port"),
     (["join", ""], 1, "the link is empty; check"),
     (["join", "--home", ""], 1, "--home is empty; check"),

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from peer.errors import ConfigError
+from peer.errors import ConfigError, suggest
 from peer.system import files
 
 CONFIG_SIZE_BYTES = 1 << 18
@@ -131,8 +131,8 @@ def resolve_config(model: str, base: Path | None = None) -> dict[str, Any]:
             path = path / "config.json"
         if not os.path.isfile(path):
             raise ConfigError(
-                f"unknown model '{model}'; use a preset ({', '.join(_PRESETS)}), or a transformers config.json or "
-                "its folder. For a model on the Hugging Face Hub, use --init hf:OWNER/NAME"
+                f"unknown model '{model}'{suggest(model, _PRESETS)}; use a preset ({', '.join(_PRESETS)}), or a "
+                "transformers config.json or its folder. For a model on the Hugging Face Hub, use --init hf:OWNER/NAME"
             )
         where, config = str(path), _read(path)
     _check(config, where)
@@ -198,8 +198,9 @@ def _check(config: dict[str, Any], path: str) -> None:
     kind, causal = str(config.get("model_type")), auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
     encoders = auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES.keys() - auto.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES.keys()
     if kind not in causal or kind in _BIDIRECTIONAL or (kind in encoders and config.get("is_decoder") is not True):
+        hint = "" if kind in auto.MODEL_MAPPING_NAMES or kind in causal else suggest(kind, causal)
         raise ConfigError(
-            f"model config '{path}' is of type '{kind}', not a causal language model that transformers supports; "
+            f"model config '{path}' is of type '{kind}'{hint}, not a causal language model that transformers supports; "
             "upgrade transformers, or use a type such as llama"
         )
 

@@ -118,6 +118,13 @@ def test_a_path_without_a_config_is_refused(tmp_path: Path, given: str) -> None:
         configs.resolve_config(given, base=tmp_path)
 
 
+def test_a_misspelled_preset_or_model_type_gets_a_suggestion(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="did you mean 'gpt-125m'"):
+        configs.resolve_config("GPT125M", base=tmp_path)
+    with pytest.raises(ConfigError, match="did you mean 'llama'"):
+        configs.resolve_config(str(write(tmp_path, LLAMA | {"model_type": "lama"})))
+
+
 def test_kernel_names_are_dropped(tmp_path: Path) -> None:
     """transformers would download these kernels from the Hub and run their code."""
     kernels = {"attn_implementation": "some/kernel", "_attn_implementation": "some/kernel", "use_kernels": True}
