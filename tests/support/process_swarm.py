@@ -18,6 +18,7 @@ import psutil
 from peer.lm.manifest import Manifest
 from peer.monitoring import event_log
 from peer.monitoring.events import Record
+from tests.support.reaper import Reaper
 
 PEER = Path(sys.executable).with_name("peer")
 DEADLINE_S = 600.0
@@ -34,19 +35,21 @@ def run_peer(*arguments: str | Path, status: int = 0) -> subprocess.CompletedPro
 class Processes:
     """Named `peer` commands that run in the background and write their output to FOLDER/NAME.log.
 
-    `command` is the program to run in place of `peer`.
+    `command` is the program to run in place of `peer`. The processes are killed if this process dies.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.command: list[str | Path] = [PEER]
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._reaper = Reaper()
 
     def start(self, name: str, *arguments: str | Path) -> subprocess.Popen[bytes]:
         """Run `peer ARGUMENTS` in its own process group."""
         with self._log(name).open("ab") as log:
             command = [*self.command, *arguments]
             self.processes[name] = self.popen(name, command, stdout=log, stderr=log, process_group=0)
+        self._watch_running()
         return self.processes[name]
 
     def popen(self, name: str, command: Sequence[str | Path], **options: Any) -> subprocess.Popen[bytes]:
@@ -77,16 +80,22 @@ class Processes:
         self.processes[name].send_signal(number)
         assert self.processes[name].wait(DEADLINE_S) == status, self.log(name)[-1000:]
         del self.processes[name]
+        self._watch_running()
 
     def kill(self, name: str) -> None:
         """Kill a process with SIGKILL."""
         self.processes[name].kill()
         self.processes[name].wait()
+        self._watch_running()
 
     def close(self) -> None:
         """Kill all remaining processes."""
         for name in self.processes:
             self.kill(name)
+        self._reaper.close()
+
+    def _watch_running(self) -> None:
+        self._reaper.watch(process.pid for process in self.processes.values() if process.returncode is None)
 
     def _log(self, name: str) -> Path:
         return self.folder / f"{name}.log"

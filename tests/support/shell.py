@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.reaper import Reaper
+
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"peerloom:\w+…?")
 FILE = re.compile(r"# ([\w./-]+\.\w+)\n")
@@ -47,6 +49,7 @@ class Shell:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self.environment = {**os.environ, "OMP_NUM_THREADS": "1", "PATH": path}
         self.peers: dict[str, subprocess.Popen[bytes]] = {}
+        self._reaper = Reaper()
 
     def run(self, step: Step) -> str:
         """Run one step and return its output."""
@@ -83,6 +86,7 @@ class Shell:
         for peer in self.peers.values():
             peer.kill()
             peer.wait()
+        self._reaper.close()
 
     def until(self, name: str, condition: Callable[[str], bool]) -> str:
         """Wait until a peer's output satisfies a condition, and return the output."""
@@ -103,7 +107,9 @@ class Shell:
                 env=self.environment,
                 stdout=log,
                 stderr=log,
+                process_group=0,
             )
+        self._reaper.watch(peer.pid for peer in self.peers.values() if peer.returncode is None)
         done = re.compile(r"round \d+: loss .*" if alone else r"round \d+: loss .*, [1-9]\d* exchange")
         return self.until(name, lambda log: bool(done.search(log)) or "stopped" in log)
 
