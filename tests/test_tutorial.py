@@ -84,6 +84,7 @@ def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
 def test_every_command_of_the_readme_and_the_package_example_work(tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text()
     stand_ins = {
+        "$ git clone REPOSITORY_URL peerloom && cd peerloom": "",
         "$ make swarm": "$ peer swarm --peers 1 --rounds 1",
         "$ make test": f"$ make -C '{ROOT}' --dry-run test",
         "gpt-125m": "gpt-nano",
