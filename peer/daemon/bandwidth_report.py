@@ -36,7 +36,7 @@ class BandwidthReporter:
             allowance_bits_per_s: Rate at which exchanges may upload, or None if the bandwidth is not measured yet.
         """
         config = self._config
-        speed = f"at {throughput(tokens_per_s)} tokens/s"
+        speed = f"at the speed of the first steps ({throughput(tokens_per_s)} tokens/s)"
         limit = allowance_bits_per_s or min(config.max_upload or math.inf, config.max_download or math.inf)
         if limit == math.inf:
             logger.info(
