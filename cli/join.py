@@ -13,9 +13,10 @@ import click
 
 from peer.daemon.config import MODEL, REMEMBERED, Config, forget_options, options_to_remember, reused_options
 from peer.monitoring.events import Record
+from peer.monitoring.wording import STATE_SOURCES
 from peer.storage.home import HOME, Home
 from peer.system.cpu import use_one_arena
-from peer.system.progress import activity, heartbeat
+from peer.system.progress import activity, heartbeat, loading_torch
 from peer.system.signals import exit_process
 from peer.units import counted, describe_epoch, quantity, size
 
@@ -89,12 +90,11 @@ def command(**flags: Any) -> None:
     config, reused = load_config(flags)
     printer = Printer(sys.stdout)
     print_messages(Printer(sys.stderr).print if config.json else printer.print)
-    logger.info("starting; loading torch takes a few seconds")
     if reused:
         logger.info("%s", reused)
     use_one_arena()
-    with activity("loading torch"):
-        from peer.daemon.daemon import main  # Imported lazily because torch is slow to load.
+    with loading_torch():
+        from peer.daemon.daemon import main
 
     main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
     exit_process(0)
@@ -147,7 +147,7 @@ def describe(record: Record) -> str | None:
             parameters = f"{quantity(record['parameters'])} parameters"
             return (
                 f"peer {record['peer_id'][:8]} joined run {record['run_id'][:8]} ({record['name']}, {parameters}) "
-                f"at round {record['round']} ({record['how']}); training on {record['device']} in {record['dtype']}"
+                f"at round {record['round']}, starting {STATE_SOURCES[record['how']]}"
             )
         case "round":
             return _round(record)
@@ -164,13 +164,16 @@ def describe(record: Record) -> str | None:
             return f"exchange{_peer(record['partner'])} failed: {record['detail']}"
         case "amendment":
             return f"the organizer has amended the run: {record['detail']}"
+        case "alarm" if record["what"] == "waiting":  # The user has asked for this wait.
+            return str(record["detail"])
         case "alarm":
             return f"{'alarm' if record['on'] else 'alarm cleared'}: {record['detail']}"
         case "state-sync":
             donors = record["donor"][:8] if record["donors"] == 1 else f"{record['donors']} peers"
             return f"downloaded the state of round {record['round']} from {donors} in {record['seconds']:.1f} s"
         case "stop" if record["reason"] != "error":  # Errors are printed separately when the command exits.
-            return f"stopped ({record['reason']}): {record['detail']}"
+            why = "on request" if record["reason"] == "signal" else record["reason"]
+            return f"stopped ({why}): {record['detail']}"
     return None
 
 

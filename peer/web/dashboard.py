@@ -12,7 +12,9 @@ from peer.core.member import Claims, Member
 from peer.errors import printable
 from peer.membership.member_list import PeerList
 from peer.monitoring.event_log import Record, Tail
-from peer.monitoring.status import OFFLINE_STATES, TRAINING_STATES, Status, read_status, update
+from peer.monitoring.status import AVERAGING_STATES, OFFLINE_STATES, TRAINING_STATES, Status, read_status, update
+from peer.monitoring.upload import limiting_option
+from peer.monitoring.wording import describe_reason, describe_reasons
 from peer.net.dht_keys import KEYS_PER_READ, number_of_keys
 from peer.storage.home import Home
 from peer.units import counted, describe_epoch, duration, exact_size, percent, rate, size, throughput
@@ -75,6 +77,11 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
             return "All rounds are done. List the checkpoints with:", f"peer checkpoints{home}"
         return "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
     why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine was shut down."
+    if not status.has_checkpoint:
+        why += " It has no checkpoint, so it will start over or download the model from other peers."
+        if status.is_library:
+            return f"{why} Run your training script to start it.", ""
+        return f"{why} Start it with:", f"peer join{home}"
     if status.is_library:
         return f"{why} Start your training script again to resume from the checkpoint.", ""
     return f"{why} Resume from the checkpoint with:", f"peer join{home}"
@@ -85,19 +92,27 @@ def lines(status: Status) -> list[tuple[str, str]]:
     rows = [("now", " ".join(describe_activity(status))), ("run", f"{status.name} {status.run_id}")]
     if status.started:
         rows += _training_lines(status)
-    rows += [("alarm", detail) for detail in status.alarms.values()]
+    if status.state == "waiting":
+        rows.append(("start", status.alarms.get("waiting", "")))
+    rows += [("alarm", detail) for detail in problems(status)]
     if failure := status.last_failure:
-        partner = f" with {failure.partner}" if failure.partner else ""
-        rows.append(("last failure", f"{failure.reason}{partner}, {_local_time(failure.time)}: {failure.detail}"))
+        partner = f" (peer {failure.partner})" if failure.partner else ""
+        what = describe_reason(failure.reason) + partner
+        rows.append(("last failure", f"{what}, {_local_time(failure.time)}: {failure.detail}"))
     if status.checkpoint_time:
         rows.append(("checkpoint", f"round {status.checkpoint_round}, {_local_time(status.checkpoint_time)}"))
     return [(label, printable(text.strip(), None)) for label, text in rows if text.strip()]
 
 
+def problems(status: Status) -> list[str]:
+    """Return the descriptions of the active alarms. Waiting for peers before the start is not a problem."""
+    return [detail for what, detail in status.alarms.items() if what != "waiting"]
+
+
 def network_lines(status: Status) -> list[tuple[str, str]]:
     """Return rows with the addresses of a running peer, and with the measurements of its most recent exchanges."""
     rows = []
-    measured = [f"upload bandwidth {rate(status.up_bits_per_s)}"] if status.up_bits_per_s else []
+    measured = [f"estimated upload capacity {rate(status.up_bits_per_s)}"] if status.up_bits_per_s else []
     if status.rtt_s is not None:
         measured.append(f"round-trip time {1000 * status.rtt_s:.0f} ms")
     if status.last_exchange:
@@ -118,8 +133,9 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
         waits = f"waited {status.stall_s / round_s:.1%} for exchanges, {status.data_wait_s / round_s:.1%} for data"
         speed = f"{throughput(status.round_tokens / round_s)} {status.unit}/s, {round_s:.3g} s per round, {waits}"
         yield "speed" if status.state in TRAINING_STATES else "last speed", speed
-    if status.round_s and status.state in TRAINING_STATES:
-        yield "share", f"{percent(status.work_share)} of the swarm's effective work, with {other_peers(status.peers)}"
+    if status.state in TRAINING_STATES:
+        share = f"; this peer did {percent(status.work_share)} of the last round's work" if status.work_share else ""
+        yield "swarm", other_peers(status.peers) + share
     if status.bad_rows:
         yield "data", f"{counted(status.bad_rows, 'bad row')} skipped"
     yield "exchanges", _exchanges(status)
@@ -127,6 +143,7 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
     if status.state not in OFFLINE_STATES:
         yield "reachable", status.reachability
     yield "upload", _upload(status)
+    yield "upload limit", _upload_limit(status)
     yield "divergence", "not known yet" if status.divergence is None else percent(status.divergence)
 
 
@@ -147,19 +164,37 @@ def _loss(status: Status) -> str:
 
 
 def _exchanges(status: Status) -> str:
-    counts = sorted(status.skipped.items(), key=lambda item: -item[1])
-    reasons = f"; reasons: {', '.join(f'{reason} {count}' for reason, count in counts)}" if counts else ""
-    return f"{status.exchanges} done, {status.declined} declined, {status.failed} failed{reasons}"
+    counts = f"{status.exchanges} done, {status.declined} declined, {status.failed} failed"
+    # Being alone is a state of the peer, not the outcome of an exchange.
+    reasons = describe_reasons({reason: count for reason, count in status.skipped.items() if reason != "alone"})
+    return f"{counts} ({reasons})" if reasons else counts
 
 
 def _upload(status: Status) -> str:
-    """Describe what the exchanges of the last round actually sent."""
-    if status.sent_bits_per_s is None or not status.allowance_bits_per_s or not status.exchanges:
+    """Describe what the most recent exchanges actually sent."""
+    if (upload := status.upload) is None:
         return ""
-    text = f"sent {rate(status.sent_bits_per_s)} in the last round, of {rate(status.allowance_bits_per_s)} allowed"
-    if status.sweep_s and status.sent_bits_per_s:
+    if status.state not in AVERAGING_STATES:
+        return f"nothing now; sent {rate(upload.bits_per_s)} in the last {duration(upload.seconds)} of averaging"
+    text = f"sent {rate(upload.bits_per_s)} in the last {duration(upload.seconds)}"
+    if status.sweep_s:
         text += f"; the whole model is averaged once every {duration(status.sweep_s)}"
     return text
+
+
+def _upload_limit(status: Status) -> str:
+    """Name the option that determines the allowance, and say whether that limit or the partners set the rate."""
+    allowance = status.allowance_bits_per_s
+    if status.upload is None or not allowance:
+        return ""
+    text = f"{rate(allowance)}, set by {limiting_option(allowance, status.max_upload, status.max_download)}"
+    if status.state not in AVERAGING_STATES:
+        return text
+    return {
+        "allowance": f"{text}; this is what limits the upload",
+        "partners": f"{text}; not reached, because partners have less bandwidth to spare",
+        "other": f"{text}; not reached",
+    }[status.upload.find_bottleneck(allowance)]
 
 
 def traffic(status: Status) -> dict[str, str]:
@@ -186,9 +221,10 @@ SHORT_ID = 8
 def columns(unit: str) -> tuple[str, ...]:
     """Return the column headings of the peer table.
 
-    The "of total" column shows each peer's fraction of the total throughput.
+    The "of total" column shows each peer's fraction of the total throughput, and "capacity" shows the estimated upload
+    capacity of its connection.
     """
-    return "peer", "round", "loss", f"{unit}/s", "of total", "uplink", "state"
+    return "peer", "round", "loss", f"{unit}/s", "of total", "capacity", "state"
 
 
 def peer_rows(known: PeerList, now_s: float, own: Status | None = None) -> list[tuple[str, ...]]:

@@ -105,6 +105,24 @@ def test_quick_commands_import_no_large_library(
     assert done.stdout.splitlines()[-1] == "[]"
 
 
+@pytest.mark.parametrize(
+    "arguments",
+    [["join"], pytest.param(["doctor"], marks=pytest.mark.slow), pytest.param(["swarm"], marks=pytest.mark.slow)],
+    ids=str,
+)
+def test_a_slow_command_writes_to_a_pipe_before_it_imports_torch(arguments: list[str], tmp_path: Path) -> None:
+    script = (
+        "import os, sys\n"
+        "sys.addaudithook(lambda event, values: event == 'import' and values[0] == 'torch' and os._exit(42))\n"
+        "from peer.cli.main import main\n"
+        "main()"
+    )
+    command = [sys.executable, "-P", "-c", script, *arguments, "--home", str(tmp_path / "home")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 42
+    assert "loading torch" in done.stdout + done.stderr
+
+
 def test_the_reference_matches_the_current_help() -> None:
     assert (ROOT / "docs" / "cli.md").read_text() == reference(), "run: make docs"
 
@@ -112,7 +130,8 @@ def test_the_reference_matches_the_current_help() -> None:
 # ------------------------------------------------------------------ usage errors
 
 MISTAKES: list[tuple[Sequence[str], int, str]] = [
-    (["jion"], 2, "No such command 'jion'"),
+    (["jion"], 2, r"No such command 'jion' \(did you mean 'join'\?\)"),
+    (["xyz"], 2, r"No such command 'xyz'\. "),
     (["join", "--prot", "1"], 2, r"No such option:? '?--prot'?.*--port"),
     (["join", ""], 1, "the link is empty; check"),
     (["join", "--home", ""], 1, "--home is empty; check"),
@@ -195,6 +214,20 @@ PEER_ID = "ab12cd34" * 8
 )
 def test_an_event_is_printed_as_one_line(event: events.Event) -> None:
     assert len((describe(events.record(event, 0.0)) or "").splitlines()) == 1
+
+
+@pytest.mark.parametrize(
+    ("event", "code"),
+    [
+        *((replace(START, how=how), how) for how in ("fresh", "fresh-alone", "resumed", "caught-up")),
+        (events.Alarm("waiting", True, "waiting for 1 more peer"), "alarm"),
+        (events.Alarm("waiting", False, "training begins"), "alarm"),
+        (STOP, "signal"),
+    ],
+)
+def test_internal_codes_are_not_printed(event: events.Event, code: str) -> None:
+    line = describe(events.record(event, 0.0))
+    assert line and code not in line
 
 
 def test_repeated_partner_failures_are_printed_once_until_an_exchange_succeeds() -> None:
