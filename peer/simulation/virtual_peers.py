@@ -78,7 +78,7 @@ def simulate_download(layout: Layout, sources: Sequence[State]) -> State:
     """Return the tensors that a joiner decodes if each block is read from the state at its index in `sources`."""
     decoded = torch.empty(layout.decoded_elements, dtype=torch.float32, device="cpu")
     for index, (block, source) in enumerate(zip(layout.blocks, sources, strict=True)):
-        payload = layout.encode([[each.cpu() for each in tensors] for tensors in layout.read(source, index)])
+        payload = layout.encode(layout.read(source, index))
         for segment, tensors in zip(block, layout.decode(index, payload), strict=True):
             for offset, tensor in zip(segment.offsets, tensors, strict=True):
                 decoded[offset : offset + segment.length] = tensor

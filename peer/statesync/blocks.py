@@ -126,18 +126,21 @@ class Layout:
         """The length of the decoded state."""
         return sum(len(self._offsets[key]) * prod(shape) for key, shape in self.shapes.items())
 
-    def read(self, state: State, index: int) -> BlockValues:
-        """Copy the values of a block from a state. The copies stay on the devices of their tensors."""
+    def read(self, state: State, index: int, non_blocking: bool = False) -> BlockValues:
+        """Copy the values of a block to the CPU. Contiguous float32 tensors need no memory on their device.
+
+        If `non_blocking` is True, the caller must synchronize with the current CUDA stream before using the result.
+        """
         values = []
         for segment in self.blocks[index]:
             part, _, name = segment.key.partition("/")
             tensors = [getattr(state, part)[name], *([state.anchor[name]] if segment.is_quantized else [])]
             ranges = [each.detach().reshape(-1)[segment.start :][: segment.length] for each in tensors]
-            values.append([each.to(torch.float32, copy=True) for each in ranges])
+            values.append([each.to("cpu", torch.float32, non_blocking, copy=True) for each in ranges])
         return values
 
     def encode(self, values: BlockValues) -> bytes:
-        """Encode the result of `read`, which must have been moved to the CPU."""
+        """Encode the result of `read`."""
         parts = []
         for own, *anchor in values:
             if anchor:

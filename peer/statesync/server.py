@@ -173,17 +173,19 @@ class StateServer:
         return layout.encode(self._read(layout, state, index))
 
     def _read(self, layout: Layout, state: State, index: int) -> BlockValues:
-        """Copy a block to the CPU. The weights lock is held only for a copy on the device.
+        """Copy a block to the CPU. The weights lock is held only while the copy is queued.
 
         Raises:
             ProtocolError: If the device runs out of memory.
         """
         if state is not self._replica.state:
             return layout.read(state, index)
-        with self._view.computing():
-            with self._replica.lock.for_read():
-                values = layout.read(state, index)
-            return [[tensor.cpu() for tensor in tensors] for tensors in values]
+        stream = self._replica.lock.side.stream
+        with self._view.computing(), self._replica.lock.for_read():
+            values = layout.read(state, index, non_blocking=stream is not None)
+        if stream is not None:
+            stream.synchronize()
+        return values
 
     # ------------------------------------------------------------------ the snapshot
 
