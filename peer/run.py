@@ -181,7 +181,7 @@ class Run:
         last, budget = amendment.last_round(self.rounds), amendment.budget(self.tokens)
         return min(last, max(round, -(-round * budget // max(1, tokens)))) if budget else last
 
-    def lr_factor(self, amendment: Amendment, round: float, tokens: int) -> float:
+    def lr_factor(self, amendment: Amendment, round: float, tokens: float) -> float:
         """Return the learning rate as a fraction of the peak learning rate.
 
         Progress is measured against the round limit or the token budget, whichever is closer to being reached.

@@ -129,6 +129,7 @@ class Replica:
 
     def step(self, closure: Callable[[], Any] | None = None, loss: Tensor | float | None = None, work: int = 1) -> Any:
         """Take an inner step, followed by an outer step if one is due. See `peer.Optimizer.step` for the arguments."""
+        self.clock.step_work = work
         # Rescale the weight decay so that the decay per step does not depend on the size of the swarm.
         factors = {"lr": self.lr_factor, "weight_decay": 1 / self.outer.lr_scale}
         groups = self.optimizer.param_groups

@@ -43,6 +43,7 @@ class RoundClock:
         amendment: The organizer's changes to the run.
         steps: Number of inner steps taken in the current round.
         work: Amount of data that this peer has processed in the current round, measured in `Run.unit`.
+        step_work: Amount of data in the current step, measured in `Run.unit`.
         step_s: Median duration of the recent steps in seconds, or 0 before the first step.
         others_per_s: Combined throughput of the other peers, in `Run.unit` per second.
     """
@@ -52,6 +53,7 @@ class RoundClock:
         self.limits = RoundLimits(run.exchange.max_lag, run.round_seconds or MIN_STEP_S * (run.inner_steps or 1))
         self.amendment = Amendment()
         self.others_per_s = self.step_s = 0.0
+        self.step_work = 0
         self._run, self._state = run, state
         self._recent_s: list[float] = []
         self._recent_work: list[int] = []
@@ -207,5 +209,17 @@ class RoundClock:
 
     @property
     def lr_factor(self) -> float:
-        """The scheduled learning rate as a fraction of the peak learning rate."""
-        return self._run.lr_factor(self.amendment, self.round + self.fraction, self._state.tokens)
+        """The scheduled learning rate of the current step, as a fraction of the peak learning rate.
+
+        The schedule is evaluated in the middle of the step. It can be zero at the beginning of the first step and at
+        the end of the last step, so these steps would otherwise leave the weights unchanged.
+        """
+        run = self._run
+        start = end = self.fraction
+        if run.inner_steps:
+            end = min(1.0, start + 1 / run.inner_steps)
+        else:  # The gradients have been computed, so most of the step's time has already passed.
+            start = max(0.0, min(end, 1 - (self._due_s - self._stepped_s) / (run.round_seconds or 1.0)))
+        tokens = self._state.tokens
+        work = min(self.step_work, max(0, (self.budget or math.inf) - tokens))
+        return run.lr_factor(self.amendment, self.round + (start + end) / 2, tokens + work / 2)

@@ -47,7 +47,7 @@ def train_with_torch(run: Manifest, steps: int) -> tuple[nn.Module, list[float]]
         mean.backward()  # type: ignore[no-untyped-call]
         nn.utils.clip_grad_norm_(model.parameters(), run.inner.clip)
         for group in optimizer.param_groups:
-            group["lr"] = run.inner.lr * lr_factor(run.schedule, run.rounds, step / (run.inner_steps or 1))
+            group["lr"] = run.inner.lr * lr_factor(run.schedule, run.rounds, (step + 0.5) / (run.inner_steps or 1))
         optimizer.step()
         optimizer.zero_grad()
         losses.append(float(mean.detach()))

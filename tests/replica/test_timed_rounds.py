@@ -12,7 +12,7 @@ def test_a_round_has_at_least_one_step_and_the_schedule_follows_the_time() -> No
     now_s = 0.0
     clock = RoundClock(RUN, State({}, round=1), lambda: now_s)
     now_s = 5.0
-    assert (clock.fraction, clock.lr_factor) == (0.5, 0.75)
+    assert (clock.fraction, clock.lr_factor) == (0.5, 0.625)  # the middle of a step from 0 s to 5 s
     now_s = 20.0
     assert not clock.round_is_over
     clock.count_step(64)

@@ -92,7 +92,7 @@ class PlainPeer:
         self.state.anchor = copied(self.state.weights)
         self.optimizer = run.inner.build(self.state.weights, run.seed)
         self.schedule = torch.optim.lr_scheduler.LambdaLR(
-            self.optimizer, lambda step: lr_factor(run.schedule, run.rounds, step / STEPS)
+            self.optimizer, lambda step: lr_factor(run.schedule, run.rounds, (step + 0.5) / STEPS)
         )
         self.reader = single_source(Sequences(TOKENS, run.data.sequence_length, MIN_SHARDS, run.seed))
         self.cursors = [Cursor(shard) for shard in shards]

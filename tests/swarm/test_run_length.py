@@ -101,6 +101,25 @@ def test_the_budget_is_spent_and_the_decay_complete_at_any_speed(step_s: float, 
     assert max(rates) > 0.9 and rates[-1] == pytest.approx(run.schedule.floor)
 
 
+@pytest.mark.parametrize("steps", [1, 2.2, 30])
+@pytest.mark.parametrize("limit", ["tokens", "duration", "rounds"])
+def test_every_step_trains_even_the_first_and_the_last(limit: str, steps: float) -> None:
+    schedule = ScheduleConfig("wsd", warmup_rounds=0.1, decay_rounds=0.7, floor=0.0)
+    run = tiny_run(rounds=1, inner_steps=None, round_seconds=10.0 * steps, schedule=schedule)
+    if limit == "tokens":
+        run = run.with_length(int(128 * steps), None, None)
+    elif limit == "rounds":
+        run = replace(run, inner_steps=math.ceil(steps), round_seconds=None)
+    replica, rates = ManualReplica(run, {"w": torch.zeros(1)}), []
+    while not replica.clock.run_is_over:
+        replica.now_s += 10.0
+        replica.step(work=128)
+        rates.append(replica.lr / replica.optimizer.defaults["lr"])
+        if replica.clock.round_is_over:
+            replica.end_round()
+    assert len(rates) == math.ceil(steps) and min(rates) > 0.5 / 30
+
+
 def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
     assert combined_speed(100, [*[100] * 5, 1e12, 1e12], 7) + 100 == pytest.approx(1.75 * 800)
     assert combined_speed(100, [1e12], 1) == 1000
