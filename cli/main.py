@@ -29,6 +29,7 @@ Every other command is defined as `command` in `NAME.py`.
 MODEL_COMMANDS = ("export", "eval", "generate")
 COMMANDS = (
     "join",
+    "preview",
     "top",
     *HOME_COMMANDS,
     "doctor",

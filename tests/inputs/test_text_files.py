@@ -17,6 +17,7 @@ import zstandard
 from pyarrow import parquet
 
 from peer.errors import ConfigError
+from peer.lm.data import loader
 from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import Tokens
 from peer.lm.models.tokenizer import load_tokenizer
@@ -113,6 +114,22 @@ def test_ignored_files_of_a_folder_are_logged(tmp_path: Path) -> None:
     save("d.py", b"pass")(folder / "code")
     assert text_of(read(folder, tmp_path / "cache")) == 2 * f"{TEXT}<|endoftext|>"
     assert any("d.py" in message for message in messages)
+
+
+@pytest.mark.parametrize("name", ["a.txt", "a.csv"])
+@pytest.mark.parametrize("small_bytes", [0, loader.SMALL_BYTES])
+def test_invalid_utf8_is_replaced_with_one_warning(
+    name: str, small_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loader, "SMALL_BYTES", small_bytes)
+    messages = collect_messages()
+    valid = "text\nnaïve déjà vu \ufffd".encode()
+    read(save(name, valid)(tmp_path / "valid"), tmp_path / "cache")
+    assert not messages
+    assert "caf\ufffd d\ufffd" in text_of(
+        read(save(name, valid + "éééé".encode() + b"caf\xe9 d\xe9\n")(tmp_path), tmp_path / "cache")
+    )
+    assert ["UTF-8" in each and name in each for each in messages] == [True]
 
 
 def test_whitespace_only_data_is_refused(tmp_path: Path) -> None:

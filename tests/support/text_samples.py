@@ -13,7 +13,8 @@ import pyarrow
 import zstandard
 from pyarrow import parquet
 
-from peer.lm.data.formats import TextField, units
+from peer.lm.data.formats import units
+from peer.lm.data.layouts import RecordReader
 from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import DataCursor
 from peer.lm.data.source import File, local_file
@@ -21,7 +22,7 @@ from peer.lm.data.streaming import Documents
 from peer.lm.models.tokenizer import load_tokenizer
 
 TOKENIZER = load_tokenizer("bytes")
-FIELD = TextField("", TOKENIZER.chat_text)
+FIELD = RecordReader("", TOKENIZER.chat_text)
 LENGTH = 32
 SHARDS = 5
 KINDS = ("jsonl", "txt", "folder")

@@ -12,22 +12,23 @@ import io
 import itertools
 import json
 import logging
-import re
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import IO, Any
 
 import ijson
 import pyarrow
 from pyarrow import parquet
+from pyarrow.types import is_primitive
 
 from peer.errors import ConfigError
+from peer.lm.data.layouts import SURROGATE, BadRow, RecordReader, Row, join_names
 from peer.lm.data.source import Content, File, Format, unreadable
-from peer.lm.models.chat import Conversation, Messages
+from peer.lm.models.chat import Conversation
 
 logger = logging.getLogger(__name__)
 
@@ -38,26 +39,18 @@ READ_ERRORS = (OSError, EOFError, UnicodeDecodeError, pyarrow.ArrowException, ij
 MAX_ROW_BYTES = 16 << 20
 """Maximum size of a row in bytes. Longer rows are skipped to limit memory use."""
 
-_SURROGATE = re.compile("[\ud800-\udfff]")
+_MAPPING = "select columns as in SOURCE#body or SOURCE#prompt=context+question,completion=answer"
+
+_MAX_REASONS = 8
 
 
 class SourceUnavailable(Exception):
     """Raised when the disk or server that hosts a source is temporarily unreachable."""
 
 
-@dataclass(frozen=True)
-class BadRow:
-    """An unusable row, with a reason such as "invalid JSON"."""
-
-    reason: str
-
-
-Row = str | BadRow
-
 TOO_LONG = BadRow(f"the row is longer than {MAX_ROW_BYTES >> 20} MB")
 NOT_UTF8 = BadRow("the row is not UTF-8 text")
-NOT_TEXT = BadRow("the field is neither a string nor a list of messages with a role and text content")
-NOT_JSON = BadRow("invalid JSON")
+NOT_JSON = BadRow("the row is invalid JSON")
 
 
 @dataclass(frozen=True)
@@ -79,14 +72,26 @@ class Unit:
         """Yield an (index, row) pair for every ``step``-th row, starting at index ``first``."""
         for index, record in itertools.islice(enumerate(self.records()), first, None, step):
             try:
-                yield index, self.parse(record)
+                row = self.parse(record)
             except UnicodeDecodeError:
-                yield index, NOT_UTF8
+                row = NOT_UTF8
+            yield index, TOO_LONG if isinstance(row, str) and len(row) > MAX_ROW_BYTES else row
 
 
-def _replace_surrogates(text: str) -> str:
-    """Replace lone surrogates, which JSON allows but UTF-8 does not, with U+FFFD."""
-    return text if text.isascii() or not _SURROGATE.search(text) else _SURROGATE.sub("\ufffd", text)
+def replace_invalid_bytes(file_name: str, text: str) -> str:
+    """Replace the bytes that the "surrogateescape" error handler has marked with U+FFFD, and warn once per file."""
+    if text.isascii() or not SURROGATE.search(text):
+        return text
+    _warn_of_invalid_bytes(file_name)
+    return SURROGATE.sub("\ufffd", text)
+
+
+@cache
+def _warn_of_invalid_bytes(file_name: str) -> None:
+    logger.warning(
+        f"data '{file_name}' has bytes that are not valid UTF-8 and are read as U+FFFD; if it uses another encoding, "
+        "convert it with iconv"
+    )
 
 
 class RowFilter:
@@ -94,11 +99,13 @@ class RowFilter:
 
     Attributes:
         skipped: Number of skipped items by category ("rows" or "parts of files"). To limit log output, only the 1st,
-            10th, 100th, etc. item in each category is logged.
+            10th, 100th, etc. item in each category is logged, and the first row with each reason.
+        reasons: Number of skipped rows for each of the first few reasons.
     """
 
     def __init__(self, source: str) -> None:
         self.skipped = Counter[str]()
+        self.reasons = Counter[str]()
         self._source = source
         self._kinds: set[type] = set()
 
@@ -106,9 +113,11 @@ class RowFilter:
         """Yield (index, document) pairs like `Unit.rows`, skipping invalid and empty rows."""
         for index, row in unit.rows(first, step):
             if isinstance(row, BadRow):
-                self.skip("rows", f"row {index + 1} of {unit.name}: {row.reason}")
+                if row.reason in self.reasons or len(self.reasons) < _MAX_REASONS:
+                    self.reasons[row.reason] += 1
+                self.skip("rows", f"row {index + 1} of {unit.name}: {row.reason}", self.reasons[row.reason] == 1)
             elif row:
-                self.check_kind(type(row))
+                self.check_kind(Conversation if isinstance(row, Conversation) else str)
                 yield index, row
 
     def check_kind(self, kind: type) -> None:
@@ -117,97 +126,11 @@ class RowFilter:
         if len(self._kinds) > 1:
             raise ConfigError(f"data '{self._source}' mixes conversations and plain text; use separate sources")
 
-    def skip(self, what: str, description: str) -> None:
+    def skip(self, what: str, description: str, always_log: bool = False) -> None:
         """Increment the count of skipped items in the category ``what``."""
         self.skipped[what] += 1
-        if str(self.skipped[what]).rstrip("0") == "1":
+        if always_log or str(self.skipped[what]).rstrip("0") == "1":
             logger.info(f"data '{self._source}': skipped {description} (skipped {what}: {self.skipped[what]})")
-
-
-# ------------------------------------------------------------------ the text of a record
-
-NAMES = ("text", "content", "messages", "conversations")
-"""Default names of the fields that may contain a record's text or conversation."""
-
-_PAIRS = (("prompt", "completion"), ("prompt", "response"), ("instruction", "output"), ("question", "answer"))
-"""Pairs of fields that form a single-turn conversation."""
-
-
-_UNSUPPORTED = ("tools", "tool_calls", "reasoning_content")
-_ROLES = {"human": "user", "gpt": "assistant"}
-
-
-@dataclass(frozen=True)
-class TextField:
-    """Extracts the document from a record.
-
-    Attributes:
-        name: Name of the field. Use dot notation for nested fields. If the name is empty, the text is read from one of
-            the default fields in `NAMES`, or from a pair of fields such as "prompt" and "completion".
-        chat: Function that renders a conversation as text.
-    """
-
-    name: str
-    chat: Callable[[Messages], str]
-
-    def columns(self) -> set[str]:
-        """Return the names of the top-level fields that `read` may access."""
-        return {self.name.partition(".")[0]} if self.name else {*NAMES, *itertools.chain(*_PAIRS), "input", "tools"}
-
-    def read(self, record: object) -> Row:
-        """Return the text of a record, or a `BadRow` that explains why the record is unusable."""
-        value = self._find(record)
-        if value is None:
-            names = f", only {_join_names(record)}" if isinstance(record, dict) and record else ""
-            return BadRow(f'the row has no "{self.name or NAMES[0]}"{names}')
-        if isinstance(value, list) and (messages := _messages(value)):
-            if any(isinstance(each, dict) and any(map(each.get, _UNSUPPORTED)) for each in (record, *value)):
-                return BadRow("tool calls and separate reasoning fields are not supported")
-            try:
-                value = self.chat(messages)
-            except ValueError as error:
-                return BadRow(str(error))
-        if isinstance(value, Conversation):
-            value.record_bytes = len(repr(record).encode())
-        if not isinstance(value, str):
-            return NOT_TEXT
-        return TOO_LONG if len(value) > MAX_ROW_BYTES else _replace_surrogates(value)
-
-    def _find(self, record: object) -> object:
-        if self.name:
-            for name in self.name.split("."):
-                record = record.get(name) if isinstance(record, dict) else None
-            return record
-        if not isinstance(record, dict):
-            return None
-        for name in NAMES:
-            if record.get(name) is not None:
-                return record[name]
-        for question, answer in _PAIRS:
-            if isinstance(record.get(question), str) and answer in record:
-                prompt = record[question] + (f"\n\n{record['input']}" if record.get("input") else "")
-                return [{"role": "user", "content": prompt}, {"role": "assistant", "content": record[answer]}]
-        return None
-
-
-def _join_names(names: Iterable[object]) -> str:
-    return ", ".join(map(str, names))[:200]
-
-
-def _messages(values: list[object]) -> list[dict[str, str]]:
-    """Parse messages in the OpenAI or ShareGPT format.
-
-    Returns:
-        The messages, or an empty list if any message is not plain text.
-    """
-    messages = []
-    for value in values:
-        match value:
-            case {"role": str(role), "content": str(content)} | {"from": str(role), "value": str(content)}:
-                messages.append({"role": _ROLES.get(role, role), "content": _replace_surrogates(content)})
-            case _:
-                return []
-    return messages
 
 
 # ------------------------------------------------------------------ records
@@ -248,12 +171,12 @@ def _lines(file: File, start: int, end: int | None) -> Iterator[bytes]:
             yield line
 
 
-def _parse_line(field: TextField, line: bytes) -> Row:
+def _parse_line(reader: RecordReader, line: bytes) -> Row:
     if len(line) > MAX_ROW_BYTES:
         return TOO_LONG
     text = line.decode("utf-8-sig").strip()
     try:
-        return text and field.read(json.loads(text))
+        return text and reader.read(json.loads(text))
     except (ValueError, RecursionError):
         return NOT_JSON
 
@@ -263,14 +186,14 @@ def _text_chunks(file: File, start: int, end: int | None) -> Iterator[str]:
 
     Chunks end at a line or word boundary if possible.
     """
-    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8-sig")("replace"), translate=True)
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder("utf-8-sig")("surrogateescape"), translate=True)
     with file.open_decompressed() as raw:
         stop = sys.maxsize if end is None else _seek_line(raw, end)
         position, chunk = _seek_line(raw, start), b""
         while chunk := chunk + raw.read(min(TEXT_CHUNK_BYTES, stop - position) - len(chunk)):
             is_last = len(chunk) < TEXT_CHUNK_BYTES
             cut = len(chunk) if is_last else chunk.rfind(b"\n") + 1 or chunk.rfind(b" ") + 1 or len(chunk)
-            yield decoder.decode(chunk[:cut], is_last)
+            yield replace_invalid_bytes(file.name, decoder.decode(chunk[:cut], is_last))
             position, chunk = position + cut, chunk[cut:]
 
 
@@ -286,14 +209,17 @@ def _csv_records(file: File) -> Iterator[object]:
     If a row has more cells than the header, this function yields None because the cells cannot be matched to columns.
     """
     csv.field_size_limit(MAX_ROW_BYTES)
-    with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="replace", newline="") as text:
-        header = text.readline()
+    with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="surrogateescape", newline="") as text:
+        lines = map(partial(replace_invalid_bytes, file.name), text)
+        header = next(lines, "")
         delimiter = max(",;\t", key=header.count)
-        for row in csv.DictReader(itertools.chain([header], text), delimiter=delimiter, strict=True):
+        for row in csv.DictReader(itertools.chain([header], lines), delimiter=delimiter, strict=True):
             yield None if None in row else row
 
 
-def _table_records(file: File, field: TextField, footer: Any, part: int, parts: int) -> Iterator[pyarrow.StructScalar]:
+def _table_records(
+    file: File, reader: RecordReader, footer: Any, part: int, parts: int
+) -> Iterator[pyarrow.StructScalar]:
     """Yield the records in one part of a Parquet file.
 
     The row groups of the file are divided into ``parts`` equal ranges.
@@ -301,7 +227,7 @@ def _table_records(file: File, field: TextField, footer: Any, part: int, parts: 
     If ``footer`` is None, the footer is read from the file.
     """
     with file.open() as raw, parquet.ParquetFile(raw, metadata=footer, pre_buffer=False) as table:
-        columns = [name for name in table.schema_arrow.names if name in field.columns()]
+        columns = reader.select_columns(table.schema_arrow.names)
         for group in range(table.num_row_groups * part // parts, table.num_row_groups * (part + 1) // parts):
             metadata = table.metadata.row_group(group)
             rows = _BATCH_BYTES * metadata.num_rows // max(1, metadata.total_byte_size)
@@ -334,7 +260,7 @@ These sources are split based on file size instead of the metadata in their foot
 _ROWS_TRIED = 100
 
 
-def units(files: Sequence[File], field: TextField) -> list[Unit]:
+def units(files: Sequence[File], reader: RecordReader) -> list[Unit]:
     """Split files into units.
 
     Raises:
@@ -349,10 +275,10 @@ def units(files: Sequence[File], field: TextField) -> list[Unit]:
     for file in files:
         try:
             if file.content.format is Format.PARQUET:
-                parts = list(_table_units(file, field, read_footer(file, field) if read_footers else None))
-                has_text = has_text or read_footer(file, field).num_rows > 0
+                parts = list(_table_units(file, reader, read_footer(file, reader) if read_footers else None))
+                has_text = has_text or read_footer(file, reader).num_rows > 0
             else:
-                parts = list(_text_units(file, field, range_bytes))
+                parts = list(_text_units(file, reader, range_bytes))
                 has_text = has_text or any(map(_has_text, parts))
             found += parts
         except READ_ERRORS as error:
@@ -360,47 +286,47 @@ def units(files: Sequence[File], field: TextField) -> list[Unit]:
     return found
 
 
-def _table_units(file: File, field: TextField, footer: parquet.FileMetaData | None) -> Iterator[Unit]:
+def _table_units(file: File, reader: RecordReader, footer: parquet.FileMetaData | None) -> Iterator[Unit]:
     parts = max(1, file.size_bytes // TABLE_UNIT_BYTES) if footer is None else footer.num_row_groups
     for part in range(parts):
-        records = partial(_table_records, file, field, footer, part, parts)
-        yield Unit(f"'{file.name}', part {part + 1} of {parts}", records, lambda record: field.read(record.as_py()))
+        records = partial(_table_records, file, reader, footer, part, parts)
+        yield Unit(f"'{file.name}', part {part + 1} of {parts}", records, lambda record: reader.read(record.as_py()))
 
 
-def _text_units(file: File, field: TextField, range_bytes: int) -> Iterator[Unit]:
+def _text_units(file: File, reader: RecordReader, range_bytes: int) -> Iterator[Unit]:
     format, name = file.content.format, f"'{file.name}'"
     if format is Format.TOKENS:
         raise ConfigError(f"{name} contains tokens; list token files separately, such as DIR/*.bin")
     if format is Format.CSV:
-        yield Unit(name, partial(_csv_records, file), field.read)
+        yield Unit(name, partial(_csv_records, file), reader.read)
     elif format is Format.JSON and (head := file.head()).removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"["):
         if max(itertools.accumulate((byte in b"[{") - (byte in b"]}") for byte in head)) > MAX_LEVELS:
             raise ConfigError(f"data {name} is JSON nested more than {MAX_LEVELS} levels deep; use other data")
-        yield Unit(name, partial(_array_items, file, head.index(b"[")), field.read)
+        yield Unit(name, partial(_array_items, file, head.index(b"[")), reader.read)
     else:
-        read, parse = (_lines, partial(_parse_line, field)) if format is Format.JSON else (_text_chunks, str)
+        read, parse = (_lines, partial(_parse_line, reader)) if format is Format.JSON else (_text_chunks, str)
         starts = range(1) if file.content.compression else range(0, file.size_bytes, range_bytes)
         for start, end in itertools.zip_longest(starts, starts[1:]):
             yield Unit(f"{name} after byte {start}" if start else name, partial(read, file, start, end), parse)
 
 
-_TEXT_TYPES = ("string", "large_string", "dictionary", "struct", "list", "large_list")
+def _readable_columns(schema: pyarrow.Schema) -> list[str]:
+    """Return the names of the columns of a table, except for a "text" or "content" column that holds numbers."""
+    return [each.name for each in schema if each.name not in ("text", "content") or not is_primitive(each.type)]
 
 
-def read_footer(file: File, field: TextField) -> parquet.FileMetaData:
+def read_footer(file: File, reader: RecordReader) -> parquet.FileMetaData:
     """Return the metadata of a Parquet file.
 
     Raises:
-        ConfigError: If the file has no suitable text column.
+        ConfigError: If the file does not have the columns of a layout.
     """
     with file.open() as raw, parquet.ParquetFile(raw) as table:
         footer, schema = table.metadata, table.schema_arrow
-    texts = [each.name for each in schema if str(each.type).startswith(_TEXT_TYPES)]
-    if not field.columns() & {*texts}:
-        raise ConfigError(
-            f"'{file.name}' has no text column \"{field.name or NAMES[0]}\", only {_join_names(texts) or 'none'}; "
-            f"select a column, such as SOURCE#{texts[0] if texts else 'body'}"
-        )
+    names = _readable_columns(schema)
+    if reader.layout_of(names) is None:
+        wanted = f"the columns '{reader.mapping}'" if reader.mapping else "a known layout"
+        raise ConfigError(f"'{file.name}' does not have {wanted}, only {join_names(names) or 'no text'}; {_MAPPING}")
     return footer
 
 
@@ -419,7 +345,7 @@ def _has_text(unit: Unit) -> bool:
                 return True
     if reason:
         raise ConfigError(
-            f"cannot use the first rows of {unit.name}: {reason}. Fix these rows, select another field as in "
-            'SOURCE#body, or use JSON Lines with one {"text": ...} or {"messages": [...]} per line'
+            f"cannot use the first rows of {unit.name}: {reason}. Fix or remove these rows, {_MAPPING}, or use "
+            'JSON Lines with one {"text": ...} or {"messages": [...]} per line'
         )
     return False

@@ -17,11 +17,13 @@ import numpy as np
 from peer.errors import Cancelled, ConfigError, Unreachable
 from peer.lm.data import huggingface, token_files
 from peer.lm.data import source as naming
-from peer.lm.data.formats import SourceUnavailable, TextField, Unit, read_footer, units
+from peer.lm.data.formats import SourceUnavailable, Unit, read_footer, units
+from peer.lm.data.layouts import RecordReader
+from peer.lm.data.preview import PREVIEW_TOKENS, describe_example, first_words, split_examples
 from peer.lm.data.sampler import Cursor, DataCursor, Ints, Sequences, Tokens, never
 from peer.lm.data.source import File, Format, Source, find_files, local_file
 from peer.lm.data.streaming import IDLE_TIMEOUT_S, Documents, Prefetcher
-from peer.lm.models.chat import PADDING, UNLABELED, Conversation, has_conversations, pack_array, token_ids
+from peer.lm.models.chat import PADDING, UNLABELED, Conversation, has_conversations, pack, pack_array
 from peer.lm.models.tokenizer import Tokenizer
 
 logger = logging.getLogger(__name__)
@@ -157,12 +159,6 @@ SMALL_BYTES = 256 << 20
 Larger sources are streamed.
 """
 
-PREVIEW_CHARACTERS = 120
-"""Number of characters in the preview of a source."""
-
-_PREVIEW_TOKENS = 4096
-"""Number of tokens decoded for the preview. A source is rejected if these tokens are all whitespace."""
-
 
 @dataclass(frozen=True)
 class SourceLoader:
@@ -194,10 +190,36 @@ class SourceLoader:
         if paths := _token_paths(files):
             return token_files.first_tokens(paths, self.tokenizer.vocabulary_size, max_tokens)
         if _are_small(files):
-            tokens = token_files.load_tokens(source.where, self.tokenizer, self.cache, self._field(source))
+            tokens = token_files.load_tokens(source.where, self.tokenizer, self.cache, self._reader(source))
             return pack_array(tokens, self.length)
         with _unreachable_if_lost(source):
             return self._documents(source, files).first(max_tokens)
+
+    def examples(self, name: str, count: int) -> list[Tokens]:
+        """Return a source's first ``count`` examples, which are truncated or dropped as in training.
+
+        An example is a conversation, or one sequence of plain text. Only the beginning of the source is read.
+
+        Raises:
+            ConfigError: If the source is missing or unusable.
+            Unreachable: If the Hub cannot be reached.
+        """
+        source = Source.parse(name)
+        files = _local_files(source)
+        if paths := _token_paths(files):
+            tokens = token_files.first_tokens(paths[:1], self.tokenizer.vocabulary_size, count * self.length)
+        else:
+            with _unreachable_if_lost(source):
+                documents = self._documents(source, files)
+                texts = documents.all_texts()
+                if isinstance(first := next(texts, ""), Conversation):
+                    conversations = map(self.tokenizer.encode, itertools.chain([first], texts))
+                    windows = (window for window, _ in pack(enumerate(conversations), self.length))
+                    return list(itertools.islice(itertools.chain.from_iterable(map(split_examples, windows)), count))
+                tokens = documents.first(count * self.length)
+        if not len(tokens):
+            raise ConfigError(f"data '{source.name}' has no usable row; check its content")
+        return np.split(tokens, range(self.length, len(tokens), self.length))
 
     def count_tokens(self, source: Source) -> int:
         """Return the number of training tokens in one source, as described in `estimate_tokens`."""
@@ -218,12 +240,12 @@ class SourceLoader:
             return 1.0 if self.tokenizer.vocabulary_size < 1000 else 4.5
         row_bytes = sum(each.record_bytes for each in sample) / len(sample)
         if files[0].content.format is Format.PARQUET:
-            row_bytes = _text_bytes(files[0]) / max(1, read_footer(files[0], self._field(source)).num_rows)
+            row_bytes = _text_bytes(files[0]) / max(1, read_footer(files[0], self._reader(source)).num_rows)
         packed = pack_array(np.concatenate(self.tokenizer.encode_documents(sample)), self.length)
         return row_bytes * len(sample) / len(packed)
 
-    def _field(self, source: Source) -> TextField:
-        return TextField(source.column, self.tokenizer.chat_text)
+    def _reader(self, source: Source) -> RecordReader:
+        return RecordReader(source.column, self.tokenizer.chat_text, source.name)
 
     def _arrays(self, source: Source, files: list[File]) -> tuple[list[Tokens], Tokens] | None:
         """Return the training and validation tokens, or None if the source has to be streamed."""
@@ -231,12 +253,12 @@ class SourceLoader:
             return token_files.load_token_file(paths, self.tokenizer.vocabulary_size)
         if not _are_small(files):
             return None
-        corpus = token_files.load_corpus(source.where, self.tokenizer, self.cache, self._field(source), self.length)
+        corpus = token_files.load_corpus(source.where, self.tokenizer, self.cache, self._reader(source), self.length)
         return [corpus.train], corpus.heldout
 
     def _documents(self, source: Source, files: list[File]) -> Documents:
         def find_units() -> list[Unit]:
-            return units(huggingface.hub_files(source.dataset) if source.dataset else files, self._field(source))
+            return units(huggingface.hub_files(source.dataset) if source.dataset else files, self._reader(source))
 
         return Documents(source.name, find_units, self.tokenizer, self.length, self.shards, self.seed)
 
@@ -244,14 +266,16 @@ class SourceLoader:
         files, name = _local_files(source), naming.absolute(source.name)
         if arrays := self._arrays(source, files):
             train, validation = arrays
-            self._log_preview(source, train[0])
+            self._check_and_preview(source, train[0])
+            if not _token_paths(files):  # Name the ignored columns even if the tokens were cached.
+                next(self._documents(source, files).all_texts(), None)
             vocabulary = self.tokenizer.vocabulary_size if _token_paths(files) else None
             stream = Sequences(train, self.length, self.shards, self.seed, vocabulary)
             return Part(name, source.weight, stream, lambda tokens, min_tokens: validation)
         documents = self._documents(source, files)
         if files:
             with _unreachable_if_lost(source):
-                self._log_preview(source, documents.first(_PREVIEW_TOKENS))
+                self._check_and_preview(source, documents.first(max(PREVIEW_TOKENS, self.length)))
 
         @_unreachable_if_lost(source)
         def heldout(tokens: int, min_tokens: int) -> Tokens:
@@ -259,16 +283,24 @@ class SourceLoader:
             cache = self.cache if source.dataset and source.dataset.commit else None
             return token_files.cached_tokens(f"{name} {tokens} {min_tokens}", read, self.tokenizer, cache)
 
-        return Part(name, source.weight, Prefetcher(documents, math.inf if files else IDLE_TIMEOUT_S), heldout)
+        if files:
+            return Part(name, source.weight, Prefetcher(documents, math.inf), heldout)
+        prefetcher = Prefetcher(documents, IDLE_TIMEOUT_S, partial(self._log_preview, source))
+        return Part(name, source.weight, prefetcher, heldout)
+
+    def _check_and_preview(self, source: Source, tokens: Tokens) -> None:
+        if not first_words(tokens, self.tokenizer):
+            raise ConfigError(f"the first rows of data '{source.name}' are empty or invalid; check its content")
+        if source.where != token_files.BUILT_IN:
+            self._log_preview(source, tokens)
 
     def _log_preview(self, source: Source, tokens: Tokens) -> None:
-        """Log the first characters of a source so that the user can verify the training data."""
-        if source.where != token_files.BUILT_IN:
-            words = " ".join(self.tokenizer.decode(token_ids(tokens[:_PREVIEW_TOKENS])).split())
-            if not words:
-                raise ConfigError(f"the first rows of data '{source.name}' are empty or invalid; check its content")
-            shown = "".join(each if each.isprintable() else "?" for each in words[:PREVIEW_CHARACTERS])
-            logger.info("data '%s' begins: %s", source.name, shown)
+        """Log one whole conversation, or the beginning of plain text, so that the user can verify the data."""
+        if has_conversations(tokens):
+            example = describe_example(split_examples(tokens[: self.length])[0], self.tokenizer)
+            logger.info("an example of data '%s' (see more with `peer preview`) has %s", source.name, example)
+        else:
+            logger.info("data '%s' begins: %s", source.name, first_words(tokens, self.tokenizer))
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 """Parse data source specifications and locate the corresponding files.
 
-In --data and in manifests, a source is written as SOURCE[#COLUMN][@WEIGHT].
+In --data and in manifests, a source is written as SOURCE[#COLUMNS][@WEIGHT].
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import logging
 import math
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
@@ -29,9 +29,20 @@ BUILT_IN = "moby-dick"
 _WEIGHTED = re.compile(
     r"(?P<rest>.+)@(?![0-9a-f]{40}$)(?P<weight>[-+]?[\d.]+(?:e[-+]?\d+)?)", re.DOTALL | re.IGNORECASE
 )
-_COLUMNED = re.compile(r"(?P<rest>.+)#(?P<column>[A-Za-z_]\w*(\.\w+)*)", re.DOTALL)
+_COLUMNED = re.compile(r"(?P<rest>.+)#(?P<column>[A-Za-z_]\w*(\.\w+)*|\w+=[^#/]*)", re.DOTALL)
 _DATASET = re.compile(r"hf:(?P<dataset>[\w.-]+/[\w.-]+)(?:@(?P<commit>[0-9a-f]{40}))?(?::(?P<subset>[^:]+))?")
 _PIN = re.compile(r"local:([\w.*-]{0,100}):([0-9]{1,18}):([0-9a-f]{32})")
+
+Columns = Mapping[str, tuple[str, ...]]
+"""The columns of a record that fill each role, such as {"prompt": ("context", "question")}."""
+
+_ROLE_SETS = (
+    {"text"},
+    {"messages"},
+    {"system", "messages"},
+    {"prompt", "completion"},
+    {"system", "prompt", "completion"},
+)
 
 
 @dataclass(frozen=True)
@@ -71,7 +82,7 @@ class Source:
     Attributes:
         name: The source specification without the weight suffix. The read position is stored under this key.
         where: The location of the data. This can be "moby-dick", a path, a glob, a `Pin` or a `HubDataset`.
-        column: The field that holds the text; see `peer.lm.data.formats.TextField`.
+        column: The columns to read; see `parse_columns`.
         weight: Sampling weight relative to the other sources.
         written: The source specification as it was originally written.
     """
@@ -101,7 +112,9 @@ class Source:
                 f"data '{where}' is not a valid Hub dataset; use hf:OWNER/NAME[@COMMIT][:SUBSET], such as "
                 "hf:HuggingFaceFW/fineweb-edu:sample-10BT"
             )
-        return cls(name, where, column["column"] if column else "", weight, text)
+        columns = column["column"] if column else ""
+        parse_columns(columns)
+        return cls(name, where, columns, weight, text)
 
     @property
     def local(self) -> bool:
@@ -156,6 +169,24 @@ def parse(texts: Iterable[str]) -> tuple[Source, ...]:
         if sum(each.name == source.name for each in sources) > 1:
             raise ConfigError(f"data '{source.name}' is listed twice; list it once, with a weight: '{source.name}@2'")
     return sources
+
+
+def parse_columns(text: str) -> Columns:
+    """Parse the part of a source after "#", which is empty, COLUMN, or ROLE=COLUMN[+COLUMN...][,ROLE=...].
+
+    Raises:
+        ConfigError: If a role is unknown or repeated, or the roles do not form a layout.
+    """
+    if "=" not in text:
+        return {"text": (text,)} if text else {}
+    parts = [each.partition("=") for each in text.split(",")]
+    columns = {role.strip(): tuple(names.split("+")) for role, _, names in parts}
+    if len(columns) < len(parts) or {*columns} not in _ROLE_SETS or not all(map(all, columns.values())):
+        raise ConfigError(
+            f"the columns '#{text}' are invalid; use #text=COLUMN, #messages=COLUMN or "
+            "#prompt=COLUMN,completion=COLUMN. A conversation may add ,system=COLUMN, and COLUMN+COLUMN joins columns"
+        )
+    return columns
 
 
 def absolute(text: str, base: str | Path | None = None) -> str:

@@ -176,10 +176,12 @@ class Prefetcher:
     """Prefetches windows in a background thread.
 
     Failed reads are retried. A source that delivers no data for ``timeout_s`` seconds is reported as unavailable.
+    ``preview`` is called with the first window that is read.
     """
 
-    def __init__(self, documents: Documents, timeout_s: float) -> None:
+    def __init__(self, documents: Documents, timeout_s: float, preview: Callable[[Tokens], None] | None = None) -> None:
         self._documents, self._timeout_s = documents, timeout_s
+        self._preview = preview
         self._queue: Queue[Window | BaseException] = Queue()
         self._closed = threading.Event()
         self._next: tuple[int, DataCursor] | None = None
@@ -215,6 +217,9 @@ class Prefetcher:
         while len(windows) < count and (item := self._take(given_up)):
             if isinstance(item, BaseException):
                 raise item
+            if self._preview:
+                self._preview(item.tokens)
+                self._preview = None
             windows.append(item.tokens)
             place = item.place
         self._next = shard, place

@@ -19,7 +19,8 @@ from tokenize import TokenError
 import numpy as np
 
 from peer.errors import ConfigError
-from peer.lm.data.formats import READ_ERRORS, RowFilter, TextField, units
+from peer.lm.data.formats import READ_ERRORS, RowFilter, replace_invalid_bytes, units
+from peer.lm.data.layouts import RecordReader
 from peer.lm.data.sampler import Tokens, check_ids
 from peer.lm.data.source import BUILT_IN as BUILT_IN
 from peer.lm.data.source import File, Format, find_files, local_file, unreadable
@@ -40,7 +41,7 @@ MIN_HELDOUT_TOKENS = 1025
 PART = ".part"
 """Suffix of the temporary folder in which a cache file is written."""
 
-_FORMAT = "3"
+_FORMAT = "4"
 """Version of the cache format. Increment it whenever a change affects the tokens produced for the same text."""
 
 
@@ -53,7 +54,7 @@ class Corpus:
 
 
 def load_corpus(
-    source: str | None, tokenizer: Tokenizer, cache: Path | None, field: TextField | None = None, length: int = 0
+    source: str | None, tokenizer: Tokenizer, cache: Path | None, reader: RecordReader | None = None, length: int = 0
 ) -> Corpus:
     """Tokenize a source (default: "moby-dick") and split it into training and validation tokens.
 
@@ -62,7 +63,7 @@ def load_corpus(
     Raises:
         ConfigError: If the source is too small.
     """
-    tokens = load_tokens(source or BUILT_IN, tokenizer, cache, field or TextField("", tokenizer.chat_text))
+    tokens = load_tokens(source or BUILT_IN, tokenizer, cache, reader or RecordReader("", tokenizer.chat_text))
     if not has_conversations(tokens):
         cut = len(tokens) - max(MIN_HELDOUT_TOKENS, int(len(tokens) * HELDOUT_SHARE))
         if cut < MIN_HELDOUT_TOKENS:
@@ -84,7 +85,7 @@ def load_corpus(
     return Corpus(tokens[: cut + 1], tokens[cut:])
 
 
-def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, field: TextField) -> Tokens:
+def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, reader: RecordReader) -> Tokens:
     """Tokenize a source, appending the end-of-text token to every document that is not a conversation.
 
     Args:
@@ -92,36 +93,41 @@ def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, field: Text
         tokenizer: The run's tokenizer.
         cache: Folder in which the tokens are cached, keyed by content and tokenizer. If ``cache`` is None or the folder
             is read-only, the tokens are kept in memory.
-        field: Extracts the text from a record.
+        reader: Extracts the text from a record.
     """
     paths = find_files(name)
 
     def read() -> Tokens:
         buffer, row_filter = bytearray(), RowFilter(name)
+        dtype = np.dtype(tokenizer.dtype)
         for file in map(local_file, paths):
             try:
-                for tokens in _tokenize(file, tokenizer, field, row_filter):
+                for tokens in _tokenize(file, tokenizer, reader, row_filter):
                     buffer += tokens.tobytes()
+                    dtype = tokens.dtype  # Conversations always have 32 bits.
             except READ_ERRORS as error:
                 raise unreadable(file.name, error) from error
         if (skipped := row_filter.skipped["rows"]) > 1:
-            logger.warning(f"data '{name}': skipped {skipped:,} rows in total")
-        return np.frombuffer(buffer, tokenizer.dtype)
+            reasons = "; ".join(f"{count:,} because {reason}" for reason, count in row_filter.reasons.most_common())
+            logger.warning(f"data '{name}': skipped {skipped:,} rows in total: {reasons}")
+        if skipped and not buffer:
+            raise ConfigError(f"data '{name}' has no usable row: {next(iter(row_filter.reasons))}; use other data")
+        return np.frombuffer(buffer, dtype)
 
-    return cached_tokens(f"{fingerprint(paths)} {field.name}", read, tokenizer, cache)
+    return cached_tokens(f"{fingerprint(paths)} {reader.mapping}", read, tokenizer, cache)
 
 
-def _tokenize(file: File, tokenizer: Tokenizer, field: TextField, row_filter: RowFilter) -> Iterator[Tokens]:
+def _tokenize(file: File, tokenizer: Tokenizer, reader: RecordReader, row_filter: RowFilter) -> Iterator[Tokens]:
     if file.content.format is not Format.TEXT:
-        for unit in units([file], field):
+        for unit in units([file], reader):
             for _, document in row_filter.documents(unit):
                 yield from tokenizer.encode_documents([document])
     elif file.head():  # A plain text file is treated as a single document.
         row_filter.check_kind(str)
-        with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="replace") as stream:
+        with io.TextIOWrapper(file.open_decompressed(), "utf-8-sig", errors="surrogateescape") as stream:
             text = ""
             while chunk := stream.read(_CHUNK):
-                text += chunk
+                text += replace_invalid_bytes(file.name, chunk)
                 cut = last_gap(text)
                 yield tokenizer.encode(text[:cut])
                 text = text[cut:]
@@ -155,7 +161,7 @@ def cached_tokens(key: str, read: Callable[[], Tokens], tokenizer: Tokenizer, ca
     path = cache / f"tokens-{name[:32]}.npy"
     with suppress(OSError, EOFError, ValueError, TokenError):
         tokens: Tokens = np.load(path, mmap_mode="r")
-        if tokens.dtype == tokenizer.dtype and token_ids(tokens).max() < tokenizer.vocabulary_size:
+        if tokens.dtype in (tokenizer.dtype, np.uint32) and token_ids(tokens).max() < tokenizer.vocabulary_size:
             return tokens
     tokens = read()
     try:

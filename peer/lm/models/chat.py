@@ -39,7 +39,9 @@ _MAX_DROPPED = 1000
 _TEMPLATE_DATE = "26 Jul 2024"
 
 Ids = NDArray[Any]
-Messages = Sequence[Mapping[str, str]]
+Messages = Sequence[Mapping[str, Any]]
+"""Messages with a "role" and a "content". An answer with ``"train": False`` is excluded from the loss."""
+
 Key = TypeVar("Key")
 _Preamble = Annotated[str, Field(max_length=1 << 14)]
 _Separator = Annotated[str, Field(max_length=256)]
@@ -54,6 +56,21 @@ class Conversation(str):
 
     spans: list[tuple[int, int]]
     record_bytes: int
+
+
+class TokenizedExample(Conversation):
+    """An example that the dataset stores as token ids. Its text only serves to identify it."""
+
+    ids: list[int]
+    is_labeled: list[bool]
+
+    @classmethod
+    def of(cls, ids: list[int], is_labeled: list[bool]) -> TokenizedExample:
+        """Create an example from its token ids, and whether each token contributes to the loss."""
+        example = cls(" ".join(map(str, ids)))
+        example.ids = ids
+        example.is_labeled = is_labeled
+        return example
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,13 +118,18 @@ class ChatFormat:
         roles = [each["role"] for each in messages]
         contents = [each["content"].strip() if each["role"] in self.strip else each["content"] for each in messages]
         contents[-1] = contents[-1].lstrip("\n") if "last" in self.strip else contents[-1]
+        is_trained = [each.get("train", True) for each in messages if each["role"] == "assistant"]
         text, spans = self.start, []
         if roles[0] == "system":
             if self.system is None:
                 raise ValueError("the model's chat format has no system prompt")
             text, roles = contents.pop(0).join(self.system), roles[1:]
+        if unknown := {*roles} - {"system", "user", "assistant"}:
+            raise ValueError(f"the role {min(unknown)[:50]!r} is not system, user or assistant")
         if not roles or roles != ["user", "assistant"] * (len(roles) // 2):
-            raise ValueError("roles must alternate between user and assistant (no tool role) and end with assistant")
+            raise ValueError("roles must alternate between user and assistant and end with assistant")
+        if not any(is_trained):
+            raise ValueError("every answer is excluded from the loss")
         if self.rewrites_reasoning and any("</think>" in each for each in contents[1::2]):
             raise ValueError("the model's chat template rewrites <think> blocks")
         for at in range(0, len(contents), 2):
@@ -118,7 +140,12 @@ class ChatFormat:
             spans.append((first, len(text) + len(self.end_of_turn)))
             text += after
         conversation = Conversation(text)
-        conversation.spans = spans if self.loss == "assistant" else [(0, len(text))]
+        if self.loss == "assistant":
+            conversation.spans = list(itertools.compress(spans, is_trained))
+        else:
+            excluded = (span for span, is_kept in zip(spans, is_trained, strict=True) if not is_kept)
+            cuts = [0, *itertools.chain(*excluded), len(text)]
+            conversation.spans = list(zip(cuts[::2], cuts[1::2], strict=True))
         return conversation
 
     def prompt(self, message: str) -> str:

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from tokenizers import decoders, models, pre_tokenizers
 
 from peer.errors import ConfigError
-from peer.lm.models.chat import START, UNLABELED, ChatFormat, Conversation, Messages
+from peer.lm.models.chat import START, UNLABELED, ChatFormat, Conversation, Messages, TokenizedExample
 
 logger = logging.getLogger(__name__)
 
@@ -30,11 +30,25 @@ FILE = "tokenizer.json"
 SETTINGS = "tokenizer_config.json"
 """Name of the file that declares the end-of-text token."""
 
-COMPANIONS = (SETTINGS, "special_tokens_map.json", "chat_template.jinja", "generation_config.json")
+GENERATION = "generation_config.json"
+
+VOCABULARY_FILES = (
+    *("tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "tekken.json"),
+    *("vocab.json", "merges.txt", "vocab.txt"),
+)
+"""Vocabularies in other formats than `FILE`. They are never parsed here, but tools such as llama.cpp need them."""
+
+COMPANIONS = (
+    *(SETTINGS, "special_tokens_map.json", "added_tokens.json", "chat_template.jinja", "chat_template.json"),
+    *(GENERATION, *VOCABULARY_FILES),
+)
 """Auxiliary tokenizer files that a run stores, unmodified, alongside `FILE`."""
 
-OLD_FILES = ("tokenizer.model", "vocab.json", "vocab.txt", "spiece.model")
-"""Legacy tokenizer files, which are not supported."""
+MAX_FILE_BYTES, MAX_COMPANION_BYTES = 128 << 20, 32 << 20
+"""Maximum size of `FILE`, and of each of the `COMPANIONS`, that is accepted from another peer."""
+
+DERIVED_KEY = "_derived_by_peerloom"
+"""Key that marks a `GENERATION` file that an export has added. Such a file is not part of the run's definition."""
 
 END_OF_TEXT = "<|endoftext|>"
 Ids = NDArray[np.unsignedinteger[Any]]
@@ -103,6 +117,8 @@ class Tokenizer:
 
         For a `Conversation`, the ids include the `START` and `UNLABELED` flags.
         """
+        if isinstance(text, TokenizedExample):
+            return self._flag_tokens(text)
         if isinstance(text, Conversation):
             return self._encode_conversation(text)
         return np.concatenate([np.empty(0, self.dtype), *self._encode_pieces(_pieces(text))])
@@ -131,8 +147,23 @@ class Tokenizer:
         ids[:1] |= START | UNLABELED
         return ids
 
+    def _flag_tokens(self, example: TokenizedExample) -> Ids:
+        if wrong := [each for each in example.ids if not 0 <= each < self.vocabulary_size]:
+            raise ConfigError(
+                f"the data contains the token {wrong[0]}, but the run's tokenizer has ids below "
+                f"{self.vocabulary_size}; prepare the data with that tokenizer"
+            )
+        ids = np.array(example.ids, np.uint32)
+        ids[np.logical_not(example.is_labeled)] |= UNLABELED
+        ids[:1] |= START | UNLABELED
+        return ids
+
     def chat_text(self, messages: Messages) -> str:
-        """Render messages as `ChatFormat.render` does, or as plain text if the model has no chat template."""
+        """Render messages as `ChatFormat.render` does, or as plain text if the model has no chat template.
+
+        Raises:
+            ValueError: If the conversation cannot be represented.
+        """
         if self.chat:
             return self.chat.render(messages)
         if self.has_chat_template:
@@ -140,6 +171,8 @@ class Tokenizer:
                 "the data has conversations, but the run has no chat format; train on plain text, or create "
                 "the run with --init from a model whose chat template is supported"
             )
+        if not all(each.get("train", True) for each in messages if each["role"] == "assistant"):
+            raise ValueError("an answer is excluded from the loss, which requires a model with a chat template")
         if not self._warned_of_no_template:
             self._warned_of_no_template = True
             logger.warning("the model has no chat template, so all turns of a conversation are treated as plain text")
@@ -179,7 +212,7 @@ class Tokenizer:
         """
         folder.mkdir(parents=True, exist_ok=True)
         if self._files:
-            for name in COMPANIONS:  # Remove any of these files that were created when the model was saved.
+            for name in COMPANIONS:  # Files of another tokenizer would change the fingerprint.
                 (folder / name).unlink(missing_ok=True)
             for name, content in self._files.items():
                 (folder / name).write_bytes(content)
@@ -231,8 +264,11 @@ def read_files(path: Path) -> dict[str, bytes]:
     Raises:
         ConfigError: If a file cannot be read.
     """
-    beside = (path.with_name(name) for name in COMPANIONS)
-    return {FILE: _read(path)} | {each.name: _read(each) for each in beside if each.is_file()}
+    found = {each.name: _read(each) for each in map(path.with_name, COMPANIONS) if each.is_file()}
+    if DERIVED_KEY.encode() in found.get(GENERATION, b""):
+        del found[GENERATION]
+    # Empty files are left out, because a peer cannot distinguish them from missing files in a download.
+    return {FILE: _read(path)} | {name: content for name, content in found.items() if content}
 
 
 def last_gap(text: str) -> int:

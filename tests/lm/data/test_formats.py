@@ -18,15 +18,13 @@ from peer.errors import ConfigError
 from peer.lm.data import formats
 from peer.lm.data.formats import (
     NOT_JSON,
-    NOT_TEXT,
     NOT_UTF8,
     TOO_LONG,
-    BadRow,
-    Row,
     RowFilter,
     Unit,
     units,
 )
+from peer.lm.data.layouts import BadRow, Row
 from peer.lm.data.source import File, local_file
 from tests.support.messages import collect_messages
 from tests.support.text_samples import (
@@ -39,9 +37,13 @@ from tests.support.text_samples import (
     write_parquet,
 )
 
+NOT_TEXT, NOT_MESSAGES = BadRow('"text" is not text'), BadRow('"text" is neither text nor a list of messages')
+
 
 def missing(*names: str) -> BadRow:
-    return BadRow('the row has no "text"' + (f", only {', '.join(names)}" if names else ""))
+    if not names:
+        return BadRow("the row is not an object with named columns")
+    return BadRow(f"the row has no known layout; its columns are {', '.join(names)}")
 
 
 def rows(*several: Unit) -> list[Row]:
@@ -86,7 +88,7 @@ def test_csv_row_with_extra_cells_is_skipped(tmp_path: Path) -> None:
         (b'\xef\xbb\xbf{"text": "a"}\n', ["a"]),
         (b'{"text": "a"}\n{"text": ', ["a", NOT_JSON]),
         (b'["text"]\n"text"\nnull\n', [missing()] * 3),
-        (b'{"body": "a"}\n{"text": null}\n{"text": ["a"]}\n', [missing("body"), missing("text"), NOT_TEXT]),
+        (b'{"body": "a"}\n{"text": null}\n{"text": ["a"]}\n', [missing("body"), missing("text"), NOT_MESSAGES]),
         (b'{"text": 1}\n{"content": "a"}\n{"id": {"text": "b"}}\n', [NOT_TEXT, "a", missing("id")]),
         ('{"text": "é"}\n'.encode() + b'{"text": "caf\xe9"}\n{"text": "a"}\n', ["é", NOT_UTF8, "a"]),
         (b'{"text": "\\ud83d\\ude00 \\ud83d"}\n', ["\U0001f600 \ufffd"]),
@@ -167,9 +169,9 @@ def test_invalid_utf8_in_a_table_is_skipped(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("columns", "words"),
     [
-        ({"body": ["a"], "id": [1]}, 'has no text column "text", only body; .* such as SOURCE#body'),
-        ({"text": [1], "title": ["b"]}, 'has no text column "text", only title'),
-        ({"text": [1]}, 'has no text column "text", only none'),
+        ({"body": ["a"], "id": [1]}, "a known layout, only body, id; .* SOURCE#body"),
+        ({"text": [1], "title": ["b"]}, "a known layout, only title"),
+        ({"text": [1]}, "a known layout, only no text"),
     ],
 )
 def test_missing_or_non_text_column_error_lists_the_text_columns(
@@ -182,7 +184,7 @@ def test_missing_or_non_text_column_error_lists_the_text_columns(
 
 def test_another_column_can_be_named(tmp_path: Path) -> None:
     file = table(tmp_path, body=pyarrow.array(["a"]), text=pyarrow.array(["b"]))
-    assert rows(*units([file], replace(FIELD, name="body"))) == ["a"]
+    assert rows(*units([file], replace(FIELD, mapping="body"))) == ["a"]
 
 
 def test_an_empty_table_has_no_rows(tmp_path: Path) -> None:

@@ -96,7 +96,7 @@ def test_reading_resumes_without_downloading_earlier_data(hub: FakeHub, tmp_path
         ("hf:a/set", "use hf:a/set:SUBSET .*'tables'"),
         ("hf:a/set:none", "no subset 'none'.*'lines'"),
         ("hf:a/set:untrained", "files in the split 'train'"),
-        ("hf:a/set:tables#body", '.* has no text column "body", only text'),
+        ("hf:a/set:tables#body", "does not have the columns 'body', only .*text"),
         ("hf:a/pictures", "has no Parquet"),
         ("hf:a/program", "scripts are never run"),
     ],

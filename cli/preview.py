@@ -1,0 +1,59 @@
+"""peer preview: show training examples without training."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from peer.daemon.config import MODEL, Config
+from peer.system.progress import activity
+from peer.system.signals import Interrupts, interrupt_main_thread
+
+from .help import Command, examples, model_option, option, settings
+
+DEFAULT_EXAMPLES = 5
+
+
+@click.command(
+    name="preview",
+    cls=Command,
+    short_help="Show training examples without training.",
+    epilog=examples(
+        "peer preview --init hf:HuggingFaceTB/SmolLM2-135M-Instruct --lora 16 --data chats.jsonl",
+        "peer preview --data 'tickets.csv#prompt=subject+body,completion=reply' --examples 20",
+    ),
+)
+@model_option(MODEL)
+@settings("run", "init", "lora", "data", "home")
+@option(
+    "--examples",
+    "count",
+    type=click.IntRange(1, 10_000),
+    default=DEFAULT_EXAMPLES,
+    metavar="N",
+    help=f"Number of examples to show from each source.  [default: {DEFAULT_EXAMPLES}]",
+)
+@activity("reading the data")
+def command(count: int, **flags: Any) -> None:
+    """Show the first examples of the training data as the model sees them, with the trained tokens marked.
+
+    The options are those of `peer join`. Without --run, --model or --init, the run in the home folder is used. Ignored
+    columns and skipped rows are reported. The model's weights are not downloaded, and no run is created.
+    """
+    click.get_current_context().with_resource(Interrupts(interrupt_main_thread))
+    config = Config.load(flags)
+    from peer.daemon.run_data import select_data  # Imported lazily because torch is slow to load.
+    from peer.lm.data.loader import SourceLoader
+    from peer.lm.data.preview import describe_example
+    from peer.lm.manifest import Manifest
+
+    if config.init and not flags["run"]:
+        run = Manifest.without_weights(config.init, config.model, config.lora)
+    else:
+        run = Manifest.choose(config.run, config.model, init=config.init)
+    tokenizer = run.load_tokenizer()
+    loader = SourceLoader(tokenizer, run.data.sequence_length, run.shards, run.seed, cache=None)
+    for source in select_data(config, run).train:
+        for number, tokens in enumerate(loader.examples(source, count), start=1):
+            click.echo(f"Example {number} of '{source}' has {describe_example(tokens, tokenizer)}\n")

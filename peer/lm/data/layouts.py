@@ -1,0 +1,360 @@
+"""Converts the records of a dataset to documents.
+
+A *layout* says which columns of a record hold its text, its conversation, or its prompt and completion. The layouts of
+TRL and axolotl are detected from the column names. Other layouts are given as SOURCE#ROLE=COLUMN,...
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from peer.lm.data.source import Columns, parse_columns
+from peer.lm.models.chat import IGNORE_INDEX, Conversation, Messages, TokenizedExample
+
+logger = logging.getLogger(__name__)
+
+Record = Mapping[str, Any]
+
+_PAIRS = (
+    ("prompt", "completion"),
+    ("prompt", "response"),
+    ("prompt", "generation"),
+    ("instruction", "output"),
+    ("instruction", "response"),
+    ("instruction", "revision"),
+    ("instruction", "answer"),
+    ("INSTRUCTION", "RESPONSE"),
+    ("question", "answer"),
+    ("question", "response"),
+    ("question", "solution"),
+    ("question", "explanation"),
+    ("problem", "solution"),
+    ("article", "summary"),
+    ("message_1", "message_2"),
+    ("input", "output"),
+)
+"""Names of a prompt column and its completion column."""
+
+LAYOUTS: tuple[Columns, ...] = (
+    {"messages": ("messages",)},
+    {"messages": ("conversations",)},
+    {"messages": ("conversation",)},
+    *({"prompt": (prompt,), "completion": (completion,)} for prompt, completion in _PAIRS),
+    {"text": ("text",)},
+    {"text": ("content",)},
+    {"segments": ("segments",)},
+    {"input_ids": ("input_ids",)},
+)
+"""The required columns of each layout that is detected, by role. The first layout that matches a record is used."""
+
+_SYSTEM = ("system", "system_prompt")
+_BEFORE_PROMPT = ("context", "article")
+_AFTER_PROMPT = ("input", "choices")
+_AFTER_COMPLETION = {"output": ("reflection", "corrected"), "solution": ("explanation",)}
+_MASKS = ("labels", "attention_mask", "completion_mask", "assistant_masks")
+
+_UNSUPPORTED = {
+    **dict.fromkeys(("tools", "functions", "tool_calls", "function_call"), "tool calls"),
+    **dict.fromkeys(("tool", "function", "ipython", "observation", "tool_use", "tool_result"), "tool calls"),
+    **dict.fromkeys(("image", "images", "image_url", "input_image"), "images"),
+    **dict.fromkeys(("audio", "audios", "input_audio"), "audio clips"),
+    **dict.fromkeys(("video", "videos"), "videos"),
+    **dict.fromkeys(("reasoning_content", "thinking"), "separate reasoning fields"),
+    **dict.fromkeys(("train_detail", "training_detail"), "masks within a message"),
+}
+"""Features that cannot be trained on, by the name of a column, a message's key, a role or a type of content."""
+
+_ROLES = {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant", "developer": "system"}
+_TRAIN_KEYS = ("weight", "train", "training")
+_MESSAGE_KEYS = {"role", "from", "content", "value", *_TRAIN_KEYS}
+
+MAX_REPORTED_COLUMNS = 100
+_reported: defaultdict[str, set[str]] = defaultdict(set)
+"""The ignored columns that have been logged for each source. A process opens the same source several times."""
+
+SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+@dataclass(frozen=True)
+class BadRow:
+    """An unusable row, with a reason such as "the row is invalid JSON"."""
+
+    reason: str
+
+
+Row = str | BadRow
+
+
+@dataclass(frozen=True)
+class RecordReader:
+    """Extracts the document from a record.
+
+    Attributes:
+        mapping: The part of a source after "#" (see `parse_columns`). If it is empty, the layout is detected.
+        chat: Function that renders a conversation as text.
+        source: Name of the source. If it is given, each ignored column is logged once.
+    """
+
+    mapping: str
+    chat: Callable[[Messages], str]
+    source: str = ""
+
+    def read(self, record: object) -> Row:
+        """Return the document of a record, or a `BadRow` that explains why the record is unusable."""
+        if not isinstance(record, dict):
+            return BadRow("the row is not an object with named columns")
+        layout = self._mapped or _detect({name for name, value in record.items() if _can_select(name, value)})
+        if layout is None:
+            return BadRow(f"the row has no known layout; its columns are {join_names(record) or 'missing'}")
+        unused = {name for name, value in record.items() if not _is_empty(value)} - _top_level(layout)
+        try:
+            document = self._document(record, layout, unused)
+        except ValueError as error:
+            return BadRow(str(error))
+        if isinstance(document, Conversation):
+            document.record_bytes = len(repr(record).encode())
+        self.report_ignored(unused, layout)
+        return document
+
+    def layout_of(self, names: Collection[str]) -> Columns | None:
+        """Return the layout of a table with the given columns, or None if a required column is missing."""
+        if self._mapped:
+            return self._mapped if _top_level(self._mapped) <= {*names} else None
+        return _detect(names)
+
+    def select_columns(self, names: Collection[str]) -> list[str]:
+        """Return the columns of a table that `read` needs, and log the others as ignored."""
+        layout = self.layout_of(names) or {}
+        needed = _top_level(layout)
+        if self._mapped:
+            needed |= {*_SYSTEM}
+        else:  # Rows whose preferred columns are null fall back to another layout.
+            needed |= {name for each in LAYOUTS if _top_level(each) <= {*names} for name in _top_level(each)}
+            if layout.keys() & {"messages", "prompt"}:
+                needed |= {*_UNSUPPORTED, "label"}
+        self.report_ignored({*names} - needed, layout)
+        return [name for name in names if name in needed]
+
+    def report_ignored(self, names: set[str], layout: Columns) -> None:
+        """Log those of the ignored columns that have not been logged for this source."""
+        reported = _reported[self.source]
+        if self.source and len(reported) < MAX_REPORTED_COLUMNS and (new := sorted(names - reported)):
+            reported.update(new)
+            used = ",".join(f"{role}={'+'.join(columns)}" for role, columns in layout.items())
+            logger.warning(
+                f"data '{self.source}': ignored columns: {join_names(new)}. The data is read as SOURCE#{used}"
+            )
+
+    @cached_property
+    def _mapped(self) -> Columns:
+        return parse_columns(self.mapping)
+
+    def _document(self, record: Record, layout: Columns, unused: set[str]) -> str:
+        """Return the document, and update `unused` with what else has been used or ignored."""
+        if "segments" in layout:
+            return _join_segments(record["segments"])
+        if "input_ids" in layout:
+            return _tokenized_example(record)
+        if "text" in layout:
+            first, *others = layout["text"]
+            if others or not isinstance(_lookup(record, first), list):
+                return _join_columns(record, layout["text"], allow_numbers=False)
+            # SOURCE#COLUMN may also select a conversation.
+            layout = {"messages": (first,), "system": tuple(name for name in _SYSTEM if name in unused)}
+            unused.difference_update(_SYSTEM)
+        if not self._mapped:
+            _refuse_unsupported(sorted(unused))
+            if record.get("label") is False:
+                raise ValueError('the completion is marked as undesirable ("label": false)')
+        if "messages" in layout:
+            messages = _parse_messages(record, layout["messages"], unused)
+        else:
+            prompt = _parse_turns(record, layout["prompt"], "user", unused)
+            completion = _parse_turns(record, layout["completion"], "assistant", unused)
+            messages = [*(each | {"train": False} for each in prompt), *completion]
+        system = _join_columns(record, layout.get("system", ()))
+        if system and messages[0]["role"] != "system":
+            messages.insert(0, {"role": "system", "content": system})
+        elif system and system != messages[0]["content"]:
+            raise ValueError(f'the row has two system prompts, in "{layout["system"][0]}" and in its messages')
+        return self.chat(messages)
+
+
+def join_names(names: Iterable[object]) -> str:
+    """Return column names as one printable line of bounded length."""
+    return "".join(each if each.isprintable() else "?" for each in ", ".join(map(str, names))[:1000])
+
+
+def _detect(names: Collection[str]) -> Columns | None:
+    """Return the first layout whose required columns are present, extended by the optional columns that are."""
+
+    def present(*candidates: str) -> tuple[str, ...]:
+        return tuple(name for name in dict.fromkeys(candidates) if name in names)
+
+    layout = next((dict(each) for each in LAYOUTS if all(name in names for (name,) in each.values())), None)
+    if layout is None:
+        return None
+    if "input_ids" in layout:
+        return {"input_ids": present("input_ids", *_MASKS)}
+    if "prompt" in layout:
+        (completion,) = layout["completion"]
+        layout["prompt"] = present(*_BEFORE_PROMPT, *layout["prompt"], *_AFTER_PROMPT)
+        layout["completion"] = present(completion, *_AFTER_COMPLETION.get(completion, ()))
+    if layout.keys() & {"messages", "prompt"} and (system := present(*_SYSTEM)):
+        return {"system": system[:1], **layout}
+    return layout
+
+
+def _can_select(name: str, value: object) -> bool:
+    """Return whether a column counts for the detection of a layout. A count of messages, for example, does not."""
+    if name in ("messages", "conversations", "conversation"):
+        return isinstance(value, list) or (isinstance(value, str) and value.startswith("["))
+    return value is not None
+
+
+def _top_level(layout: Columns) -> set[str]:
+    return {name.partition(".")[0] for columns in layout.values() for name in columns}
+
+
+def _is_empty(value: object) -> bool:
+    return value in (None, "", "[]", [], {})
+
+
+def _lookup(record: Record, name: str) -> object:
+    """Return a column's value. Dots in the name select nested fields."""
+    value: object = record
+    for key in name.split("."):
+        if not isinstance(value, dict) or key not in value:
+            raise ValueError(f'the row has no "{name}", only {join_names(record) or "no columns"}')
+        value = value[key]
+    return value
+
+
+def _refuse_unsupported(names: Iterable[object]) -> None:
+    for name in map(str, names):
+        if name in _UNSUPPORTED:
+            raise ValueError(f'{_UNSUPPORTED[name]} are not supported ("{name}")')
+
+
+def _replace_surrogates(text: str) -> str:
+    """Replace lone surrogates, which JSON allows but UTF-8 does not, with U+FFFD."""
+    return text if text.isascii() else SURROGATE.sub("\ufffd", text)
+
+
+def _join_columns(record: Record, columns: Iterable[str], allow_numbers: bool = True) -> str:
+    """Join the nonempty columns with blank lines. The items of a list of strings are put on separate lines."""
+    parts = []
+    for name in columns:
+        value = _lookup(record, name)
+        if isinstance(value, list) and all(isinstance(each, str) for each in value):
+            value = "\n".join(value)
+        elif type(value) in (int, float) and allow_numbers:
+            if record.get("choices"):
+                raise ValueError(f'"{name}" is a number, which may be an index into "choices"; replace it with text')
+            value = str(value)
+        if not isinstance(value, str | None):
+            raise ValueError(f'"{name}" is not text')
+        parts.append(value)
+    return _replace_surrogates("\n\n".join(filter(None, parts)))
+
+
+# ------------------------------------------------------------------ messages
+
+
+def _parse_turns(record: Record, columns: tuple[str, ...], role: str, unused: set[str]) -> list[dict[str, Any]]:
+    """Return the messages of a prompt or a completion, which is either text or a list of messages."""
+    values = [_lookup(record, name) for name in columns]
+    if all(isinstance(value, list) and value and isinstance(value[0], dict) for value in values):
+        return _parse_messages(record, columns, unused)
+    if not (content := _join_columns(record, columns)):
+        raise ValueError(f'"{columns[0]}" is empty')
+    return [{"role": role, "content": content}]
+
+
+def _parse_messages(record: Record, columns: tuple[str, ...], unused: set[str]) -> list[dict[str, Any]]:
+    """Parse lists of messages in the OpenAI or ShareGPT format, and add their unknown keys to `unused`."""
+    messages = []
+    for name in columns:
+        values = _lookup(record, name)
+        if isinstance(values, str):  # CSV files store a list as JSON.
+            with suppress(ValueError, RecursionError):
+                values = json.loads(values)
+        if not (isinstance(values, list) and values and all(isinstance(each, dict) for each in values)):
+            raise ValueError(f'"{name}" is neither text nor a list of messages')
+        for value in values:
+            others = {key for key, each in value.items() if not _is_empty(each)} - _MESSAGE_KEYS
+            _refuse_unsupported(sorted(others))
+            unused.update(f"{name}.{key}" for key in others)
+            messages.append(_parse_message(value))
+    return messages
+
+
+def _parse_message(value: Record) -> dict[str, Any]:
+    role = value.get("role") or value.get("from")
+    _refuse_unsupported([role])
+    content = value.get("value") if value.get("content") is None else value["content"]
+    if isinstance(content, list):
+        content = "".join(map(_text_of_part, content))
+    if not (isinstance(role, str) and isinstance(content, str)):
+        raise ValueError('a message has no "role" and "content", or "from" and "value"')
+    message: dict[str, Any] = {"role": _ROLES.get(role, role), "content": _replace_surrogates(content)}
+    for key in _TRAIN_KEYS:
+        if value.get(key) not in (None, 0, 1):
+            raise ValueError(f'the "{key}" of a message must be 0 or 1')
+        if value.get(key) and message["role"] != "assistant":
+            raise ValueError(f'only the assistant\'s messages can be selected with "{key}"')
+        if value.get(key) == 0:
+            message["train"] = False
+    return message
+
+
+def _text_of_part(part: object) -> str:
+    match part:
+        case {"type": "text" | "input_text" | "output_text", "text": str(text)}:
+            return text
+        case {"type": str(kind)}:
+            _refuse_unsupported([kind])
+    raise ValueError('a part of a message is not {"type": "text", "text": ...}')
+
+
+# ------------------------------------------------------------------ examples that are already formatted
+
+
+def _join_segments(segments: object) -> Conversation:
+    """Concatenate axolotl's template-free segments, and label those whose "label" is true."""
+    text = ""
+    spans = []
+    for segment in segments if isinstance(segments, list) else [None]:
+        match segment:
+            case {"label": bool(is_labeled), "text": str(part)}:
+                if is_labeled:
+                    spans.append((len(text), len(text) + len(part)))
+                text += _replace_surrogates(part)
+            case _:
+                raise ValueError('"segments" is not a list of objects with a "label" and a "text"')
+    conversation = Conversation(text)
+    conversation.spans = spans
+    return conversation
+
+
+def _tokenized_example(record: Record) -> TokenizedExample:
+    columns = {name: record[name] for name in ("input_ids", *_MASKS) if record.get(name) is not None}
+    ids = columns["input_ids"]
+    for name, values in columns.items():
+        if not (isinstance(values, list) and len(values) == len(ids) and all(type(each) is int for each in values)):
+            raise ValueError(f'"{name}" is not a list with one integer per token')
+    labels = columns.get("labels", ids)
+    if any(label not in (token, IGNORE_INDEX) for token, label in zip(ids, labels, strict=True)):
+        raise ValueError(f'each of the "labels" must equal its token or {IGNORE_INDEX}; do not shift them')
+    masks = [columns[name] for name in ("completion_mask", "assistant_masks") if name in columns]
+    kept = [at for at in range(len(ids)) if "attention_mask" not in columns or columns["attention_mask"][at]]
+    is_labeled = [labels[at] != IGNORE_INDEX and all(mask[at] for mask in masks) for at in kept]
+    return TokenizedExample.of([ids[at] for at in kept], is_labeled)

@@ -1,0 +1,277 @@
+"""The layouts of TRL and axolotl give the token ids and labels of `apply_chat_template`, or are refused by name."""
+
+from __future__ import annotations
+
+import csv
+import json
+import shutil
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow
+import pytest
+from click.testing import CliRunner
+from pyarrow import parquet
+from transformers import AutoTokenizer
+
+from peer.cli.main import group
+from peer.errors import ConfigError
+from peer.lm.data import loader
+from peer.lm.data.loader import SourceLoader
+from peer.lm.data.sampler import Cursor, Tokens
+from peer.lm.manifest import Manifest
+from peer.lm.models.chat import UNLABELED, token_ids
+from peer.lm.models.tokenizer import load_tokenizer
+from tests.support.chat_templates import chat_run, turns
+from tests.support.fake_huggingface_hub import FakeHub
+from tests.support.messages import collect_messages
+
+Row = dict[str, Any]
+LENGTH = 256
+QA = turns("Q", "A")
+SECOND_ONLY = [*turns("Q", "WRONG"), *turns("R", "B")]
+"""A conversation whose first answer must not be trained on."""
+
+
+def share_gpt(*contents: str, **first_answer: Any) -> list[Row]:
+    messages = [{"from": ("human", "gpt")[at % 2], "value": each} for at, each in enumerate(contents)]
+    return [messages[0], messages[1] | first_answer, *messages[2:]]
+
+
+def parts(*texts: str) -> list[Row]:
+    return [{"type": "text", "text": each} for each in texts]
+
+
+LAYOUTS: dict[str, tuple[Row, list[Row]]] = {
+    "messages": ({"messages": turns("Q", "A", "R", "B", system="S")}, turns("Q", "A", "R", "B", system="S")),
+    "content parts": (
+        {"messages": [QA[0] | {"content": parts("H", "i")}, QA[1] | {"content": parts("A")}]},
+        turns("Hi", "A"),
+    ),
+    "weight": ({"messages": [QA[0], SECOND_ONLY[1] | {"weight": 0}, *SECOND_ONLY[2:]]}, SECOND_ONLY),
+    "train": ({"conversations": share_gpt("Q", "WRONG", "R", "B", train=False)}, SECOND_ONLY),
+    "developer": ({"messages": [{"role": "developer", "content": "S"}, *QA]}, turns("Q", "A", system="S")),
+    "no tools": ({"messages": QA, "tools": "[]", "images": None}, QA),
+    "rendered copy": ({"text": "Q A", "prompt": "Q", "messages": QA}, QA),
+    "sharegpt": (
+        {"system": "Be a pirate.", "conversations": share_gpt("Hi", "Arr")},
+        turns("Hi", "Arr", system="Be a pirate."),
+    ),
+    "pygmalion": ({"conversations": [{"role": "human", "value": "Q"}, {"role": "model", "value": "A"}]}, QA),
+    "prompt-completion": ({"prompt": "Q", "completion": "A"}, QA),
+    "conversational prompt-completion": ({"prompt": SECOND_ONLY[:3], "completion": SECOND_ONLY[3:]}, SECOND_ONLY),
+    "desirable completion": ({"prompt": "Q", "completion": "A", "label": True}, QA),
+    "alpaca": ({"instruction": "Q", "input": "I", "output": "A", "text": "Q I A"}, turns("Q\n\nI", "A")),
+    "alpaca without input": ({"instruction": "Q", "input": "", "output": "A"}, QA),
+    "dolly": ({"instruction": "Code?", "context": "It is 7.", "response": "7"}, turns("It is 7.\n\nCode?", "7")),
+    "jeopardy": ({"question": "Q", "category": "C", "answer": "A"}, QA),
+    "oasst": ({"INSTRUCTION": "Q", "RESPONSE": "A"}, QA),
+    "gpteacher": ({"instruction": "Q", "input": "I", "response": "A"}, turns("Q\n\nI", "A")),
+    "reflection": ({"instruction": "Q", "output": "A", "reflection": "R", "corrected": "C"}, turns("Q", "A\n\nR\n\nC")),
+    "explainchoice": (
+        {"question": "Q", "choices": ["x", "y"], "solution": "y", "explanation": "E"},
+        turns("Q\n\nx\ny", "y\n\nE"),
+    ),
+    "summarizetldr": ({"article": "Q", "summary": "A"}, QA),
+    "camel_ai": ({"message_1": "Q", "message_2": "A"}, QA),
+    "open_orca": ({"system_prompt": "S", "question": "Q", "response": "A"}, turns("Q", "A", system="S")),
+    "context_qa": ({"article": "C", "question": "Q", "answer": "A"}, turns("C\n\nQ", "A")),
+    "context_qa v2": ({"question": "Code?", "context": "It is 7.", "answer": 7}, turns("It is 7.\n\nCode?", "7")),
+    "creative_acr": ({"instruction": "Q", "revision": "A"}, QA),
+    "metharme": ({"prompt": "Q", "generation": "A"}, QA),
+    "#prompt=the subject+mail.body,completion=reply,system=tone": (
+        {"the subject": "Q", "mail": {"body": "I"}, "reply": "A", "tone": "S", "text": "other"},
+        turns("Q\n\nI", "A", system="S"),
+    ),
+    "#prompt=prompt,completion=chosen": ({"prompt": QA[:1], "chosen": QA[1:], "rejected": SECOND_ONLY[1:2]}, QA),
+    "#messages=dialog": ({"dialog": QA, "function": "sqrt"}, QA),
+    "#dialog": ({"dialog": QA, "system": "S"}, turns("Q", "A", system="S")),
+}
+"""Each row with the conversation that it stands for. A name that begins with "#" is appended to the source."""
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> Manifest:
+    return chat_run(tmp_path_factory.mktemp("chat"))
+
+
+@pytest.fixture(scope="module")
+def reference(run: Manifest) -> Any:
+    return AutoTokenizer.from_pretrained(Path(run.tokenizer).parent)
+
+
+@pytest.fixture(scope="module")
+def sources(run: Manifest) -> SourceLoader:
+    return SourceLoader(run.load_tokenizer(), LENGTH, 1, 0, None)
+
+
+def write(path: Path, rows: list[Row]) -> str:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if path.suffix == ".parquet":
+        parquet.write_table(pyarrow.Table.from_struct_array(pyarrow.array(rows)), path)
+    else:
+        path.write_text("".join(json.dumps(each) + "\n" for each in rows))
+    return str(path)
+
+
+def ids_and_labels(tokens: Tokens) -> tuple[list[int], list[int]]:
+    return token_ids(tokens).tolist(), np.where(tokens < UNLABELED, tokens.astype(np.int64), -100).tolist()
+
+
+def expected(reference: Any, messages: list[Row]) -> tuple[list[int], list[int]]:
+    """Label what each answer adds to its generation prompt, except for the newline after its end-of-turn token."""
+    ids = reference.apply_chat_template(messages, return_dict=False)
+    labels = [-100] * len(ids)
+    for at, message in enumerate(messages):
+        if message["role"] == "assistant" and message["content"] != "WRONG":
+            start = len(reference.apply_chat_template(messages[:at], add_generation_prompt=True, return_dict=False))
+            end = len(reference.apply_chat_template(messages[: at + 1], return_dict=False)) - 1
+            labels[start:end] = ids[start:end]
+    return ids, labels
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_a_layout_has_the_ids_and_labels_of_the_chat_template(
+    name: str, suffix: str, sources: SourceLoader, reference: Any, tmp_path: Path
+) -> None:
+    row, messages = LAYOUTS[name]
+    source = write(tmp_path / f"a.{suffix}", [row]) + name * name.startswith("#")
+    ids, labels = expected(reference, messages)
+    assert ids_and_labels(sources.read(source, LENGTH)[: len(ids)]) == (ids, labels)
+    assert [ids_and_labels(each) for each in sources.examples(source, 9)] == [(ids, labels)]
+
+
+def test_messages_are_read_from_json_in_a_csv_file(sources: SourceLoader, reference: Any, tmp_path: Path) -> None:
+    with (tmp_path / "a.csv").open("w", newline="") as file:
+        csv.writer(file).writerows([["messages"], [json.dumps(QA)]])
+    assert ids_and_labels(sources.examples(file.name, 1)[0]) == expected(reference, QA)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"segments": [{"label": False, "text": "ab"}, {"label": True, "text": "cd"}, {"label": False, "text": "e"}]},
+        {"input_ids": [*b"abcde", 0], "attention_mask": [1] * 5 + [0], "labels": [-100, -100, *b"cd", -100, 0]},
+        {"input_ids": [*b"abcde"], "completion_mask": [0, 0, 1, 1, 1], "assistant_masks": [0, 1, 1, 1, 0]},
+    ],
+)
+@pytest.mark.parametrize("small_bytes", [0, loader.SMALL_BYTES])
+def test_formatted_examples_keep_their_labels_and_need_no_template(
+    row: Row, small_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loader, "SMALL_BYTES", small_bytes)
+    sources = SourceLoader(load_tokenizer("bytes"), 5, 1, 0, tmp_path)
+    with closing(sources.open([write(tmp_path / "a.jsonl", [row] * 9)])) as mixture:
+        window = mixture.read(Cursor(), 1)[0][0, :5]
+    assert ids_and_labels(window) == ([*b"abcde"], [-100, -100, *b"cd", -100])  # type: ignore[arg-type]
+
+
+def test_an_excluded_answer_is_never_trained_on(run: Manifest, tmp_path: Path) -> None:
+    source = write(tmp_path / "a.jsonl", [LAYOUTS["weight"][0]])
+    assert run.chat
+    tokenizer = replace(run, chat=replace(run.chat, loss="all")).load_tokenizer()
+    (tokens,) = SourceLoader(tokenizer, LENGTH, 1, 0, None).examples(source, 1)
+    trained = tokenizer.decode(tokens[tokens < UNLABELED])
+    assert "user\nQ" in trained and "WRONG" not in trained and "assistant\nB" in trained
+    with pytest.raises(ConfigError, match="chat template"):
+        SourceLoader(load_tokenizer("bytes"), LENGTH, 1, 0, None).open([source])
+
+
+CALL = {"role": "assistant", "content": None, "tool_calls": [{"function": {"name": "f"}}]}
+PICTURE = {"role": "user", "content": [*parts("Q"), {"type": "image_url", "image_url": {"url": "a.png"}}]}
+
+
+@pytest.mark.parametrize(
+    ("row", "words"),
+    [
+        ({"messages": [QA[0], CALL]}, 'tool calls .*"tool_calls"'),
+        ({"messages": QA, "tools": [{"type": "function"}]}, 'tool calls .*"tools"'),
+        ({"conversations": [{"from": "function_call", "value": "{}"}]}, 'tool calls .*"function_call"'),
+        ({"messages": [PICTURE, QA[1] | {"content": parts("A")}]}, 'images .*"image_url"'),
+        ({"question": "Q", "answer": "A", "image": "a.png"}, 'images .*"image"'),
+        ({"messages": [QA[0], QA[1] | {"reasoning_content": "R"}]}, '"reasoning_content"'),
+        ({"conversations": share_gpt("Q", "A", train_detail=[{"begin_offset": 0}])}, '"train_detail"'),
+        ({"conversations": share_gpt("Q", "A", weight=0.5)}, '"weight" .* 0 or 1'),
+        ({"conversations": share_gpt("Q", "A", weight=0)}, "every answer is excluded"),
+        ({"messages": [QA[0] | {"train": True}, QA[1]]}, "only the assistant's"),
+        ({"messages": [QA[0] | {"role": "Ann"}, QA[1]]}, "role 'Ann'"),
+        ({"system": "T", "messages": turns("Q", "A", system="S")}, "two system prompts"),
+        ({"prompt": "Q", "completion": "WRONG", "label": False}, "undesirable"),
+        ({"question": "Q", "choices": ["x", "y"], "answer": 1}, "index"),
+        ({"prompt": "Q", "chosen": "A", "rejected": "B"}, "prompt, chosen, rejected.*completion="),
+        ({"input_ids": [1, 2], "labels": [2, 3]}, "do not shift"),
+        ({"input_ids": [1, 9999]}, "token 9999"),
+    ],
+)
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
+def test_what_cannot_be_trained_on_is_refused_by_name(
+    row: Row, words: str, suffix: str, sources: SourceLoader, tmp_path: Path
+) -> None:
+    with pytest.raises(ConfigError, match=words):
+        sources.open([write(tmp_path / f"a.{suffix}", [row] * 3)])
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
+def test_every_ignored_column_and_every_reason_to_skip_is_named(
+    suffix: str, sources: SourceLoader, tmp_path: Path
+) -> None:
+    rows: list[Row] = [{"messages": QA, "topic": "T"}] * 200
+    rows += [{"messages": [QA[0] | {"name": "Ann"}, QA[1]], "late": 1}, *[{"messages": [QA[0], CALL]}] * 2]
+    rows += [{"messages": QA, "images": ["a.png"]}]
+    messages = collect_messages()
+    sources = replace(sources, cache=tmp_path)
+    sources.open([write(tmp_path / f"a.{suffix}", rows)]).close()
+    ignored = " ".join(each for each in messages if "ignored columns" in each)
+    assert ignored.count("topic") == ignored.count("messages.name") == 1 and "late" in ignored
+    assert any("2 because tool calls" in each and "1 because images" in each for each in messages)
+    messages.clear()
+    sources.open([str(shutil.copy(tmp_path / f"a.{suffix}", tmp_path / f"cached.{suffix}"))]).close()
+    assert any("ignored columns" in each and "topic" in each for each in messages)
+
+
+# ------------------------------------------------------------------ previews
+
+SYSTEM = "Be a pirate. " * 12
+PIRATE = {"system": SYSTEM, "conversations": share_gpt("Hi\x1b", "Nay", "Ü?", "Arr 😀", weight=0), "id": 1}
+SHOWN = f"""<|im_start|>system
+  | {SYSTEM}<|im_end|>
+  | <|im_start|>user
+  | Hi?<|im_end|>
+  | <|im_start|>assistant
+  | Nay<|im_end|>
+  | <|im_start|>user
+  | Ü?<|im_end|>
+  | <|im_start|>assistant
+  | ⟦Arr 😀<|im_end|>⟧
+"""
+
+
+@pytest.mark.parametrize("place", ["tokenized", "streamed", "hub"])
+def test_one_whole_example_is_shown_before_training(
+    place: str, sources: SourceLoader, fake_hub: FakeHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loader, "SMALL_BYTES", loader.SMALL_BYTES * (place == "tokenized"))
+    path = write(fake_hub.folder / "some/chats/train.jsonl", [PIRATE] * 9)
+    messages = collect_messages()
+    with closing(sources.open(["hf:some/chats" if place == "hub" else path])) as mixture:
+        mixture.read(Cursor(), 3)
+    assert [each.count(SHOWN) for each in messages if "⟦" in each] == [1]
+
+
+def test_the_preview_command_needs_neither_the_weights_nor_a_run(
+    run: Manifest, fake_hub: FakeHub, tmp_path: Path
+) -> None:
+    folder = Path(shutil.copytree(Path(run.tokenizer).parent, fake_hub.folder / "some/chat"))
+    (folder / "model.safetensors").write_bytes(bytes(1_000_000))
+    (tmp_path / "a.txt").write_text("Plain text.")
+    arguments = ["preview", "--init", "hf:some/chat", "--lora", "4", "--home", str(tmp_path / "home")]
+    arguments += ["--data", write(tmp_path / "a.jsonl", [PIRATE] * 9), "--data", str(tmp_path / "a.txt")]
+    messages = collect_messages()
+    output = CliRunner().invoke(group, [*arguments, "--examples", "7"], catch_exceptions=False).stdout
+    assert output.count(SHOWN) == 7 and "P⟦lain text.<|endoftext|>⟧" in output
+    assert any("ignored columns: id" in each for each in messages)
+    assert fake_hub.sent_bytes < 100_000 and not (tmp_path / "home").exists()
