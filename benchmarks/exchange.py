@@ -96,7 +96,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     ]
     with causal_lm.quiet_transformers():
         base.save_pretrained(folder / "base")  # AdamW has trained it in place.
-    adapted = LoraConfig.for_base(folder / "base", LORA_RANK).load(folder / "base", config, torch.float32)
+    adapted = LoraConfig(rank=LORA_RANK, files=()).load(folder / "base", config, torch.float32)
     rows.append({"case": f"LoRA, rank {LORA_RANK}", **measure_yield(adapted, "adamw", options.steps)})
     failures = [f"{row['case']}: the yield is below {MIN_YIELD}" for row in rows if not row["yield"] >= MIN_YIELD]
     title = f"Two replicas that train for {options.steps} steps, and one sweep of {options.model}"

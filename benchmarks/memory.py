@@ -22,6 +22,7 @@ from peer.core.state import shapes_of
 from peer.lm.lora import LoraConfig
 from peer.lm.manifest import LORA_LENGTH, Manifest
 from peer.lm.models.causal_lm import build_on_meta, trained_parameters
+from peer.lm.models.quantization import frozen_bytes
 from peer.lm.placement import DESKTOP_BYTES, SPARE_BYTES, choose_placement, pass_bytes, state_sizes
 from peer.optim import INNER_OPTIMIZERS
 from peer.optim.inner import InnerConfig
@@ -33,8 +34,16 @@ CARDS = (8, 12, 16, 24)
 HOST_BYTES = 2**34
 """CPU memory available for offloading: half of 32 GB."""
 
-LLAMA_3B = {"model_type": "llama", "hidden_size": 3072, "intermediate_size": 8192, "num_hidden_layers": 28}
-LLAMA_3B |= {"num_attention_heads": 24, "num_key_value_heads": 8, "vocab_size": 128256, "tie_word_embeddings": True}
+_LLAMA = {"model_type": "llama", "num_key_value_heads": 8, "vocab_size": 128256}
+_8B = {"hidden_size": 4096, "num_attention_heads": 32, "tie_word_embeddings": False}
+_3B = {"hidden_size": 3072, "num_attention_heads": 24, "tie_word_embeddings": True}
+_QWEN = {"model_type": "qwen3", "num_key_value_heads": 8, "vocab_size": 151936}
+BASES: dict[str, dict[str, Any]] = {
+    "llama-3.2-3b": {**_LLAMA, **_3B, "intermediate_size": 8192, "num_hidden_layers": 28},
+    "llama-3.1-8b": {**_LLAMA, **_8B, "intermediate_size": 14336, "num_hidden_layers": 32},
+    "qwen3-8b": {**_QWEN, **_8B, "intermediate_size": 12288, "num_hidden_layers": 36},
+}
+"""The shapes of base models for LoRA."""
 
 COLUMNS = {
     "model": ("model", ""),
@@ -48,29 +57,34 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--model", action="append", choices=MODELS, help="only this preset; repeatable")
-    parser.add_argument("--lora", type=int, metavar="RANK", help="estimate Llama 3.2 3B with this LoRA rank instead")
+    parser.add_argument("--lora", type=int, metavar="RANK", help="estimate LoRA of this rank on --base instead")
+    parser.add_argument("--base", choices=BASES, default="llama-3.2-3b", help="base model (default: %(default)s)")
+    parser.add_argument("--load-in-4bit", action="store_true", help="quantize the base model")
     run_benchmark(parser, measure)
 
 
 def measure(options: Namespace, folder: Path) -> Report:
     """Return a row for each model and inner optimizer."""
     if options.lora:
-        return measure_lora(LoraConfig(rank=options.lora, files=()))
+        return measure_lora(LoraConfig(rank=options.lora, load_in_4bit=options.load_in_4bit, files=()), options.base)
     rows = [row for model in options.model or MODELS for row in rows_of(model)]
     return Report("GB of state offloaded to the CPU; blank if the model does not fit", COLUMNS, rows)
 
 
-def measure_lora(lora: LoraConfig) -> Report:
+def measure_lora(lora: LoraConfig, base: str) -> Report:
     """Return the GPU memory of one sequence in bfloat16 with gradient checkpointing, without offloading."""
-    model = build_on_meta(LLAMA_3B)
-    parts = {"base model": 2 * sum(each.numel() for each in model.parameters())}
-    shapes = shapes_of(trained_parameters(lora.inject(model)))
+    model = lora.inject(build_on_meta(BASES[base]))
+    parts = {"base model": frozen_bytes(model, torch.bfloat16, lora.load_in_4bit)}
+    shapes = shapes_of(trained_parameters(model))
     parts["adapters"] = 4 * sum(map(prod, shapes.values()))
     parts["optimizers"] = sum(sum(each.values()) for each in state_sizes(InnerConfig(lr=1e-3), shapes).values())
-    parts["activations and gradients"] = pass_bytes(LLAMA_3B, shapes, LORA_LENGTH, torch.bfloat16, checkpointing=True)
+    parts["activations and gradients"] = pass_bytes(
+        BASES[base], shapes, LORA_LENGTH, torch.bfloat16, checkpointing=True
+    )
     parts["driver, desktop and workspace"] = DESKTOP_BYTES + SPARE_BYTES
     rows = [{"part": part, "gb": each / 1e9} for part, each in (parts | {"total": sum(parts.values())}).items()]
-    return Report(f"Llama 3.2 3B with LoRA of rank {lora.rank}", {"part": ("part", ""), "GB": ("gb", ".1f")}, rows)
+    title = f"{base}{' in 4 bits' * lora.load_in_4bit} with LoRA of rank {lora.rank}"
+    return Report(title, {"part": ("part", ""), "GB": ("gb", ".1f")}, rows)
 
 
 def rows_of(model: str) -> list[dict[str, Any]]:

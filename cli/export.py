@@ -98,7 +98,7 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     else:
         run = Manifest.load(Home(config.home).manifest)
     if merge or not (run.lora and flags["no_eval"]):
-        _check_memory(run, from_swarm=bool(count), evaluates=not flags["no_eval"])
+        _check_memory(run, from_swarm=bool(count), evaluates=not flags["no_eval"], merge=merge)
     # An adapter refers to its base model by a path in the cache if that model is not on the Hub.
     if run.lora and (merge or (count and not run.lora.base and run.lora.serve == "always")):
         download_base(run, config, home)
@@ -114,15 +114,17 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     click.echo("  from transformers import AutoModelForCausalLM, AutoTokenizer")
     click.echo(f"  model = AutoModelForCausalLM.from_pretrained({str(out)!r})")
     click.echo(f"  tokenizer = AutoTokenizer.from_pretrained({str(out)!r})")
+    if run.is_4bit and not merge:
+        click.echo("The adapter was trained on a 4-bit base model. The model card shows how to load it that way.")
 
 
-def _check_memory(run: Manifest, from_swarm: bool, evaluates: bool) -> None:
+def _check_memory(run: Manifest, from_swarm: bool, evaluates: bool, merge: bool) -> None:
     """Raise `ConfigError` if this machine is too small for the export, or warn if too little memory is available."""
     from peer.lm.device import expected_backend
     from peer.lm.host_memory import export_need
 
     has_gpu = evaluates and expected_backend("auto").device.type == "cuda"
-    if warning := export_need(run, from_swarm, has_gpu).check():
+    if warning := export_need(run, from_swarm, has_gpu, merge).check():
         logger.warning("%s", warning)
 
 

@@ -73,11 +73,14 @@ SETTINGS = {
         "--run FILE": "Manifest of the run (TOML).",
         "--init FOLDER": "Initial weights: a folder written by transformers, or hf:OWNER/NAME on the Hugging Face Hub.",
         "--lora RANK": "Freeze the --init model and train LoRA adapters of this rank, such as 16.",
+        "--load-in-4bit": "Quantize the base model of a new LoRA run to 4 bits (QLoRA), so that an 8B model fits a "
+        "12 GB GPU. Every peer needs bitsandbytes.",
         "--serve-base/--no-serve-base": "Let the peers of a new LoRA run download its base model from each other.  "
         "[default: on, except for gated and private models on the Hub]",
         f"--inner {'|'.join(INNER_OPTIMIZERS)}": "Inner optimizer used by all peers.  [default: set by the run]",
         "--data SOURCE[@WEIGHT]": "A file, folder or glob of text, JSON, CSV, Parquet or tokens, or "
-        "hf:OWNER/NAME[:SUBSET]. May be repeated. To join an existing run, pass a copy of its corpus or your own data.",
+        "hf:OWNER/NAME[:SUBSET]. May be repeated. To join an existing run, pass a copy of its corpus or your own data. "
+        "To select columns, append #COLUMN or #prompt=COLUMN,completion=COLUMN.",
         "--tokens COUNT": "Length of a new run in tokens, such as 5B.  [default: from the preset, up to 4 epochs]",
         "--epochs N": "Length of a new run in passes over the corpus, counted across all peers.",
         "--duration TIME": "Duration of a new run, such as 30min, 8h or 2d. The run ends at the first limit reached.",

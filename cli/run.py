@@ -49,7 +49,7 @@ def command() -> None:
 @command.command(name="new", cls=Command, epilog=examples("peer run new our-run.toml --data hf:allenai/c4:en"))
 @click.argument("file", type=click.Path(path_type=Path))
 @model_option(MODEL)
-@settings("run", "init", "lora", "serve_base", "inner", "data", "tokens", "epochs", "duration", "peers")
+@settings("run", "init", "lora", "load_in_4bit", "serve_base", "inner", "data", "tokens", "epochs", "duration", "peers")
 @settings("bootstrap", "home")
 @option("--name", metavar="NAME", help="Name of the run.  [default: the model's name]")
 @option("--closed", is_flag=True, help="Admit only peers that you invite.")
@@ -65,7 +65,9 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     from peer.lm.manifest import Manifest
     from peer.membership.organizer import create_run
 
-    run = Manifest.choose(config.run, config.model, config.inner, config.init, config.lora, config.serve_base)
+    run = Manifest.choose(
+        config.run, config.model, config.inner, config.init, config.lora, config.serve_base, config.load_in_4bit
+    )
     run = replace(run, name=name or run.name, peers=config.peers or run.peers)
     run = replace(run, data=replace(run.data, corpus=data or run.data.corpus))
     home = Home(config.home)

@@ -153,8 +153,9 @@ def test_checkpoints_stay_within_their_memory_bound_and_loading_copies_nothing()
 
 
 @pytest.mark.slow
-def test_lora_of_a_3b_model_fits_12_gb() -> None:
-    assert json.loads(run("memory", "--lora", "16", "--json").stdout)["rows"][-1]["gb"] < 12
+@pytest.mark.parametrize("options", ["--base llama-3.2-3b", "--base llama-3.1-8b --load-in-4bit"])
+def test_lora_of_a_3b_model_and_qlora_of_an_8b_model_fit_12_gb(options: str) -> None:
+    assert json.loads(run("memory", "--lora", "16", *options.split(), "--json").stdout)["rows"][-1]["gb"] < 12
 
 
 @pytest.mark.slow

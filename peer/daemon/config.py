@@ -33,6 +33,8 @@ REMEMBERED = (
 )
 """Options of `peer join` that are saved in the home folder and reused the next time the peer starts."""
 
+_RUN_OPTIONS = ("run", "link", "model", "inner", "lora", "load_in_4bit", "serve_base", "tokens", "epochs", "duration")
+
 LocalPath = Annotated[Path, BeforeValidator(toml.from_text(files.expand_user))]
 TokenCount = Annotated[int, Field(ge=1, le=MAX_TOKENS), BeforeValidator(toml.from_text(units.parse_count))]
 Epochs = Annotated[float, Field(gt=0, le=10**6)]
@@ -54,6 +56,7 @@ class Config(SwarmConfig):
             determined by `run`, `init` or `link`.
         init: Source of the initial weights, given as a folder or as hf:OWNER/NAME.
         lora: LoRA adapter rank for a new run. By default, all weights are trained.
+        load_in_4bit: Whether the base model of a new LoRA run is quantized to 4 bits (QLoRA).
         serve_base: Whether the peers of a new LoRA run serve its base model. By default, gated and private models on
             the Hub are not served.
         inner: Inner optimizer to use instead of the preset's optimizer.
@@ -77,6 +80,7 @@ class Config(SwarmConfig):
     model: str = MODEL
     init: LocalPath | None = None
     lora: Annotated[int, Field(ge=1, le=1024)] | None = None
+    load_in_4bit: bool = False
     serve_base: bool | None = None
     inner: OptimizerName | None = None
     data: Annotated[tuple[str, ...], BeforeValidator(toml.as_tuple)] = ()
@@ -121,7 +125,7 @@ class Config(SwarmConfig):
         written = _read(home.config)
         if {"run", "link"} & given.keys():
             # These options may have been written for a different run.
-            for key in ("run", "link", "model", "inner", "lora", "serve_base", "tokens", "epochs", "duration"):
+            for key in _RUN_OPTIONS:
                 written.pop(key, None)
         if not {"run", "model"} & {*written, *given} and os.path.exists(home.manifest):
             values["run"] = home.manifest

@@ -134,7 +134,7 @@ def _gradient_accumulator(
     batch, length = run.data.batch, run.data.sequence_length
     if run.lora:
         base = run.lora.find_base(run.base_cache, config.init)
-        model = run.lora.load(base, run.config, backend.dtype, run.seed)
+        model = run.lora.load(base, run.config, backend.dtype, run.seed, backend.device)
     else:
         model = _initial_model(config, run, home)
     if workers is None:

@@ -11,6 +11,7 @@ import shlex
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from peer.lm.download import download_base, download_run
 from peer.lm.host_memory import training_need
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
+from peer.lm.models.quantization import require_bitsandbytes
 from peer.net.join_link import JoinLink
 from peer.storage import checkpoint
 from peer.storage.home import Home
@@ -64,8 +66,8 @@ def open_run(
             with home.renewing_lock():
                 _report_data(config, run, home)
                 run.check_serving(config.serve_base)
-                if run.lora or config.init:  # Check before the download. The exact need is checked with the device.
-                    training_need(run, expected_backend(config.device, config.dtype)).check()
+                if run.lora or config.init:
+                    _check_machine(config, run)
                 if config.init is None:
                     download_base(run, config, home)
                 elif hub.is_on_hub(config.init) and (run.lora or checkpoint.newest(home.path) is None):
@@ -88,14 +90,31 @@ def requested_run(config: Config) -> Manifest:
     If the stored run was created with the same options, it is returned even if its preset has since changed.
 
     Raises:
-        ConfigError: If the options are invalid or conflict with the run stored in the home directory.
+        ConfigError: If the options are invalid or conflict with the run stored in the home directory, or if this
+            machine is too small for a new run with --init.
     """
     home = Home(config.home)
     if os.path.exists(home.manifest) and SavedSettings.load(home).request == _hash_request(config):
         return _stored_run(home)
     if config.run == home.manifest and config.init is not None and not _stored_run(home).is_pretrained:
         raise ConfigError(f"--init starts a new run, but '{home.path}' contains a run; use a new folder with --home")
-    return Manifest.choose(config.run, config.model, config.inner, config.init, config.lora, config.serve_base)
+    if config.run is None and config.init is not None:  # Creating the run downloads and reads the weights.
+        planned = Manifest.without_weights(config.init, config.model, config.lora, config.load_in_4bit)
+        inner = replace(planned.inner, optimizer=config.inner or planned.inner.optimizer)
+        _check_machine(config, replace(planned, inner=inner))
+    return Manifest.choose(
+        config.run, config.model, config.inner, config.init, config.lora, config.serve_base, config.load_in_4bit
+    )
+
+
+def _check_machine(config: Config, run: Manifest) -> None:
+    """Raise `ConfigError` if this machine cannot train a pretrained model, so that the model is not downloaded in vain.
+
+    The exact memory need is checked later, when the device is known.
+    """
+    if run.is_4bit:
+        require_bitsandbytes()
+    training_need(run, expected_backend(config.device, config.dtype)).check()
 
 
 def _hash_request(config: Config) -> str:
@@ -106,6 +125,7 @@ def _hash_request(config: Config) -> str:
 
     request = [resolve(config.model), config.inner, config.init and config.init.name]
     request += [config.lora] if config.lora else []
+    request += ["4bit"] if config.load_in_4bit else []
     request += [config.length] if any(config.length) else []
     if config.run is not None:
         with suppress(ConfigError):  # Errors are reported by `Manifest.load`, which includes the file name.
@@ -128,7 +148,7 @@ def _resolve_run(config: Config, home: Home, folder: Path) -> tuple[Manifest, tu
         elif (config.run or config.model or config.init) and (is_new or run.run_id != _stored_run(home).run_id):
             run = _organize(config, complete_run(config, run), home)
     _check_length(config, run, home)
-    run.check_rank(config.lora)
+    run.check_lora(config.lora, config.load_in_4bit)
     if config.link is not None:
         _check_link(config.link, run, home)
     if not is_new and (owner := _stored_run(home)).run_id != run.run_id:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from math import prod
 
 import torch
+from torch import nn
 
 from peer.averaging.codec import CODECS
 from peer.core.state import shapes_of
@@ -23,7 +24,7 @@ from peer.lm import placement
 from peer.lm.device import Backend
 from peer.lm.gradient_accumulation import MAX_CPU_ADAPTER_TOKENS, MICRO_TOKENS
 from peer.lm.manifest import Manifest
-from peer.lm.models import causal_lm
+from peer.lm.models import causal_lm, quantization
 from peer.statesync import blocks
 from peer.storage import staging
 from peer.system import memory
@@ -77,23 +78,21 @@ class MemoryNeed:
 
 @dataclass(frozen=True)
 class _ModelSize:
-    """Numbers of elements in a model: all trained parameters, all frozen parameters, and the largest parameter."""
+    """A model without weights, and the number of elements in all trained parameters and in the largest parameter."""
 
+    model: nn.Module
     trained_shapes: placement.Shapes
     trained: int
-    frozen: int
     largest: int
 
     @classmethod
     def of(cls, run: Manifest) -> _ModelSize:
         model = run.build_on_meta()
         shapes = shapes_of(causal_lm.trained_parameters(model))
-        counts = [each.numel() for each in model.parameters()]
-        trained = sum(map(prod, shapes.values()))
-        return cls(shapes, trained, sum(counts) - trained, max(counts))
+        return cls(model, shapes, sum(map(prod, shapes.values())), max(each.numel() for each in model.parameters()))
 
-    def weights_bytes(self, frozen_dtype: torch.dtype) -> int:
-        return 4 * self.trained + frozen_dtype.itemsize * self.frozen
+    def weights_bytes(self, frozen_dtype: torch.dtype, in_4bit: bool) -> int:
+        return 4 * self.trained + quantization.frozen_bytes(self.model, frozen_dtype, in_4bit)
 
     @property
     def transfer_bytes(self) -> int:
@@ -115,7 +114,7 @@ def training_need(run: Manifest, backend: Backend, processes: int = 1, gpu_bytes
     """
     model = _ModelSize.of(run)
     sizes = placement.state_sizes(run.inner, model.trained_shapes)
-    weights_bytes = model.weights_bytes(backend.dtype if run.lora else torch.float32)
+    weights_bytes = model.weights_bytes(backend.dtype if run.lora else torch.float32, run.is_4bit)
     legs = CODECS[run.exchange.codec].leg_bytes((1, model.trained))
     parts = {
         # Each slice is in one exchange at a time, and a leg is copied once when its batches are joined.
@@ -125,6 +124,8 @@ def training_need(run: Manifest, backend: Backend, processes: int = 1, gpu_bytes
         "initial optimizer state": sum(sizes["resident"].values()),
     }
     advice = "join a run with a smaller model"
+    if run.lora and not run.is_4bit:
+        advice += " or with --load-in-4bit"
     if backend.device.type != "cuda":
         length = run.data.sequence_length
         tokens = length * min(run.data.batch, max(1, MICRO_TOKENS.get(backend.device.type, 0) // length))
@@ -152,13 +153,14 @@ def training_need(run: Manifest, backend: Backend, processes: int = 1, gpu_bytes
     return MemoryNeed(f"training {run.model} on a GPU", parts, advice)
 
 
-def export_need(run: Manifest, from_swarm: bool, has_gpu: bool) -> MemoryNeed:
+def export_need(run: Manifest, from_swarm: bool, has_gpu: bool, merge: bool = False) -> MemoryNeed:
     """Estimate the memory of `peer export`. No weights are allocated.
 
     Args:
         run: The run's manifest.
         from_swarm: Whether the models of several peers are downloaded and averaged. Their number does not matter.
         has_gpu: Whether the loss may be measured on a GPU.
+        merge: Whether adapters are merged into their base model, which is then not quantized.
 
     Raises:
         ConfigError: If the model cannot be built.
@@ -166,9 +168,10 @@ def export_need(run: Manifest, from_swarm: bool, has_gpu: bool) -> MemoryNeed:
     model = _ModelSize.of(run)
     vocabulary = getattr(causal_lm.config_settings(run.config).get_text_config(), "vocab_size", 0)
     logit_bytes = 3 * 4 * vocabulary * max(MICRO_TOKENS["cpu"], run.data.sequence_length)
+    dtype = run.lora.inference_dtype if run.lora else torch.float32
     parts = {
         "program": PROCESS_BYTES + has_gpu * GPU_RUNTIME_BYTES,
-        "weights": model.weights_bytes(run.lora.inference_dtype if run.lora else torch.float32),
+        "weights": model.weights_bytes(dtype, run.is_4bit and not merge),
         # Checking and averaging take up to three temporary copies of one parameter.
         "workspace": max(logit_bytes, 3 * 4 * model.largest),
     }

@@ -11,7 +11,7 @@ import re
 import warnings
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -22,11 +22,14 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from peer.errors import ConfigError
-from peer.lm.models import causal_lm, hub
+from peer.lm.models import causal_lm, hub, quantization
 from peer.lm.redistribution import Serving, choose_serving
 
 WEIGHTS_FILE, PREFIX = "adapter_model.safetensors", "base_model.model."
+CONFIG_FILE = "adapter_config.json"
 _FILE_NAME = r"^(config\.json|model[A-Za-z0-9._-]{0,64}\.safetensors|model\.safetensors\.index\.json)$"
+
+_CPU = torch.device("cpu")
 
 MAX_FLOAT32_BYTES = 2**31
 """Base models up to this size, in bytes, are evaluated and merged in float32. Larger models use bfloat16."""
@@ -40,6 +43,7 @@ class LoraConfig:
         rank: Rank of the adapters.
         alpha: The adapters' output is scaled by ``alpha / rank``.
         base: The base model as hf:OWNER/NAME@COMMIT, or an empty string if the model is not on the Hub.
+        load_in_4bit: Whether every peer quantizes the base model to 4 bits when loading it (QLoRA).
         serve: When a peer may download the base model from other peers.
         files: The name, size in bytes, and SHA-256 checksum of each base model file.
     """
@@ -47,15 +51,15 @@ class LoraConfig:
     rank: Annotated[int, Field(ge=1, le=1024)]
     alpha: Annotated[int, Field(ge=1, le=2**16)] = 32
     base: Annotated[str, Field(pattern=r"^(hf:[A-Za-z0-9._/-]{1,200}@[0-9a-f]{40})?$")] = ""
+    load_in_4bit: bool = False
     serve: Serving = "never"
     files: Annotated[tuple[tuple[Annotated[str, Field(pattern=_FILE_NAME)], int, str], ...], Field(min_length=2)]
 
-    @classmethod
-    def for_base(cls, init: Path, rank: int, serve_base: bool | None = None) -> LoraConfig:
-        """Create the LoRA configuration for a base model that is stored in a local folder or on the Hub."""
+    def with_base(self, init: Path, serve_base: bool | None = None) -> LoraConfig:
+        """Return a copy that identifies a base model, which is stored in a local folder or on the Hub."""
         folder = hub.local_folder(init)
         base = f"{str(init).partition('@')[0]}@{folder.name}" if hub.is_on_hub(init) else ""
-        return cls(rank=rank, base=base, serve=choose_serving(init, serve_base), files=_hash_files(folder))
+        return replace(self, base=base, serve=choose_serving(init, serve_base), files=_hash_files(folder))
 
     @property
     def size_bytes(self) -> int:
@@ -119,17 +123,30 @@ class LoraConfig:
             setattr(model.get_submodule(owner), key, nn.Parameter(torch.zeros_like(weight, dtype=torch.float32)))
         return model
 
-    def load(self, folder: Path, config: dict[str, Any], dtype: torch.dtype, seed: int = 0) -> nn.Module:
+    def load(
+        self, folder: Path, config: dict[str, Any], dtype: torch.dtype, seed: int = 0, device: torch.device = _CPU
+    ) -> nn.Module:
         """Load the base model in `dtype` and add adapters.
 
-        The adapters use peft's initialization scheme and have identical values on every machine.
+        The adapters use peft's initialization scheme and have identical values on every machine. A 4-bit model is
+        quantized on `device`, and any other model is loaded onto the CPU.
         """
-        model = self.inject(causal_lm.read_weights(folder, config, dtype))
+        model = self.inject(causal_lm.read_weights(folder, config, dtype, device if self.load_in_4bit else None))
         with causal_lm.PortableRandomInit(seed):
             for name, weight in sorted(causal_lm.trained_parameters(model).items()):
                 if ".lora_A." in name:
                     weight.data.uniform_(-(weight.shape[1] ** -0.5), weight.shape[1] ** -0.5)
         return model
+
+    def load_unquantized(self, folder: Path, config: dict[str, Any]) -> nn.Module:
+        """Load the base model with adapters that are zero, in a form that `merge` accepts.
+
+        A 4-bit model is quantized and then dequantized, because the adapters were trained with its rounded weights.
+        """
+        model: Any = causal_lm.read_weights(folder, config, self.inference_dtype)
+        if self.load_in_4bit:
+            quantization.round_weights(model)
+        return self.inject(model)
 
     def save_adapter(self, model: Any, weights: Mapping[str, Tensor], folder: Path, cache: Path) -> None:
         """Save the adapters in the format that ``PeftModel.from_pretrained`` reads.

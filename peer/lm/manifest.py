@@ -27,7 +27,7 @@ from torch import nn
 from peer.core.amendment import UNLIMITED_ROUNDS
 from peer.errors import ConfigError, ProtocolError
 from peer.lm.data import source
-from peer.lm.lora import WEIGHTS_FILE, LoraConfig
+from peer.lm.lora import CONFIG_FILE, WEIGHTS_FILE, LoraConfig
 from peer.lm.models import causal_lm, configs, hub, tokenizer
 from peer.lm.models.chat import ChatFormat, extract_format
 from peer.lm.models.tokenizer import Tokenizer
@@ -173,7 +173,8 @@ class Manifest(Run):
             raise ConfigError(NOT_A_LANGUAGE_MODEL)
         if task["tokenizer"] not in tokenizer.SHIPPED:
             await asyncio.to_thread(folder.mkdir, exist_ok=True)
-            for name, max_bytes in {**dict.fromkeys(tokenizer.COMPANIONS, 1 << 20), tokenizer.FILE: 128 << 20}.items():
+            limits = dict.fromkeys(tokenizer.COMPANIONS, tokenizer.MAX_COMPANION_BYTES)
+            for name, max_bytes in (limits | {tokenizer.FILE: tokenizer.MAX_FILE_BYTES}).items():
                 if content := await fetch(name, max_bytes):
                     await asyncio.to_thread((folder / name).write_bytes, content)
             if task["tokenizer"] not in _fingerprints(folder):
@@ -199,7 +200,7 @@ class Manifest(Run):
         run = cls.preset(model or str(folder))
         if (folder / tokenizer.FILE).is_file():
             return replace(run, tokenizer=str(folder / tokenizer.FILE))._with_chat_format()
-        is_legacy = any((folder / name).is_file() for name in tokenizer.OLD_FILES)
+        is_legacy = any((folder / name).is_file() for name in tokenizer.VOCABULARY_FILES)
         if is_legacy or run.load_tokenizer().vocabulary_size != run.config.get("vocab_size"):
             raise ConfigError(
                 f"there is no {tokenizer.FILE} in '{folder}', which the model requires; create that file with "
@@ -209,7 +210,12 @@ class Manifest(Run):
 
     @classmethod
     def from_weights(
-        cls, init: Path, model: str = "", rank: int | None = None, serve_base: bool | None = None
+        cls,
+        init: Path,
+        model: str = "",
+        rank: int | None = None,
+        serve_base: bool | None = None,
+        load_in_4bit: bool = False,
     ) -> Manifest:
         """Return a run that fine-tunes a pretrained model.
 
@@ -219,12 +225,34 @@ class Manifest(Run):
             model: If given, the model configuration to use instead of the folder's config.json.
             rank: If given, LoRA adapters of this rank are trained instead of all weights.
             serve_base: Whether peers serve the base model of a LoRA run (see `peer.lm.redistribution.choose_serving`).
+            load_in_4bit: Whether the base model of a LoRA run is quantized.
 
         Raises:
             PeerError: If the model cannot be downloaded or loaded.
         """
+        run = cls.without_weights(init, model, rank, load_in_4bit)
         folder = hub.local_folder(init)
-        if os.path.exists(folder / WEIGHTS_FILE):
+        if run.lora:
+            causal_lm.check_folder(folder, run.config)
+            return replace(run, lora=run.lora.with_base(init, serve_base)).check()
+        return replace(run, init_hash=causal_lm.weights_hash_of_folder(folder, run.config)).check()
+
+    @classmethod
+    def without_weights(
+        cls, init: Path, model: str = "", rank: int | None = None, load_in_4bit: bool = False
+    ) -> Manifest:
+        """Return the run of `from_weights` without downloading or reading the weights.
+
+        The result lacks the checksums of the weights, so it cannot be started or saved. It suffices to estimate the
+        memory of the run and to format its data.
+
+        Raises:
+            PeerError: If the model's configuration or tokenizer cannot be downloaded or loaded.
+        """
+        if load_in_4bit and not rank:
+            raise ConfigError("--load-in-4bit freezes the model, so it needs adapters; add --lora 16")
+        folder = hub.local_folder(init, with_weights=False)
+        if any(os.path.exists(folder / name) for name in (WEIGHTS_FILE, CONFIG_FILE)):
             raise ConfigError(f"'{init}' is an adapter; use a complete model, such as one from peer export --merge")
         if os.path.exists(folder / RUN_FILE) and os.path.exists(folder / "config.json"):
             run = replace(cls.load(folder / RUN_FILE), organizer="", signature="", closed=False, peers=None)
@@ -243,12 +271,11 @@ class Manifest(Run):
             words = re.findall("[A-Za-z0-9][A-Za-z0-9._]*", init.name.removeprefix(hub.HUB).partition("@")[0])
             run = replace(run, name="-".join(words)[:64] or run.name)
         if rank:
-            causal_lm.check_folder(folder, run.config)
-            return run._with_lora(LoraConfig.for_base(init, rank, serve_base))
+            return replace(run._with_lora_defaults(), lora=LoraConfig(rank=rank, load_in_4bit=load_in_4bit, files=()))
         # The adapters have been merged into the model. Their learning rate is too high for full fine-tuning.
         if run.lora:
             run = replace(run, lora=None, inner=InnerConfig(lr=run.inner.lr * FINE_TUNING_LR))
-        return replace(run, init_hash=causal_lm.weights_hash_of_folder(folder, run.config)).check()
+        return run
 
     @classmethod
     def choose(
@@ -259,8 +286,9 @@ class Manifest(Run):
         init: Path | None = None,
         rank: int | None = None,
         serve_base: bool | None = None,
+        load_in_4bit: bool = False,
     ) -> Manifest:
-        """Build a manifest from the command-line options --run, --model, --inner, --init, --lora and --serve-base.
+        """Build a manifest from the command-line options of the same names. `rank` is the value of --lora.
 
         If `init` is given, this method also logs who will receive the pretrained weights.
 
@@ -273,12 +301,12 @@ class Manifest(Run):
             preset = (
                 cls.preset(model)._with_chat_format()
                 if init is None
-                else cls.from_weights(init, model, rank, serve_base)
+                else cls.from_weights(init, model, rank, serve_base, load_in_4bit)
             )
             manifest = preset if inner is None else preset.with_optimizer(inner)
         else:
             manifest = cls._load_matching(run, model, inner, init)
-        manifest.check_rank(rank)
+        manifest.check_lora(rank, load_in_4bit)
         manifest.check_serving(serve_base)
         if init is not None:
             report_redistribution(init, manifest.lora.serve if manifest.lora else None)
@@ -290,7 +318,8 @@ class Manifest(Run):
         base = None
         # If there is no tokenizer next to the manifest, use the tokenizer of the pretrained model.
         if init is not None and not (run.parent / tokenizer.FILE).exists():
-            base = hub.local_folder(init) if toml.parse(toml.read(run)).get("tokenizer") == tokenizer.FILE else None
+            needs_tokenizer = toml.parse(toml.read(run)).get("tokenizer") == tokenizer.FILE
+            base = hub.local_folder(init, with_weights=False) if needs_tokenizer else None
         manifest = cls.load(run, base)
         conflicts = {
             "--model": model and configs.resolve_config(model) != manifest.config,
@@ -301,8 +330,13 @@ class Manifest(Run):
             raise ConfigError(f"{option} conflicts with manifest '{run}'; omit {option}, or omit --run for a new run")
         return manifest
 
-    def check_rank(self, rank: int | None) -> None:
-        """Raise `ConfigError` if --lora was given and contradicts this run."""
+    def check_lora(self, rank: int | None, load_in_4bit: bool) -> None:
+        """Raise `ConfigError` if --lora or --load-in-4bit was given and contradicts this run."""
+        if load_in_4bit and not self.is_4bit:
+            raise ConfigError(
+                f"run {self.name} does not use --load-in-4bit, and all peers must train on the same base model; omit "
+                "--load-in-4bit, or create a new run with --init, --lora and a new --home"
+            )
         if rank and rank != (self.lora and self.lora.rank):
             raise ConfigError(f"run {self.name} does not use --lora {rank}; omit --lora, or use a new --home")
 
@@ -354,13 +388,11 @@ class Manifest(Run):
         found = extract_format(Path(self.tokenizer), lambda chat: replace(self, chat=chat).load_tokenizer().encode)
         return replace(self, chat=found).check()
 
-    def _with_lora(self, lora: LoraConfig) -> Manifest:
+    def _with_lora_defaults(self) -> Manifest:
         data = replace(self.data, batch=LORA_BATCH, sequence_length=int(min(LORA_LENGTH, _positions(self.config))))
         width = self.config.get("n_embd") or self.config.get("hidden_size") or 4096
         inner = InnerConfig(lr=round(1 / max(512, width), 5), beta1=0.5, weight_decay=0.0)  # see docs/fine-tuning.md
-        run = replace(
-            self, lora=lora, init_hash="", data=data, inner=inner, outer=OuterConfig(gain=1.0, max_lr_scale=1.5)
-        )
+        run = replace(self, init_hash="", data=data, inner=inner, outer=OuterConfig(gain=1.0, max_lr_scale=1.5))
         run = replace(run, exchange=replace(run.exchange, non_iid=True))
         return replace(run, round_seconds=LORA_ROUND_S, inner_steps=None).with_length(None, LORA_EPOCHS, None)
 
@@ -408,6 +440,11 @@ class Manifest(Run):
     def tokens_per_step(self) -> int:
         """Number of tokens that a peer trains on per inner step."""
         return self.data.batch * self.data.sequence_length
+
+    @property
+    def is_4bit(self) -> bool:
+        """Whether the run trains adapters on a quantized base model."""
+        return bool(self.lora and self.lora.load_in_4bit)
 
     @property
     def is_pretrained(self) -> bool:

@@ -16,10 +16,23 @@ from peer.units import counted
 
 CARD_FILE = "README.md"
 
+_4BIT_USAGE = """
+The adapter was trained and evaluated on a 4-bit base model (QLoRA). To reproduce its outputs, load it as follows:
+
+```python
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+
+config = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
+model = AutoModelForCausalLM.from_pretrained(FOLDER, quantization_config=config)
+```
+"""
+
 
 def model_card(found: ModelSource, run: Manifest, merge: bool) -> str:
     """Return the model card in Markdown."""
     method = f"LoRA of rank {run.lora.rank} on {run.lora.base or 'a local model'}" if run.lora else "all weights"
+    if run.is_4bit:
+        method += ", which was quantized to 4 bits"
     base = run.lora.base.removeprefix(hub.HUB).partition("@")[0] if run.lora else ""
     warnings = "".join(f"> **Warning:** {warning}.\n\n" for warning in found.warnings)
     return f"""---
@@ -39,7 +52,7 @@ tags: [peerloom, {run.config["model_type"]}]
 - **Weights:** {found}
 - **Validation loss** (nats per token): {found.validation_loss}
 - **Verification:** {_describe_verification(found)}
-{_peer_table(found.peers)}"""
+{_peer_table(found.peers)}{_4BIT_USAGE if run.is_4bit and not merge else ""}"""
 
 
 def describe_data(sources: Sequence[str]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -19,7 +20,7 @@ from peer.lm.model_card import CARD_FILE, model_card
 from peer.lm.model_source import ModelSource
 from peer.lm.models import causal_lm
 from peer.lm.models.causal_lm import quiet_transformers
-from peer.lm.models.tokenizer import Tokenizer
+from peer.lm.models.tokenizer import DERIVED_KEY, GENERATION, Tokenizer
 from peer.storage.home import RUN_FILE
 from peer.system import files
 
@@ -35,7 +36,8 @@ def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = Fals
     if run.lora is None:
         write_hf_folder(found.weights, run.config, words, out, texts)
     elif merge:
-        _save_model(lora.merge(load_weights(run.initial_model(), found.weights)), run.config, words, out, texts)
+        model = run.lora.load_unquantized(run.lora.find_base(run.base_cache), run.config)
+        _save_model(lora.merge(load_weights(model, found.weights)), run.config, words, out, texts)
     else:
         model = load_weights(run.build_on_meta(), found.weights)
         with _new_folder(out, words, texts) as folder:
@@ -64,19 +66,49 @@ def _save_model(model: Any, config: dict[str, Any], tokenizer: Tokenizer, out: P
         if "drop" in key:  # Restore the original dropout rates, which were disabled for training.
             setattr(model.config, key, value)
     if tokenizer.is_shipped:  # A model with a custom tokenizer already has the correct special token ids.
-        for settings in (model.config, model.generation_config):
-            settings.bos_token_id = settings.eos_token_id = tokenizer.end_of_text
-    if padding := list(range(tokenizer.vocabulary_size, getattr(model.config.get_text_config(), "vocab_size", 0))):
-        model.generation_config.suppress_tokens = padding
+        model.config.bos_token_id = model.config.eos_token_id = tokenizer.end_of_text
+    model.generation_config = _derive_generation_config(model, tokenizer)
     with _new_folder(out, tokenizer, texts) as folder:
+        generation = (folder / GENERATION).read_bytes() if (folder / GENERATION).exists() else None
         model.save_pretrained(folder)
+        if generation:  # The base model's file takes precedence.
+            (folder / GENERATION).write_bytes(generation)
+        _restore_config_keys(folder / CONFIG_FILE, config)
+
+
+def _derive_generation_config(model: Any, tokenizer: Tokenizer) -> Any:
+    """Return settings that stop at the end of a text or an answer, and never sample a token that has no text."""
+    from transformers import GenerationConfig
+
+    settings = GenerationConfig.from_model_config(model.config)
+    settings._from_model_config = False  # Otherwise, transformers ignores the keys that the model's config lacks.
+    declared = settings.eos_token_id if isinstance(settings.eos_token_id, list) else [settings.eos_token_id]
+    end_of_turn = tokenizer.encode(tokenizer.chat.end_of_turn)[-1:].tolist() if tokenizer.chat else []
+    ends = [each for each in dict.fromkeys([*declared, tokenizer.end_of_text, *end_of_turn]) if each is not None]
+    settings.eos_token_id = ends if len(ends) > 1 else ends[0]
+    if padding := list(range(tokenizer.vocabulary_size, getattr(model.config.get_text_config(), "vocab_size", 0))):
+        settings.suppress_tokens = padding
+    setattr(settings, DERIVED_KEY, True)
+    return settings
+
+
+def _restore_config_keys(path: Path, config: Mapping[str, Any]) -> None:
+    """Add the keys that ``save_pretrained`` has renamed or dropped to a saved config.json.
+
+    Transformers 5 moves `rope_theta` and `rope_scaling` into `rope_parameters`, for example. A tool that looks for the
+    original keys would silently use their defaults.
+    """
+    saved = json.loads(path.read_bytes())
+    original = config if config["model_type"] == saved["model_type"] else {}
+    restored = {**original, **saved, "torch_dtype": saved["dtype"]}
+    path.write_text(json.dumps(restored, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
 @contextmanager
 def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> Iterator[Path]:
-    """Yield a temporary folder in which to save the weights.
+    """Yield a temporary folder that contains the tokenizer, in which to save the weights.
 
-    On exit, the tokenizer and `texts` are added and the folder is moved to `out`.
+    On exit, `texts` are added and the folder is moved to `out`.
     """
     check_free(out)
     out = out.resolve()
@@ -88,8 +120,8 @@ def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> It
             folder = Path(around) / "model"
             folder.mkdir()
             with files.system_errors(folder):
+                tokenizer.save(folder)
                 yield folder
-            tokenizer.save(folder)
             for name, text in texts.items():
                 (folder / name).write_text(text, encoding="utf-8")
             for path in folder.iterdir():

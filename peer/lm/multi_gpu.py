@@ -225,7 +225,7 @@ def run_worker(workers: WorkerGroup, device: str) -> NoReturn:
         (avoid_fragmentation if task.lora else keep_freed_memory)()
         lower_priority()
     if task.lora:
-        model = LoraConfig(**task.lora).load(Path(task.base), task.config, backend.dtype)
+        model = LoraConfig(**task.lora).load(Path(task.base), task.config, backend.dtype, device=backend.device)
     else:
         model = causal_lm.build_model(task.config, seed=0)
     gradients = GradientAccumulator(model, backend, task.batch, task.length)

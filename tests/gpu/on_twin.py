@@ -276,7 +276,9 @@ async def test_a_16_bit_base_on_the_device_trains_with_a_float32_base_on_the_cpu
     monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path))
     model: Any = causal_lm.build_model(QWEN3, 0)
     model.save_pretrained(base := tmp_path / "base")
-    swarm = MemorySwarm(tmp_path, tiny_run(rounds=1000, config=QWEN3, lora=LoraConfig.for_base(base, 4)))
+    swarm = MemorySwarm(
+        tmp_path, tiny_run(rounds=1000, config=QWEN3, lora=LoraConfig(rank=4, files=()).with_base(base))
+    )
     swarm.join("ann", init=base, dtype=dtype)
     await swarm.train(4, "ann")
     swarm.join("ben", device="cpu")

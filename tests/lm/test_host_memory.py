@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,9 +20,11 @@ from peer.lm.device import Backend
 from peer.lm.host_memory import export_need, training_need
 from peer.lm.lora import LoraConfig
 from peer.lm.manifest import Manifest
+from peer.lm.models.tokenizer import load_tokenizer
 from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 from peer.units import size
+from tests.support.fake_huggingface_hub import FakeHub
 from tests.support.local_training import LocalPeer, tiny
 from tests.support.memory_network import MemoryNetwork
 from tests.support.memory_swarm import MemorySwarm, tiny_run
@@ -84,6 +87,17 @@ def test_a_base_model_that_is_too_large_is_not_downloaded(tmp_path: Path) -> Non
     config = Config(home=tmp_path, run=home.manifest, model="", device="cpu")
     with pytest.raises(ConfigError, match="GB of RAM"), open_run(config, home, {}, bool):
         pass
+
+
+@pytest.mark.parametrize("rank", [None, 1])
+def test_a_new_run_is_refused_from_its_config_alone(rank: int | None, fake_hub: FakeHub, tmp_path: Path) -> None:
+    load_tokenizer("bytes").save(folder := fake_hub.folder / "some/giant")
+    (folder / "config.json").write_text(json.dumps(HUGE.config | {"n_embd": 2**16, "n_inner": 2**24}))
+    (folder / "model.safetensors").write_bytes(bytes(1_000_000))
+    config = Config(home=tmp_path / "home", init=Path("hf:some/giant"), lora=rank, model="", device="cpu")
+    with pytest.raises(ConfigError, match="GB of RAM"), open_run(config, Home(config.home), {}, bool):
+        pass
+    assert 0 < fake_hub.sent_bytes < 100_000
 
 
 async def test_the_plan_the_doctor_and_the_export_state_the_need(

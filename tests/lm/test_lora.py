@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,16 +13,18 @@ import peft
 import pytest
 import torch
 from click.testing import CliRunner
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from peer.cli.main import group
 from peer.core.state import hash_model, state_of
 from peer.daemon.config import Config
+from peer.daemon.startup import requested_run
 from peer.errors import ConfigError, Unreachable
 from peer.lm.data.sampler import Cursor
 from peer.lm.device import Backend
 from peer.lm.download import download_base
 from peer.lm.gradient_accumulation import GradientAccumulator
+from peer.lm.host_memory import training_need
 from peer.lm.loading import load_model
 from peer.lm.manifest import Manifest
 from peer.lm.model_folder import write_hf_folder
@@ -52,10 +55,10 @@ def private_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_ASSETS_CACHE", str(tmp_path / "assets"))
 
 
-def lora_run(like: Manifest, kind: str = "llama") -> Any:
+def lora_run(like: Manifest, kind: str = "llama", in_4bit: bool = False) -> Any:
     config = like.config if kind == "gpt2" else {**CONFIG, "model_type": kind}
     write_hf_folder(causal_lm.build_model(config, 7).state_dict(), config, load_tokenizer("bytes"), BASE)
-    new = Manifest.from_weights(BASE, rank=4)
+    new = Manifest.from_weights(BASE, rank=4, load_in_4bit=in_4bit)
     return replace(like, config=new.config, lora=new.lora, inner=replace(new.inner, lr=0.01), schedule=ScheduleConfig())
 
 
@@ -65,23 +68,33 @@ def local_peer(run: Any, dtype: torch.dtype = torch.float32) -> LocalPeer:
     return LocalPeer(run, Trainer(run, gradients, sequences(run)))
 
 
+def load_base(in_4bit: bool, folder: Path = BASE) -> Any:
+    """Load a model as QLoRA's authors recommend, with transformers alone."""
+    nf4 = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True)
+    return AutoModelForCausalLM.from_pretrained(folder, **({"quantization_config": nf4} if in_4bit else {})).train()
+
+
 def invoke(line: str) -> str:
     result = CliRunner().invoke(group, shlex.split(line), catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
 
 
+@pytest.mark.parametrize("in_4bit", [False, True], ids=["lora", "qlora"])
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-6), (torch.bfloat16, 1e-3)])
 def test_single_peer_matches_a_plain_peft_loop(
-    dtype: torch.dtype, tolerance: float, monkeypatch: pytest.MonkeyPatch
+    dtype: torch.dtype, tolerance: float, in_4bit: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peer.lm.models.loss.CHUNK_LOGITS", 16 * 257)
     monkeypatch.setattr("peer.lm.gradient_accumulation.MAX_CPU_ADAPTER_TOKENS", 0)
-    run = lora_run(tiny(gain=1.0, inner_steps=1, rounds=8))
+    run = lora_run(tiny(gain=1.0, inner_steps=1, rounds=8), in_4bit=in_4bit)
     peer, config = local_peer(run, dtype), peft.LoraConfig(r=4, lora_alpha=32, target_modules="all-linear")
-    assert {each.dtype for each in state_of(peer.trainer.model).fixed.values()} == {dtype}
+    assert {each.dtype for each in state_of(peer.trainer.model).fixed.values()} == {
+        dtype,
+        torch.uint8 if in_4bit else dtype,
+    }
     assert peer.state.init_hash == hash_model(state_of(run.initial_model(), with_frozen=False))
-    model: Any = peft.get_peft_model(AutoModelForCausalLM.from_pretrained(BASE), config)
+    model: Any = peft.get_peft_model(load_base(in_4bit), config)
     model.get_base_model().load_state_dict(peer.copy_weights(), strict=False)
     optimizer = torch.optim.AdamW(model.parameters(), 0.01, (0.5, 0.95), weight_decay=0.0)
     for batch in torch.from_numpy(sequences(run).read(Cursor(), 32)[0]).chunk(8):
@@ -93,21 +106,48 @@ def test_single_peer_matches_a_plain_peft_loop(
         assert peer.train().rounds[-1].loss == pytest.approx(loss.item(), rel=tolerance)
 
 
+@pytest.mark.parametrize("in_4bit", [False, True], ids=["lora", "qlora"])
 @pytest.mark.parametrize("kind", ["llama", "gpt2", pytest.param("mixtral", marks=pytest.mark.slow)])
-def test_exported_adapters_and_merged_models_have_the_trained_logits(kind: str) -> None:
-    run, home, tokens = lora_run(tiny(), kind), Home("home"), torch.arange(12)[None]
+def test_exported_adapters_and_merged_models_have_the_trained_logits(kind: str, in_4bit: bool) -> None:
+    run, home, tokens = lora_run(tiny(), kind, in_4bit), Home("home"), torch.arange(12)[None]
     peer = local_peer(run).train(3)
     home.create()
     run.store(home)
     checkpoint.save(home.path, peer.capture(), run.run_id)
     invoke("export adapter --home home")
     invoke("export merged --merge --home home")
-    models: list[Any] = [peft.PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(BASE), "adapter")]
-    models += [AutoModelForCausalLM.from_pretrained(name) for name in ("adapter", "merged")]
-    models += [load_model(Path(name)).model for name in ("home", "adapter", "merged")]
+    models: list[Any] = [peft.PeftModel.from_pretrained(load_base(in_4bit), "adapter").train()]
+    models += [load_base(in_4bit, Path("adapter")), AutoModelForCausalLM.from_pretrained("merged")]
+    models += [load_model(Path(name)).model.eval() for name in ("home", "adapter", "merged")]
     for model in models:
         assert_equal(model(tokens).logits, peer.trainer.model(tokens).logits, atol=1e-5)
     assert Manifest.from_weights(Path("merged")).lora is None
+
+
+def test_the_memory_of_a_4_bit_base_is_computed_from_its_shapes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(CONFIG, "hidden_size", 128)
+    monkeypatch.setitem(CONFIG, "intermediate_size", 256)
+    run = lora_run(tiny(), in_4bit=True)
+    model = run.lora.load(BASE, run.config, torch.bfloat16)
+    stored = [each for name, each in model.state_dict().items() if name.endswith(("weight", "absmax"))]
+    one_matrix_bytes = 2 * 128 * 256
+    estimate = training_need(run, Backend(torch.device("cpu"), torch.bfloat16)).parts["weights"]
+    assert estimate == sum(each.nbytes for each in stored) + one_matrix_bytes
+
+
+def test_a_4_bit_base_is_part_of_the_run_and_needs_adapters_and_bitsandbytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    lora_run(tiny())
+    options = f"--init '{BASE}' --data {CORPUS} --tokens 2000 --home home"
+    invoke(f"run new 4.toml --lora 4 --load-in-4bit {options}")
+    invoke(f"run new 16.toml --lora 4 {options}")
+    assert [Manifest.load(Path(name)).is_4bit for name in ("4.toml", "16.toml")] == [True, False]
+    with pytest.raises(ConfigError, match="add --lora"):
+        invoke(f"run new all.toml --load-in-4bit {options}")
+    with pytest.raises(ConfigError, match="omit --load-in-4bit"):
+        requested_run(Config(home=Path("new"), run=Path("16.toml"), model="", load_in_4bit=True))
+    monkeypatch.setitem(sys.modules, "bitsandbytes", None)
+    with pytest.raises(ConfigError, match="pip install bitsandbytes"):
+        requested_run(Config(home=Path("new"), init=BASE, model="", lora=4, load_in_4bit=True))
 
 
 def test_a_changed_base_and_unsafe_file_names_are_refused() -> None:
@@ -196,7 +236,7 @@ def test_a_home_for_smollm2_stays_under_300_mb_for_a_month_even_while_saving() -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", ["", "--lora 4"])
+@pytest.mark.parametrize("options", ["", "--lora 4", "--lora 4 --load-in-4bit"])
 def test_command_printed_by_run_new_starts_the_run(options: str) -> None:
     lora_run(tiny())
     printed = invoke(f"run new ft.toml --init '{BASE}' --data {CORPUS} --tokens 2000 --home home {options}")

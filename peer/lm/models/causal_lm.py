@@ -6,6 +6,7 @@ produces the same random numbers on every machine.
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
 import math
@@ -25,9 +26,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from peer.core.state import hash_model, state_of
+from peer.core.state import hash_model, is_out_of_memory, state_of
 from peer.errors import ConfigError
-from peer.lm.models import hub
+from peer.lm.device import memory_error
+from peer.lm.models import hub, quantization
 from peer.lm.models.configs import INIT_KEY
 
 if TYPE_CHECKING:
@@ -186,7 +188,8 @@ def config_settings(config: dict[str, Any]) -> PretrainedConfig:
         ConfigError: If transformers rejects the config.
     """
     try:
-        found: PretrainedConfig = _transformers().AutoConfig.for_model(**config)
+        # Pass a copy, because transformers modifies nested values such as rope_scaling.
+        found: PretrainedConfig = _transformers().AutoConfig.for_model(**copy.deepcopy(config))
         _without_dropout(found)
     except CONFIG_ERRORS as error:
         raise _unusable(config, error) from error
@@ -244,8 +247,13 @@ def weights_hash_of_folder(folder: Path, config: dict[str, Any]) -> str:
     return weights_hash(read_weights(folder, config))
 
 
-def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torch.float32) -> nn.Module:
-    """Load a model from a transformers folder (possibly sharded) or the Hub onto the CPU, using the given `dtype`.
+def read_weights(
+    folder: Path, config: dict[str, Any], dtype: torch.dtype = torch.float32, quantize_on: torch.device | None = None
+) -> nn.Module:
+    """Load a model from a transformers folder (possibly sharded) or the Hub, using the given `dtype`.
+
+    The model is loaded onto the CPU. If `quantize_on` is given, it is instead loaded onto that device, and its linear
+    layers are frozen and quantized to 4 bits.
 
     Raises:
         ConfigError: If a tensor is pickled, quantized, missing, unexpected, of the wrong shape or not finite.
@@ -253,6 +261,7 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
     folder = hub.local_folder(folder)
     check_folder(folder, config)
     with quiet_transformers():
+        options = quantization.loading_options(dtype, quantize_on) if quantize_on else {}
         try:
             found: Any = _transformers().AutoModelForCausalLM.from_pretrained(
                 folder,
@@ -263,8 +272,11 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
                 trust_remote_code=False,
                 ignore_mismatched_sizes=True,  # reported below
                 output_loading_info=True,
+                **options,
             )
         except (OSError, SafetensorError, *CONFIG_ERRORS) as error:
+            if is_out_of_memory(error):
+                raise memory_error(quantize_on or torch.device("cpu"), "the model's weights") from None
             why = " ".join(str(error).split())[:300]
             raise ConfigError(f"'{folder}' cannot be read: {why}; download it again, or run git lfs pull") from error
     model: nn.Module
@@ -281,14 +293,16 @@ def read_weights(folder: Path, config: dict[str, Any], dtype: torch.dtype = torc
         raise ConfigError(f"weights in '{folder}' do not match config.json: {min(problems)}; use the matching config")
     for name, weight in expected.items():
         # Restore requires_grad, which is reset when the model is loaded.
-        model.get_parameter(name).requires_grad_(weight.requires_grad)
+        loaded = model.get_parameter(name)
+        loaded.requires_grad_(weight.requires_grad and loaded.is_floating_point())
     tensors: list[Tensor] = [*model.parameters(), *model.buffers()]
-    for tensor in tensors:
+    for tensor in (each for each in tensors if each.is_cpu):
         # Copy the data, because the memory-mapped files may later be modified or deleted.
         tensor.data = tensor.data.clone()
     for name, value in trained_parameters(model).items():
         if not bool(torch.isfinite(value).all()):
             raise ConfigError(f"'{name}' in '{folder}' contains NaN or infinity; use another checkpoint")
+    quantization.disable_cpu_inference_kernel(model)
     return model.train()
 
 
@@ -301,7 +315,10 @@ def check_folder(folder: Path, config: dict[str, Any]) -> None:
         )
     _check_index(folder / _PLAIN[1])
     if "quantization_config" in config:
-        raise ConfigError(f"the weights in '{folder}' are quantized; convert them to float32, bfloat16 or float16")
+        raise ConfigError(
+            f"the weights in '{folder}' are quantized; use the original model in float32, bfloat16 or float16, "
+            "with --lora and --load-in-4bit if memory is scarce"
+        )
 
 
 def _check_index(index: Path) -> None:

@@ -25,13 +25,14 @@ def is_on_hub(folder: str | Path) -> bool:
 
 
 @cache
-def local_folder(folder: Path, wait: bool = True) -> Path:
+def local_folder(folder: Path, wait: bool = True, with_weights: bool = True) -> Path:
     """Return a model's local folder, downloading a Hub model to the Hugging Face cache if necessary.
 
     Args:
         folder: A local folder, or hf:OWNER/NAME with an optional @REVISION.
         wait: Whether to wait for an unreachable Hub before the download has begun. Pass False if the model has another
             source. An outage during the download is always waited out.
+        with_weights: If False, only the configuration and the tokenizer are downloaded.
 
     Raises:
         ConfigError: If the model does not exist, or the folder contains a broken symlink.
@@ -46,12 +47,14 @@ def local_folder(folder: Path, wait: bool = True) -> Path:
     name = _NAME.fullmatch(str(folder))
     if name is None:
         raise ConfigError(f"'{folder}' is not a valid Hub model; use hf:OWNER/NAME, such as hf:openai-community/gpt2")
-    from peer.lm.models.hub_download import ModelDownload  # Imported lazily because huggingface_hub is slow to load.
-    from peer.lm.models.tokenizer import COMPANIONS, FILE, OLD_FILES
+    from peer.lm.models.hub_download import WEIGHTS, ModelDownload  # huggingface_hub is slow to load.
+    from peer.lm.models.tokenizer import COMPANIONS, FILE
 
     set_request_timeout()
     # Pickled files and code are never downloaded.
-    wanted = ["config.json", "*.safetensors", "*.safetensors.index.json", FILE, *COMPANIONS, *OLD_FILES]
+    wanted = ["config.json", "adapter_config.json", FILE, *COMPANIONS]
+    if with_weights:
+        wanted += [WEIGHTS, "*.safetensors.index.json"]
     logger.info("looking up %s on the Hugging Face Hub", name[1])
     return ModelDownload(name[1], name[2] or "main", wanted, wait).run()
 

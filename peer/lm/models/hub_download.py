@@ -50,6 +50,7 @@ MAX_OUTAGE_S = 3600.0
 PROGRESS_S = 10.0
 CHECKSUM_ATTEMPTS = 2
 MAX_PAGES = 100
+WEIGHTS = "*.safetensors"
 SUBFOLDERS = ["*/*"]
 """Files in subfolders are skipped, because they hold the same model in other formats."""
 
@@ -162,7 +163,7 @@ class ModelDownload:
         finally:
             if _limits is not None:
                 _limits.flush()
-        if self._revision != commit:
+        if self._revision != commit and WEIGHTS in self._patterns:  # The reference must lead to a complete snapshot.
             with suppress(OSError):  # A complete cache may be read-only.
                 (self._folder / "refs").mkdir(exist_ok=True)
                 files.write_atomically(self._folder / "refs" / self._revision, commit.encode())
@@ -182,7 +183,7 @@ class ModelDownload:
                     ignore_patterns=SUBFOLDERS,
                     local_files_only=True,
                 )
-                if any(Path(found).glob("*.safetensors")):  # Other programs may have cached only the config.
+                if any(Path(found).glob(WEIGHTS)):  # Other programs may have cached only the config.
                     logger.info("using the cached copy of %s (%s)", self._name, error)
                     return Path(found)
             raise
@@ -245,8 +246,9 @@ class ModelDownload:
         snapshot.mkdir(exist_ok=True)
         for file in unlinked:
             self._link(file, snapshot / file.name)
-        for outdated in (self._folder / "blobs").glob("*.partial"):
-            outdated.unlink()
+        if WEIGHTS in self._patterns:  # Otherwise, a partial file may hold weights that are still needed.
+            for outdated in (self._folder / "blobs").glob("*.partial"):
+                outdated.unlink()
 
     def _link(self, file: RemoteFile, path: Path) -> None:
         path.unlink(missing_ok=True)
