@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import math
 import shutil
 import sys
 from argparse import ArgumentParser, Namespace
@@ -18,18 +19,22 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
+import numpy as np
 import peft
 import psutil
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
 
 from benchmarks.harness import EmulatedSwarm, Report, log, run_benchmark
 from peer.daemon.run_data import pin_corpus
 from peer.identity import Identity
+from peer.lm.data.token_files import load_corpus
 from peer.lm.loading import checkpoint_weights
 from peer.lm.manifest import MAX_WARMUP_SHARE, Manifest
 from peer.lm.model_folder import write_model
 from peer.lm.models import hub
+from peer.lm.models.chat import PADDING, split_windows
+from peer.optim.inner import lr_factor
 from peer.storage.home import Home
 from tests.wan import Line
 
@@ -56,31 +61,35 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=8, help="per peer (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=4, help="per round (default: %(default)s)")
     parser.add_argument("--answers", type=int, default=100, help="test answers to score (default: %(default)s)")
+    parser.add_argument("--qlora", action="store_true", help="use a 4-bit base, and compare with a plain QLoRA loop")
     run_benchmark(parser, measure)
 
 
 def measure(options: Namespace, folder: Path) -> Report:
     """Return one row per arm. Arms whose result is in the folder are not repeated."""
-    folder = folder.resolve() / f"{options.peers}-{options.rounds}-{options.steps}-{options.answers}"
+    size = f"{options.peers}-{options.rounds}-{options.steps}-{options.answers}"
+    folder = folder.resolve() / (f"qlora-{size}" if options.qlora else size)
     folder.mkdir(parents=True, exist_ok=True)
     count = 2 * (options.rounds * options.steps + 2)  # one epoch: a sequence holds about two problems
     chats, test = read_chats(options.train)[: options.peers * count], read_chats(options.test)[: options.answers]
     parts = [write_chats(folder / f"part-{n}.jsonl", chats[n :: options.peers]) for n in range(options.peers)]
-    arms = {
-        "none": ([], 0),
-        "swarm": (parts, options.rounds),
-        "alone": (parts[:1], options.rounds),
-        "one-machine": ([write_chats(folder / "all.jsonl", chats)], options.peers * options.rounds),
-    }
+    arms = {"none": ([], 0), "swarm": (parts, options.rounds)}
+    if options.qlora:
+        arms["plain-loop"] = (parts, options.rounds)
+    else:
+        arms["alone"] = (parts[:1], options.rounds)
+        arms["one-machine"] = ([write_chats(folder / "all.jsonl", chats)], options.peers * options.rounds)
     rows = []
     for arm, (files, rounds) in arms.items():
         if not (result := folder / f"{arm}.json").exists():
             log(arm)
-            row = train(make_run(files, rounds, options.steps), files, folder / arm) if files else {}
-            loss = answer_loss(test, folder / arm / "adapter" if files else None)
+            method = train_plain_loop if arm == "plain-loop" else train
+            row = method(make_run(files, rounds, options.steps, options.qlora), files, folder / arm) if files else {}
+            loss = answer_loss(test, folder / arm / "adapter" if files else None, options.qlora)
             result.write_text(json.dumps({"arm": arm, "loss": loss, **row}))
         rows.append(json.loads(result.read_text()))
-    return Report(f"LoRA of {BASE} on {count} problems per peer; loss on {len(test)} test answers", COLUMNS, rows)
+    title = f"{'Q' * options.qlora}LoRA of {BASE} on {count} problems per peer; loss on {len(test)} test answers"
+    return Report(title, COLUMNS, rows)
 
 
 def read_chats(path: Path) -> list[Chat]:
@@ -96,9 +105,9 @@ def write_chats(path: Path, chats: list[Chat]) -> Path:
     return path
 
 
-def make_run(files: list[Path], rounds: int, steps: int) -> Manifest:
+def make_run(files: list[Path], rounds: int, steps: int, in_4bit: bool) -> Manifest:
     """Return the default LoRA run with a batch that suits a CPU, and a length that does not depend on its speed."""
-    run = replace(Manifest.from_weights(BASE, rank=RANK), peers=len(files))
+    run = replace(Manifest.from_weights(BASE, rank=RANK, load_in_4bit=in_4bit), peers=len(files))
     data = replace(run.data, corpus=(str(files[0]),), batch=1, sequence_length=LENGTH)
     schedule = replace(run.schedule.stretched(rounds / run.rounds), warmup_rounds=MAX_WARMUP_SHARE * rounds)
     run = replace(run, data=data, schedule=schedule, epochs=None, rounds=rounds, inner_steps=steps, round_seconds=None)
@@ -136,10 +145,48 @@ def train(run: Manifest, files: list[Path], folder: Path) -> dict[str, Any]:
     }
 
 
+def train_plain_loop(run: Manifest, files: list[Path], folder: Path) -> dict[str, Any]:
+    """Train one model with transformers, peft and torch, on the sequences of all peers and with as many steps in total.
+
+    The hyperparameters and the shape of the schedule are those of the run.
+    """
+    torch.manual_seed(run.seed)
+    steps = len(files) * run.rounds * (run.inner_steps or 1)
+    parts = [load_corpus(str(file), run.load_tokenizer(), None, length=LENGTH).train for file in files]
+    windows = np.concatenate([part[:-1].reshape(-1, LENGTH) for part in parts]).astype(np.int64)
+    order = torch.cat([torch.randperm(len(windows)) for _ in range(math.ceil(steps / len(windows)))])[:steps]
+    config = peft.LoraConfig(r=RANK, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM")
+    model = peft.get_peft_model(load_base(run.is_4bit), config).train()
+    weights = [each for each in model.parameters() if each.requires_grad]
+    optimizer = torch.optim.AdamW(weights, run.inner.lr, (run.inner.beta1, run.inner.beta2), weight_decay=0.0)
+    schedule = torch.optim.lr_scheduler.LambdaLR(
+        optimizer, lambda step: lr_factor(run.schedule, run.rounds, run.rounds * (step + 0.5) / steps)
+    )
+    for step, index in enumerate(order.tolist(), start=1):
+        inputs, targets, positions = map(torch.from_numpy, split_windows(np.append(windows[index], PADDING)[None]))
+        logits = model(input_ids=inputs, position_ids=positions, use_cache=False).logits
+        loss = torch.nn.functional.cross_entropy(logits[0], targets[0])
+        torch.autograd.backward(loss)
+        torch.nn.utils.clip_grad_norm_(weights, run.inner.clip)
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+        log(f"step {step} of {steps}: loss {loss.item():.3f}")
+    model.save_pretrained(folder / "adapter")
+    return {"tokens": steps * LENGTH}
+
+
+def load_base(in_4bit: bool) -> Any:
+    """Load the base model with transformers, computing in float32."""
+    nf4 = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True}
+    options = {"quantization_config": BitsAndBytesConfig(**nf4), "device_map": "cpu"} if in_4bit else {}
+    return AutoModelForCausalLM.from_pretrained(hub.local_folder(BASE), dtype=torch.float32, **options)
+
+
 @torch.no_grad()
-def answer_loss(chats: list[Chat], adapter: Path | None) -> float:
+def answer_loss(chats: list[Chat], adapter: Path | None, in_4bit: bool) -> float:
     """Return the loss per answer token, including the end of the turn, computed by transformers and peft alone."""
-    model: Any = AutoModelForCausalLM.from_pretrained(hub.local_folder(BASE), dtype=torch.float32)
+    model = load_base(in_4bit).dequantize() if in_4bit else load_base(in_4bit)  # the same function, but faster
     model = peft.PeftModel.from_pretrained(model, adapter).merge_and_unload() if adapter else model
     tokenizer: Any = AutoTokenizer.from_pretrained(hub.local_folder(BASE))
     losses = []
