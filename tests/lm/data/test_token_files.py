@@ -222,7 +222,7 @@ def test_too_little_text_is_refused_with_the_required_amount(tmp_path: Path, cou
 @pytest.mark.parametrize(
     ("name", "raw", "reason"),
     [
-        ("a.jsonl", b'{"body": "a"}', 'the row has no "text", only body'),
+        ("a.jsonl", b'{"body": "a"}', "its columns are body"),
         ("a.parquet", b"PAR1 and no more", "a.parquet"),
         ("a.bin", b"\0" * 5000, "contains tokens"),
         ("a.txt.gz", gzip.compress(b"a" * 100_000)[:-20], "is damaged"),
