@@ -97,6 +97,7 @@ DERIVED = {
     "version": ["Record.protocol", "Record.release"],
     "validation": ["Summary.loss", "Summary.loss_round", "Summary.dataset"],
     "weights": ["Summary.untrained"],
+    "is_done": ["Summary.done"],
 }
 """The sources of those attributes of the record classes that are not named after a field of the protocol."""
 

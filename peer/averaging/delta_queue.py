@@ -103,7 +103,7 @@ class DeltaQueue:
             # The final model has already been saved, and the served weights must remain identical to it.
             if replica.is_final:
                 return
-            is_measured = not (replica.run.exchange.non_iid or replica.clock.run_is_over)
+            is_measured = not (replica.run.exchange.non_iid or replica.clock.is_done)
             batches = range(len(delta.layout.batches))
             sample = delta.take_sample(self._random.sample(batches, len(batches))) if is_measured else None
             replica.add_delta(delta, exchange.factor)

@@ -41,6 +41,7 @@ class StateSummary:
         tokens: See `peer.core.state.State`.
         init_hash: The first 16 digits of `State.init_hash`.
         work_weight: See `Replica.work_weight`.
+        is_done: See `RoundClock.is_done`.
     """
 
     round: int = 0
@@ -51,6 +52,7 @@ class StateSummary:
     tokens: int = 0
     init_hash: str = ""
     work_weight: float = MIN_WORK_WEIGHT
+    is_done: bool = False
 
     def to_wire(self) -> Summary:
         """Return the protobuf message."""
@@ -58,6 +60,7 @@ class StateSummary:
             round=self.round, generation=self.generation, age_s=self.age_s, untrained=self.weights != "trained"
         )
         message.tokens, message.init_hash, message.work_weight = self.tokens, self.init_hash, self.work_weight
+        message.done = self.is_done
         if (found := self.validation) is not None:
             message.loss, message.loss_round, message.dataset = found.loss, found.round, found.dataset
         return message
@@ -75,9 +78,16 @@ class StateSummary:
         validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
         weights: WeightsStatus = "initial" if message.untrained else "trained"
         tokens = min(message.tokens, MAX_TOKENS)
-        init_hash, work_weight = message.init_hash[:16], bound_weight(message.work_weight)
         return cls(
-            message.round, message.generation, message.age_s, validation, weights, tokens, init_hash, work_weight
+            round=message.round,
+            generation=message.generation,
+            age_s=message.age_s,
+            validation=validation,
+            weights=weights,
+            tokens=tokens,
+            init_hash=message.init_hash[:16],
+            work_weight=bound_weight(message.work_weight),
+            is_done=message.done,
         )
 
 

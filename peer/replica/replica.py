@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import ExitStack
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from statistics import fmean, median_low
 from typing import Any, Protocol
 
@@ -138,12 +140,24 @@ class Replica:
             for key in factors
             if factors[key] != 1 and each.get(key) is not None
         ]
-        with self.lock.for_update():
+        with ExitStack() as locked:
+
+            def run_unlocked(closure: Callable[[], Any]) -> Any:
+                """Let exchanges read the weights during the forward and backward pass."""
+                locked.close()
+                try:
+                    return closure()
+                finally:
+                    locked.enter_context(self.lock.for_update())
+
+            locked.enter_context(self.lock.for_update())
             try:
                 for group, key, value in scaled:
                     group[key] = value * factors[key]
                 self._lr = groups[0].get("lr") or 0.0
-                result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
+                result = (
+                    self.optimizer.step() if closure is None else self.optimizer.step(partial(run_unlocked, closure))
+                )
             finally:
                 # Restore the unscaled values, because PyTorch schedulers use them to compute the next learning rate.
                 for group, key, value in scaled:
@@ -178,7 +192,7 @@ class Replica:
         self._steps_since_outer = 0
 
     def count_step(self, loss: Tensor | float | None, work: int) -> None:
-        """Count an inner step. Steps skipped by a gradient scaler are also counted."""
+        """Count an inner step."""
         if not self.clock.steps:
             self._losses = []
         if loss is not None:
@@ -194,8 +208,8 @@ class Replica:
 
     @property
     def lookahead(self) -> float:
-        """The factor κ of `peer.optim.outer`. After the last round, the weights themselves are averaged."""
-        return 0.0 if self.clock.run_is_over else self.outer.lookahead
+        """The factor κ of `peer.optim.outer`. After the last step, the weights themselves are averaged."""
+        return 0.0 if self.clock.is_done else self.outer.lookahead
 
     @property
     def lr_factor(self) -> float:
@@ -273,6 +287,7 @@ class Replica:
             tokens=state.tokens,
             init_hash=state.init_hash[:16],
             work_weight=self.work_weight,
+            is_done=self.clock.is_done,
         )
 
     @property
@@ -291,7 +306,7 @@ class Replica:
         stats = self._last_round
         speed = stats.tokens / stats.seconds if stats and stats.seconds else None
         loss = stats.loss if stats and 0 <= stats.loss < math.inf else None
-        return Claims(loss, 0.0 if self.clock.is_stalled or self.clock.run_is_over else speed, state=self.summary)
+        return Claims(loss, 0.0 if self.clock.is_stalled or self.clock.is_done else speed, state=self.summary)
 
     def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
         """Update the estimate of the swarm's work.

@@ -45,6 +45,7 @@ class RoundClock:
         work: Amount of data that this peer has processed in the current round, measured in `Run.unit`.
         step_s: Median duration of the recent steps in seconds, or 0 before the first step.
         others_per_s: Combined throughput of the other peers, in `Run.unit` per second.
+        has_loop_ended: Whether the training loop has announced that it takes no more steps.
     """
 
     def __init__(self, run: Run, state: State, now: Callable[[], float] | None = None) -> None:
@@ -52,6 +53,7 @@ class RoundClock:
         self.limits = RoundLimits(run.exchange.max_lag, run.round_seconds or MIN_STEP_S * (run.inner_steps or 1))
         self.amendment = Amendment()
         self.others_per_s = self.step_s = 0.0
+        self.has_loop_ended = False
         self._run, self._state = run, state
         self._recent_s: list[float] = []
         self._recent_work: list[int] = []
@@ -70,7 +72,8 @@ class RoundClock:
 
         If a fixed-duration round overruns its deadline, the next round is shortened by the length of the overrun. As a
         result, all peers complete the same number of rounds regardless of their step times. If a single step lasts for
-        several rounds and the peer is not training alone, the missed rounds are skipped.
+        several rounds and the peer is not training alone, the missed rounds are skipped. A long first step may have
+        been a pause instead, which has left the weights outdated, so it skips no more rounds than averaging bridges.
         """
         state, due_s = self._state, self._due_s
         self._last_round_s, self._last_round_work = self.elapsed_s, self.work
@@ -80,7 +83,8 @@ class RoundClock:
             # A round ends before its deadline only if the token budget is exhausted.
             if self._began_s >= due_s:
                 self._round_s = max(round_s, self.step_s)
-            if self.others_per_s and self.step_s > round_s:
+            is_plausible = self.is_speed_known or self.step_s <= (self.limits.max_lag + 1) * round_s
+            if self.others_per_s and self.step_s > round_s and is_plausible:
                 missed = max(0, int(min(self._began_s - due_s, 2 * self.step_s) / round_s))
                 state.round, due_s = min(state.round + missed, max(state.round, self.rounds)), due_s + missed * round_s
             if self._began_s - due_s < MAX_LATE_ROUNDS * round_s:
@@ -201,9 +205,19 @@ class RoundClock:
         return self.round >= self.rounds
 
     @property
+    def is_done(self) -> bool:
+        """Whether this peer takes no more steps, because the run or its training loop has ended."""
+        return self.run_is_over or self.has_loop_ended
+
+    @property
+    def is_speed_known(self) -> bool:
+        """Whether `step_s` is reliable. The first step also includes whatever the training loop did before it."""
+        return len(self._recent_s) > 1
+
+    @property
     def is_stalled(self) -> bool:
         """Whether the next step is overdue, for example because the training loop is evaluating or waiting for data."""
-        return 0 < 2 * self.step_s < self.now() - self._stepped_s - STALL_S and not self.run_is_over
+        return 0 < 2 * self.step_s < self.now() - self._stepped_s - STALL_S and not self.is_done
 
     @property
     def lr_factor(self) -> float:

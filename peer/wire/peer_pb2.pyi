@@ -139,7 +139,7 @@ class Outcome(_message.Message):
     def __init__(self, result: _Optional[_Union[Outcome.Result, str]] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("round", "generation", "age_s", "untrained", "dataset", "loss", "loss_round", "tokens", "init_hash", "work_weight")
+    __slots__ = ("round", "generation", "age_s", "untrained", "dataset", "loss", "loss_round", "tokens", "init_hash", "work_weight", "done")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     AGE_S_FIELD_NUMBER: _ClassVar[int]
@@ -150,6 +150,7 @@ class Summary(_message.Message):
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     INIT_HASH_FIELD_NUMBER: _ClassVar[int]
     WORK_WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
     round: int
     generation: int
     age_s: float
@@ -160,7 +161,8 @@ class Summary(_message.Message):
     tokens: int
     init_hash: str
     work_weight: float
-    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., age_s: _Optional[float] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ...) -> None: ...
+    done: bool
+    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., age_s: _Optional[float] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., done: bool = ...) -> None: ...
 
 class SummaryRequest(_message.Message):
     __slots__ = ()
