@@ -25,10 +25,12 @@ class StepQueue:
 
     Attributes:
         owner: Lock held by the training thread. Other threads acquire it only at shutdown.
+        turns: Number of calls to `serve`. It does not change while the training loop is paused.
     """
 
     def __init__(self, lock: WeightsLock) -> None:
         self.owner, self._lock = RLock(), lock
+        self.turns = 0
         self._jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
 
     def post(self, job: Callable[[], T]) -> Future[T]:
@@ -64,6 +66,7 @@ class StepQueue:
 
     def serve(self) -> None:
         """Run all queued jobs."""
+        self.turns += 1
         if not self._jobs.empty():
             with self.owner, defer_interrupt(), self._lock.for_update():
                 while not self._jobs.empty():

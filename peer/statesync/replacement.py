@@ -69,6 +69,7 @@ class SwarmView:
             weights first waits for the other peers to adopt them. Once the peer is overdue, it rejoins the swarm, and
             the models are merged by averaging.
         can_measure: Whether this peer has a function for measuring the loss.
+        is_non_iid: Whether peers train on different data, so that each tends to measure its own model as the best.
         last_round: The round at which the run ends.
         budget: The token count at which the run ends, if any.
         rollback_donor: Id of the organizer's peer, which serves the weights of the latest rollback.
@@ -87,6 +88,7 @@ class SwarmView:
     budget: int | None = None
     rollback_donor: str = ""
     rejected: frozenset[str] = frozenset()
+    is_non_iid: bool = False
 
     @property
     def candidates(self) -> dict[str, StateSummary]:
@@ -265,7 +267,7 @@ def _compare(view: SwarmView, donor: str, measured: Validation | None) -> Decisi
         return keep("behind", f"the donor is behind and its model is not clearly better: {losses}")
     if measured.loss <= own.validation.loss:
         return Decision("replace", "no-worse", losses, round, age_s)
-    if is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
+    if not view.is_non_iid and is_better(own.validation, measured, CLEAR_MARGIN if view.is_overdue else NOISE_MARGIN):
         advice = "; to use the swarm's model anyway, join with a new --home" if view.is_overdue else ""
         return keep("worse", losses + advice)
     round, age_s = _vote(view, own.validation)

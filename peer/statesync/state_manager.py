@@ -171,6 +171,7 @@ class StateManager:
             best=self.validator.monitor.best,
             is_returning=not self.replica.is_active and not clock.run_is_over,
             can_measure=self.validator.eval_fn is not None,
+            is_non_iid=self.replica.run.exchange.non_iid,
             last_round=clock.amendment.last_round(self.replica.run.rounds),
             budget=clock.budget,
             rollback_donor=order.donor if order else "",

@@ -27,6 +27,7 @@ from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Skip, StateDecision
 from peer.optim.outer import reset_to_anchor
+from peer.replica.round_clock import STALL_S
 from peer.statesync.donors import rank_donors
 from peer.statesync.fetcher import Candidate, StateFetcher
 from peer.statesync.replacement import Decision, RecoveryPolicy
@@ -66,6 +67,9 @@ class StateSync:
     Args:
         suspend_exchanges: Function that returns a context manager for suspending exchanges. Exchanges are suspended
             while the state is being replaced, because open exchanges refer to the old weights.
+
+    Attributes:
+        final_revision: The value of `Replica.revision` after the model of a finished run was adopted, or None.
     """
 
     def __init__(
@@ -79,10 +83,12 @@ class StateSync:
         self._members, self._manager, self._home, self._events = members, manager, home, events
         self._replica, self._run, self._suspend_exchanges = manager.replica, manager.replica.run, suspend_exchanges
         self.fetcher = StateFetcher(members, manager, home, events)
+        self.final_revision: int | None = None
         self._recovery = RecoveryPolicy()
         self._generation = 0
         self._pause_s = FIRST_PAUSE_S
         self._next_s = self._download_s = 0.0
+        self._has_seen_end = False
         # Time until which donors are ignored unless they are most of the swarm.
         self._minority_s = 0.0
         # Use a separate generator so that the training script's global random state is not affected.
@@ -207,6 +213,15 @@ class StateSync:
         """Whether this peer has completed all rounds and no rollback is pending."""
         return self._replica.clock.run_is_over and not self._manager.view().needs_state
 
+    @property
+    def has_missed_end(self) -> bool:
+        """Whether most other peers have completed the run, but this peer has not."""
+        live = self._members.live
+        return 2 * sum(map(self._is_at_end, live)) > len(live) and not self._replica.clock.run_is_over
+
+    def _is_at_end(self, member: Member) -> bool:
+        return self._run.is_over(self._members.amendment, member.round, member.summary.tokens)
+
     async def download_initial_weights(self) -> None:
         """Download a state from another peer because the initial weights are not available locally.
 
@@ -267,6 +282,10 @@ class StateSync:
         States and summaries are requested only if the other peers' records suggest that a donor is available.
         """
         await self._follow_rollback()
+        if self.has_missed_end and not self._has_seen_end:  # The last download cannot wait for the time budget.
+            self._has_seen_end = True
+            self._pause_s = FIRST_PAUSE_S
+            self._next_s = 0.0
         own, live = self._replica.summary, self._extrapolate_members()
         # If two models have different initial weights, up-to-date summaries are needed to determine which model is
         # ahead.
@@ -317,7 +336,8 @@ class StateSync:
             self._minority_s = began_s + (time.monotonic() - began_s) / DOWNLOAD_SHARE
         elif candidate is not None:
             self._download_s = candidate.seconds
-            self._next_s = time.monotonic() + candidate.seconds * (1 / DOWNLOAD_SHARE - 1)
+            if not is_waiting:  # A download before training has not used any training time.
+                self._next_s = time.monotonic() + candidate.seconds * (1 / DOWNLOAD_SHARE - 1)
         return candidate
 
     def _find_donors(self, members: list[Member]) -> dict[str, int]:
@@ -399,11 +419,15 @@ class StateSync:
         await self._members.refresh()
         view = self._manager.view([candidate.donor, *await self._update_summaries([candidate.donor])])
         viewed_s = replica.clock.now()
+        max_wait_s = 2 * replica.clock.step_s + max(STALL_S, self._run.exchange.max_lag * replica.clock.round_s)
 
         def consider(cancelled: Callable[[], bool]) -> Decision:
+            # If the training loop has paused since the download, the state keeps its round and is replaced again.
+            began_s = replica.clock.now()
+            since_s = viewed_s if began_s - viewed_s <= max_wait_s else began_s
             decision = self._manager.consider(candidate.state, donor, view, cancelled, candidate.helpers)
             # On a slow device, the swarm may complete further rounds while this peer evaluates and saves the models.
-            round = self._round_after(decision.round, replica.clock.now() - viewed_s, candidate.donor)
+            round = self._round_after(decision.round, replica.clock.now() - since_s, candidate.donor)
             if decision.action != "keep" and round > decision.round:
                 replica.set_round(round, replica.state.tokens)
             outcome = {
@@ -414,6 +438,8 @@ class StateSync:
             others = f" and {counted(len(candidate.helpers), 'other')}" if candidate.helpers else ""
             detail = f"{outcome} the weights of peer {donor[:8]}{others}: {decision.detail}"
             is_replaced = decision.action == "replace"
+            if is_replaced and self._is_at_end(candidate.donor):
+                self.final_revision = replica.revision
             self._events.write(StateDecision(replica.clock.round, donor, is_replaced, decision.reason, detail))
             return decision
 

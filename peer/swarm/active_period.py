@@ -94,15 +94,23 @@ class ActivePeriod:
 
     async def _follow_swarm(self) -> None:
         """Periodically resolve conflicts over data shards and check whether another peer has a better state."""
+        components = self._components
+        replica = components.replica
         changes = 0
+        turns = replica.queue.turns
         while True:
             await asyncio.sleep(TICK_S)
             if changes < MAX_SHARD_CHANGES and self._resolve_shard_conflict():
                 changes += 1
-            # Skip state sync while training is stalled, because a downloaded state would be outdated before the
-            # training loop could load it.
-            if not self._components.replica.clock.is_stalled:
-                await self._components.sync.poll()
+            is_paused = replica.queue.turns == turns
+            turns = replica.queue.turns
+            # A state that is downloaded during a pause would be outdated before the training loop could load it. The
+            # final model is the exception, and its donors are about to leave.
+            if not is_paused or components.sync.has_missed_end:
+                revision = replica.revision
+                await components.sync.poll()
+                if replica.revision != revision:
+                    components.retry_partners()
 
     def _resolve_shard_conflict(self) -> bool:
         """Move to a free shard if a peer with a lower id reads the same shard, and return whether this peer moved."""
