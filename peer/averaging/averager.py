@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import time
 from collections.abc import Coroutine, Iterator
@@ -35,10 +34,7 @@ The timeout is `IDLE_TIMEOUT_S` + `ROUND_TRIPS` × RTT + 2 × the compute time a
 TICK_S = 0.05
 IDLE_S = 0.25
 
-MAX_FINAL_DIVERGENCE = 0.05
 NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
-
-logger = logging.getLogger(__name__)
 
 
 class Averager(BaseAverager):
@@ -94,15 +90,6 @@ class Averager(BaseAverager):
                     async with asyncio.timeout(left_s):
                         await self._one_ended.wait()
             self.abandon()
-
-    def check_convergence(self) -> None:
-        """Warn if the last exchanges of the final averaging show that the peers still have different models."""
-        if (divergence := self._stats.divergence.median or 0.0) > MAX_FINAL_DIVERGENCE:
-            remedy = "" if self._run.exchange.non_iid else f" {NON_IID_ADVICE}."
-            logger.warning(
-                f"the peers did not end on one model: their weights still differ by about {divergence:.0%}. Allow more "
-                f"bandwidth with --share or --max-upload.{remedy}"
-            )
 
     @property
     def _advice(self) -> str:

@@ -137,6 +137,11 @@ class BaseAverager(ABC):
         return self._stats.counts
 
     @property
+    def divergences(self) -> list[float]:
+        """The divergences of the latest exchanges, oldest first."""
+        return list(self._stats.divergences)
+
+    @property
     def trust(self) -> PartnerTrust:
         """The trust in each partner."""
         return self._stats.trust
@@ -172,7 +177,7 @@ class BaseAverager(ABC):
     def _interval_s(self) -> float:
         """Minimum time between two offers. A peer also answers offers, so it takes part in twice as many exchanges."""
         clock = self._replica.clock
-        cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not clock.run_is_over else 0.0
+        cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not clock.is_done else 0.0
         round_s = clock.round_s or FIRST_ROUND_S
         exchange_s = max(round_s / max(1, self._run.exchange.per_round), cpu_s / CPU_SHARE, MIN_EXCHANGE_S)
         return 2 * exchange_s
@@ -201,7 +206,9 @@ class BaseAverager(ABC):
         """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""
         unit, live = self._run.unit, self._members.live
         speeds = [each.claims.tokens_per_s for each in live if each.claims.tokens_per_s]
-        if speeds and (own := self._replica.claims.tokens_per_s) and not self._run.exchange.equal_weights:
+        clock = self._replica.clock
+        # Unlike the claimed speed, the speed of a typical step does not depend on pauses of the training loop.
+        if speeds and clock.is_speed_known and (own := clock.work_per_s) and not self._run.exchange.equal_weights:
             typical = median_low(speeds)
             detail = (
                 f"this peer is too slow to contribute ({own:.3g} {unit}/s, compared with a median of {typical:.3g}); "

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
 
-from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
+from peer.averaging.divergence import ALARM_ON, WINDOW, DivergenceMonitor
 from peer.averaging.exchange import Exchange
 from peer.averaging.partners import OFFENSES_UNTIL_BAN, PeerScores
 from peer.averaging.trust import PartnerTrust
@@ -61,6 +61,7 @@ class ExchangeStats:
         self.trust = PartnerTrust()
         self._log, self.now = events.write if events else lambda _: None, now
         self.divergence = DivergenceMonitor()
+        self.divergences: deque[float] = deque(maxlen=WINDOW)
         self._no_partner = ""
         self._alarms: set[str] = set()
         self._reported: dict[str, str] = {}
@@ -73,6 +74,7 @@ class ExchangeStats:
         self.scores.reset_failures(exchange.partner)
         self._no_partner = ""
         self._log(exchange)
+        self.divergences.append(exchange.divergence or 0.0)
         if self.divergence.add(None if is_light else exchange.divergence):
             warning, divergence = self.divergence.warning, self.divergence.median or 0.0
             detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"

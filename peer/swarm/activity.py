@@ -92,7 +92,7 @@ class ActivityReporter:
         replica = components.replica
         if phase is Phase.PAUSED or replica.weights_status == "missing":
             return "syncing"
-        if replica.clock.run_is_over:
+        if replica.clock.is_done:
             return "serving" if replica.is_final else "finishing"
         if phase is Phase.SYNCING:
             return "syncing"

@@ -22,6 +22,7 @@ from peer.statesync.state_manager import StateManager
 from peer.statesync.sync import StateSync
 from peer.swarm.context import NodeContext
 from peer.swarm.request_server import RequestServer
+from peer.swarm.verdict import Verdict
 from peer.system.profiling import profiled
 
 
@@ -32,6 +33,9 @@ class Components:
         context: The parts of the node that do not need a replica.
         validator: The validator that holds the replica.
         capture: Function that returns the complete state for a checkpoint.
+
+    Attributes:
+        verdict: The result of the final averaging, or None if there has been none.
     """
 
     def __init__(self, context: NodeContext, validator: Validator, capture: Callable[[], State]) -> None:
@@ -51,6 +55,7 @@ class Components:
         self.state_server = StateServer(replica, members, context.home.path)
         self.sync = StateSync(members, self.manager, home, events, self.averager.suspend)
         self.requests = RequestServer(members, context.run_config, self.averager, self.state_server, self._check_active)
+        self.verdict: Verdict | None = None
 
     @property
     def awaited_peers(self) -> int:
@@ -74,6 +79,13 @@ class Components:
     def observe_swarm(self) -> None:
         """Update the replica's estimate of the other peers' work."""
         self.averager.observe_swarm(self.members.count)
+
+    def retry_partners(self) -> None:
+        """End the backoff from partners that have not misbehaved, because the reasons for their refusals are gone."""
+        scores = self.averager.scores
+        for member in self.members.live:
+            if not scores.backoff(member.peer_id).offenses:
+                scores.reset_failures(member.peer_id)
 
     def apply_amendment(self) -> None:
         """Apply the latest amendment and log an event if anything has changed."""

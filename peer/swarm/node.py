@@ -42,6 +42,7 @@ from peer.swarm.availability import Availability, GpuYieldPolicy
 from peer.swarm.components import Components
 from peer.swarm.config import SwarmConfig
 from peer.swarm.context import NodeContext
+from peer.swarm.final_averaging import recall_verdict
 from peer.swarm.gate import Gate, run_until
 from peer.swarm.joining import find_final_round, join_swarm, start_event
 from peer.swarm.life_cycle import LifeCycle, Phase, Trigger
@@ -113,6 +114,18 @@ class Node:
         """Whether the peer has left the swarm. Once it has left, further training steps are ignored."""
         return self._closing.is_set() or self._main.done()
 
+    @property
+    def has_trained(self) -> bool:
+        """Whether this process has taken a step."""
+        return self.components is not None and self.components.replica.clock.step_s > 0
+
+    @property
+    def is_one_model(self) -> bool:
+        """See `Swarm.is_one_model`."""
+        if self.components is not None and self.components.verdict is not None:
+            return self.components.verdict.is_one_model
+        return self.is_run_over
+
     def stop(self) -> None:
         """Ask the peer to leave the swarm. This method can be called from any thread."""
         self.context.call_soon(self._gate.stop)
@@ -160,6 +173,15 @@ class Node:
         if self._main.done() and not self._closing.is_set():
             self._main.result()
 
+    def finish(self) -> None:
+        """End training, and block until the peer has taken part in the final averaging and left the swarm.
+
+        Any exception raised by the node is re-raised here.
+        """
+        if self.components is not None and not self.has_left:
+            self.components.replica.clock.has_loop_ended = True
+            self.wait_for_turn(self.components)
+
     def wait_for_link(self) -> JoinLink:
         """Return the join link. If the network is about to start, block until this peer's address is known."""
         self._wait_until(lambda: self.phase not in (Phase.WAITING, Phase.CONNECTING))
@@ -201,7 +223,7 @@ class Node:
 
     def _may_train(self, components: Components) -> bool:
         replica = components.replica
-        has_rounds_left = replica.clock.round < min(replica.clock.rounds, self._last_round)
+        has_rounds_left = not replica.clock.is_done and replica.clock.round < self._last_round
         is_ready = replica.weights_status != "missing" and not (replica.is_final or components.awaited_peers)
         return self.phase is Phase.ACTIVE and has_rounds_left and is_ready
 
@@ -258,6 +280,7 @@ class Node:
         if (how := await join_swarm(components, self._spawn)) is None:
             return self._stop_early()
         if how == "over":
+            await recall_verdict(components)
             self._advance(Trigger.RUN_OVER)
             return _already_finished(components.replica.clock.expected_rounds)
         if self.context.config.rounds:
@@ -271,6 +294,7 @@ class Node:
             self._advance(Trigger.STOP)
         else:
             await components.sync.load_checkpoint()
+            await recall_verdict(components)
             self._advance(Trigger.DONE)
         return _already_finished(final_round)
 
@@ -321,6 +345,8 @@ class Node:
             return Trigger.ROUND_LIMIT
         if stopping.is_set():
             return Trigger.STOP
+        if replica.clock.has_loop_ended:
+            return Trigger.ROUND_LIMIT
         return Trigger.DONE if self._gate.refusal is None else Trigger.UNAVAILABLE
 
     async def _pause(self, components: Components) -> Trigger:

@@ -12,7 +12,7 @@ import logging
 
 from peer.monitoring.events import Alarm
 from peer.swarm.components import Components
-from peer.swarm.final_averaging import run_final_averaging
+from peer.swarm.final_averaging import FinalAveraging
 from peer.system.progress import activity
 from peer.units import counted
 
@@ -33,16 +33,17 @@ async def supervise_training(components: Components, last_round: int, has_traine
     replica = components.replica
     clock = replica.clock
     while replica.weights_status != "missing":
-        if clock.run_is_over and has_trained:
+        if clock.is_done and has_trained:
             has_trained = False
             await _end_run(components)
-        elif clock.round >= last_round:
+        elif clock.round >= last_round or clock.has_loop_ended:
             return
         elif missing := components.awaited_peers:
             await _wait_for_peers(components, missing)
         elif not clock.run_is_over:
             has_trained = True
             replica.is_final = False
+            components.verdict = None
             await asyncio.sleep(POLL_S)
         elif components.context.config.serve or not components.sync.has_finished:
             # `has_finished` is False while the peer is waiting to download the weights for a rollback.
@@ -73,8 +74,8 @@ async def _wait_for_peers(components: Components, missing: int) -> None:
 async def _end_run(components: Components) -> None:
     """Run the final averaging, then measure the validation loss."""
     replica = components.replica
-    if replica.run.exchange.per_round and components.members.live:
-        await run_final_averaging(components)
+    if replica.run.exchange.per_round:
+        await FinalAveraging(components).run()
     if await replica.queue.run(lambda _: replica.check_finite()):
         await replica.queue.run(lambda cancelled: components.manager.validate(cancelled=cancelled))
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from threading import Thread
 from typing import Any, Self
 
 import torch
@@ -35,6 +36,9 @@ from peer.units import counted
 
 CLOSE_TIMEOUT_S = 30.0
 
+_OPEN: dict[Swarm, int] = {}
+"""The swarms that are open outside of a ``with`` block, and the id of the process that has opened each."""
+
 logger = logging.getLogger(__name__)
 
 
@@ -43,10 +47,12 @@ class Swarm:
 
     The swarm handles peer discovery, NAT traversal, averaging, state downloads and checkpoints.
 
-    Use this class as a context manager, and create one `Optimizer` inside the block. A checkpoint is saved when the
-    block exits, even if it is interrupted by an exception or Ctrl-C. A regular ``with`` statement runs networking in a
-    background thread and also works in notebooks. An ``async with`` statement runs networking on the current event
-    loop, so the optimizer must be created and used in another thread.
+    Pass the swarm to one `Optimizer`, which opens it, and call `Optimizer.finish` after the training loop.
+    Alternatively, use the swarm as a context manager. If the block trains and exits without an exception or a call to
+    `stop`, it ends like `Optimizer.finish`. A checkpoint is always saved, even after an exception or Ctrl-C.
+
+    Networking runs in a background thread, which also works in notebooks. An ``async with`` statement runs it on the
+    current event loop instead. The optimizer must then be created, used and finished in another thread.
 
     Args:
         run: The definition of a run to start, or the join link of a run to join.
@@ -65,7 +71,7 @@ class Swarm:
 
     Raises:
         PeerError: If a setting is invalid, or if the home directory is in use or belongs to another run. The directory
-            is checked when the block is entered.
+            is checked when the swarm is opened.
 
     Example:
         ```python
@@ -99,6 +105,8 @@ class Swarm:
         self._resources = ExitStack()
         self._organize = organize
         self._is_stopped = False
+        self._background: ExitStack | None = None
+        self._is_scoped = False
         self.info = TaskInfo()
 
     @property
@@ -127,6 +135,15 @@ class Swarm:
         return self.node.is_run_over
 
     @property
+    def is_one_model(self) -> bool:
+        """Whether training has ended, and this peer's model is that of the swarm.
+
+        It is False while the peer is training, if the peer was stopped, and if the final averaging failed to confirm
+        that the peers have the same model. In the last case, a warning gives the reason.
+        """
+        return self.node.is_one_model
+
+    @property
     def end(self) -> Stop | None:
         """The `Stop` event that records the final round and why the peer left, or None if it has not left yet."""
         return self.node.end
@@ -135,7 +152,7 @@ class Swarm:
     def node(self) -> Node:
         """The underlying `Node`, which is not part of the stable API."""
         if self._node is None:
-            raise ConfigError("the swarm is not open; use it as: with peer.Swarm(...) as swarm")
+            raise ConfigError("the swarm is not open; create its peer.Optimizer or call swarm.open() first")
         return self._node
 
     def stop(self) -> None:
@@ -164,21 +181,93 @@ class Swarm:
         """Wait until the peer starts shutting down. Use this method inside an ``async with`` block."""
         await self.node.context.gate.stopping.wait()
 
+    def open(self) -> Self:
+        """Open the swarm without a ``with`` block, for example to read `run` before building the model.
+
+        This method does nothing if the swarm has been opened before. `Optimizer.finish` and `close` close the swarm,
+        and so does the end of the program.
+        """
+        if self._node is None:
+            self._start()
+            # Functions that are registered with `atexit` run after the thread pools of the event loop have shut down.
+            threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]
+            _OPEN[self] = os.getpid()
+        return self
+
+    def finish(self) -> bool:
+        """See `Optimizer.finish`."""
+        if self._is_scoped:
+            self.node.finish()
+        else:
+            self._finish_and_close()
+        return self.is_one_model
+
+    def abort(self, error: BaseException) -> None:
+        """Close the swarm after an error, unless a ``with`` block is going to."""
+        if not self._is_scoped:
+            self.close(error)
+
+    def close(self, error: BaseException | None = None) -> None:
+        """Save a checkpoint and leave the swarm at once, without a final averaging. Repeated calls have no effect.
+
+        Args:
+            error: The exception that has ended training, if any. It is recorded in the event log.
+        """
+        background = self._background
+        self._background = None
+        _OPEN.pop(self, None)
+        if background is not None:
+            with defer_interrupt(), background:
+                if isinstance(error, KeyboardInterrupt):
+                    logger.info("saving and leaving the swarm; press Ctrl-C twice more to exit immediately")
+                self._close(error)
+
     def __enter__(self) -> Self:
-        with ExitStack() as stack:
-            stack.enter_context(_default_logging())
-            loop = stack.enter_context(_background_loop())
-            asyncio.run_coroutine_threadsafe(self.__aenter__(), loop).result()
-            self._background = stack.pop_all()
+        self._start()
+        self._is_scoped = True
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        with defer_interrupt(), self._background:
-            if isinstance(error, KeyboardInterrupt):
-                logger.info("saving and leaving the swarm; press Ctrl-C twice more to exit immediately")
-            self._close(error)
+        if error is None and self._awaits_finish:
+            self._finish_and_close()
+        else:
+            self.close(error)
+
+    @property
+    def _awaits_finish(self) -> bool:
+        return self.node.has_trained and not (self._is_stopped or self.node.has_left)
+
+    def _start(self) -> None:
+        with ExitStack() as stack:
+            stack.enter_context(_default_logging())
+            loop = stack.enter_context(_background_loop())
+            asyncio.run_coroutine_threadsafe(self._open_node(), loop).result()
+            self._background = stack.pop_all()
+
+    def _leave_at_exit(self) -> None:
+        error = getattr(sys, "last_value", None)  # the uncaught exception, if any
+        if error is None and self._awaits_finish and self.node.context.members.live:
+            logger.warning(
+                "the script has ended before the final averaging, so a model that it has saved differs from those of "
+                "the other peers; call opt.finish() after the training loop"
+            )
+            self._finish_and_close()
+        self.close(error)
+
+    def _finish_and_close(self) -> None:
+        try:
+            self.node.finish()
+        except BaseException as error:
+            self.close(error)
+            raise
+        self.close()
 
     async def __aenter__(self) -> Self:
+        await self._open_node()
+        self._is_scoped = True
+        return self
+
+    async def _open_node(self) -> None:
         if self._node is not None:
             raise ConfigError("a swarm can be opened only once; create a new peer.Swarm")
         config, home = self._config, self._home
@@ -200,7 +289,6 @@ class Swarm:
         except BaseException as error:
             await self.__aexit__(None, error, None)
             raise
-        return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         await run_in_thread("closing", lambda: self._close(error))
@@ -228,6 +316,12 @@ class Swarm:
         return run
 
 
+def _close_at_exit() -> None:
+    for swarm, pid in list(_OPEN.items()):
+        if pid == os.getpid():  # The workers of a data loader inherit this function.
+            swarm._leave_at_exit()
+
+
 @contextmanager
 def _background_loop() -> Iterator[asyncio.AbstractEventLoop]:
     """Run an event loop in a thread. On exit, the loop's remaining tasks are cancelled and awaited."""
@@ -237,7 +331,7 @@ def _background_loop() -> Iterator[asyncio.AbstractEventLoop]:
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
             runner.run(done.wait())
 
-    thread = Thread(target=run, name="swarm", daemon=True)
+    thread = threading.Thread(target=run, name="swarm", daemon=True)
     thread.start()
     try:
         yield loop

@@ -109,7 +109,7 @@ def test_peer_too_slow_to_contribute_is_warned_after_its_first_round(link: Link,
     own, other = gossip.nodes.values()
     own._stats._log = log.append
     gossip.records[other.peer_id] = replace(other.record, claims=Claims(tokens_per_s=world.run.tokens_per_step))
-    while not own.peer.state.round:
+    while not own.peer.state.round or own.peer.state.step < 2:  # A long first step may have been a pause.
         world.now_s = own.step_end_s
         world.compute_gradients([own.peer])
         own.end_step()
