@@ -10,8 +10,9 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from peer.core.state import State, hash_model, state_of
+from peer.core.state import State, Tensors, all_finite, copy_tensors, hash_model, state_of
 from peer.errors import ConfigError
+from peer.replica.model_checks import check_supported, check_unchanged, make_contiguous
 from peer.replica.replica import Offload, Replica
 from peer.replica.validator import EvalFn, Validator, in_eval_mode
 from peer.storage import checkpoint
@@ -22,6 +23,9 @@ from peer.system.signals import defer_interrupt
 logger = logging.getLogger(__name__)
 
 _GROUPS, _MODULES = "peer.param_groups", "peer.module_extra_state"
+
+MAX_SKIPPED_STEPS = 100
+"""Number of consecutive steps with non-finite gradients that a GradScaler may skip before training fails."""
 
 
 class Stateful(Protocol):
@@ -46,6 +50,7 @@ class Progress:
         rounds: Maximum number of rounds in the run.
         fraction: Completed fraction of the current round, from 0 to 1.
         steps: Number of inner steps taken in the current round.
+        total_steps: Number of inner steps that this peer has taken in the run, including those before a restart.
         round_s: Duration of a round in seconds.
         step_s: Typical duration of an inner step in seconds, or 0 before the first step.
         work: Estimated total work done by all peers since the run began.
@@ -62,6 +67,7 @@ class Progress:
     rounds: int
     fraction: float
     steps: int
+    total_steps: int
     round_s: float
     step_s: float
     work: int
@@ -78,13 +84,13 @@ class Optimizer(torch.optim.Optimizer):
 
     The constructor blocks until the initial state has been loaded from a local checkpoint or downloaded from another
     peer. The first peer of a new run keeps its current weights. After construction, the model is modified only during
-    calls to `step` and `poll`, and when the swarm is closed.
+    calls to `step`, `poll` and `finish`, and when the swarm is closed.
 
     Args:
-        swarm: An open swarm that is not yet attached to an optimizer.
-        model: The model to train, which must already be on its target device. Trainable parameters must be contiguous
-            float32 tensors. Use autocast for mixed precision. The trainable parameters and the running statistics of
-            normalization layers are averaged across peers.
+        swarm: A swarm that is not yet attached to an optimizer. It is opened if necessary.
+        model: The model to train, which must already be on its target device. Trainable parameters must be float32
+            tensors. Use autocast for mixed precision. The trainable parameters and the running statistics of
+            normalization layers are averaged across peers, and are converted to the contiguous memory format.
         optimizer: The optimizer to wrap. The wrapper shares its parameter groups and state instead of copying them.
         eval_fn: A function that returns the model's validation loss, or yields one loss per batch. It is called in eval
             mode with gradients disabled. If provided, it is used to select the best checkpoint, and to
@@ -108,10 +114,11 @@ class Optimizer(torch.optim.Optimizer):
             loss.backward()
             opt.step(loss=loss)
             opt.zero_grad()
+        opt.finish()
         ```
     """
 
-    _step_supports_amp_scaling = True  # This flag makes a GradScaler call `step` even if the gradients are not finite.
+    _step_supports_amp_scaling = False  # A GradScaler unscales the gradients itself, even for a fused optimizer.
 
     def __init__(
         self,
@@ -123,11 +130,19 @@ class Optimizer(torch.optim.Optimizer):
         offload: bool | Offload = False,
         share_frozen: bool = True,
     ) -> None:
-        _check_supported(model, optimizer)
-        self._model, self._inner, self._node = model, optimizer, swarm.node
+        check_supported(model, optimizer)
+        make_contiguous(model, optimizer)
+        self._model = model
+        self._inner = optimizer
+        self._swarm = swarm.open()
+        self._node = swarm.node
         self._initial_groups = [dict(group) for group in optimizer.param_groups]
         self._registered: dict[str, Stateful] = {}
         self._has_warned = False
+        self._recorded_losses: list[Tensor | float] = []
+        self._recorded_work: int | None = None
+        self._cleared = (0, 0)  # a step, and the number of calls to `zero_grad` since that step
+        self._final_tensors: Tensors | None = None
         state = state_of(model, share_frozen)
         state.init_hash = hash_model(state)
         if isinstance(offload, bool):
@@ -137,26 +152,36 @@ class Optimizer(torch.optim.Optimizer):
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
         log = self._node.context.events.write
         validator = Validator(replica, eval_fn, log, lambda: in_eval_mode(model), swarm.home)
-        self._components = self._node.attach(validator, self._capture_state)
+        try:
+            self._components = self._node.attach(validator, self._capture_state)
+        except BaseException as error:
+            swarm.abort(error)
+            raise
         self._restore_groups()
         if _MODULES in state.extra:
             model.load_state_dict(state.extra[_MODULES], strict=False)
+        self._has_late_schedule = state.tokens > 0  # until the script shows that its schedule does not start over
+        self._first_lrs: list[float] | None = None
+        self.poll()
+        if swarm.is_run_over:
+            logger.info("the run is already over, so there is nothing to train; a new run needs a new home")
 
     @profiled("step")
     def step(
-        self, closure: Callable[[], Any] | None = None, *, loss: Tensor | float | None = None, work: int = 1
+        self, closure: Callable[[], Any] | None = None, *, loss: Tensor | float | None = None, work: int | None = None
     ) -> Any:
         """Perform an inner optimization step and apply the deltas received from other peers.
 
         This method also performs an outer step and saves a checkpoint whenever they are due.
 
         This method never waits for another peer during training. However, it does block while this peer is paused and
-        during the final averaging after the last round. Once `finished` is True, this method is a no-op.
+        during the final averaging after the last round. Once `finished` is True, it no longer trains the model.
 
         Args:
             closure: An optional closure that is passed to the wrapped optimizer.
             loss: Training loss of the batch. The loss is shown by `peer status` and used to detect divergence.
-            work: Batch size, in the unit given by `Run.unit`. Required if peers use different batch sizes.
+            work: Batch size, in the unit given by `Run.unit`. Required if peers use different batch sizes. Defaults
+                to 1.
 
         Returns:
             The result of the wrapped optimizer's step.
@@ -164,18 +189,16 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed, for example because training keeps diverging.
         """
-        if not (closure is None or callable(closure)) or work < 0:
+        if not (closure is None or callable(closure)) or (work or 0) < 0:
             raise ConfigError("step() expects a callable closure and work >= 0; pass the loss as step(loss=loss)")
-        replica, result = self._replica, None
+        loss, work = self._take_recorded(loss, work)
+        replica = self._replica
         with replica.queue.owner:
-            if self.finished:
-                self._warn_of_ignored_step()
-            elif replica.clock.run_is_over:  # An amendment has ended the run since the last step.
-                pass
-            elif self._unscale_gradients():
-                result = replica.step(closure, loss, int(work))
+            if self.finished or replica.clock.is_done:  # An amendment may have ended the run since the last step.
+                result = self._ignore_step(closure)
             else:
-                replica.count_step(loss, int(work))
+                self._check_script()
+                result = replica.step(closure, loss, work)
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
                     self._check_unchanged()
@@ -200,6 +223,32 @@ class Optimizer(torch.optim.Optimizer):
             PeerError: If the peer has failed.
         """
         self._node.wait_for_turn(self._components)
+        if self._final_tensors is None and self._node.end is not None:
+            self._keep_final_tensors()
+
+    def finish(self) -> bool:
+        """End training with the final averaging, save a checkpoint, and leave the swarm.
+
+        Call this method after the training loop and before using the model. If the loop has ended before the run, this
+        peer follows the swarm's model until the other peers have finished too. To leave at once, call `Swarm.close`.
+
+        Returns:
+            `Swarm.is_one_model`. If the peers have not ended on one model, a warning also gives the reason.
+
+        Raises:
+            PeerError: If the peer has failed.
+        """
+        return self._swarm.finish()
+
+    def record(self, loss: Tensor | float | None = None, work: int | None = None) -> None:
+        """Provide the arguments of the next `step`, if a wrapper such as accelerate's calls it without arguments.
+
+        With gradient accumulation, call this method for each batch. The losses are averaged, and the work is summed.
+        """
+        if loss is not None:
+            self._recorded_losses.append(loss.detach().mean() if isinstance(loss, Tensor) else loss)
+        if work is not None:
+            self._recorded_work = work + (self._recorded_work or 0)
 
     def register_state(self, name: str, stateful: Stateful) -> None:
         """Register an object to be saved in this peer's checkpoints.
@@ -218,6 +267,7 @@ class Optimizer(torch.optim.Optimizer):
             if name in (saved := self._replica.state.extra):
                 stateful.load_state_dict(saved[name])
                 if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler):
+                    self._has_late_schedule = False
                     # Restore the parameter groups, which were reset by the scheduler's constructor.
                     self._restore_groups()
                     for group, lr in zip(stateful.optimizer.param_groups, stateful.get_last_lr(), strict=True):
@@ -237,11 +287,22 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def shard(self) -> int:
-        """Index of the data shard that this peer should read, in ``range(Run.shards)``.
+        """Index of the data shard that this peer should read, in ``range(Run.shards)``. It is not a rank.
 
-        The index can change during training if another peer is reading the same shard.
+        Use it as a seed, or use `peer.ShardSampler`. The index can change during training if another peer is reading
+        the same shard.
         """
         return self._replica.state.shard
+
+    @property
+    def completed(self) -> float:
+        """The completed fraction of the run, from 0 to 1. All peers agree on it, so it can drive a schedule."""
+        self._has_late_schedule = False
+        clock = self._replica.clock
+        if clock.run_is_over:
+            return 1.0
+        by_work = self._replica.state.tokens / clock.budget if clock.budget else 0.0
+        return min(1.0, max(by_work, (clock.round + clock.fraction) / clock.rounds))
 
     @property
     def progress(self) -> Progress:
@@ -253,6 +314,7 @@ class Optimizer(torch.optim.Optimizer):
             rounds=clock.rounds,
             fraction=clock.fraction,
             steps=clock.steps,
+            total_steps=self._replica.state.step,
             round_s=clock.round_s,
             step_s=clock.step_s,
             work=self._replica.state.tokens,
@@ -270,8 +332,29 @@ class Optimizer(torch.optim.Optimizer):
         """Forward `param_groups`, `state`, `defaults`, hooks and any other attribute to the wrapped optimizer."""
         return getattr(vars(self).get("_inner"), name)
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in ("param_groups", "state", "defaults"):
+            setattr(self._inner, name, value)
+        else:
+            super().__setattr__(name, value)
+
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Reset the gradients."""
+        """Reset the gradients.
+
+        Raises:
+            PeerError: If a GradScaler keeps skipping `step`, in which case the run would never end.
+        """
+        state = self._replica.state
+        step, count = self._cleared
+        count = count + 1 if step == state.step else 0
+        self._cleared = state.step, count
+        if count >= MAX_SKIPPED_STEPS and not self.finished:
+            gradients = {name: each.grad for name, each in state.weights.items() if each.grad is not None}
+            if not all_finite(gradients):
+                raise ConfigError(
+                    f"the last {count} steps were skipped because their gradients were not finite; check the data, "
+                    "use bfloat16 instead of float16, or lower the learning rate"
+                )
         self._inner.zero_grad(set_to_none)
 
     def state_dict(self) -> dict[str, Any]:
@@ -290,21 +373,54 @@ class Optimizer(torch.optim.Optimizer):
         """Add a parameter group. The parameters must have been trainable when this optimizer was created."""
         self._check_unchanged()
         self._inner.add_param_group(param_group)
-        _check_supported(self._model, self._inner)
+        check_supported(self._model, self._inner)
 
     # ------------------------------------------------------------------
 
-    def _unscale_gradients(self) -> bool:
-        """Unscale the gradients on behalf of a GradScaler.
+    def _take_recorded(self, loss: Tensor | float | None, work: int | None) -> tuple[Tensor | float | None, int]:
+        """Return the arguments of `step`, with the values from `record` as defaults."""
+        if loss is None and self._recorded_losses:
+            loss = sum(self._recorded_losses) / len(self._recorded_losses)
+        if work is None:
+            work = 1 if self._recorded_work is None else self._recorded_work
+        self._recorded_losses.clear()
+        self._recorded_work = None
+        return loss, int(work)
 
-        Returns:
-            False if the step must be skipped because the gradients are not finite, True otherwise.
-        """
-        if (scale := vars(self).get("grad_scale")) is not None:
-            for parameter in (each for group in self.param_groups for each in group["params"]):
-                if parameter.grad is not None:
-                    parameter.grad.div_(scale)
-        return not vars(self).get("found_inf")
+    def _check_script(self) -> None:
+        """Check what the script has done since the constructor, and whether its schedule has started over."""
+        if self._first_lrs is None:
+            self._check_unchanged()
+            self._first_lrs = self._read_lrs()
+        elif self._has_late_schedule and self._read_lrs()[: len(self._first_lrs)] != self._first_lrs:
+            self._has_late_schedule = False
+            logger.warning(
+                "this script changes the learning rate itself, but it was started in the middle of the run. A schedule "
+                "that counts its own steps has started over; wrap it in peer.Scheduler, or compute the learning rate "
+                "from opt.completed"
+            )
+
+    def _read_lrs(self) -> list[float]:
+        return [float(group.get("lr") or 0.0) for group in self.param_groups]
+
+    def _keep_final_tensors(self) -> None:
+        """Copy the averaged tensors that the script changes by itself, through a forward pass or another optimizer."""
+        wrapped = {each for group in self.param_groups for each in group["params"]}
+        weights = self._replica.state.weights
+        self._final_tensors = {
+            name: each.detach().to("cpu", copy=True) for name, each in weights.items() if each not in wrapped
+        }
+
+    def _ignore_step(self, closure: Callable[[], Any] | None) -> Any:
+        """Evaluate the closure, as frameworks require, but keep the final model."""
+        with torch.enable_grad():
+            result = None if closure is None else closure()
+        if self._final_tensors is not None:
+            copy_tensors(self._replica.state.weights, self._final_tensors)
+            if not self._has_warned:
+                logger.warning("this peer has left the swarm, so step() has no effect; stop once `finished` is True")
+            self._has_warned = True
+        return result
 
     def _capture_state(self) -> State:
         """Return the complete checkpoint state, without copying tensors."""
@@ -343,50 +459,6 @@ class Optimizer(torch.optim.Optimizer):
                 group.update(changes)
 
     def _check_unchanged(self) -> None:
-        for name, weight in state_of(self._model).weights.items():
-            if weight is not self._replica.state.weights.get(name) or weight.device != self._replica.device:
-                raise ConfigError(
-                    f"'{name}' was added, unfrozen or moved after peer.Optimizer was created, so it is not averaged; "
-                    "make this change before creating the optimizer, and use a learning rate of 0 to delay training"
-                )
-
-    def _warn_of_ignored_step(self) -> None:
-        if not self._has_warned and self._node.end is not None:
-            logger.warning("this peer has left the swarm, so step() has no effect; stop once `finished` is True")
-        self._has_warned = True
-
-
-def _check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Raise `ConfigError` if the model or the optimizer is not supported."""
-    if not isinstance(model, nn.Module) or not isinstance(optimizer, torch.optim.Optimizer):
-        raise ConfigError("peer.Optimizer expects a Swarm, an nn.Module and a torch.optim.Optimizer, in that order")
-    classes = {base.__name__ for module in model.modules() for base in type(module).__mro__}
-    if wrappers := classes & {"DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}:
-        raise ConfigError(
-            f"{min(wrappers)} is not supported because only one rank would be updated; run one peer per GPU instead"
-        )
-    if any(nn.parameter.is_lazy(each) or each.is_meta for each in model.parameters()):
-        raise ConfigError("the model has uninitialized parameters; materialize them, or run one forward pass first")
-    state, known = state_of(model), set(model.parameters())
-    if not any(each.requires_grad for each in known):
-        raise ConfigError("the model has no trainable parameters; set requires_grad on at least one")
-    if any(each not in known for group in optimizer.param_groups for each in group["params"]):
-        raise ConfigError("the optimizer has parameters outside the model; put all modules in an nn.ModuleList")
-    if len({each.device for each in state.weights.values()}) > 1:
-        raise ConfigError("the trainable parameters are on several devices; move them to a single device")
-    for name, weight in state.weights.items():
-        if type(weight.detach()) is not type(torch.empty(0, device=weight.device)) or weight.layout != torch.strided:
-            raise ConfigError(f"'{name}' is sharded, sparse or quantized and cannot be averaged; freeze this parameter")
-        if weight.dtype != torch.float32:
-            raise ConfigError(f"'{name}' must be float32, but got {weight.dtype}; use model.float() and autocast")
-        if not weight.is_contiguous():
-            raise ConfigError(f"'{name}' is not contiguous; use model.to(memory_format=torch.contiguous_format)")
-    for name, buffer in state.buffers.items():
-        if not _survives_float32(buffer):
-            raise ConfigError(f"buffer '{name}' cannot be sent as float32; register it with persistent=False")
-
-
-def _survives_float32(buffer: Tensor) -> bool:
-    if buffer.is_complex() or buffer.layout != torch.strided:
-        return False
-    return not buffer.isnan().any() if buffer.is_floating_point() else torch.equal(buffer.float().long(), buffer.long())
+        check_unchanged(self._model, self._replica.state.weights, self._replica.device)
+        with self._replica.lock.for_update():
+            make_contiguous(self._model, self._inner)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,12 +17,13 @@ from torch.testing import assert_close
 
 import peer
 from peer.monitoring.status import read_status
+from peer.replica.weights_view import WeightsView
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.markdown import rows
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.small_cnn import batch_loss, small_cnn
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 
 RUN = peer.Run("plain", rounds=4, inner_steps=3)
 STEPS = 12
@@ -184,7 +186,6 @@ def sharded() -> Any:
     [
         (sharded, "FSDP"),
         (lambda: small_cnn().bfloat16(), "bfloat16"),
-        (lambda: nn.utils.convert_conv2d_weight_memory_format(small_cnn(), torch.channels_last), "contiguous"),
         (lambda: nn.LazyLinear(2), "uninitialized"),
         (lambda: small_cnn().requires_grad_(False), "no trainable"),
     ],
@@ -261,3 +262,50 @@ def test_ctrl_c_during_shutdown_does_not_skip_the_checkpoint(tmp_path: Path) -> 
         train(model := small_cnn(), peer.Optimizer(swarm, model, optim.AdamW(model.parameters())), range(2))
     signal.signal(signal.SIGINT, previous)
     assert checkpoint.select(tmp_path, "latest").step == 2
+
+
+@pytest.mark.parametrize("is_converted_later", [False, True])
+def test_channels_last_trains_like_a_plain_loop(tmp_path: Path, is_converted_later: bool) -> None:
+    convert = partial(nn.utils.convert_conv2d_weight_memory_format, memory_format=torch.channels_last)
+    model = small_cnn() if is_converted_later else convert(small_cnn())
+    with open_swarm(tmp_path) as swarm:
+        opt = peer.Optimizer(swarm, model, optim.AdamW(model.parameters()))
+        train(convert(model) if is_converted_later else model, opt, range(STEPS))
+    assert_close(model.state_dict(), plainly_trained())
+
+
+def test_a_conversion_to_bfloat16_is_refused_at_the_first_step(tmp_path: Path) -> None:
+    with open_swarm(tmp_path) as swarm:
+        opt = peer.Optimizer(swarm, model := small_cnn(), optim.SGD(model.parameters()))
+        model.bfloat16()
+        with pytest.raises(peer.PeerError, match="autocast"):
+            opt.step()
+
+
+def test_a_grad_scaler_that_skips_every_step_does_not_loop_forever(tmp_path: Path) -> None:
+    scaler = torch.amp.GradScaler("cpu")
+    with pytest.raises(peer.PeerError, match="skipped"), open_swarm(tmp_path) as swarm:  # noqa: PT012
+        opt = peer.Optimizer(swarm, model := nn.Linear(1, 1), optim.SGD(model.parameters()))
+        for _ in range(1000):
+            torch.autograd.backward(scaler.scale(model(torch.ones(1)) * torch.nan))
+            scaler.step(opt)
+            scaler.update()
+            opt.zero_grad()
+
+
+def test_exchanges_can_read_the_weights_while_a_closure_runs(tmp_path: Path) -> None:
+    with open_swarm(tmp_path) as swarm, ThreadPoolExecutor(1) as other_thread:
+        opt = peer.Optimizer(swarm, model := small_cnn(), optim.SGD(model.parameters()))
+        view = WeightsView(opt._replica.state, opt._replica.lock)
+        assert opt.step(lambda: other_thread.submit(view.norm).result(DEADLINE_S)) > 0
+
+
+def test_recorded_losses_are_averaged_and_recorded_work_is_summed(tmp_path: Path) -> None:
+    records = list[Any]()
+    with open_swarm(tmp_path, on_event=records.append) as swarm:
+        opt = peer.Optimizer(swarm, model := small_cnn(), optim.SGD(model.parameters()))
+        for _ in range(3):
+            opt.record(torch.tensor(1.0), work=5)
+            opt.record(2.0, work=2)
+            opt.step()
+    assert [(each["loss"], each["tokens"]) for each in records if each["event"] == "round"] == [(1.5, 21)]

@@ -1,0 +1,76 @@
+"""Checks that a user's model and optimizer can be trained in a swarm."""
+
+from __future__ import annotations
+
+import logging
+
+import torch
+from torch import Tensor, nn
+
+from peer.core.state import Tensors, state_of
+from peer.errors import ConfigError
+
+logger = logging.getLogger(__name__)
+
+
+def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Raise `ConfigError` if the model or the optimizer is not supported."""
+    if not isinstance(model, nn.Module) or not isinstance(optimizer, torch.optim.Optimizer):
+        raise ConfigError("peer.Optimizer expects a Swarm, an nn.Module and a torch.optim.Optimizer, in that order")
+    classes = {base.__name__ for module in model.modules() for base in type(module).__mro__}
+    if wrappers := classes & {"DistributedDataParallel", "FullyShardedDataParallel", "FSDPModule"}:
+        raise ConfigError(
+            f"{min(wrappers)} is not supported because only one rank would be updated; run one peer per GPU instead"
+        )
+    if any(nn.parameter.is_lazy(each) or each.is_meta for each in model.parameters()):
+        raise ConfigError("the model has uninitialized parameters; materialize them, or run one forward pass first")
+    state, known = state_of(model), set(model.parameters())
+    if not any(each.requires_grad for each in known):
+        raise ConfigError("the model has no trainable parameters; set requires_grad on at least one")
+    if any(each not in known for group in optimizer.param_groups for each in group["params"]):
+        raise ConfigError("the optimizer has parameters outside the model; put all modules in an nn.ModuleList")
+    if len({each.device for each in state.weights.values()}) > 1:
+        raise ConfigError("the trainable parameters are on several devices; move them to a single device")
+    for name, weight in state.weights.items():
+        if type(weight.detach()) is not type(torch.empty(0, device=weight.device)) or weight.layout != torch.strided:
+            raise ConfigError(f"'{name}' is sharded, sparse or quantized and cannot be averaged; freeze this parameter")
+        if weight.dtype != torch.float32:
+            raise ConfigError(f"'{name}' must be float32, but got {weight.dtype}; use model.float() and autocast")
+    for name, buffer in state.buffers.items():
+        if not _survives_float32(buffer):
+            raise ConfigError(f"buffer '{name}' cannot be sent as float32; register it with persistent=False")
+
+
+def _survives_float32(buffer: Tensor) -> bool:
+    if buffer.is_complex() or buffer.layout != torch.strided:
+        return False
+    return not buffer.isnan().any() if buffer.is_floating_point() else torch.equal(buffer.float().long(), buffer.long())
+
+
+def check_unchanged(model: nn.Module, weights: Tensors, device: torch.device) -> None:
+    """Raise `ConfigError` unless the model's trainable parameters are still among `weights`, on the same device."""
+    for name, weight in state_of(model).weights.items():
+        if weight is not weights.get(name) or weight.device != device:
+            raise ConfigError(
+                f"'{name}' was added, unfrozen or moved after peer.Optimizer was created, so it is not averaged; make "
+                "this change (such as get_peft_model) before creating the optimizer, and use a learning rate of 0 to "
+                "delay training"
+            )
+        if weight.dtype != torch.float32:
+            raise ConfigError(f"'{name}' was converted to {weight.dtype}; keep the weights in float32 and use autocast")
+
+
+def make_contiguous(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Convert the averaged tensors, their gradients and their optimizer state to the contiguous memory format.
+
+    Exchanges address a tensor by the positions of its elements, which must be the same on all peers.
+    """
+    strided = [each for each in state_of(model).weights.values() if not each.is_contiguous()]
+    for weight in strided:
+        for tensor in (weight, weight.grad, *optimizer.state.get(weight, {}).values()):
+            if isinstance(tensor, Tensor) and not tensor.is_sparse:
+                tensor.data = tensor.data.contiguous()
+    if strided:
+        logger.info(
+            "the weights are stored contiguously; convolutions use channels_last if their input has that format"
+        )

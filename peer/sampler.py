@@ -1,0 +1,45 @@
+"""A sampler that gives each peer its own order of a shared dataset."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Sized
+
+import torch
+
+from peer.optimizer import Optimizer
+
+
+class ShardSampler(torch.utils.data.Sampler[int]):
+    """Samples every index once per epoch, in a random order that differs between peers, epochs and restarts.
+
+    Peers come and go, so the dataset is not split between them as by ``DistributedSampler``. The order does not depend
+    on the global random state, so the script may fix its seed. There is no need to call ``set_epoch``.
+
+    Args:
+        opt: The optimizer whose `Optimizer.shard` selects the order.
+        dataset: The dataset to sample from.
+        seed: A number that changes the orders of all peers.
+
+    Example:
+        ```python
+        loader = DataLoader(dataset, batch_size=32, sampler=peer.ShardSampler(opt, dataset))
+        ```
+    """
+
+    def __init__(self, opt: Optimizer, dataset: Sized, seed: int = 0) -> None:
+        self._opt = opt
+        self._dataset = dataset
+        self._seed = seed
+
+    def __iter__(self) -> Iterator[int]:
+        generator = torch.Generator().manual_seed(derive_seed(self._opt, self._seed))
+        return iter(torch.randperm(len(self._dataset), generator=generator).tolist())
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+
+def derive_seed(opt: Optimizer, seed: int) -> int:
+    """Return a 31-bit seed that depends on `seed`, the peer's shard and the number of steps that it has taken."""
+    return random.Random(f"{seed} {opt.shard} {opt.progress.total_steps}").getrandbits(31)

@@ -1,0 +1,86 @@
+"""A learning rate scheduler that follows the progress of the run instead of counting this peer's steps."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from peer.errors import ConfigError
+from peer.optimizer import Optimizer
+
+
+class Scheduler(LRScheduler):
+    """Stretches a PyTorch scheduler over the run, so that all peers use the same learning rate at the same time.
+
+    The wrapped scheduler is kept at step ``opt.completed * total_steps``, regardless of when this peer has joined or
+    restarted and of how fast it is. It therefore does not need to be saved.
+
+    Args:
+        opt: The optimizer whose run is followed.
+        scheduler: A scheduler of `opt` or of one of the script's other optimizers that has not been stepped yet.
+        total_steps: The number of calls to ``scheduler.step()`` for which the schedule was designed.
+
+    Raises:
+        PeerError: If the scheduler depends on a metric, or if `total_steps` is not positive.
+
+    Example:
+        ```python
+        scheduler = peer.Scheduler(opt, CosineAnnealingLR(opt, T_max=1000), total_steps=1000)
+        while not opt.finished:
+            ...
+            opt.step()
+            scheduler.step()
+        ```
+    """
+
+    def __init__(self, opt: Optimizer, scheduler: LRScheduler, total_steps: int) -> None:
+        if not can_follow(scheduler):
+            raise ConfigError(
+                f"{type(scheduler).__name__} cannot follow the run; save it with opt.register_state() instead"
+            )
+        if total_steps < 1:
+            raise ConfigError(f"total_steps must be at least 1, but got {total_steps}")
+        self.optimizer = scheduler.optimizer
+        self._opt = opt
+        self._scheduler = scheduler
+        self._total_steps = total_steps
+        self._position = 0
+        self._initial_state = deepcopy(scheduler.state_dict())
+        self._initial_lrs = [deepcopy(group["lr"]) for group in self.optimizer.param_groups]
+        # Advancing before the optimizer's first step is intended here, so PyTorch must not warn about it.
+        self.optimizer._opt_called = True  # type: ignore[attr-defined]
+        self.step()
+
+    def step(self, epoch: int | None = None) -> None:
+        """Move the wrapped scheduler to the current position of the run. `epoch` is ignored."""
+        target = min(int(self._opt.completed * self._total_steps), self._total_steps - 1)
+        if target < self._position:  # The run has been extended or rolled back.
+            self._scheduler.load_state_dict(deepcopy(self._initial_state))
+            for group, lr in zip(self.optimizer.param_groups, self._initial_lrs, strict=True):
+                group["lr"] = deepcopy(lr)
+            self._position = 0
+        while self._position < target:
+            self._scheduler.step()
+            self._position += 1
+
+    def get_last_lr(self) -> list[Any]:
+        """Return the learning rate of each parameter group."""
+        return self._scheduler.get_last_lr()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the wrapped scheduler."""
+        return self._scheduler.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Do nothing, because the state follows from the progress of the run."""
+
+    def __getattr__(self, name: str) -> Any:
+        """Forward any other attribute, such as ``last_epoch``, to the wrapped scheduler."""
+        return getattr(vars(self).get("_scheduler"), name)
+
+
+def can_follow(scheduler: object) -> bool:
+    """Return whether a scheduler depends only on the number of its steps."""
+    return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)

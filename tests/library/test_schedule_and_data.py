@@ -1,0 +1,79 @@
+"""A script's learning rate schedule and data order follow the run, not the process."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn, optim
+from torch.optim import lr_scheduler
+
+import peer
+from tests.support.memory_network import MemoryHub, MemoryNetwork
+from tests.support.messages import collect_messages
+
+RUN = peer.Run("schedule", rounds=4, inner_steps=4)
+
+
+def start(home: Path) -> peer.Optimizer:
+    swarm = peer.Swarm(RUN, home, organize=False, network=MemoryNetwork(MemoryHub(), home.name))
+    model = nn.Linear(2, 2)
+    return peer.Optimizer(swarm, model, optim.SGD(model.parameters(), lr=0.1))
+
+
+def train(opt: optim.Optimizer, scheduler: Any, steps: int) -> list[float]:
+    rates = []
+    for _ in range(steps):
+        rates.append(opt.param_groups[0]["lr"])
+        opt.step()
+        scheduler.step()
+    return rates
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        partial(lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=32),
+        partial(lr_scheduler.ExponentialLR, gamma=0.9),
+        partial(lr_scheduler.LambdaLR, lr_lambda=lambda step: 1 / (1 + step)),
+    ],
+)
+def test_a_schedule_is_stretched_over_the_run_and_continues_in_a_new_process(tmp_path: Path, schedule: Any) -> None:
+    plain = optim.SGD(nn.Linear(2, 2).parameters(), lr=0.1)
+    expected = train(plain, schedule(plain), 32)[::2]
+    messages = collect_messages()
+    rates = []
+    for _ in range(2):
+        opt = start(tmp_path)
+        rates += train(opt, peer.Scheduler(opt, schedule(opt), total_steps=32), 8)
+        opt.finish()
+    assert rates == pytest.approx(expected)
+    assert opt.completed == 1
+    assert not [each for each in messages if "peer.Scheduler" in each]
+
+
+def test_a_schedule_that_starts_over_in_the_middle_of_a_run_is_reported_once(tmp_path: Path) -> None:
+    messages = collect_messages()
+    for count in (0, 1):
+        opt = start(tmp_path)
+        train(opt, lr_scheduler.ExponentialLR(opt, 0.9), 5)
+        opt.finish()
+        assert sum("peer.Scheduler" in each for each in messages) == count
+
+
+def test_the_sampler_has_a_new_order_for_each_peer_epoch_and_restart(tmp_path: Path) -> None:
+    orders = []
+    for name in ("ann", "ben", "ann"):
+        opt = start(tmp_path / name)
+        sampler = peer.ShardSampler(opt, range(50))
+        for _ in range(2):
+            with torch.random.fork_rng():
+                torch.manual_seed(0)
+                orders.append(tuple(sampler))
+            opt.step()
+        opt.finish()
+    assert all(sorted(each) == list(range(50)) for each in orders)
+    assert len(set(orders)) == 6
