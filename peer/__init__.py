@@ -22,6 +22,8 @@ _MODULES = {
     "Run": "peer.run",
     "Swarm": "peer.swarm.swarm",
     "Optimizer": "peer.optimizer",
+    "Scheduler": "peer.scheduler",
+    "ShardSampler": "peer.sampler",
     "create_run": "peer.membership.organizer",
     "SwarmConfig": "peer.swarm.config",
     "ExchangeConfig": "peer.run",
@@ -31,6 +33,7 @@ _MODULES = {
 }
 
 if TYPE_CHECKING:
+    from peer import integrations as integrations
     from peer.errors import PeerError as PeerError
     from peer.membership.organizer import create_run as create_run
     from peer.optim.inner import ScheduleConfig as ScheduleConfig
@@ -38,12 +41,16 @@ if TYPE_CHECKING:
     from peer.optimizer import Optimizer as Optimizer
     from peer.run import ExchangeConfig as ExchangeConfig
     from peer.run import Run as Run
+    from peer.sampler import ShardSampler as ShardSampler
+    from peer.scheduler import Scheduler as Scheduler
     from peer.swarm.config import SwarmConfig as SwarmConfig
     from peer.swarm.swarm import Swarm as Swarm
 else:
     __all__ = list(_MODULES)
 
     def __getattr__(name: str) -> object:
+        if name == "integrations":
+            return import_module("peer.integrations")
         if name not in _MODULES:
             raise AttributeError(f"module 'peer' has no attribute '{name}'")
         return getattr(import_module(_MODULES[name]), name)

@@ -20,11 +20,14 @@ CLIENTS = [
     "daemon",  # peer join
     "simulation",  # many replicas on a virtual clock
     "web",  # the dashboard
+    "integrations",  # transformers and Lightning
     "lm",  # language models
 ]
 LAYERS = [
     *CLIENTS,
-    "optimizer",  # the library begins here
+    "sampler",  # the library begins here
+    "scheduler",
+    "optimizer",
     "swarm",  # wiring and life cycle
     "statesync",  # what a joining peer downloads
     "averaging",  # pairwise gossip averaging
@@ -67,6 +70,7 @@ PURE_MODULES = [
     "peer.statesync.replacement",
     "peer.storage.retention",
     "peer.swarm.life_cycle",
+    "peer.swarm.verdict",
 ]
 """The modules and whole packages that use no socket, clock, file or global random state."""
 
@@ -154,7 +158,8 @@ def test_the_library_imports_no_client_and_nothing_about_language_models() -> No
 
 def test_peer_join_and_the_examples_train_through_the_public_api() -> None:
     daemon = [path for path in ROOT.glob("peer/daemon/*.py") if path.stem != "diagnostics"]  # that is `peer doctor`
-    for path in (*daemon, ROOT / "cli/join.py", ROOT / "peer/lm/trainer.py", *ROOT.glob("examples/*.py")):
+    scripts = [*ROOT.glob("examples/*.py"), *ROOT.glob("peer/integrations/*.py")]
+    for path in (*daemon, ROOT / "cli/join.py", ROOT / "peer/lm/trainer.py", *scripts):
         assert not [name for name in imports(path) if name.startswith(MACHINERY)], path
         assert not re.search(r"(swarm|optimizer|opt)\.(node|_)", path.read_text()), path
 

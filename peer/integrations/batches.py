@@ -1,0 +1,66 @@
+"""What the integrations derive from a trainer's batches: the validation loss, the work, and the order."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
+
+from peer.core.state import hash_tensors
+
+logger = logging.getLogger(__name__)
+
+
+class BatchValidation:
+    """An ``eval_fn`` that measures the loss on the first batches of a loader.
+
+    Attributes:
+        dataset: A hash of the batches, so that peers compare their losses only if they have the same data.
+    """
+
+    def __init__(self, loader: Iterable[Any], count: int, loss_of: Callable[[Any], Tensor | float]) -> None:
+        self.batches = list(islice(loader, count))
+        self._loss_of = loss_of
+        tensors = {str(index): each for index, each in enumerate(_find_tensors(self.batches))}
+        if tensors:
+            self.dataset = hash_tensors(tensors)[:16]
+
+    def __call__(self) -> Iterator[Tensor | float]:
+        return map(self._loss_of, self.batches)
+
+
+def count_work(batch: Any, unit: str) -> int | None:
+    """Return the size of a batch in tokens if `unit` is "tokens", None if it is "steps", and in samples otherwise."""
+    if unit == "steps":
+        return None
+    fields = batch if isinstance(batch, Mapping) else {}
+    if unit == "tokens" and fields.get("attention_mask") is not None:
+        return int(fields["attention_mask"].sum())
+    first = next((each for each in _find_tensors(fields.get("input_ids", batch)) if each.ndim), None)
+    if first is None:
+        return None
+    return first.numel() if unit == "tokens" else len(first)
+
+
+def warn_of_fixed_order(loader: Any) -> None:
+    """Warn if a loader's order does not depend on the global seed, which is different on each peer."""
+    if not isinstance(loader, DataLoader):
+        return
+    is_sequential = isinstance(loader.sampler, SequentialSampler) or isinstance(loader.dataset, IterableDataset)
+    if is_sequential or loader.generator is not None:
+        logger.warning(
+            "the order of the training data may be the same on all peers and after each restart, so the same batches "
+            "would be trained on repeatedly; shuffle without a fixed seed, or give each peer its own data"
+        )
+
+
+def _find_tensors(value: Any) -> Iterator[Tensor]:
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for each in value.values() if isinstance(value, Mapping) else value:
+            yield from _find_tensors(each)

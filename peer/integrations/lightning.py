@@ -1,0 +1,166 @@
+"""Connects Lightning's ``Trainer`` to a swarm."""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from peer.errors import ConfigError
+from peer.integrations.batches import BatchValidation, count_work, warn_of_fixed_order
+from peer.integrations.options import Options
+from peer.optimizer import Optimizer
+from peer.sampler import derive_seed
+from peer.scheduler import Scheduler, can_follow
+from peer.swarm.swarm import Swarm
+
+LOSS_NAMES = ("val_loss", "val/loss", "valid_loss", "validation_loss", "loss")
+"""Names under which ``validation_step`` may log or return its loss, in order of preference."""
+
+logger = logging.getLogger(__name__)
+
+
+def add_callback(trainer: Any, swarm: Swarm, options: Options, package: str) -> None:
+    """Add the callback that trains in the swarm. `package` is the one of Lightning's two packages that is in use."""
+    if trainer.world_size > 1:
+        raise ConfigError("distributed training is not supported; set devices=1 and run one peer per GPU instead")
+    callback = type("SwarmCallback", (_Hooks, import_module(package).Callback), {})
+    trainer.callbacks.insert(0, callback(swarm, options))
+
+
+class _Hooks:
+    """The methods of the callback."""
+
+    _opt: Optimizer
+
+    def __init__(self, swarm: Swarm, options: Options) -> None:
+        self._swarm = swarm
+        self._options = options
+
+    def on_fit_start(self, trainer: Any, module: Any) -> None:
+        *others, last = trainer.optimizers
+        eval_fn = self._options.eval_fn or _build_validation(trainer, module, self._options.eval_batches)
+        self._opt = opt = self._options.wrap(self._swarm, module, last, eval_fn)
+        trainer.optimizers = [*others, opt]
+        for index, other in enumerate(others):
+            opt.register_state(f"optimizer {index}", other)
+        if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
+            opt.register_state("scaler", scaler)
+
+        # Unlike `seed_everything`, this sets no environment variable that would restore the seed later.
+        seed = derive_seed(opt, torch.initial_seed())
+        random.seed(seed)
+        np.random.seed(seed)
+        torch.manual_seed(seed)
+
+        for index, config in enumerate(trainer.lr_scheduler_configs):
+            length = _count_scheduler_steps(trainer, config) if module.automatic_optimization else math.inf
+            if can_follow(config.scheduler) and length < math.inf:
+                config.scheduler = Scheduler(opt, config.scheduler, max(1, int(length)))
+                config.interval = "step"
+                config.frequency = 1
+            else:
+                opt.register_state(f"scheduler {index}", config.scheduler)
+        trainer.fit_loop.max_epochs = 0 if opt.finished else -1
+        trainer.fit_loop.epoch_loop.max_steps = -1
+        trainer.fit_loop.min_epochs = None
+        trainer.fit_loop.epoch_loop.min_steps = None
+        logger.info("training until the run ends")
+
+    def on_train_start(self, trainer: Any, module: Any) -> None:
+        warn_of_fixed_order(trainer.train_dataloader)
+
+    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_index: int) -> None:
+        self._opt.record(work=count_work(batch, self._swarm.run.unit))
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_index: int) -> None:
+        # This loss is reported with the next step. Earlier hooks see it only after a GradScaler has scaled it.
+        if isinstance(outputs, Mapping) and outputs.get("loss") is not None:
+            self._opt.record(outputs["loss"] * trainer.accumulate_grad_batches)
+        if self._opt.finished:
+            trainer.should_stop = True
+
+    def on_train_end(self, trainer: Any, module: Any) -> None:
+        self._opt.finish()  # Lightning moves the model to the CPU before `on_fit_end`.
+
+    def on_fit_end(self, trainer: Any, module: Any) -> None:
+        self._opt.finish()  # `on_train_end` is not called if the run was already over.
+
+    def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
+        self._swarm.abort(exception)
+
+
+def _count_scheduler_steps(trainer: Any, config: Any) -> float:
+    """Return how often the trainer would step a scheduler without a swarm, or infinity if it has no limit."""
+    steps = trainer.estimated_stepping_batches
+    if not 0 < steps < math.inf:
+        return math.inf
+    if config.interval == "step":
+        return float(steps / config.frequency)
+    if trainer.max_steps == -1:
+        return float(trainer.max_epochs / config.frequency)
+    trainer.fit_loop.setup_data()
+    epochs = steps * trainer.accumulate_grad_batches / trainer.num_training_batches
+    return float(epochs / config.frequency)
+
+
+def _build_validation(trainer: Any, module: Any, count: int) -> BatchValidation | None:
+    if not (count and trainer.enable_validation):
+        return None
+    trainer.fit_loop.epoch_loop.val_loop.setup_data()
+    loaders = trainer.val_dataloaders
+    if isinstance(loaders, Mapping):
+        loaders = list(loaders.values())
+    if not isinstance(loaders, list | tuple):
+        loaders = [loaders]
+    loss_of = partial(_validation_loss, trainer, module, (0, 0) if len(loaders) > 1 else (0,))
+    validation = BatchValidation(loaders[0], count, loss_of)
+    modes = {each: each.training for each in module.modules()}
+    with torch.no_grad():
+        module.eval()
+        next(validation(), None)  # Report a missing loss before joining.
+    for each, is_training in modes.items():
+        each.training = is_training
+    return validation
+
+
+def _validation_loss(trainer: Any, module: Any, indices: tuple[int, ...], batch: Any) -> Tensor | float:
+    """Run ``validation_step`` on a batch, and return the loss that it logs or returns."""
+    batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch))
+    batch = trainer.strategy.batch_to_device(batch)
+    with _capture_logs(module) as logged, trainer.precision_plugin.val_step_context():
+        takes_index = module.validation_step.__code__.co_argcount != 2
+        output = module.validation_step(batch, *(indices if takes_index else ()))
+    found = {**(output if isinstance(output, Mapping) else {"loss": output}), **logged}
+    for name in LOSS_NAMES:
+        if isinstance(loss := found.get(name), float) or (isinstance(loss, Tensor) and loss.numel() == 1):
+            return loss
+    raise ConfigError(
+        "validation_step neither logs 'val_loss' nor returns its loss; change that, or pass eval_fn or eval_batches=0 "
+        "to connect()"
+    )
+
+
+@contextmanager
+def _capture_logs(module: Any) -> Iterator[dict[str, Any]]:
+    """Collect what the module logs, and keep it out of the trainer's logs and the module's torchmetrics."""
+    logged: dict[str, Any] = {}
+    metrics = {each: deepcopy(each.metric_state) for each in module.modules() if hasattr(each, "metric_state")}
+    module.log = lambda name, value, *_, **__: logged.update({name: value})
+    try:
+        yield logged
+    finally:
+        del module.log
+        for metric, state in metrics.items():
+            for name, value in state.items():
+                setattr(metric, name, value)

@@ -1,0 +1,171 @@
+"""Connects transformers' ``Trainer`` and its subclasses to a swarm."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from copy import deepcopy
+from typing import Any
+
+from torch import Tensor
+from transformers import ProgressCallback, TrainerCallback, set_seed
+from transformers.trainer_utils import has_length
+
+from peer.errors import ConfigError
+from peer.integrations.batches import BatchValidation, count_work
+from peer.integrations.options import Options
+from peer.optimizer import Optimizer
+from peer.sampler import derive_seed
+from peer.scheduler import Scheduler, can_follow
+from peer.swarm.swarm import Swarm
+
+UNLIMITED_STEPS = 10**12
+
+logger = logging.getLogger(__name__)
+
+
+def connect_trainer(trainer: Any, swarm: Swarm, options: Options) -> None:
+    """Replace ``trainer.train`` with a function that trains in the swarm.
+
+    Callbacks cannot replace the trainer's optimizer, so a callback alone is not enough.
+    """
+    _check_supported(trainer)
+    train = trainer.train
+
+    def train_in_swarm(resume_from_checkpoint: str | bool | None = None, **arguments: Any) -> Any:
+        if resume_from_checkpoint:
+            logger.warning("resume_from_checkpoint is ignored, because the peer resumes from its home directory")
+        try:
+            _prepare(trainer, swarm.open(), options)
+            return train(**arguments)
+        except BaseException as error:
+            swarm.abort(error)
+            raise
+
+    trainer.train = train_in_swarm
+
+
+def _check_supported(trainer: Any) -> None:
+    args = trainer.args
+    is_distributed = args.world_size > 1 or trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
+    problems = {
+        "distributed training is not supported; run one peer per GPU instead": is_distributed,
+        "load_best_model_at_end would leave each peer with a different model; disable it": args.load_best_model_at_end,
+        "auto_find_batch_size restarts the optimizer; disable it and set the batch size": args.auto_find_batch_size,
+        "model_init replaces the model when training begins; pass model= instead": trainer.model_init is not None,
+    }
+    for problem, is_present in problems.items():
+        if is_present:
+            raise ConfigError(problem)
+
+
+def _prepare(trainer: Any, swarm: Swarm, options: Options) -> None:
+    """Join the swarm, and give the trainer the swarm's optimizer, schedule, data order and length."""
+    args = trainer.args
+    total_steps = _count_steps(trainer)
+    inner = trainer.create_optimizer()
+    scheduler = trainer.create_scheduler(total_steps, inner)
+    opt = options.wrap(swarm, trainer.model, inner, options.eval_fn or _build_validation(trainer, options.eval_batches))
+    trainer.optimizer = opt
+    trainer._created_lr_scheduler = False  # Otherwise, `train` would create a new scheduler.
+    if can_follow(scheduler):
+        trainer.lr_scheduler = Scheduler(opt, scheduler, total_steps)
+    else:
+        opt.register_state("scheduler", scheduler)
+    if trainer.accelerator.scaler is not None:
+        opt.register_state("scaler", trainer.accelerator.scaler)
+
+    seed = derive_seed(opt, args.seed if args.data_seed is None else args.data_seed)
+    set_seed(seed)
+    trainer.accelerator.dataloader_config.data_seed = seed
+    if not has_length(trainer.train_dataset) or getattr(args, "train_sampling_strategy", "") == "sequential":
+        logger.warning(
+            "the training data is not shuffled, so peers with the same data train on the same batches, and a restart "
+            "begins with the first batch again; shuffle without a fixed seed, or give each peer its own data"
+        )
+
+    for name in ("logging_steps", "eval_steps", "save_steps"):
+        if 0 < (getattr(args, name) or 0) < 1:  # a fraction of the steps
+            setattr(args, name, math.ceil(getattr(args, name) * total_steps))
+    trainer.training_step = _record_steps(trainer, opt, swarm.run.unit)
+    # The default callback must see the last step, so that it evaluates and saves the final model.
+    trainer.callback_handler.callbacks.insert(0, _FollowRun(trainer, opt, total_steps))
+    args.max_steps = UNLIMITED_STEPS
+    logger.info("training until the run ends; the schedule of %d steps is stretched over the run", total_steps)
+
+
+def _count_steps(trainer: Any) -> int:
+    """Return the number of steps that the trainer would take without a swarm."""
+    args = trainer.args
+    if args.max_steps > 0:
+        return int(args.max_steps)
+    if not has_length(loader := trainer.get_train_dataloader()):
+        raise ConfigError("the training data has no length; set max_steps to the length of the learning rate schedule")
+    steps_per_epoch = math.ceil(len(loader) / args.gradient_accumulation_steps)
+    return max(1, math.ceil(float(args.num_train_epochs * steps_per_epoch)))
+
+
+def _build_validation(trainer: Any, count: int) -> BatchValidation | None:
+    if trainer.eval_dataset is None or not count:
+        return None
+
+    def loss_of(batch: Any) -> Tensor:
+        metrics = deepcopy(getattr(trainer, "_metrics", None))  # TRL would add this batch to its next evaluation.
+        loss: Tensor | None = trainer.prediction_step(trainer.model, dict(batch), prediction_loss_only=True)[0]
+        if metrics is not None:
+            trainer._metrics = metrics
+        if loss is None:
+            raise ConfigError("the eval_dataset has no labels; pass eval_fn or eval_batches=0 to connect()")
+        return loss
+
+    name = next(iter(trainer.eval_dataset)) if isinstance(trainer.eval_dataset, dict) else None
+    validation = BatchValidation(trainer.get_eval_dataloader(name), count, loss_of)
+    if validation.batches:
+        trainer.model.eval()
+        loss_of(validation.batches[0])  # Report missing labels before joining.
+    return validation
+
+
+def _record_steps(trainer: Any, opt: Optimizer, unit: str) -> Callable[..., Tensor]:
+    training_step = trainer.training_step
+
+    def recorded_step(model: Any, inputs: Any, *arguments: Any, **options: Any) -> Tensor:
+        work = count_work(inputs, unit)
+        loss: Tensor = training_step(model, inputs, *arguments, **options)
+        opt.record(loss * trainer.current_gradient_accumulation_steps, work)
+        return loss
+
+    return recorded_step
+
+
+class _FollowRun(TrainerCallback):  # type: ignore[misc]
+    """Ends training with the run, and keeps the total of the progress bar at the expected number of steps."""
+
+    def __init__(self, trainer: Any, opt: Optimizer, total_steps: int) -> None:
+        self._callbacks = trainer.callback_handler.callbacks
+        self._opt = opt
+        self._total_steps = total_steps
+        self._max_steps = trainer.args.max_steps
+        self._first_completed = opt.completed
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        state.max_steps = self._total_steps
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        completed = self._opt.completed
+        left = state.global_step * (1 - completed) / max(completed - self._first_completed, 1e-6)
+        state.max_steps = state.global_step + (0 if self._opt.finished else 1 + int(left))
+        for callback in self._callbacks:
+            if isinstance(callback, ProgressCallback) and callback.training_bar is not None:
+                callback.training_bar.total = state.max_steps
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if control.should_training_stop:
+            self._opt.finish()
+            state.max_steps = UNLIMITED_STEPS  # The trainer computes its throughput from the planned steps.
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        args.max_steps = self._max_steps
+        state.max_steps = state.global_step
+        self._opt.finish()
