@@ -12,6 +12,7 @@ import argparse
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import peer
 
@@ -26,7 +27,8 @@ torch.set_num_threads(1)  # several peers share this machine
 digits = load_digits()
 images, labels = torch.tensor(digits.images, dtype=torch.float32)[:, None] / 16, torch.tensor(digits.target)
 is_test = torch.arange(len(labels)) % 5 == 0
-(own,) = torch.where(~is_test & torch.isin(labels, torch.tensor([int(digit) for digit in args.classes])))
+is_own = ~is_test & torch.isin(labels, torch.tensor([int(digit) for digit in args.classes]))
+dataset = TensorDataset(images[is_own], labels[is_own])
 
 model = nn.Sequential(
     *(nn.Conv2d(1, 16, 3, padding=1), nn.BatchNorm2d(16), nn.ReLU()),
@@ -36,14 +38,22 @@ model = nn.Sequential(
 
 exchange = peer.ExchangeConfig(non_iid=True)  # Each peer has different classes, so a good delta may raise its loss.
 run = peer.Run("digits", rounds=args.rounds, round_seconds=2, unit="images", exchange=exchange)
-with peer.Swarm(args.link or run, home=args.home) as swarm:
-    opt = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters(), lr=0.02, weight_decay=1e-2))
-    while not opt.finished:
-        batch = own[torch.randint(len(own), (32,))]
-        loss = nn.functional.cross_entropy(model(images[batch]), labels[batch])
+swarm = peer.Swarm(args.link or run, home=args.home)
+opt = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters(), lr=0.02, weight_decay=1e-2))
+scheduler = peer.Scheduler(opt, torch.optim.lr_scheduler.CosineAnnealingLR(opt, T_max=1000), total_steps=1000)
+loader = DataLoader(dataset, batch_size=32, sampler=peer.ShardSampler(opt, dataset), drop_last=True)
+while not opt.finished:
+    for x, y in loader:
+        loss = nn.functional.cross_entropy(model(x), y)
         loss.backward()
-        opt.step(loss=loss, work=len(batch))
+        opt.step(loss=loss, work=len(x))
         opt.zero_grad()
+        scheduler.step()
+        if opt.finished:
+            break
+if not opt.finish():
+    raise SystemExit("this model is not known to be the swarm's final model")
 
-predictions = model.eval()(images[is_test]).argmax(dim=1)
-print(f"test accuracy on all ten classes: {(predictions == labels[is_test]).float().mean():.1%}")
+logits = model.eval()(images[is_test])
+print(f"test loss: {nn.functional.cross_entropy(logits, labels[is_test]):.4f}")
+print(f"test accuracy on all ten classes: {(logits.argmax(dim=1) == labels[is_test]).float().mean():.1%}")

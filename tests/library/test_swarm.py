@@ -1,9 +1,8 @@
-"""Multi-peer tests of the library: on the in-memory network, and the examples as subprocesses."""
+"""Multi-peer tests of the library: on the in-memory network."""
 
 from __future__ import annotations
 
 import asyncio
-import re
 import subprocess
 import sys
 from contextlib import AsyncExitStack
@@ -19,11 +18,9 @@ from peer.monitoring.status import read_status
 from peer.storage.home import Home
 from peer.swarm import activity
 from tests.support.memory_network import MemoryHub, MemoryNetwork
-from tests.support.memory_swarm import CORPUS, DEADLINE_S
-from tests.support.process_swarm import Processes, run_peer
+from tests.support.memory_swarm import DEADLINE_S
 from tests.support.small_cnn import batch_loss, small_cnn
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
 RUN = peer.Run("cnn", rounds=10_000, inner_steps=10)
 
 
@@ -56,7 +53,7 @@ async def test_joiner_gets_the_full_model_from_an_idle_peer(tmp_path: Path) -> N
         ann = await User().join(stack, hub := MemoryHub(), tmp_path / "ann", seed=1)
         await ann.train(20)
         ben = await User().join(stack, hub, tmp_path / "ben", seed=2)
-        assert_close(ben.model.state_dict(), ann.model.state_dict(), rtol=0, atol=0)
+        assert_close(ben.model.state_dict(), ann.model.state_dict(), rtol=0, atol=2e-3)  # downloads are quantized
         assert ben.opt.progress.round == 2 and ben.opt.shard != ann.opt.shard
         await ben.train(1)
 
@@ -107,47 +104,9 @@ def snapshot():
     return dict(os.environ), logging.root.handlers[:], warnings.filters[:], signal.getsignal(2), threading.enumerate()
 before = snapshot()
 import peer
-assert snapshot() == before and "torch" not in sys.modules and len(peer.__all__) < 10
+assert snapshot() == before and "torch" not in sys.modules and len(peer.__all__) < 12
 from peer import *
-assert not {"transformers", "datasets", "peer.lm", "peer.daemon"} & sys.modules.keys()
+assert peer.integrations.connect
+assert not {"transformers", "datasets", "lightning", "peer.lm", "peer.daemon"} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", script], check=True)
-
-
-def start_first_peer(processes: Processes, example: str, *arguments: str | Path) -> str:
-    """Start an example as "ann", and return its join link."""
-    assert len((EXAMPLES / example).read_text().splitlines()) < 60
-    processes.command = [sys.executable, EXAMPLES / example]
-    processes.start("ann", processes.folder / "ann", *arguments)
-    processes.until(lambda: processes.events("ann", "start"))
-    return str(re.findall(r"peerloom:\w+", processes.log("ann"))[0])
-
-
-def final_figures(processes: Processes, pattern: str) -> list[float]:
-    processes.until(lambda: all(each.poll() == 0 for each in processes.processes.values()))
-    return [float(re.findall(pattern, processes.log(name))[0]) for name in processes.processes]
-
-
-@pytest.mark.slow
-def test_three_peers_with_class_subsets_learn_all_classes(processes: Processes, tmp_path: Path) -> None:
-    link = start_first_peer(processes, "own_loop.py", "--classes", "0123456", "--rounds", "70")
-    ben = (str(tmp_path / "ben"), "--link", link, "--classes", "3456789")
-    processes.start("ben", *ben)
-    processes.until(lambda: len(processes.events("ben", "round")) >= 3)
-    processes.kill("ben")
-    processes.start("ben", *ben)
-    processes.start("cal", tmp_path / "cal", "--link", link, "--classes", "012789")
-    assert "images/s" in run_peer("status", "--home", tmp_path / "ann").stdout
-    accuracies = final_figures(processes, r"classes: ([\d.]+)%")
-    assert min(accuracies) > 90, accuracies  # alone, a peer cannot exceed the share of its classes, about 70 %
-    assert "resuming at round" in processes.log("ben")
-    assert processes.events("cal", "start")[0]["how"] == "caught-up" and processes.events("cal", "exchange")
-
-
-@pytest.mark.slow
-def test_two_transformers_trainers_converge_to_one_model(processes: Processes, tmp_path: Path) -> None:
-    link = start_first_peer(processes, "hf_trainer.py", CORPUS, "--rounds", "25")
-    processes.start("ben", tmp_path / "ben", CORPUS, "--link", link)
-    first, second = final_figures(processes, r"text: ([\d.]+)")
-    assert first == pytest.approx(second, abs=0.02) and first < 3.0  # the byte frequencies alone give 3.1
-    assert processes.events("ben", "exchange")

@@ -55,7 +55,8 @@ class LocalPeer:
 
     def __init__(self, run: Manifest, trainer: Trainer | None = None) -> None:
         self.trainer = trainer = trainer or Trainer(run, gradients(run), sequences(run))
-        self.events, self.rounds = SimpleNamespace(write=lambda event: None), list[RoundStats]()
+        self.context = SimpleNamespace(events=SimpleNamespace(write=lambda event: None))
+        self.rounds: list[RoundStats] = []
         self.averager = SimpleNamespace(pacer=Pacer(BandwidthBudget(), slice_bytes=1, now_s=0))
         self.manager = SimpleNamespace(prepare_save=lambda: None)
         swarm = cast(Swarm, SimpleNamespace(run=run, info=TaskInfo(), node=self, home=None))
@@ -77,11 +78,12 @@ class LocalPeer:
     def copy_weights(self) -> Tensors:
         return {name: weight.detach().to("cpu", copy=True) for name, weight in self.state.weights.items()}
 
-    def attach(self, validator: Validator, capture: Callable[[], State]) -> None:
+    def attach(self, validator: Validator, capture: Callable[[], State]) -> LocalPeer:
         self.replica, self.state, self.capture = validator.replica, validator.replica.state, capture
         self.replica.is_active = True
+        return self
 
-    def wait_for_turn(self) -> None:
+    def wait_for_turn(self, components: LocalPeer) -> None:
         self.replica.queue.serve()
 
     def end_round(self) -> None:

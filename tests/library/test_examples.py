@@ -1,0 +1,130 @@
+"""The examples as real processes: one peer joins late and starts slowly, and the other is killed and resumed."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import pytest
+from safetensors.torch import load_file
+
+from peer import ExchangeConfig
+from peer.system.files import write_atomically
+from tests.support.memory_swarm import CORPUS
+from tests.support.process_swarm import PEER, Processes, run_peer
+from tests.support.tiny_llama import save_tiny_llama
+
+pytestmark = pytest.mark.slow
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+RUNNER = Path(__file__).parents[1] / "support" / "example_runner.py"
+DIGITS = ["own_loop.py", "accelerate_loop.py", "lightning_module.py"]
+TEXTS = ["hf_trainer.py", "trl_lora.py"]
+LONG_RUN = "1000"
+"""Runs last until a test ends them, so that no event comes too late on a busy machine."""
+
+
+def prepare(processes: Processes, example: str, *names: str) -> None:
+    """Start a process for each name, and wait until all have imported what the example needs."""
+    processes.command = [sys.executable, "-P", RUNNER, EXAMPLES / example]
+    for name in names:
+        processes.start(name, processes.folder / name)
+    processes.until(lambda: all((processes.folder / f"{name}.ready").exists() for name in names))
+
+
+def begin(processes: Processes, name: str, home: str, *arguments: str | Path) -> None:
+    text = json.dumps([str(each) for each in (processes.folder / home, *arguments)])
+    write_atomically(processes.folder / f"{name}.json", text.encode())
+
+
+def read_link(processes: Processes) -> str:
+    processes.until(lambda: processes.events("ann", "start"))
+    return str(re.findall(r"peerloom:\w+", processes.log("ann"))[0])
+
+
+def last_round(processes: Processes, home: str) -> int:
+    return int(max((each["round"] for each in processes.events(home, "round")), default=0))
+
+
+def end_runs(processes: Processes, rounds: int, *homes: str) -> None:
+    processes.command = [PEER]
+    for home in homes:
+        processes.start(f"amend-{home}", "run", "amend", "--finish-in", str(rounds), "--home", processes.folder / home)
+
+
+def final_figures(processes: Processes, pattern: str, *names: str) -> list[float]:
+    processes.until(lambda: all(processes.processes[name].poll() == 0 for name in names))
+    return [float(re.findall(pattern, processes.log(name))[0]) for name in names]
+
+
+def split_data(example: str, folder: Path) -> tuple[list[str | Path], list[str | Path]]:
+    """Return the arguments that give two peers different data. The test set contains both kinds."""
+    if example in DIGITS:
+        return ["--classes", "0123456"], ["--classes", "3456789"]
+    text = CORPUS.read_text().lower()
+    (folder / "lower.txt").write_text(text[2000:])
+    (folder / "upper.txt").write_text(text[2000:].upper())
+    (folder / "test.txt").write_text(text[:2000] + text[:2000].upper())
+    common: list[str | Path] = ["--test", folder / "test.txt"]
+    if example == "trl_lora.py":
+        common += ["--base", save_tiny_llama(folder / "base"), "--round-seconds", "2"]
+    return [folder / "lower.txt", *common], [folder / "upper.txt", *common]
+
+
+def test_every_example_is_tested_and_short() -> None:
+    assert {each.name for each in EXAMPLES.glob("*.py")} == {*DIGITS, *TEXTS}
+    assert all(len(each.read_text().splitlines()) <= 65 for each in EXAMPLES.glob("*.py"))
+
+
+@pytest.mark.parametrize("example", [*DIGITS, *TEXTS])
+def test_a_slow_starter_and_a_killed_peer_end_on_one_model_that_beats_a_single_peer(
+    processes: Processes, tmp_path: Path, example: str
+) -> None:
+    first, second = split_data(example, tmp_path)
+    prepare(processes, example, "ann", "ben", "resumed", "alone")
+    first += ["--rounds", LONG_RUN]
+    begin(processes, "ann", "ann", *first)
+    link = read_link(processes)
+    begin(processes, "alone", "alone", *first)
+
+    (hold := tmp_path / "ben.hold").touch()
+    processes.until(lambda: last_round(processes, "ann"))
+    begin(processes, "ben", "ben", *second, "--link", link)
+    processes.until(lambda: processes.events("ben", "start"))
+    joined = processes.events("ben", "start")[0]["round"]
+    processes.until(lambda: last_round(processes, "ann") > joined + ExchangeConfig().max_lag + 1)
+    hold.unlink()
+
+    processes.until(lambda: any(each["round"] > joined + 1 for each in processes.events("ben", "exchange")))
+    processes.kill("ann")
+    exchanges = len(processes.events("ann", "exchange"))
+    begin(processes, "resumed", "ann", *first)
+    processes.until(lambda: len(processes.events("ann", "exchange")) > exchanges)
+    end_runs(processes, 10, "ann", "alone")
+
+    ann, ben, alone = final_figures(processes, r"test loss: ([\d.]+)", "resumed", "ben", "alone")
+    one, other = (load_file(tmp_path / f"{name}.safetensors")["weights"] for name in ("resumed", "ben"))
+    distance = float((one - other).norm() / one.norm())
+    print(f"{example}: losses {ann} and {ben}, alone {alone}; relative distance {distance:.1e}")
+    assert distance < 0.01
+    assert ann == pytest.approx(ben, rel=0.02)
+    assert max(ann, ben) < alone
+    assert "resuming at round" in processes.log("resumed")
+    assert "too slow" not in processes.log("ben") and "started over" not in processes.log("ben")
+
+
+def test_three_peers_with_class_subsets_learn_all_classes(processes: Processes, tmp_path: Path) -> None:
+    prepare(processes, "own_loop.py", "ann", "ben", "cal")
+    begin(processes, "ann", "ann", "--classes", "0123456", "--rounds", LONG_RUN)
+    link = read_link(processes)
+    begin(processes, "ben", "ben", "--link", link, "--classes", "3456789")
+    processes.until(lambda: processes.events("ben", "round"))
+    begin(processes, "cal", "cal", "--link", link, "--classes", "012789")
+    assert "images/s" in run_peer("status", "--home", tmp_path / "ann").stdout
+    processes.until(lambda: processes.events("cal", "round"))
+    end_runs(processes, 30, "ann")
+    accuracies = final_figures(processes, r"classes: ([\d.]+)%", "ann", "ben", "cal")
+    assert min(accuracies) > 90, accuracies  # alone, a peer cannot exceed the share of its classes, about 70 %
+    assert processes.events("cal", "start")[0]["how"] == "caught-up" and processes.events("cal", "exchange")
