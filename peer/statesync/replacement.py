@@ -299,6 +299,8 @@ def vote_on_tokens(view: SwarmView, round: int) -> int:
 def _vote(view: SwarmView, kept: Validation | None, donor: str = "") -> tuple[int, float]:
     """Return the median round and age of the peers whose models are not clearly worse than the retained model."""
     own, limits = view.own, view.limits
+    if view.is_non_iid:  # Every model that was trained elsewhere looks worse, so losses exclude no voter.
+        kept = None
     has_vote = not view.needs_state and not is_better(kept, own.validation, CLEAR_MARGIN)
 
     def is_voter(other: StateSummary) -> bool:

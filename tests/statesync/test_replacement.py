@@ -181,3 +181,15 @@ def test_repeated_failures_roll_back_further_and_rare_ones_do_not() -> None:
     policy = RecoveryPolicy()
     firsts = [policy.record_failure(round)[:1] for round in (100, 200, 200, 190, 150, 205)]
     assert firsts == [("anchor",), ("anchor",), ("latest",), ("best",), ("donor",), ()]
+
+
+@pytest.mark.parametrize(("is_non_iid", "action", "round"), [(False, "keep", 10), (True, "rejoin", 20)])
+def test_a_lagging_peer_with_its_own_data_rejoins_although_it_prefers_its_own_model(
+    is_non_iid: bool, action: str, round: int
+) -> None:
+    own = StateSummary(round=10, age_s=100.0, validation=Validation(0.1, 10, "ben"))
+    other = StateSummary(round=20, age_s=100.0, validation=Validation(0.1, 20, "ann"))
+    view = SwarmView(own, {"ann": other}, 0, RoundLimits(5, 1.0), is_non_iid=is_non_iid)
+    assert find_donors(view) == ["ann"]
+    decision = decide_replacement(view, "ann", Validation(3.0, 10, "ben"))
+    assert (decision.action, decision.round) == (action, round)
