@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from functools import partial
 from statistics import median_low
@@ -21,8 +22,8 @@ MIN_STRAGGLER_S, MAX_STRAGGLER_S = 30.0, 300.0
 """Bounds on the wait for peers that have not finished, which is otherwise `max_lag` rounds."""
 
 TARGET_DIVERGENCE = 0.002
-MIN_EXTENSION_S = 30.0
-"""Until the divergence reaches the target, exchanges continue for up to the planned duration again, or this long."""
+HALVING_S, MAX_EXTENSION_S = 30.0, 300.0
+"""After the planned duration, exchanges continue toward the target as long as the divergence keeps halving in time."""
 
 WINDOW = 4
 """Number of the latest exchanges from which the remaining divergence is estimated."""
@@ -76,19 +77,24 @@ class FinalAveraging:
         await self._wait_for_stragglers()
         components.retry_partners()
         await queue.run(lambda _: clock.begin_round())
-        while clock.is_done and self._needs_more_exchanges():  # noqa: ASYNC110
+        while clock.is_done and clock.elapsed_s < components.averager.final_averaging_s:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
+        await self._wait_for_convergence()
         if clock.is_done and before is not None:
             await queue.run(partial(components.manager.restore_if_better, before))
 
-    def _needs_more_exchanges(self) -> bool:
-        planned_s = self._components.averager.final_averaging_s
-        if self._clock.elapsed_s < planned_s:
-            return True
-        evidence = self._collect_evidence()
-        divergence = evidence.divergence
-        is_settled = not evidence.finished or (divergence is not None and divergence <= TARGET_DIVERGENCE)
-        return not is_settled and self._clock.elapsed_s < planned_s + max(planned_s, MIN_EXTENSION_S)
+    async def _wait_for_convergence(self) -> None:
+        began_s = halved_s = time.monotonic()
+        reference = math.inf
+        while self._clock.is_done and (evidence := self._collect_evidence()).finished:
+            now_s = time.monotonic()
+            divergence = math.inf if evidence.divergence is None else evidence.divergence
+            if divergence < reference / 2:
+                reference = divergence
+                halved_s = now_s
+            if divergence <= TARGET_DIVERGENCE or now_s >= min(halved_s + HALVING_S, began_s + MAX_EXTENSION_S):
+                return
+            await asyncio.sleep(POLL_S)
 
     async def _wait_for_stragglers(self) -> None:
         """Wait for the peers that are still training, paused, or too far behind to be averaged with this peer.
