@@ -75,7 +75,7 @@ class DivergenceMonitor:
 
 def _advice(divergence: float) -> str:
     return (
-        f"the peers' weights have diverged by {divergence:.0%}, so their average may be unusable. Check 'traffic' and "
-        "'exchanges' in peer status. Allow more bandwidth (--share, --max-upload), or join with a new --home to "
-        "download another peer's state"
+        f"the peers' weights have diverged by {divergence:.0%}, so their average may be unusable. This is common for "
+        "a few rounds after a peer has joined. If it lasts, check 'upload' and 'exchanges' in peer status, and raise "
+        "the limit that it names"
     )

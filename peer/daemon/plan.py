@@ -12,6 +12,7 @@ from peer.daemon.config import Config
 from peer.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
 from peer.lm.manifest import Manifest
+from peer.membership.organizer import is_organizer
 from peer.monitoring.status import Status
 from peer.storage.home import Home
 from peer.storage.retention import default_budget
@@ -101,11 +102,13 @@ class PlanReporter:
         epochs = self._forecast(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
         if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):
             self._warned_of_epochs = True
-            finish = f"peer run amend --finish-in 5{Home(self._config.home).option}"
+            advice = f"start a run with more data or with --epochs {DEFAULT_EPOCHS}"
+            if is_organizer(home := Home(self._config.home), self._run):
+                advice += f", or end this one early: peer run amend --finish-in 5{home.option}"
+            elif self._run.organizer:
+                advice = "tell the organizer, who can end the run early"
             logger.warning(
-                f"this run will make about {epochs:,.0f} passes over its corpus, so the model may memorize it; start "
-                f"a run with more data or with --epochs {DEFAULT_EPOCHS}"
-                + (f". The organizer can also end the run early: {finish}" if self._run.organizer else "")
+                f"this run will make about {epochs:,.0f} passes over its corpus, so the model may memorize it; {advice}"
             )
 
     def describe_progress(self) -> str:

@@ -66,7 +66,7 @@ class MemoryNeed:
             ConfigError: If the need exceeds the RAM and the swap space, or the limit of a container.
         """
         if self.total_bytes > memory.max_bytes():
-            raise ConfigError(f"{self}; add RAM or swap space, raise the limit of a container, or {self.advice}")
+            raise ConfigError(f"{self}; {self.advice}, or add RAM or swap space, or raise a container's memory limit")
         if self.total_bytes > (free_bytes := memory.available_bytes() + memory.resident_bytes()):
             return f"{self}, of which only {size(free_bytes)} is available; close other programs, or {self.advice}"
         return None

@@ -270,17 +270,23 @@ class ReachabilityChange(Event):
 
 @dataclass(frozen=True)
 class Activity(Event):
-    """The peer's phase or its number of peers has changed. Unless the peer is paused, this is repeated every 10 min.
+    """One of the following fields has changed. Unless the peer is paused, this event is repeated every 10 min.
 
     phase: "starting" (before the `start` event), "waiting" (for more peers), "training", "stalled" (the training thread
         is long overdue), "syncing" (catching up after a pause, or replacing non-finite weights), "finishing" (final
         averaging), "serving" (the final model) or "leaving" (saving a checkpoint before a pause or an exit)
     peers: number of known live peers, excluding this peer
+    downloaded: fraction of the state that has arrived, in steps of 0.01, or null unless the peer is downloading it
+    readers: number of peers that are downloading this peer's state
+    served_bytes: bytes sent in downloads of this peer's state that have ended since the daemon started
     """
 
     kind = "activity"
     phase: str
     peers: int
+    downloaded: float | None = None
+    readers: int = 0
+    served_bytes: int = 0
 
 
 @dataclass(frozen=True)

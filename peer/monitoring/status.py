@@ -93,6 +93,7 @@ class Status:
         reachability: Human-readable description of how other peers connect to this peer.
         month_bytes: Bytes sent and received in this calendar month.
         has_checkpoint: Whether the home directory contains a checkpoint. The log does not show whether it was deleted.
+        has_download: Whether the home directory contains a partial download of the state.
         state_syncs: Number of state downloads from other peers since training began.
         paused: Details of the current pause, or None if the daemon is not paused.
         stopped: Details of the shutdown, or None if the daemon is still running or was killed.
@@ -157,7 +158,11 @@ class Status:
     has_checkpoint: bool = False
     checkpoint_round: int | None = None
     checkpoint_time: str | None = None
+    has_download: bool = False
     state_syncs: int = 0
+    downloaded: float | None = None
+    readers: int = 0
+    served_bytes: int = 0
 
     peers: int = 0
     exchanges: int = 0
@@ -233,6 +238,9 @@ def update(status: Status, record: Record) -> Status:
             _add_exchange(status, record)
         case "activity":
             _set_activity(status, record["phase"], record["peers"], record["time"])
+            status.downloaded = record["downloaded"]
+            status.readers = record["readers"]
+            status.served_bytes = record["served_bytes"]
         case "skip":
             _add_skip(status, record)
         case "reachability":
@@ -342,6 +350,8 @@ def assess(status: Status, now_s: float) -> Status:
     """Return a copy of a status with its `state` at Unix time `now_s`, and without figures that no longer apply."""
     state, since_s = _find_state(status, now_s)
     status = replace(status, state=state, state_s=None if since_s is None else max(0.0, now_s - since_s))
+    if state == "starting":
+        status.phase = state
     if state not in TRAINING_STATES:
         status.tokens_per_s = 0.0
     if state in AVERAGING_STATES and status.upload:
@@ -353,6 +363,8 @@ def assess(status: Status, now_s: float) -> Status:
         status.sweep_s = None
     if state in OFFLINE_STATES:
         status.peers = 0
+        status.readers = 0
+        status.downloaded = None
     return status
 
 
@@ -422,6 +434,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     if address:
         status.is_bootstrap, status.bootstraps = True, [address]
     status.has_checkpoint = any(home.checkpoints.glob("[!.]*/*"))
+    status.has_download = home.download.exists()
     month_bytes = MonthlyTraffic(home.traffic).used_bytes(date.today())
     return assess(replace(status, home=str(home.path), is_library=home.is_library, month_bytes=month_bytes), now_s)
 
@@ -432,7 +445,8 @@ def _status_before_start(logged: Status, holder: Holder) -> Status:
         return Status(paused=logged.paused)
     if logged.phase == "stalled" and not _is_before(logged.phase_began, holder):
         return Status(phase=logged.phase, phase_began=logged.phase_began)
-    return Status()
+    is_current = logged.last_event and not _is_before(logged.last_event, holder)
+    return Status(downloaded=logged.downloaded if is_current else None)
 
 
 def _is_before(time: str, holder: Holder) -> bool:

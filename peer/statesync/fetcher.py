@@ -74,6 +74,7 @@ class StateFetcher:
     Attributes:
         can_mix: Whether the blocks of several donors may be combined. The caller clears this after a poor mixture.
         busy_donors: Number of donors that have declined because they were busy. The caller resets this number.
+        downloaded: Fraction of the state that is present, rounded down to 0.01, or None unless a download is running.
         mismatches: Maps the ids of recent donors to a description of how their models differ from the local model.
     """
 
@@ -89,6 +90,7 @@ class StateFetcher:
         self._timeouts = 0
         self.can_mix = True
         self.busy_donors = 0
+        self.downloaded: float | None = None
         self.mismatches: dict[str, str] = {}
 
     @property
@@ -169,6 +171,8 @@ class StateFetcher:
         can_mix = self.can_mix and not layout.is_exact and view.own.generation == view.generation
         group = [first, *(each for each in remaining[1:] if can_mix and self._can_combine(first, each))]
         file = await self._open(first, layout)
+        if file.sources and not file.is_complete:
+            logger.info("continuing a download: %d of %d blocks are intact", len(file.sources), len(layout.blocks))
         progress = partial(self._on_piece, ProgressLog(layout.size_bytes))
         download = Download(self._members.network, self._run, file, progress, can_mix)
         waiting = iter(group)
@@ -182,6 +186,7 @@ class StateFetcher:
                 return None
         finally:
             await cancel_tasks(workers)
+            self.downloaded = None
         working = [each for each in group if each in remaining]
         donor = next(each for each in working if each.peer_id in download.headers)
         # A donor that outruns the preferred one must not escape the comparison with it.
@@ -246,6 +251,7 @@ class StateFetcher:
     def _on_piece(self, log: ProgressLog, donor: Member, done_bytes: int) -> None:
         """Log the progress, and stop a donor that the organizer has blocked or rolled back since it was chosen."""
         log.update(donor, done_bytes)
+        self.downloaded = (100 * done_bytes // log.size_bytes) / 100
         if (refusal := self._members.check_access(donor.peer_id)) is not None:
             raise ProtocolError(refusal.reason, refusal.detail)
         order = self._members.amendment.rollback
@@ -257,7 +263,7 @@ class ProgressLog:
     """Logs the progress of a download every `PROGRESS_S` seconds."""
 
     def __init__(self, size_bytes: int) -> None:
-        self._size_bytes = size_bytes
+        self.size_bytes = size_bytes
         self._began_s = self._logged_s = time.monotonic()
         self._first_bytes: int | None = None
         self._donors: set[str] = set()
@@ -269,9 +275,9 @@ class ProgressLog:
         self._donors.add(donor.peer_id)
         if now_s - self._logged_s < PROGRESS_S:
             return
-        text = f"{size(done_bytes)} of {size(self._size_bytes)}"
+        text = f"{size(done_bytes)} of {size(self.size_bytes)}"
         if bytes_per_s := (done_bytes - self._first_bytes) / (now_s - self._began_s):
-            text += f", {rate(8 * bytes_per_s)}, {duration(max(0, self._size_bytes - done_bytes) / bytes_per_s)} left"
+            text += f", {rate(8 * bytes_per_s)}, {duration(max(0, self.size_bytes - done_bytes) / bytes_per_s)} left"
         logger.info("downloading the state from %s: %s", counted(len(self._donors), "peer"), text)
         self._logged_s = now_s
         self._donors.clear()

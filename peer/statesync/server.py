@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -68,6 +69,7 @@ class StateServer:
 
     Attributes:
         readers: Peer ids of the current readers, with one entry per open stream.
+        served_bytes: Total size of the blocks that were sent on streams that have ended.
         snapshot: The only snapshot, if there is one.
     """
 
@@ -78,6 +80,7 @@ class StateServer:
         self._folder = folder
         self._view = WeightsView(replica.state, replica.lock)
         self.readers: list[str] = []
+        self.served_bytes = 0
         self.snapshot: Snapshot | None = None
         self._next_snapshot_s = 0.0
         self._live_id = secrets.randbits(63)
@@ -97,14 +100,17 @@ class StateServer:
             return
         self.readers.append(stream.peer_id)
         snapshot = None
+        sent_bytes = 0
         try:
             if request.exact and not self._replica.is_final:
                 snapshot = await self._open_snapshot(request.snapshot_id)
-            await self._send_state(stream, request, snapshot)
+            async for block_bytes in self._send_state(stream, request, snapshot):
+                sent_bytes += block_bytes
         except ProtocolError as error:
             await refuse(stream, Refusal(error.reason, error.detail))
         finally:
             self.readers.remove(stream.peer_id)
+            self.served_bytes += sent_bytes
             if snapshot is not None:
                 snapshot.readers -= 1
                 snapshot.last_read_s = time.monotonic()
@@ -141,7 +147,10 @@ class StateServer:
 
     # ------------------------------------------------------------------ blocks
 
-    async def _send_state(self, stream: IncomingStream, request: StateRequest, snapshot: Snapshot | None) -> None:
+    async def _send_state(
+        self, stream: IncomingStream, request: StateRequest, snapshot: Snapshot | None
+    ) -> AsyncIterator[int]:
+        """Answer a reader's requests, and yield the size of each block that has been sent."""
         revision = self._replica.revision
         state = snapshot.state if snapshot else self._replica.state
         layout = Layout.of(state, request.exact, request.skip_frozen)
@@ -168,6 +177,7 @@ class StateServer:
                 if refusal := self._members.check_access(stream.peer_id) or (_STOPPING if self._closed else None):
                     raise ProtocolError(refusal.reason, refusal.detail)
                 await stream.send(Message(piece=Piece(payload=payload[at : at + PIECE_BYTES])), IDLE_TIMEOUT_S)
+            yield len(payload)
 
     def _encode(self, layout: Layout, state: State, index: int) -> bytes:
         return layout.encode(self._read(layout, state, index))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 
 from peer.monitoring.events import Activity, Alarm
 from peer.swarm.components import Components
@@ -72,6 +73,13 @@ class ActivityReporter:
             return
         peers = 0 if phase == "starting" else self._context.members.count
         activity = Activity("stalled" if self._silent_s > self._max_silence_s(phase) else phase, peers)
+        if (components := self._find_components()) is not None:
+            activity = replace(
+                activity,
+                downloaded=components.sync.fetcher.downloaded,
+                readers=len(set(components.state_server.readers)),
+                served_bytes=components.state_server.served_bytes,
+            )
         if activity != self._logged or self._since_logged_s >= REPEAT_S:
             self._context.events.write(activity)
             self._logged = activity

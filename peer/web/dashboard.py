@@ -23,6 +23,7 @@ Point = tuple[float, float, float]
 """A point on a curve, as (Unix time, round, value)."""
 
 MAX_POINTS = 400
+MIN_RATE_S = 5.0
 
 # ------------------------------------------------------------------ status text
 
@@ -78,7 +79,8 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
         return "All rounds are done. Export the model for transformers with:", f"peer export OUT{home}"
     why = "The peer was asked to stop." if status.stopped else "The peer was killed, or its machine was shut down."
     if not status.has_checkpoint:
-        why += " It has no checkpoint, so it will start over or download the model from other peers."
+        plan = "continue its download of" if status.has_download else "start over or download"
+        why += f" It has no checkpoint, so it will {plan} the model from other peers."
         if status.is_library:
             return f"{why} Run your training script to start it.", ""
         return f"{why} Start it with:", f"peer join{home}"
@@ -90,6 +92,10 @@ def _describe_end(status: Status, home: str) -> tuple[str, str]:
 def lines(status: Status) -> list[tuple[str, str]]:
     """Format a status as (label, text) rows without control characters."""
     rows = [("now", " ".join(describe_activity(status))), ("run", f"{status.name} {status.run_id}")]
+    if status.downloaded is not None:
+        rows.append(("download", f"{status.downloaded:.0%} of the state has arrived"))
+    if status.readers:
+        rows.append(("serving", f"sending the state to {counted(status.readers, 'peer')}"))
     if status.started:
         rows += _training_lines(status)
     if status.state == "waiting":
@@ -174,9 +180,11 @@ def _upload(status: Status) -> str:
     """Describe what the most recent exchanges actually sent."""
     if (upload := status.upload) is None:
         return ""
+    # The rate limit allows bursts, so the rate of a short period says little about the connection.
+    sent = rate(upload.bits_per_s) if upload.seconds >= MIN_RATE_S else size(upload.sent_bytes)
+    text = f"sent {sent} in the last {duration(upload.seconds)}"
     if status.state not in AVERAGING_STATES:
-        return f"nothing now; sent {rate(upload.bits_per_s)} in the last {duration(upload.seconds)} of averaging"
-    text = f"sent {rate(upload.bits_per_s)} in the last {duration(upload.seconds)}"
+        return f"nothing now; {text} of averaging"
     if status.sweep_s:
         text += f"; the whole model is averaged once every {duration(status.sweep_s)}"
     return text
@@ -203,6 +211,7 @@ def traffic(status: Status) -> dict[str, str]:
     return {
         "sent": size(status.bytes_sent) + up,
         "received": size(status.bytes_received) + down,
+        **({"served to joiners": size(status.served_bytes)} if status.served_bytes else {}),
         "relayed": size(status.relayed_bytes),
         "this month": size(status.month_bytes) + (f" of {exact_size(status.quota)}" if status.quota else ""),
     }

@@ -340,6 +340,22 @@ def test_every_reason_is_shown_in_plain_words(home: Home) -> None:
     assert sum(map(int, counts.values())) == len(REASONS - {"alone"})
 
 
+def test_a_download_is_shown_before_training_starts_and_after_it_was_interrupted(home: Home) -> None:
+    with daemon(home, events.Activity("starting", 0, downloaded=0.42)):
+        home.download.touch()
+        assert rows(home)["download"] == "42% of the state has arrived"
+        assert read_status(home).phase == "starting"
+    assert "download" not in rows(home)
+    assert "continue its download" in rows(home)["now"]
+
+
+def test_a_donor_shows_its_readers_and_what_it_has_served(home: Home) -> None:
+    with daemon(home, START, events.Activity("training", 0, readers=2, served_bytes=2_000_000)):
+        assert rows(home)["serving"] == "sending the state to 2 peers"
+    assert "serving" not in rows(home)
+    assert "served to joiners 2.0 MB" in rows(home)["traffic"]
+
+
 def test_waiting_for_peers_is_not_shown_as_an_alarm(home: Home) -> None:
     with daemon(home, START, events.Activity("waiting", 0), events.Alarm("waiting", True, "waiting for 1 more peer")):
         assert rows(home)["start"] == "waiting for 1 more peer"

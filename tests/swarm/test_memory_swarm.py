@@ -118,6 +118,7 @@ async def test_a_joiner_continues_with_the_donors_weights_momentum_and_round(swa
     assert 3 <= download["round"] <= start["round"]  # the donor may have advanced since
     assert download["size_bytes"] <= 2 * start["parameters"]
     assert not Home(swarm.folder / "ben").download.exists()
+    await swarm.until(lambda: fold(swarm.events("ann")).served_bytes == download["size_bytes"])
     await swarm.until(lambda: swarm.events("ben", "exchange") and swarm.events("ben", "round"))
     await swarm.until(lambda: swarm.events("ben", "checkpoint"))  # after a crash it need not be downloaded again
     assert swarm.events("ben", "checkpoint")[0]["round"] == start["round"]
