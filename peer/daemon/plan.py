@@ -12,7 +12,6 @@ from peer.daemon.config import Config
 from peer.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
 from peer.lm.manifest import Manifest
-from peer.membership.organizer import is_organizer
 from peer.monitoring.status import Status
 from peer.storage.home import Home
 from peer.storage.retention import default_budget
@@ -103,7 +102,7 @@ class PlanReporter:
         if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):
             self._warned_of_epochs = True
             advice = f"start a run with more data or with --epochs {DEFAULT_EPOCHS}"
-            if is_organizer(home := Home(self._config.home), self._run):
+            if self._run.organizer and (home := Home(self._config.home)).organizer_key.exists():
                 advice += f", or end this one early: peer run amend --finish-in 5{home.option}"
             elif self._run.organizer:
                 advice = "tell the organizer, who can end the run early"

@@ -43,7 +43,7 @@ def write_base(folder: Path, kind: str) -> Any:
     if kind in ("llama", "gemma2"):
         pieces = {"bos_piece": "<bos>", "eos_piece": "<eos>", "pad_id": 3} if kind == "gemma2" else {}
         with (folder / "tokenizer.model").open("wb") as file:
-            options = {"model_type": "bpe", "vocab_size": 400, "byte_fallback": True, "minloglevel": 2, **pieces}
+            options: Any = {"model_type": "bpe", "vocab_size": 400, "byte_fallback": True, "minloglevel": 2, **pieces}
             sentencepiece.SentencePieceTrainer.train(sentence_iterator=iter(lines), model_writer=file, **options)
     else:
         trained = ByteLevelBPETokenizer()

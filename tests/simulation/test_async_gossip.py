@@ -70,7 +70,9 @@ def test_the_final_averaging_ends_on_one_model(is_defended: bool) -> None:
     assert distance > 0
     if not is_defended:
         trust_fully(gossip)
-    gossip.finish()
+    # A peer that the others distrust covers the whole distance alone. Daemons continue until it has done so.
+    for _ in range(3 if is_defended else 1):
+        gossip.finish()
     after = weights(world)
     assert relative_distance(after[0], after[1]) + relative_distance(after[1], after[2]) < 0.2 * (
         relative_distance(before[0], before[1]) + relative_distance(before[1], before[2])

@@ -59,7 +59,8 @@ class LocalPeer:
         self.rounds: list[RoundStats] = []
         self.averager = SimpleNamespace(pacer=Pacer(BandwidthBudget(), slice_bytes=1, now_s=0))
         self.manager = SimpleNamespace(prepare_save=lambda: None)
-        swarm = cast(Swarm, SimpleNamespace(run=run, info=TaskInfo(), node=self, home=None))
+        parts = SimpleNamespace(run=run, info=TaskInfo(), node=self, home=None, is_run_over=False, open=lambda: swarm)
+        swarm: Swarm = cast(Swarm, parts)
         self.optimizer = Optimizer(
             swarm, trainer.model, trainer.inner, offload=trainer.offload, share_frozen=not run.lora
         )
