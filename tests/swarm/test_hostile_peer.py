@@ -119,7 +119,7 @@ async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchang
 async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_that_blocks_it(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000)
     swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=3e-3)).sign(ANN))
-    swarm.join("ann")
+    await swarm.join_and_exchange("ann", "ben")  # A sole partner cannot be compared with anyone.
     await swarm.train(20, "ann")
     swarm.join("eve")
     await swarm.until(lambda: swarm.events("eve", "start"))
@@ -129,6 +129,6 @@ async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_
     swarm.node("eve").averager.trust.influence = lambda partner: 0.0  # type: ignore[method-assign]  # and stays put.
     for weight in swarm.node("eve").replica.state.weights.values():
         weight.register_hook(lambda gradient: -gradient)  # type: ignore[no-untyped-call]
-    await swarm.until(lambda: "distrust" in fold(swarm.events("ann")).alarms)
-    assert "peer run block eve" in fold(swarm.events("ann")).alarms["distrust"]
+    await swarm.until(lambda: "peer run block eve" in fold(swarm.events("ann")).alarms.get("distrust", ""))
+    assert swarm.events("ann", "round")[-1]["loss"] < 4.0  # An untrained model has a loss of 5.5.
     await swarm.stop()
