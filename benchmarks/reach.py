@@ -189,12 +189,12 @@ def train(hidden: int, rounds: int, folder: Path) -> dict[str, Any]:
     log(f"{hidden} of {PEERS} peers behind routers")
     folder.mkdir(parents=True)
     names = [f"peer{number}" for number in range(PEERS)]
-    with NatTopology() as internet:
+    with NatTopology() as internet, ExitStack() as stack:
         hosts = {
             name: internet.host(behind="port-restricted" if number < hidden else None)
             for number, name in enumerate(names)
         }
-        swarm = HostedSwarm(folder, hosts | {"bootstrap": internet.host()})
+        swarm = stack.enter_context(closing(HostedSwarm(folder, hosts | {"bootstrap": internet.host()})))
         run = replace(Manifest.preset("gpt-nano"), rounds=rounds, inner_steps=None, round_seconds=ROUND_S)
         swarm.run.write_text(run.to_toml())
         for name in names:

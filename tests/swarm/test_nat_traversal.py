@@ -9,7 +9,8 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -68,6 +69,15 @@ class HostedSwarm(ProcessSwarm):
         self.until(lambda: self.relayed_share() < 0.5)
 
 
+StartSwarm = Callable[..., HostedSwarm]
+
+
+@pytest.fixture
+def start_swarm(tmp_path: Path) -> Iterator[StartSwarm]:
+    with ExitStack() as stack:
+        yield lambda **hosts: stack.enter_context(closing(HostedSwarm(tmp_path, **hosts)))
+
+
 @pytest.mark.parametrize(
     ("ann", "ben", "is_relayed"),
     [
@@ -78,10 +88,10 @@ class HostedSwarm(ProcessSwarm):
     ],
 )
 def test_peers_behind_two_routers_exchange(
-    tmp_path: Path, internet: NatTopology, ann: Nat, ben: Nat, is_relayed: bool
+    start_swarm: StartSwarm, internet: NatTopology, ann: Nat, ben: Nat, is_relayed: bool
 ) -> None:
     hosts = {"ann": internet.host(behind=ann), "ben": internet.host(behind=ben)}
-    swarm = HostedSwarm(tmp_path, bootstrap=internet.host(), **hosts)
+    swarm = start_swarm(bootstrap=internet.host(), **hosts)
     for name in hosts:
         swarm.join(name)
     swarm.wait_for_exchanges(*hosts, count=2)
@@ -92,9 +102,11 @@ def test_peers_behind_two_routers_exchange(
         swarm.wait_for_exchanges_without_relay()
 
 
-def test_firewalled_peer_exchanges_directly_with_a_reachable_one(tmp_path: Path, internet: NatTopology) -> None:
+def test_firewalled_peer_exchanges_directly_with_a_reachable_one(
+    start_swarm: StartSwarm, internet: NatTopology
+) -> None:
     hosts = {"ann": internet.host(drops_inbound=True), "ben": internet.host()}
-    swarm = HostedSwarm(tmp_path, bootstrap=internet.host(), **hosts)
+    swarm = start_swarm(bootstrap=internet.host(), **hosts)
     for name in hosts:
         swarm.join(name)
     swarm.until(lambda: {event["role"] for event in swarm.events("ann", "exchange")} == {"initiator", "responder"})
@@ -102,10 +114,10 @@ def test_firewalled_peer_exchanges_directly_with_a_reachable_one(tmp_path: Path,
     swarm.wait_for_exchanges_without_relay()
 
 
-def test_ipv6_only_peers_exchange(tmp_path: Path) -> None:
+def test_ipv6_only_peers_exchange(start_swarm: StartSwarm) -> None:
     with NatTopology(ip=6) as internet:
         hosts = {"ann": internet.host(), "ben": internet.host(drops_inbound=True)}
-        swarm = HostedSwarm(tmp_path, bootstrap=internet.host(), **hosts)
+        swarm = start_swarm(bootstrap=internet.host(), **hosts)
         for name in hosts:
             swarm.join(name)
         swarm.wait_for_exchanges(*hosts, count=2)
@@ -113,14 +125,16 @@ def test_ipv6_only_peers_exchange(tmp_path: Path) -> None:
         swarm.wait_for_exchanges_without_relay()
 
 
-def test_mapped_port_is_used_and_released_on_exit(tmp_path: Path, internet: NatTopology) -> None:
+def test_mapped_port_is_used_and_released_on_exit(
+    start_swarm: StartSwarm, tmp_path: Path, internet: NatTopology
+) -> None:
     if shutil.which("miniupnpd") is None:
         pytest.skip("the command 'miniupnpd' is missing: run 'apt-get install miniupnpd-nftables'")
     hosts = {"ann": internet.host(behind="symmetric"), "ben": internet.host(behind="symmetric")}
     router = hosts["ann"].router
     assert router is not None
     start_miniupnpd(router, tmp_path)
-    swarm = HostedSwarm(tmp_path, bootstrap=internet.host(), **hosts)
+    swarm = start_swarm(bootstrap=internet.host(), **hosts)
     for name in hosts:
         swarm.join(name)
     swarm.wait_for_routes(ann="mapped")
@@ -133,7 +147,7 @@ def test_mapped_port_is_used_and_released_on_exit(tmp_path: Path, internet: NatT
 
 @pytest.mark.parametrize("mbit", [None, 0.1])
 def test_unroutable_or_slow_network_interface_is_not_used(
-    tmp_path: Path, internet: NatTopology, mbit: float | None
+    start_swarm: StartSwarm, internet: NatTopology, mbit: float | None
 ) -> None:
     hosts = {"ann": internet.host(), "ben": internet.host(behind="port-restricted")}
     if mbit is None:
@@ -145,7 +159,7 @@ def test_unroutable_or_slow_network_interface_is_not_used(
         )
     else:
         internet.attach(hosts["ann"], SECOND, mbit)
-    swarm = HostedSwarm(tmp_path, bootstrap=internet.host(), **hosts)
+    swarm = start_swarm(bootstrap=internet.host(), **hosts)
     for name in hosts:
         swarm.join(name)
     swarm.wait_for_exchanges(*hosts, count=2)
@@ -154,10 +168,12 @@ def test_unroutable_or_slow_network_interface_is_not_used(
     assert hosts["ann"].carried_bytes(SECOND) < 0.1 * swarm.exchanged_bytes()
 
 
-def test_when_a_relay_dies_another_one_takes_over(tmp_path: Path, internet: NatTopology) -> None:
+def test_when_a_relay_dies_another_one_takes_over(
+    start_swarm: StartSwarm, tmp_path: Path, internet: NatTopology
+) -> None:
     hosts = {"ann": internet.host(behind="symmetric"), "ben": internet.host(behind="symmetric")}
     relays = {"bootstrap": internet.host(), "second": internet.host()}
-    swarm = HostedSwarm(tmp_path, **relays, **hosts)
+    swarm = start_swarm(**relays, **hosts)
     swarm.start("second", "bootstrap", "--bootstrap", swarm.bootstrap, "--home", tmp_path / "second")
     swarm.until((tmp_path / "second" / "address").exists)  # any later, and the peers would not discover it in time
     for name in hosts:
