@@ -40,6 +40,7 @@ MAX_ROW_BYTES = 16 << 20
 """Maximum size of a row in bytes. Longer rows are skipped to limit memory use."""
 
 _MAPPING = "select columns as in SOURCE#body or SOURCE#prompt=context+question,completion=answer"
+_PREFERRED = "to train on the preferred answers, use SOURCE#prompt=prompt,completion=chosen or SOURCE#messages=chosen"
 
 _MAX_REASONS = 8
 
@@ -326,7 +327,8 @@ def read_footer(file: File, reader: RecordReader) -> parquet.FileMetaData:
     names = _readable_columns(schema)
     if reader.layout_of(names) is None:
         wanted = f"the columns '{reader.mapping}'" if reader.mapping else "a known layout"
-        raise ConfigError(f"'{file.name}' does not have {wanted}, only {join_names(names) or 'no text'}; {_MAPPING}")
+        advice = _PREFERRED if "chosen" in names else _MAPPING
+        raise ConfigError(f"'{file.name}' does not have {wanted}, only {join_names(names) or 'no text'}; {advice}")
     return footer
 
 

@@ -113,7 +113,7 @@ class RecordReader:
             return BadRow("the row is not an object with named columns")
         layout = self._mapped or _detect({name for name, value in record.items() if _can_select(name, value)})
         if layout is None:
-            return BadRow(f"the row has no known layout; its columns are {join_names(record) or 'missing'}")
+            return BadRow(_explain_missing_layout(record))
         unused = {name for name, value in record.items() if not _is_empty(value)} - _top_level(layout)
         try:
             document = self._document(record, layout, unused)
@@ -139,7 +139,9 @@ class RecordReader:
         else:  # Rows whose preferred columns are null fall back to another layout.
             needed |= {name for each in LAYOUTS if _top_level(each) <= {*names} for name in _top_level(each)}
             if layout.keys() & {"messages", "prompt"}:
-                needed |= {*_UNSUPPORTED, "label"}
+                needed |= {*_UNSUPPORTED}
+        if layout.keys() & {"messages", "prompt"}:
+            needed |= {"label"}
         self.report_ignored({*names} - needed, layout)
         return [name for name in names if name in needed]
 
@@ -172,8 +174,11 @@ class RecordReader:
             unused.difference_update(_SYSTEM)
         if not self._mapped:
             _refuse_unsupported(sorted(unused))
-            if record.get("label") is False:
-                raise ValueError('the completion is marked as undesirable ("label": false)')
+        # With a mapping, a numeric label is taken to be a class rather than a rating.
+        if isinstance(label := record.get("label"), bool) or (label in (0, 1) and not self._mapped):
+            unused.discard("label")
+            if not label and "label" not in _top_level(layout):
+                raise ValueError(f'the completion is marked as undesirable ("label": {json.dumps(label)})')
         if "messages" in layout:
             messages = _parse_messages(record, layout["messages"], unused)
         else:
@@ -213,6 +218,17 @@ def _detect(names: Collection[str]) -> Columns | None:
     return layout
 
 
+def _explain_missing_layout(record: Record) -> str:
+    if (layout := _detect(record)) and (null := [name for name in sorted(_top_level(layout)) if record[name] is None]):
+        return f'"{null[0]}" is null'
+    if "chosen" in record:
+        chosen = record["chosen"]
+        is_whole = isinstance(chosen, list) and len(chosen) > 1
+        mapping = "messages=chosen" if is_whole else "prompt=prompt,completion=chosen"
+        return f"preference pairs are not supported; to train on the preferred answers, use SOURCE#{mapping}"
+    return f"the row has no known layout; its columns are {join_names(record) or 'missing'}"
+
+
 def _can_select(name: str, value: object) -> bool:
     """Return whether a column counts for the detection of a layout. A count of messages, for example, does not."""
     if name in ("messages", "conversations", "conversation"):
@@ -229,9 +245,11 @@ def _is_empty(value: object) -> bool:
 
 
 def _lookup(record: Record, name: str) -> object:
-    """Return a column's value. Dots in the name select nested fields."""
+    """Return a column's value. Dots in the name select nested fields, or the items of a list by their index."""
     value: object = record
     for key in name.split("."):
+        if isinstance(value, list):
+            value = {str(index): each for index, each in enumerate(value)}
         if not isinstance(value, dict) or key not in value:
             raise ValueError(f'the row has no "{name}", only {join_names(record) or "no columns"}')
         value = value[key]
@@ -274,9 +292,21 @@ def _parse_turns(record: Record, columns: tuple[str, ...], role: str, unused: se
     values = [_lookup(record, name) for name in columns]
     if all(isinstance(value, list) and value and isinstance(value[0], dict) for value in values):
         return _parse_messages(record, columns, unused)
+    if role == "assistant":
+        _check_answer(record, columns[0], values[0])
     if not (content := _join_columns(record, columns)):
         raise ValueError(f'"{columns[0]}" is empty')
     return [{"role": role, "content": content}]
+
+
+def _check_answer(record: Record, name: str, answer: object) -> None:
+    """Raise `ValueError` if the value of a completion column is not the text of one answer."""
+    if isinstance(answer, list) and len(answer) > 1:
+        raise ValueError(f'"{name}" is a list of answers; select the first one with completion={name}.0')
+    choices = record.get("choices")
+    is_letter = isinstance(answer, str) and len(answer) == 1 and answer.isalpha()
+    if is_letter and isinstance(choices, list) and not any(re.match(rf"\(?{answer}\b", str(each)) for each in choices):
+        raise ValueError(f'"{name}" is a letter, but the "choices" have no letters; replace it with text')
 
 
 def _parse_messages(record: Record, columns: tuple[str, ...], unused: set[str]) -> list[dict[str, Any]]:
@@ -303,9 +333,13 @@ def _parse_message(value: Record) -> dict[str, Any]:
     content = value.get("value") if value.get("content") is None else value["content"]
     if isinstance(content, list):
         content = "".join(map(_text_of_part, content))
-    if not (isinstance(role, str) and isinstance(content, str)):
-        raise ValueError('a message has no "role" and "content", or "from" and "value"')
+    if not isinstance(role, str):
+        raise ValueError('a message has neither a "role" nor a "from"')
+    if not isinstance(content, str):
+        raise ValueError('a message has no text in "content" or "value"')
     message: dict[str, Any] = {"role": _ROLES.get(role, role), "content": _replace_surrogates(content)}
+    if message["role"] == "assistant" and not content.strip():
+        raise ValueError("an answer is empty")
     for key in _TRAIN_KEYS:
         if value.get(key) not in (None, 0, 1):
             raise ValueError(f'the "{key}" of a message must be 0 or 1')

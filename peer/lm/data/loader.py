@@ -153,6 +153,9 @@ def single_source(stream: Sequences) -> Mixture:
     return Mixture([Part("data", 1.0, stream, lambda tokens, min_tokens: np.empty(0, np.uint16))])
 
 
+PREVIEWED_ROWS = 1000
+"""Number of conversations that `SourceLoader.examples` checks for problems, even if it returns fewer."""
+
 SMALL_BYTES = 256 << 20
 """Maximum size, in bytes, of a text source that is tokenized in advance and cached so that it can be shuffled.
 
@@ -213,7 +216,9 @@ class SourceLoader:
                 documents = self._documents(source, files)
                 texts = documents.all_texts()
                 if isinstance(first := next(texts, ""), Conversation):
-                    conversations = map(self.tokenizer.encode, itertools.chain([first], texts))
+                    head = itertools.islice(itertools.chain([first], texts), max(count, PREVIEWED_ROWS))
+                    conversations = list(map(self.tokenizer.encode, head))
+                    token_files.warn_of_long_conversations(source.name, np.concatenate(conversations), self.length)
                     windows = (window for window, _ in pack(enumerate(conversations), self.length))
                     return list(itertools.islice(itertools.chain.from_iterable(map(split_examples, windows)), count))
                 tokens = documents.first(count * self.length)

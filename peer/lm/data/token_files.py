@@ -71,11 +71,7 @@ def load_corpus(
         return Corpus(tokens[:cut], tokens[cut:])
     if not length:
         raise ConfigError(f"data '{source}' has conversations, which this command does not support; use plain text")
-    starts = np.flatnonzero(tokens & START)
-    if len(too_long := starts[np.diff(starts, append=len(tokens)) > length]):
-        dropped = sum(not count_labels(tokens[None, start : start + length]) for start in too_long)
-        counts = f"{len(too_long) - dropped} were truncated and {dropped} dropped"
-        logger.warning(f"data '{source}' has conversations longer than {length} tokens: {counts} (of {len(starts)})")
+    warn_of_long_conversations(source, tokens, length)
     tokens = pack_array(tokens, length)
     windows = len(tokens) // length
     # Keep at least two validation windows.
@@ -83,6 +79,18 @@ def load_corpus(
     if cut <= 0:
         raise ConfigError(f"data '{source}' fills fewer than 3 sequences of {length} tokens; add more conversations")
     return Corpus(tokens[: cut + 1], tokens[cut:])
+
+
+def warn_of_long_conversations(source: str | None, tokens: Tokens, length: int) -> None:
+    """Log how many of the concatenated conversations do not fit into a sequence of ``length`` tokens."""
+    starts = np.flatnonzero(tokens & START)
+    if len(too_long := starts[np.diff(starts, append=len(tokens)) > length]):
+        dropped = sum(not count_labels(tokens[None, start : start + length]) for start in too_long)
+        counts = f"{len(too_long) - dropped} were truncated and {dropped} dropped"
+        logger.warning(
+            f"data '{source}' has conversations longer than {length} tokens: {counts} (of {len(starts)}); to keep them "
+            "whole, increase sequence_length in the run's manifest"
+        )
 
 
 def load_tokens(name: str, tokenizer: Tokenizer, cache: Path | None, reader: RecordReader) -> Tokens:

@@ -37,7 +37,8 @@ from tests.support.text_samples import (
     write_parquet,
 )
 
-NOT_TEXT, NOT_MESSAGES = BadRow('"text" is not text'), BadRow('"text" is neither text nor a list of messages')
+NOT_TEXT, NULL_TEXT = BadRow('"text" is null')
+NOT_MESSAGES = BadRow('"text" is not text'), BadRow('"text" is neither text nor a list of messages')
 
 
 def missing(*names: str) -> BadRow:
@@ -88,7 +89,7 @@ def test_csv_row_with_extra_cells_is_skipped(tmp_path: Path) -> None:
         (b'\xef\xbb\xbf{"text": "a"}\n', ["a"]),
         (b'{"text": "a"}\n{"text": ', ["a", NOT_JSON]),
         (b'["text"]\n"text"\nnull\n', [missing()] * 3),
-        (b'{"body": "a"}\n{"text": null}\n{"text": ["a"]}\n', [missing("body"), missing("text"), NOT_MESSAGES]),
+        (b'{"body": "a"}\n{"text": null}\n{"text": ["a"]}\n', [missing("body"), NULL_TEXT, NOT_MESSAGES]),
         (b'{"text": 1}\n{"content": "a"}\n{"id": {"text": "b"}}\n', [NOT_TEXT, "a", missing("id")]),
         ('{"text": "é"}\n'.encode() + b'{"text": "caf\xe9"}\n{"text": "a"}\n', ["é", NOT_UTF8, "a"]),
         (b'{"text": "\\ud83d\\ude00 \\ud83d"}\n', ["\U0001f600 \ufffd"]),
@@ -157,7 +158,7 @@ def test_byte_ranges_cover_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 )
 def test_text_column_is_read_regardless_of_its_type(tmp_path: Path, kind: pyarrow.DataType) -> None:
     texts = pyarrow.array(["a", None, "", "é\0b", "a"], pyarrow.string()).cast(kind)
-    assert rows(*units([table(tmp_path, text=texts)], FIELD)) == ["a", missing("text"), "", "é\0b", "a"]
+    assert rows(*units([table(tmp_path, text=texts)], FIELD)) == ["a", NULL_TEXT, "", "é\0b", "a"]
 
 
 def test_invalid_utf8_in_a_table_is_skipped(tmp_path: Path) -> None:

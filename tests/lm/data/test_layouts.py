@@ -87,6 +87,7 @@ LAYOUTS: dict[str, tuple[Row, list[Row]]] = {
         turns("Q\n\nI", "A", system="S"),
     ),
     "#prompt=prompt,completion=chosen": ({"prompt": QA[:1], "chosen": QA[1:], "rejected": SECOND_ONLY[1:2]}, QA),
+    "#prompt=question,completion=answers.text.0": ({"question": "Q", "answers": {"text": ["A", "B"]}}, QA),
     "#messages=dialog": ({"dialog": QA, "function": "sqrt"}, QA),
     "#dialog": ({"dialog": QA, "system": "S"}, turns("Q", "A", system="S")),
 }
@@ -201,8 +202,12 @@ PICTURE = {"role": "user", "content": [*parts("Q"), {"type": "image_url", "image
         ({"messages": [QA[0] | {"role": "Ann"}, QA[1]]}, "role 'Ann'"),
         ({"system": "T", "messages": turns("Q", "A", system="S")}, "two system prompts"),
         ({"prompt": "Q", "completion": "WRONG", "label": False}, "undesirable"),
+        ({"prompt": "Q", "completion": "WRONG", "label": 0}, "undesirable"),
+        ({"question": "Q", "choices": ["x", "Bay"], "answer": "B"}, "no letters"),
+        ({"question": "Q", "answer": ["A", "B"]}, "completion=answer.0"),
+        ({"messages": [QA[0], QA[1] | {"content": " "}]}, "an answer is empty"),
         ({"question": "Q", "choices": ["x", "y"], "answer": 1}, "index"),
-        ({"prompt": "Q", "chosen": "A", "rejected": "B"}, "prompt, chosen, rejected.*completion="),
+        ({"prompt": "Q", "chosen": "A", "rejected": "B"}, "prompt=prompt,completion=chosen"),
         ({"input_ids": [1, 2], "labels": [2, 3]}, "do not shift"),
         ({"input_ids": [1, 9999]}, "token 9999"),
     ],
@@ -233,7 +238,25 @@ def test_every_ignored_column_and_every_reason_to_skip_is_named(
     assert any("ignored columns" in each and "topic" in each for each in messages)
 
 
+@pytest.mark.parametrize("suffix", ["jsonl", "parquet"])
+def test_a_mapping_does_not_select_undesirable_answers(suffix: str, sources: SourceLoader, tmp_path: Path) -> None:
+    rows: list[Row] = [{"q": "Q", "a": "WRONG", "label": False}, {"q": "Q", "a": "A", "label": True}]
+    messages = collect_messages()
+    (tokens,) = sources.examples(write(tmp_path / f"a.{suffix}", rows) + "#prompt=q,completion=a", 9)
+    assert "WRONG" not in sources.tokenizer.decode(token_ids(tokens))
+    assert not any("ignored columns" in each for each in messages)
+
+
 # ------------------------------------------------------------------ previews
+
+
+def test_a_preview_reports_long_conversations_that_it_does_not_show(sources: SourceLoader, tmp_path: Path) -> None:
+    long = "word " * LENGTH
+    rows: list[Row] = [{"messages": QA}, {"messages": turns("Q", long)}, {"messages": turns(long, "A")}]
+    messages = collect_messages()
+    sources.examples(write(tmp_path / "a.jsonl", rows), 1)
+    assert any("1 were truncated and 1 dropped (of 3)" in each for each in messages)
+
 
 SYSTEM = "Be a pirate. " * 12
 PIRATE = {"system": SYSTEM, "conversations": share_gpt("Hi\x1b", "Nay", "Ü?", "Arr 😀", weight=0), "id": 1}
