@@ -18,6 +18,7 @@ from torch import Tensor
 
 from peer.errors import ConfigError
 from peer.integrations.batches import BatchValidation, count_work, warn_of_fixed_order
+from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
 from peer.optimizer import Optimizer
 from peer.sampler import derive_seed
@@ -26,6 +27,8 @@ from peer.swarm.swarm import Swarm
 
 LOSS_NAMES = ("val_loss", "val/loss", "valid_loss", "validation_loss", "loss")
 """Names under which ``validation_step`` may log or return its loss, in order of preference."""
+
+WEIGHT_CALLBACKS = {"StochasticWeightAveraging", "WeightAveraging"}
 
 logger = logging.getLogger(__name__)
 
@@ -42,15 +45,23 @@ class _Hooks:
     """The methods of the callback."""
 
     _opt: Optimizer
+    _final: FinalModel
 
     def __init__(self, swarm: Swarm, options: Options) -> None:
         self._swarm = swarm
         self._options = options
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
+        classes = {base.__name__ for callback in trainer.callbacks for base in type(callback).__mro__}
+        if names := classes & WEIGHT_CALLBACKS:
+            raise ConfigError(
+                f"{min(names)} replaces the weights with a local average, which would leave each peer with a different "
+                "model; remove this callback"
+            )
         *others, last = trainer.optimizers
         eval_fn = self._options.eval_fn or _build_validation(trainer, module, self._options.eval_batches)
         self._opt = opt = self._options.wrap(self._swarm, module, last, eval_fn)
+        self._final = FinalModel(opt, module)
         trainer.optimizers = [*others, opt]
         for index, other in enumerate(others):
             opt.register_state(f"optimizer {index}", other)
@@ -91,10 +102,11 @@ class _Hooks:
             trainer.should_stop = True
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
-        self._opt.finish()  # Lightning moves the model to the CPU before `on_fit_end`.
+        self._final.finish()  # Lightning moves the model to the CPU before `on_fit_end`.
 
     def on_fit_end(self, trainer: Any, module: Any) -> None:
-        self._opt.finish()  # `on_train_end` is not called if the run was already over.
+        self._final.finish()  # `on_train_end` is not called if the run was already over.
+        self._final.check()
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         self._swarm.abort(exception)

@@ -14,6 +14,7 @@ from transformers.trainer_utils import has_length
 
 from peer.errors import ConfigError
 from peer.integrations.batches import BatchValidation, count_work
+from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
 from peer.optimizer import Optimizer
 from peer.sampler import derive_seed
@@ -37,11 +38,13 @@ def connect_trainer(trainer: Any, swarm: Swarm, options: Options) -> None:
         if resume_from_checkpoint:
             logger.warning("resume_from_checkpoint is ignored, because the peer resumes from its home directory")
         try:
-            _prepare(trainer, swarm.open(), options)
-            return train(**arguments)
+            final = _prepare(trainer, swarm.open(), options)
+            output = train(**arguments)
         except BaseException as error:
             swarm.abort(error)
             raise
+        final.check()
+        return output
 
     trainer.train = train_in_swarm
 
@@ -60,7 +63,7 @@ def _check_supported(trainer: Any) -> None:
             raise ConfigError(problem)
 
 
-def _prepare(trainer: Any, swarm: Swarm, options: Options) -> None:
+def _prepare(trainer: Any, swarm: Swarm, options: Options) -> FinalModel:
     """Join the swarm, and give the trainer the swarm's optimizer, schedule, data order and length."""
     args = trainer.args
     total_steps = _count_steps(trainer)
@@ -90,9 +93,11 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options) -> None:
             setattr(args, name, math.ceil(getattr(args, name) * total_steps))
     trainer.training_step = _record_steps(trainer, opt, swarm.run.unit)
     # The default callback must see the last step, so that it evaluates and saves the final model.
-    trainer.callback_handler.callbacks.insert(0, _FollowRun(trainer, opt, total_steps))
+    final = FinalModel(opt, trainer.model)
+    trainer.callback_handler.callbacks.insert(0, _FollowRun(trainer, opt, final, total_steps))
     args.max_steps = UNLIMITED_STEPS
     logger.info("training until the run ends; the schedule of %d steps is stretched over the run", total_steps)
+    return final
 
 
 def _count_steps(trainer: Any) -> int:
@@ -142,9 +147,10 @@ def _record_steps(trainer: Any, opt: Optimizer, unit: str) -> Callable[..., Tens
 class _FollowRun(TrainerCallback):  # type: ignore[misc]
     """Ends training with the run, and keeps the total of the progress bar at the expected number of steps."""
 
-    def __init__(self, trainer: Any, opt: Optimizer, total_steps: int) -> None:
+    def __init__(self, trainer: Any, opt: Optimizer, final: FinalModel, total_steps: int) -> None:
         self._callbacks = trainer.callback_handler.callbacks
         self._opt = opt
+        self._final = final
         self._total_steps = total_steps
         self._max_steps = trainer.args.max_steps
         self._first_completed = opt.completed
@@ -162,10 +168,10 @@ class _FollowRun(TrainerCallback):  # type: ignore[misc]
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if control.should_training_stop:
-            self._opt.finish()
+            self._final.finish()
             state.max_steps = UNLIMITED_STEPS  # The trainer computes its throughput from the planned steps.
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         args.max_steps = self._max_steps
         state.max_steps = state.global_step
-        self._opt.finish()
+        self._final.finish()

@@ -125,6 +125,18 @@ def test_lightning_resumes_in_the_middle_of_its_schedule_and_restores_a_finished
         assert len(module.norms) == steps
 
 
+def test_lightning_callbacks_cannot_replace_the_final_model_silently(tmp_path: Path) -> None:
+    from lightning.pytorch.callbacks import LambdaCallback, StochasticWeightAveraging, WeightAveraging
+
+    own = LambdaCallback(on_train_end=lambda trainer, module: module.net.reset_parameters())
+    for callback in (WeightAveraging(), StochasticWeightAveraging(0.1), own):
+        with pytest.raises(peer.PeerError, match="different model"):
+            fit("lightning.pytorch", make_swarm(tmp_path, []), callbacks=[callback])
+    assert_close(
+        fit("lightning.pytorch", make_swarm(tmp_path, [])).state_dict(), fit("lightning.pytorch", None).state_dict()
+    )
+
+
 # ---------------------------------------------------------------- transformers and TRL
 
 
@@ -166,6 +178,17 @@ def test_a_setting_that_would_give_each_peer_its_own_model_is_refused(tmp_path: 
     trainer = make_trainer(tmp_path, load_best_model_at_end=True, eval_strategy="steps", eval_steps=500)
     with pytest.raises(peer.PeerError, match="load_best_model_at_end"):
         peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
+
+
+def test_a_transformers_callback_cannot_replace_the_final_model_silently(tmp_path: Path) -> None:
+    from transformers import TrainerCallback
+
+    trainer = make_trainer(tmp_path)
+    trainer.add_callback(callback := TrainerCallback())
+    callback.on_train_end = lambda *_, model, **__: setattr(model.lm_head.weight, "data", model.lm_head.weight.data / 2)
+    peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
+    with pytest.raises(peer.PeerError, match="different model"):
+        trainer.train()
 
 
 def test_trl_with_a_peft_config_trains_and_saves_only_the_adapters_of_a_bfloat16_base(tmp_path: Path) -> None:

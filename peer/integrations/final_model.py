@@ -1,0 +1,35 @@
+"""Checks that a trainer returns with the weights that the final averaging has produced."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from peer.core.state import hash_tensors, state_of
+from peer.errors import ConfigError
+from peer.optimizer import Optimizer
+
+
+class FinalModel:
+    """Ends training, and notices if a callback changes the weights afterward."""
+
+    def __init__(self, opt: Optimizer, model: nn.Module) -> None:
+        self._opt = opt
+        self._model = model
+        self._hash: str | None = None
+
+    def finish(self) -> None:
+        """Call `Optimizer.finish`, and remember the resulting weights. Repeated calls have no effect."""
+        if self._hash is None:
+            self._opt.finish()
+            self._hash = self._hash_weights()
+
+    def check(self) -> None:
+        """Raise `ConfigError` if the weights have changed since `finish`."""
+        if self._hash not in (None, self._hash_weights()):
+            raise ConfigError(
+                "a callback has changed the weights after the final averaging, so each peer has a different model; "
+                "remove the callback and run the script again, which loads the final model from the home directory"
+            )
+
+    def _hash_weights(self) -> str:
+        return hash_tensors(state_of(self._model).weights)
