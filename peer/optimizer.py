@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from peer.core.state import State, Tensors, all_finite, copy_tensors, hash_model, state_of
 from peer.errors import ConfigError
-from peer.replica.model_checks import check_supported, check_unchanged, make_contiguous
+from peer.replica.model_checks import LoadGuard, check_supported, check_unchanged, make_contiguous
 from peer.replica.replica import Offload, Replica
 from peer.replica.validator import EvalFn, Validator, in_eval_mode
 from peer.storage import checkpoint
@@ -160,6 +160,7 @@ class Optimizer(torch.optim.Optimizer):
         self._restore_groups()
         if _MODULES in state.extra:
             model.load_state_dict(state.extra[_MODULES], strict=False)
+        self._load_guard = LoadGuard(model, lambda: not self.finished)
         self._has_late_schedule = state.tokens > 0  # until the script shows that its schedule does not start over
         self._first_lrs: list[float] | None = None
         self.poll()
@@ -225,6 +226,8 @@ class Optimizer(torch.optim.Optimizer):
         self._node.wait_for_turn(self._components)
         if self._final_tensors is None and self._node.end is not None:
             self._keep_final_tensors()
+        if self.finished:
+            self._load_guard.remove()
 
     def finish(self) -> bool:
         """End training with the final averaging, save a checkpoint, and leave the swarm.
@@ -238,7 +241,9 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
-        return self._swarm.finish()
+        is_one_model = self._swarm.finish()
+        self._load_guard.remove()
+        return is_one_model
 
     def record(self, loss: Tensor | float | None = None, work: int | None = None) -> None:
         """Provide the arguments of the next `step`, if a wrapper such as accelerate's calls it without arguments.
@@ -296,13 +301,18 @@ class Optimizer(torch.optim.Optimizer):
 
     @property
     def completed(self) -> float:
-        """The completed fraction of the run, from 0 to 1. All peers agree on it, so it can drive a schedule."""
+        """The completed fraction of the run, from 0 to 1. All peers agree on it."""
+        return self._replica.clock.completed
+
+    def schedule_position(self) -> float:
+        """Return `completed`, and record that the script's learning rate depends on it.
+
+        A peer that joins late then does not warn of a schedule that has started over. Instead, it warns if the training
+        loop ends long before the schedule.
+        """
         self._has_late_schedule = False
-        clock = self._replica.clock
-        if clock.run_is_over:
-            return 1.0
-        by_work = self._replica.state.tokens / clock.budget if clock.budget else 0.0
-        return min(1.0, max(by_work, (clock.round + clock.fraction) / clock.rounds))
+        self._replica.clock.is_scheduled = True
+        return self.completed
 
     @property
     def progress(self) -> Progress:
@@ -397,7 +407,7 @@ class Optimizer(torch.optim.Optimizer):
             logger.warning(
                 "this script changes the learning rate itself, but it was started in the middle of the run. A schedule "
                 "that counts its own steps has started over; wrap it in peer.Scheduler, or compute the learning rate "
-                "from opt.completed"
+                "from opt.schedule_position()"
             )
 
     def _read_lrs(self) -> list[float]:

@@ -16,6 +16,7 @@ class Scheduler(LRScheduler):
 
     The wrapped scheduler is kept at step ``opt.completed * total_steps``, regardless of when this peer has joined or
     restarted and of how fast it is. It therefore does not need to be saved.
+    The training loop must last until ``opt.finished``.
 
     Args:
         opt: The optimizer whose run is followed.
@@ -55,7 +56,7 @@ class Scheduler(LRScheduler):
 
     def step(self, epoch: int | None = None) -> None:
         """Move the wrapped scheduler to the current position of the run. `epoch` is ignored."""
-        target = min(int(self._opt.completed * self._total_steps), self._total_steps - 1)
+        target = min(int(self._opt.schedule_position() * self._total_steps), self._total_steps - 1)
         if target < self._position:  # The run has been extended or rolled back.
             self._scheduler.load_state_dict(deepcopy(self._initial_state))
             for group, lr in zip(self.optimizer.param_groups, self._initial_lrs, strict=True):

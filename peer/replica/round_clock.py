@@ -47,6 +47,7 @@ class RoundClock:
         step_s: Median duration of the recent steps in seconds, or 0 before the first step.
         others_per_s: Combined throughput of the other peers, in `Run.unit` per second.
         has_loop_ended: Whether the training loop has announced that it takes no more steps.
+        is_scheduled: Whether the learning rate depends on the progress of the run.
     """
 
     def __init__(self, run: Run, state: State, now: Callable[[], float] | None = None) -> None:
@@ -56,6 +57,7 @@ class RoundClock:
         self.others_per_s = self.step_s = 0.0
         self.step_work = 0
         self.has_loop_ended = False
+        self.is_scheduled = run.schedule.kind != "constant"
         self._run, self._state = run, state
         self._recent_s: list[float] = []
         self._recent_work: list[int] = []
@@ -220,6 +222,14 @@ class RoundClock:
     def is_stalled(self) -> bool:
         """Whether the next step is overdue, for example because the training loop is evaluating or waiting for data."""
         return 0 < 2 * self.step_s < self.now() - self._stepped_s - STALL_S and not self.is_done
+
+    @property
+    def completed(self) -> float:
+        """The completed fraction of the run, by rounds or by work, whichever is higher."""
+        if self.run_is_over:
+            return 1.0
+        by_work = self._state.tokens / self.budget if self.budget else 0.0
+        return min(1.0, max(by_work, (self.round + self.fraction) / self.rounds))
 
     @property
     def lr_factor(self) -> float:

@@ -16,6 +16,7 @@ from peer.core.liveness import is_fresh
 from peer.core.member import Member
 from peer.swarm.components import Components
 from peer.swarm.verdict import Evidence, Verdict, judge
+from peer.system.progress import activity
 from peer.units import counted
 
 MIN_STRAGGLER_S, MAX_STRAGGLER_S = 30.0, 300.0
@@ -52,7 +53,8 @@ class FinalAveraging:
         if await components.members.refresh():
             components.verdict = Verdict(False, "this peer left before the final averaging was complete")
             try:
-                await self._average()
+                with activity("running the final averaging"):
+                    await self._average()
             except asyncio.CancelledError:
                 logger.warning("%s, so its model may differ from that of the others", components.verdict.detail)
                 raise

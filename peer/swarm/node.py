@@ -52,6 +52,9 @@ from peer.system.progress import activity
 
 POLL_S = 0.02
 
+MIN_SCHEDULED_SHARE = 0.8
+"""A loop that ends before this fraction of a run with a learning rate schedule causes a warning."""
+
 logger = logging.getLogger(__name__)
 
 
@@ -180,7 +183,14 @@ class Node:
         Any exception raised by the node is re-raised here.
         """
         if self.components is not None and not self.has_left:
-            self.components.replica.clock.has_loop_ended = True
+            clock = self.components.replica.clock
+            if clock.is_scheduled and clock.completed < MIN_SCHEDULED_SHARE:
+                logger.warning(
+                    f"the training loop has ended after {clock.completed:.1%} of the run and of its learning rate "
+                    "schedule, so the model may be poorly trained; loop until opt.finished, and set the length with "
+                    "Run(rounds=...) or Run(tokens=..., unit='steps')"
+                )
+            clock.has_loop_ended = True
             self.wait_for_turn(self.components)
 
     def wait_for_link(self) -> JoinLink:

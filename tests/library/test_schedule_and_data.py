@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -59,9 +61,34 @@ def test_a_schedule_that_starts_over_in_the_middle_of_a_run_is_reported_once(tmp
     messages = collect_messages()
     for count in (0, 1):
         opt = start(tmp_path)
+        assert opt.completed < 1  # Reading the progress does not mean that the schedule follows it.
         train(opt, lr_scheduler.ExponentialLR(opt, 0.9), 5)
         opt.finish()
         assert sum("peer.Scheduler" in each for each in messages) == count
+
+
+@pytest.mark.parametrize(("steps", "is_reported"), [(4, True), (15, False)])
+def test_a_loop_that_ends_long_before_its_schedule_is_reported(tmp_path: Path, steps: int, is_reported: bool) -> None:
+    messages = collect_messages()
+    opt = start(tmp_path)
+    train(opt, peer.Scheduler(opt, lr_scheduler.LinearLR(opt, total_iters=steps), total_steps=steps), steps)
+    opt.finish()
+    assert any("poorly trained" in each for each in messages) == is_reported
+
+
+def test_weights_can_be_loaded_into_a_copy_or_after_training_but_not_into_the_swarm(tmp_path: Path) -> None:
+    model = nn.Sequential(nn.Linear(2, 2))
+    swarm = peer.Swarm(RUN, tmp_path, organize=False, network=MemoryNetwork(MemoryHub(), "ann"))
+    opt = peer.Optimizer(swarm, model, optim.SGD(model.parameters(), lr=0.1))
+    before = deepcopy(model.state_dict())
+    for module in (model, model[0]):
+        with pytest.raises(peer.PeerError, match="before creating"):
+            module.load_state_dict({name: each + 1 for name, each in module.state_dict().items()})
+    torch.testing.assert_close(model.state_dict(), before)
+    deepcopy(model).load_state_dict(before)
+    assert b"peer" not in pickle.dumps(model)
+    opt.finish()
+    model.load_state_dict(before)
 
 
 def test_the_sampler_has_a_new_order_for_each_peer_epoch_and_restart(tmp_path: Path) -> None:
