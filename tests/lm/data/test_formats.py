@@ -37,8 +37,8 @@ from tests.support.text_samples import (
     write_parquet,
 )
 
-NOT_TEXT, NULL_TEXT = BadRow('"text" is null')
-NOT_MESSAGES = BadRow('"text" is not text'), BadRow('"text" is neither text nor a list of messages')
+NULL_TEXT = BadRow('"text" is null')
+NOT_TEXT, NOT_MESSAGES = BadRow('"text" is not text'), BadRow('"text" is neither text nor a list of messages')
 
 
 def missing(*names: str) -> BadRow:
