@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import random
@@ -19,6 +20,7 @@ import pytest
 from huggingface_hub import constants
 
 from peer.errors import ConfigError, Unreachable
+from peer.lm.manifest import Manifest
 from peer.lm.models import hub, hub_download
 from peer.monitoring.status import read_status
 from peer.storage.home import Home
@@ -260,6 +262,8 @@ def test_peer_join_stops_on_the_first_interrupt_and_continues_within_its_quota(
 ) -> None:
     home = Home(processes.folder / "home")
     join = ("join", "--init", str(MODEL), "--home", home.path, "--device", "cpu", "--quota", "600kB")
+    config = json.dumps(Manifest.preset("gpt-nano").config)  # It is checked before the weights are downloaded.
+    (server.folder / "some/model/config.json").write_text(config)
     server.fault = CUT_BYTES, "hanging"
     processes.start("first", *join)
     processes.until(lambda: partial_bytes() == CUT_BYTES)
@@ -269,5 +273,5 @@ def test_peer_join_stops_on_the_first_interrupt_and_continues_within_its_quota(
     processes.start("second", *join)
     processes.until(lambda: "quota of 600" in processes.log("second"))
     processes.stop("second", signal.SIGINT, status=130)
-    assert server.sent_bytes == len(FILES["model.safetensors"])
+    assert server.sent_bytes == len(config) + len(FILES["model.safetensors"])
     assert 600_000 <= partial_bytes() < 800_000

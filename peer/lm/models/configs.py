@@ -195,7 +195,9 @@ def _check(config: dict[str, Any], path: str) -> None:
 
     if _asks_for_code(config):
         raise ConfigError(f"model config '{path}' requires custom code (auto_map), which is never run; remove auto_map")
-    kind, causal = str(config.get("model_type")), auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    if config.get("model_type") is None:
+        raise ConfigError(f"model config '{path}' has no model_type; use the config.json of a transformers model")
+    kind, causal = str(config["model_type"]), auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
     encoders = auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES.keys() - auto.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING_NAMES.keys()
     if kind not in causal or kind in _BIDIRECTIONAL or (kind in encoders and config.get("is_decoder") is not True):
         hint = "" if kind in auto.MODEL_MAPPING_NAMES or kind in causal else suggest(kind, causal)
