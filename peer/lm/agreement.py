@@ -17,6 +17,9 @@ from peer.core.state import Tensors, l2_norm
 MAX_DISTANCE = 0.5
 """Relative distance above which two models never agree. The models of honest peers differ by a few percent."""
 
+MIN_DISTANCE = 1e-7
+"""Relative distance below which two models always agree. It is about the precision of float32."""
+
 RADIUS_FACTOR = 2.0
 """Models agree up to this multiple of the smallest radius that contains a majority of the models."""
 
@@ -41,7 +44,7 @@ def find_agreement(distances: Sequence[Sequence[float]], losses: Sequence[float 
         radii = {index: sorted(distances[index])[others] for index in by_loss}
         if radii and min(radii.values()) <= MAX_DISTANCE:
             center = min(radii, key=radii.__getitem__)
-            limit = min(MAX_DISTANCE, RADIUS_FACTOR * radii[center])
+            limit = min(MAX_DISTANCE, max(MIN_DISTANCE, RADIUS_FACTOR * radii[center]))
             return [index for index in by_loss if distances[center][index] <= limit]
     return []
 

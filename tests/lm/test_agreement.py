@@ -9,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.lm.agreement import average, find_agreement, relative_distance
+from peer.lm.agreement import MIN_DISTANCE, average, find_agreement, relative_distance
 
 HONEST = st.tuples(st.floats(-0.1, 0.1), st.floats(-0.1, 0.1))
 ANYWHERE = st.tuples(st.floats(-1, 1), st.floats(-1, 1))
@@ -24,13 +24,22 @@ def test_a_majority_agrees_within_three_diameters_of_the_honest_models(
     found = find_agreement([[math.dist(one, other) for other in points] for one in points], losses)
     diameter = max(math.dist(one, other) for one in honest for other in honest)
     assert 2 * len(found) > len(points)
-    assert all(min(math.dist(points[index], each) for each in honest) <= 3 * diameter + 1e-12 for index in found)
+    assert all(
+        min(math.dist(points[index], each) for each in honest) <= 3 * diameter + MIN_DISTANCE + 1e-12 for index in found
+    )
     assert losses[found[0]] == min(losses[index] for index in found)
 
 
 @pytest.mark.parametrize(
     ("points", "expected"),
-    [([], []), ([0, 5], [1]), ([0, 0.1, 5, 10], [1, 0]), ([0, 0, 1e-6], [1, 0]), ([0, 0.01, 0.02], [2, 1, 0])],
+    [
+        ([], []),
+        ([0, 5], [1]),
+        ([0, 0.1, 5, 10], [1, 0]),
+        ([0, 0, 1e-6], [1, 0]),
+        ([0, 0.01, 0.02], [2, 1, 0]),
+        ([0, 0, 1e-9], [2, 1, 0]),
+    ],
 )
 def test_the_largest_group_wins_and_the_loss_breaks_ties(points: list[float], expected: list[int]) -> None:
     distances = [[abs(one - other) for other in points] for one in points]
