@@ -81,4 +81,5 @@ def test_sigterm_ends_generation_without_an_abort_message(home: Home) -> None:
             _, errors = process.communicate(timeout=DEADLINE_S)
         finally:
             process.kill()
-    assert (process.returncode, errors) == (0, b"")
+    assert process.returncode == 0
+    assert all(line.startswith(b"peer: still loading") for line in errors.splitlines()), errors

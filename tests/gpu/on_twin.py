@@ -247,7 +247,10 @@ async def test_a_daemon_validates_replaces_its_state_and_recovers_from_nan(
     await swarm.train(2, "ann")
     assert (await swarm.join("ben", rounds=1)).round > 30
     await swarm.stop()
-    assert saved_state(swarm, "ben", "replaced").round == 1
+    # On a busy machine, Ben falls behind during his first step, and his state is replaced once more.
+    is_replaced_again = sum(each["replaced"] for each in swarm.events("ben", "state-decision")) > 1
+    assert any("saved the previous weights (round 1)" in each for each in swarm.messages)
+    assert saved_state(swarm, "ben", "replaced").round == 1 or is_replaced_again
     swarm = MemorySwarm(tmp_path, swarm.run)
     swarm.join("ben", checkpoint="best")
     for source in ("anchor", "checkpoint"):

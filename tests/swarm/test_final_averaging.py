@@ -24,12 +24,17 @@ async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_
     await swarm.join_and_exchange("ann", "eve")
     ann, eve = swarm.node("ann"), swarm.node("eve")
     ann.averager.trust.influence = lambda partner: 1.0  # type: ignore[method-assign]  # Eve has earned it.
-    await swarm.until(lambda: ann.replica.clock.run_is_over and eve.replica.clock.run_is_over)
+    eve.manager.validator.eval_fn = None  # A peer that measures its own damage would undo it.
+    eve.replica.state.validation = None
+    await swarm.until(lambda: sum("running the final averaging" in each for each in swarm.messages) == 2)
     ignore_deltas(eve.averager)
     # Clipping would make the damage depend on how many exchanges fit into the final averaging.
     ann.averager._deltas._clipper.clip = lambda rms, model_rms: {}  # type: ignore[method-assign]
     await swarm.between_steps(
-        "eve", lambda state: [each.detach().copy_(each.roll(1)) for each in state.weights.values()]
+        "eve",
+        lambda state: [
+            each.detach().normal_(0.0, float(each.detach().square().mean().sqrt())) for each in state.weights.values()
+        ],
     )
     await swarm.end()
     assert any("keeps its own weights" in message for message in swarm.messages)

@@ -116,6 +116,7 @@ async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchang
 
 
 @pytest.mark.slow
+@pytest.mark.serial  # The influence is lost within a few steps, but a report can take hundreds.
 async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_that_blocks_it(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000)
     swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=3e-3)).sign(ANN))
