@@ -49,6 +49,6 @@ def test_a_divergence_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(
         stats.done(replace(EXCHANGE, divergence=divergence))
     on, off = [record for record in logged(tmp_path) if record["event"] == "alarm"]
     assert (on["what"], on["on"], on["value"], on["threshold"]) == ("divergence", True, 0.5, ALARM_ON)
-    assert "diverged by 50%" in on["detail"] and "--share" in on["detail"]
+    assert "diverged by 50%" in on["detail"] and "peer status" in on["detail"]
     assert (off["what"], off["on"], off["threshold"]) == ("divergence", False, ALARM_ON)
     assert off["value"] < ALARM_ON

@@ -89,7 +89,7 @@ def test_an_encoder_with_is_decoder_is_accepted(tmp_path: Path) -> None:
         ({"model_type": "bert"}, "type 'bert', not a causal language model"),
         ({"model_type": "xlnet"}, "type 'xlnet', not a causal language model"),
         ({"model_type": "lama"}, "upgrade transformers"),
-        ({"hidden_size": 32}, "not a causal language model"),
+        ({"hidden_size": 32}, "has no model_type"),
         (LLAMA | {"auto_map": {"AutoModelForCausalLM": "evil.Model"}}, "requires custom code"),
         (LLAMA | {"text_config": {"auto_map": {}}}, "requires custom code"),
         ([1, 2], "not a JSON object"),
