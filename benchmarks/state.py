@@ -77,6 +77,7 @@ COLUMNS = {
     "speed-up": ("speedup", ".2f"),
     "bytes/parameter": ("bytes_per_parameter", ".2f"),
     "with headers": ("wire_bytes_per_parameter", ".2f"),
+    "available GB": ("available_gb", ".1f"),
     "extra GB": ("extra_gb", ".2f"),
     "bound GB": ("bound_gb", ".2f"),
     "peak RSS GB": ("peak_rss_gb", ".2f"),
@@ -89,6 +90,9 @@ def main() -> None:
     parser.add_argument("--part", action="append", choices=PARTS, help="only this part; repeatable")
     parser.add_argument("--millions", type=int, default=MILLIONS, help=f"millions of parameters (default: {MILLIONS})")
     parser.add_argument("--repeats", type=int, default=3, help="measurements per checkpoint row (default: 3)")
+    parser.add_argument(
+        "--available-gb", type=float, default=12.0, help="memory that is left for saving a checkpoint (default: 12)"
+    )
     parser.add_argument("--step-seconds", type=float, default=3.0, help="duration of a step (default: 3)")
     parser.add_argument("--join", action="append", choices=JOINS, help="only this number of donors; repeatable")
     parser.add_argument("--mbit", type=float, default=20.0, help="upload rate of each donor (default: 20)")
@@ -116,13 +120,15 @@ class IdleOptimizer(torch.optim.Optimizer):
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__(model.parameters(), {"lr": 1e-3})
-        for number, weight in enumerate(model.parameters()):
+
+    def step(self, closure: Any = None) -> None:  # type: ignore[override]
+        """Allocate the state in the first step, as PyTorch's optimizers do."""
+        if self.state:
+            return
+        for number, weight in enumerate(self.param_groups[0]["params"]):
             self.state[weight]["exp_avg"] = weight.detach().clone()
             if number % 10 == 0:
                 self.state[weight]["exp_avg_sq"] = weight.detach().clone()
-
-    def step(self, closure: Any = None) -> None:  # type: ignore[override]
-        """Do nothing."""
 
 
 def open_swarm(home: Path, events: list[Record]) -> peer.Swarm:
@@ -177,10 +183,9 @@ def compare_saving(options: Namespace, folder: Path) -> list[Row]:
     """Save the same state alternately with `torch.save` and as a peer, and return the medians."""
     torch.set_num_threads(1)
     model = build_model(options.millions)
-    inner = IdleOptimizer(model)
     pairs = alternate(
-        lambda: [save_with_torch(model, inner, folder / "state.pt")],
-        lambda: save_as_peer(model, inner, folder / "home", options.step_seconds),
+        lambda: [save_with_torch(model, folder / "state.pt", options)],
+        lambda: save_as_peer(model, folder / "home", options),
         options.repeats,
     )
     trials: list[list[Row]] = []
@@ -195,12 +200,23 @@ def medians_of(trials: Sequence[Row]) -> Row:
     return {"operation": trials[0]["operation"], **medians, "trials": trials}
 
 
-def save_with_torch(model: nn.Module, inner: torch.optim.Optimizer, path: Path) -> Row:
+@contextmanager
+def occupied_memory(available_gb: float) -> Iterator[None]:
+    """Occupy all but `available_gb` of the available memory, so that neither a buffer nor the page cache can use it."""
+    ballast = staging.Blocks()
+    ballast.preallocate(memory.available_bytes() - int(available_gb * 1e9))
+    yield
+
+
+def save_with_torch(model: nn.Module, path: Path, options: Namespace) -> Row:
     """Measure `torch.save` and fsync for the weights, the inner optimizer's state and an anchor."""
     log("torch.save")
     gc.collect()
+    release_freed_memory()
     anchor = [weight.detach().clone() for weight in model.parameters()]
-    with measured("torch.save and fsync") as row, path.open("wb") as file:
+    inner = IdleOptimizer(model)
+    inner.step()
+    with occupied_memory(options.available_gb), measured("torch.save and fsync") as row, path.open("wb") as file:
         torch.save({"weights": model.state_dict(), "inner": inner.state_dict(), "anchor": anchor}, file)
         file.flush()
         os.fsync(file.fileno())
@@ -208,22 +224,25 @@ def save_with_torch(model: nn.Module, inner: torch.optim.Optimizer, path: Path) 
     return row | {"stall_s": row["total_s"]}
 
 
-def save_as_peer(model: nn.Module, inner: torch.optim.Optimizer, home: Path, step_s: float) -> list[Row]:
+def save_as_peer(model: nn.Module, home: Path, options: Namespace) -> list[Row]:
     """Train until the first periodic checkpoint is on disk, then leave, and return a row for each checkpoint."""
     log("checkpoints")
     shutil.rmtree(home, ignore_errors=True)
     gc.collect()
     release_freed_memory()
     events: list[Record] = []
-    with open_swarm(home, events) as swarm:
+    inner = IdleOptimizer(model)
+    with open_swarm(home, events) as swarm, ExitStack() as stack:
         optimizer = peer.Optimizer(swarm, model, inner)
+        inner.step()
+        stack.enter_context(occupied_memory(options.available_gb))
         available_bytes = memory.available_bytes()
         steps_s = []
         with torch.autograd.profiler.profile() as profiler, measured("periodic checkpoint") as periodic:
             while not (saved := [event for event in events if event["event"] == "checkpoint"]):
                 if alarms := [event["detail"] for event in events if event["event"] == "alarm"]:
                     raise BenchmarkError(alarms[0])
-                time.sleep(step_s)
+                time.sleep(options.step_seconds)
                 began_s = time.perf_counter()
                 optimizer.step()
                 steps_s.append(time.perf_counter() - began_s)
@@ -236,6 +255,7 @@ def save_as_peer(model: nn.Module, inner: torch.optim.Optimizer, home: Path, ste
     periodic["stall_s"] = max(staging_us) / 1e6
     periodic["longest_step_s"] = max(steps_s)
     periodic["total_s"] = saved[0]["seconds"]
+    periodic["available_gb"] = available_bytes / 1e9
     periodic["bound_gb"] = staging.host_bytes(saved[0]["size_bytes"], available_bytes) / 1e9
     return [periodic, final | {"stall_s": final["total_s"]}]
 
