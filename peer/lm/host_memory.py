@@ -1,7 +1,7 @@
 """Estimates the CPU memory that training and exporting need, and checks that this machine has it.
 
 The estimates count what must stay in RAM. They leave out memory-mapped files (checkpoints, downloads and tokenized
-text), which the operating system can evict, and the following, which take at most half of the available memory:
+text), which the operating system can evict, and the following, which adapt to the available memory:
 
 * The staging buffer of a checkpoint, beyond its minimum (`peer.storage.staging`).
 * The copies of the weights that are kept while another model is measured and during the final averaging. They are

@@ -27,6 +27,10 @@ BLOCK_BYTES = 32 << 20
 OVERHEAD_BYTES = 2 * BLOCK_BYTES + CHUNK_BYTES
 """Memory in addition to the staged chunks: the partly used first and last blocks, and the writer's current chunk."""
 
+RESERVED_BYTES = 1_000_000_000
+MAX_SHARE = 0.75
+"""The buffer takes at most this share of the available memory in excess of `RESERVED_BYTES`."""
+
 MIN_HOST_BYTES = 128 << 20
 ALIGNMENT_BYTES = 16
 
@@ -34,15 +38,16 @@ ALIGNMENT_BYTES = 16
 def host_bytes(checkpoint_bytes: int, available_bytes: int) -> int:
     """Return the peak CPU memory that checkpointing uses, in bytes.
 
-    Checkpointing needs `MIN_HOST_BYTES`. To shorten the stall, it uses up to half of the available memory, but no more
-    than two checkpoints take, because a peer saves both before and after it replaces its state. The memory is held only
-    during a save and the round before it. Loading needs none, because checkpoints are memory-mapped.
+    Checkpointing needs `MIN_HOST_BYTES`. To shorten the stall, it uses up to `MAX_SHARE` of the spare memory, but no
+    more than two checkpoints take, because a peer saves both before and after it replaces its state. The memory is held
+    only during a save and the round before it. Loading needs none, because checkpoints are memory-mapped.
 
     Args:
         checkpoint_bytes: Size of a full checkpoint.
         available_bytes: CPU memory that nothing else uses. Pass 0 to obtain the minimum.
     """
-    return max(MIN_HOST_BYTES, min(2 * checkpoint_bytes + OVERHEAD_BYTES, available_bytes // 2))
+    spare_bytes = int(MAX_SHARE * (available_bytes - RESERVED_BYTES))
+    return max(MIN_HOST_BYTES, min(2 * checkpoint_bytes + OVERHEAD_BYTES, spare_bytes))
 
 
 class StagingBuffer:

@@ -73,9 +73,10 @@ def test_a_file_whose_chunks_end_early_is_not_completed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("checkpoint_gb", "available_gb", "expected_gb"), [(8.9, 8, 4), (8.9, 0, 0.13), (1, 60, 2.07), (0, 60, 0.13)]
+    ("checkpoint_gb", "available_gb", "expected_gb"),
+    [(8.9, 13, 9), (8.9, 2, 0.75), (8.9, 0, 0.13), (1, 60, 2.07), (0, 60, 0.13)],
 )
-def test_checkpointing_takes_at_most_half_of_the_available_memory(
+def test_checkpointing_leaves_a_gigabyte_and_a_quarter_of_the_remaining_memory(
     checkpoint_gb: float, available_gb: float, expected_gb: float
 ) -> None:
     assert round(staging.host_bytes(int(checkpoint_gb * 1e9), int(available_gb * 1e9)) / 1e9, 2) == expected_gb
