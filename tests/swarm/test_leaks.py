@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+from collections import Counter
 from collections.abc import Sequence
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -31,14 +33,15 @@ def resources(folder: Path) -> dict[str, int]:
     """Count this process's resources after garbage collection, and the files in a folder."""
     gc.collect()
     release_freed_memory()
-    objects = gc.get_objects()
+    # The list of objects must not outlive one C call: another thread cannot resize a tuple that the list refers to.
+    types = Counter(map(type, chain.from_iterable(map(gc.get_objects, [None]))))
     status = Path("/proc/self/status").read_text().split()
     return {
         "descriptors": len(os.listdir("/proc/self/fd")),
         "threads": int(status[status.index("Threads:") + 1]),
         "tasks": len(asyncio.all_tasks()),
-        "tensors": sum(issubclass(type(each), torch.Tensor) for each in objects),
-        "objects": len(objects),
+        "tensors": sum(count for kind, count in types.items() if issubclass(kind, torch.Tensor)),
+        "objects": types.total(),
         "memory_bytes": 1024 * int(status[status.index("RssAnon:") + 1]),  # excluding mapped files
         "files": sum(len(names) for _, _, names in os.walk(folder)),
     }
