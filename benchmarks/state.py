@@ -298,11 +298,11 @@ def measure_joins(options: Namespace, folder: Path) -> list[Row]:
         served["stall_s"] = max((event["seconds"] for event in donors[0].events_of("waited")), default=0.0)
     model_bytes = 4 * options.millions * 10**6
     for row in rows:
-        row["bound_gb"] = blocks.host_bytes(model_bytes) / 1e9
+        row["bound_gb"] = (blocks.TRANSFER_BYTES + 2 * model_bytes) / 1e9
         if "1" in joins and "total_s" in row:
             row["speedup"] = rows[0]["total_s"] / row["total_s"]
     del served["total_s"]
-    return [*rows, served | {"bound_gb": blocks.host_bytes(model_bytes, is_joining=False) / 1e9}]
+    return [*rows, served | {"bound_gb": blocks.TRANSFER_BYTES / 1e9}]
 
 
 def join(swarm: EmulatedSwarm, host: int, name: str, options: Namespace, is_killed: bool) -> Row:

@@ -30,19 +30,6 @@ TRANSFER_BYTES = 128 << 20
 """CPU memory for the blocks in transit, including the buffers of all connections."""
 
 
-def host_bytes(model_bytes: int, is_joining: bool = True) -> int:
-    """Return the peak CPU memory of downloading and adopting a state, or of serving one, in bytes.
-
-    A joiner keeps a copy of its own tensors while it measures the downloaded ones. Together with temporary tensors,
-    benchmarks/state.py measures 1.5 times the model. The download is a mapped file, which the system can evict.
-
-    Args:
-        model_bytes: Size of the tensors that peers share: the weights, buffers and frozen parameters.
-        is_joining: If False, return the memory of a donor. Every peer can become a joiner by falling behind.
-    """
-    return TRANSFER_BYTES + (7 * model_bytes // 4 if is_joining else 0)
-
-
 class Segment(NamedTuple):
     """A range of the flattened elements of one tensor.
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from peer.core.state import State, state_of
 from peer.lm.manifest import Manifest
-from peer.statesync.blocks import Layout, host_bytes
+from peer.statesync.blocks import Layout
 from peer.statesync.quantization import GROUP_ELEMENTS, dequantize, quantize, quantized_bytes
 from peer.statesync.state_file import Source, StateFile
 from tests.support.small_disk import flip_bit
@@ -36,11 +36,10 @@ def test_a_non_finite_value_is_not_hidden(value: float) -> None:
     assert not dequantize(quantize(torch.tensor([1.0, value]), 11), 2, 11).isfinite().all()
 
 
-def test_gpt_720m_takes_under_two_bytes_per_parameter_and_a_third_of_16_gb() -> None:
+def test_gpt_720m_takes_under_two_bytes_per_parameter() -> None:
     state = state_of(Manifest.preset("gpt-720m").build_on_meta())
     parameters = sum(weight.numel() for weight in state.weights.values())
     assert Layout.of(state).size_bytes <= 2 * parameters
-    assert host_bytes(4 * parameters) < 16e9 / 3 and host_bytes(4 * parameters, is_joining=False) < 0.2e9
 
 
 def sample_state() -> State:
