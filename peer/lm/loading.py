@@ -11,14 +11,13 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from peer.core.validation import TOLERANCE, with_margin
 from peer.errors import ConfigError
 from peer.lm import lora
 from peer.lm.manifest import Manifest
 from peer.lm.model_source import ModelSource
 from peer.lm.models import causal_lm, configs, hub
 from peer.lm.models.tokenizer import Tokenizer
-from peer.storage import checkpoint, retention
+from peer.storage import checkpoint
 from peer.storage.home import RUN_FILE, Home
 
 logger = logging.getLogger(__name__)
@@ -99,9 +98,9 @@ def checkpoint_weights(home: Home, run: Manifest, name: str | None = None) -> Mo
         raise ConfigError(f"there is no checkpoint in home '{home.path}' yet; wait until the peer has saved one")
     for warning in found.warnings:
         logger.info(warning)
-    last, entry = found.state.validation, retention.current_best(checkpoint.managed_entries(home.path, run.run_id))
-    best = entry.validation if entry and name is None else None
-    if best and last and best.dataset == last.dataset and last.loss > with_margin(best.loss, TOLERANCE):
+    last = found.state.validation
+    entry = checkpoint.clearly_better(home.path, run.run_id, last) if name is None else None
+    if last and entry and (best := entry.validation):
         losses = f"{best.loss:.2f} instead of {last.loss:.2f}"
         logger.warning(f"round {best.round} has a lower validation loss ({losses}); select it with --checkpoint best")
     return ModelSource(found.state.model_tensors, found.state.round, "a checkpoint of one peer", recorded=last)

@@ -116,6 +116,12 @@ class StateSync:
             )
             age = duration(loaded.age_s)
             logger.info("resuming at round %d from a checkpoint that is %s old", self._replica.clock.round, age)
+            best = checkpoint.clearly_better(self._home.path, self._run.run_id, resumed.validation)
+            if name is None and best is not None and best.time > loaded.time:
+                logger.warning(
+                    f"the weights of round {best.round} are newer and better, but were saved without the optimizer's "
+                    "state; to continue from them, restart with --checkpoint best"
+                )
         if name is not None:
             state = await asyncio.to_thread(self._read_checkpoint, name, self._manager.view().generation)
             await self._restore(state, "checkpoint", "requested", f"--checkpoint {name} was given")

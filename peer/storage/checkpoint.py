@@ -38,7 +38,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from peer.core.state import SCALARS, State, Tensors, all_finite, has_nan
-from peer.core.validation import Validation
+from peer.core.validation import TOLERANCE, Validation, with_margin
 from peer.errors import Cancelled, ConfigError
 from peer.storage import retention, tensor_file
 from peer.storage.tensor_file import Chunk, Layout
@@ -187,6 +187,15 @@ def managed_entries(home: Path, run_id: str) -> list[CheckpointEntry]:
 def newest(home: Path) -> CheckpointEntry | None:
     """Return the checkpoint to resume from, or None if there are no checkpoints. No tensors are read."""
     return min(entries(home), key=_is_copy, default=None)
+
+
+def clearly_better(home: Path, run_id: str, validation: Validation | None) -> CheckpointEntry | None:
+    """Return the best checkpoint if its loss is clearly lower than that of `validation`, on the same data."""
+    entry = retention.current_best(managed_entries(home, run_id))
+    best = entry.validation if entry else None
+    if best is None or validation is None or best.dataset != validation.dataset:
+        return None
+    return entry if validation.loss > with_margin(best.loss, TOLERANCE) else None
 
 
 def select(home: Path, name: str) -> CheckpointEntry:

@@ -190,6 +190,19 @@ async def test_overfitting_raises_an_alarm_and_the_best_weights_are_kept(swarm: 
     assert losses(swarm, "ann")[-1] < last["loss"]
 
 
+@pytest.mark.parametrize(("best_is_newer", "expected"), [(True, 1), (False, 0)])
+async def test_resuming_mentions_better_weights_only_if_they_are_newer(
+    swarm: MemorySwarm, best_is_newer: bool, expected: int
+) -> None:
+    await swarm.join("ann", rounds=1)
+    state = saved_state(swarm, "ann")
+    for kind, loss in [("regular", 3.0), ("best", 2.0)][:: 1 if best_is_newer else -1]:
+        state.validation = Validation(loss, state.round, "data")
+        checkpoint.save(swarm.folder / "ann", state, swarm.run.run_id, checkpoint.Label(kind, measured=True))  # type: ignore[arg-type]
+    await swarm.join("ann", rounds=1)
+    assert sum("restart with --checkpoint best" in message for message in swarm.messages) == expected
+
+
 async def test_late_joiner_learns_from_a_serving_peer_that_the_run_is_finished(swarm: MemorySwarm) -> None:
     swarm.run = replace(RUN, rounds=3)
     await swarm.join("ann")
