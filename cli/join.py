@@ -96,8 +96,8 @@ def command(**flags: Any) -> None:
     with loading_torch():
         from peer.daemon.daemon import main
 
-    main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
-    exit_process(0)
+    stop = main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
+    exit_process(0 if stop.saved else 1)
 
 
 # ---------------------------------------------------------------- output

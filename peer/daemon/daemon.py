@@ -210,7 +210,7 @@ def _run_daemon(config: Config, on_event: Callable[[Record], None], options: Map
 
 async def _run_until_signal(daemon: Daemon) -> Stop:
     def leave() -> None:
-        logger.info("leaving the swarm; completed steps and downloads are kept. Interrupt again to force an exit")
+        logger.info("leaving the swarm and saving completed steps and downloads. Interrupt again to force an exit")
         daemon.stop()
 
     with on_shutdown_signal(leave):

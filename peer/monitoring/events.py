@@ -420,12 +420,14 @@ class Stop(Event):
     round: number of completed rounds
     reason: "finished" (all rounds were completed), "signal" (a shutdown was requested) or "error"
     detail: explanation
+    saved: false if the final checkpoint could not be written
     """
 
     kind = "stop"
     round: int
     reason: str
     detail: str
+    saved: bool = True
 
 
 def record(event: Event, time_s: float) -> Record:

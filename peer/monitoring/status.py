@@ -262,6 +262,8 @@ def update(status: Status, record: Record) -> Status:
         case "resume":
             status.paused = None
             _set_activity(status, "training", status.peers, record["time"])
+        case "stop" if not record.get("saved", True):
+            status.stopped = _incident({**record, "reason": "error", "detail": f"it stopped {record['detail']}"})
         case "stop":
             status.stopped = _incident(record)
     status.last_event = record["time"]

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext
@@ -33,7 +32,6 @@ from peer.storage.staging import Blocks, StagedChunks, StagingBuffer
 from peer.system import files, memory
 from peer.system.profiling import profiled
 from peer.system.progress import activity
-from peer.units import duration
 
 logger = logging.getLogger(__name__)
 
@@ -90,6 +88,12 @@ class Checkpointer:
         """The lowest loss of any checkpoint on the most recently used validation set."""
         entry = retention.current_best(checkpoint.managed_entries(self._home, self._run_id))
         return entry.validation if entry else None
+
+    @property
+    def fallback(self) -> str:
+        """A phrase that names the checkpoint from which the peer would resume, for messages about failed saves."""
+        last = checkpoint.newest(self._home)
+        return f"the checkpoint of round {last.round} is kept" if last else "no checkpoint exists yet"
 
     @property
     def is_due(self) -> bool:
@@ -252,12 +256,7 @@ class Checkpointer:
         if cause == self._failure:
             return
         self._failure = cause
-        last = checkpoint.newest(self._home)
-        if last is None:
-            stands = "no checkpoint exists yet"
-        else:
-            stands = f"the checkpoint of round {last.round}, {duration(max(0.0, time.time() - last.time))} old, is kept"
-        detail = f"cannot save a checkpoint: {advice}. Saving is retried every round, and {stands}"
+        detail = f"cannot save a checkpoint: {advice}. Saving is retried every round, and {self.fallback}"
         self._events.write(Alarm("saving", True, detail))
 
     def _is_cancelled(self) -> bool:

@@ -60,13 +60,19 @@ class ActivePeriod:
         await cancel_tasks(self._tasks, TASK_GRACE_S)
         self._components.replica.is_active = False
 
-    async def save_and_withdraw(self) -> None:
-        """Save a checkpoint and withdraw this peer's record, and then raise the exception of any failed task."""
+    async def save_and_withdraw(self) -> bool:
+        """Save a checkpoint and withdraw this peer's record, and then raise the exception of any failed task.
+
+        Returns:
+            False if saving failed.
+        """
         components = self._components
-        await asyncio.gather(components.replica.queue.run(lambda _: self._save()), components.members.withdraw())
+        saving = components.replica.queue.run(lambda _: self._save())
+        is_saved, _ = await asyncio.gather(saving, components.members.withdraw())
         for task in self._tasks:
             if task.done() and not task.cancelled():
                 task.result()
+        return is_saved
 
     @property
     def _tasks(self) -> list[asyncio.Task[object]]:
@@ -76,15 +82,17 @@ class ActivePeriod:
         state = self._components.replica.state
         return state.round, state.shard
 
-    def _save(self) -> None:
+    def _save(self) -> bool:
         """Save the state and release cached memory, on the training thread."""
         replica = self._components.replica
         replica.is_final = False
-        if not self._components.manager.save():
+        is_saved = self._components.manager.save()
+        if not is_saved:
             logger.warning("left the swarm without saving; progress since the last checkpoint will be lost on exit")
         if replica.device.type == "cuda":
             torch.cuda.empty_cache()
         release_freed_memory()
+        return is_saved
 
     async def _observe_swarm(self) -> None:
         """Keep the estimate of the other peers' work current, even while `_follow_swarm` is downloading a state."""

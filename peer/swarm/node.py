@@ -315,18 +315,21 @@ class Node:
         """Repeat the phases ACTIVE, LEAVING, SYNCING and, if necessary, PAUSED until the peer stops."""
         clock = components.replica.clock
         while True:
-            await self._take_part(components)
+            is_saved = await self._take_part(components)
             trigger = await self._sync(components)
             where = f"at round {clock.round}" + (f" of {clock.expected_rounds}" if clock.expected_rounds else "")
             if trigger is Trigger.UNAVAILABLE:
                 self._advance(trigger)
                 trigger = await self._pause(components)
             if trigger is not Trigger.DONE:
+                if not is_saved:  # Space may have been freed during a pause.
+                    is_saved = await components.replica.queue.run(lambda _: components.manager.save())
                 self._advance(trigger)
-                return Stop(clock.round, "signal" if trigger is Trigger.STOP else "finished", where)
+                detail = where if is_saved else f"{where}, which could not be saved; {components.checkpoints.fallback}"
+                return Stop(clock.round, "signal" if trigger is Trigger.STOP else "finished", detail, is_saved)
 
-    async def _take_part(self, components: Components) -> None:
-        """Enter the phase ACTIVE, and return at the end of the phase LEAVING."""
+    async def _take_part(self, components: Components) -> bool:
+        """Enter the phase ACTIVE, and return at the end of the phase LEAVING. Returns False if saving failed."""
         period = ActivePeriod(components, self._last_round)
         self._advance(Trigger.DONE)
         try:
@@ -340,8 +343,9 @@ class Node:
                 self._reporter.report()
             finally:
                 await period.stop_tasks()
-        await period.save_and_withdraw()
+        is_saved = await period.save_and_withdraw()
         self._advance(Trigger.DONE)
+        return is_saved
 
     async def _sync(self, components: Components) -> Trigger:
         """Run the phase SYNCING, and return the trigger that ends it."""

@@ -383,6 +383,11 @@ def test_resuming_is_suggested_only_if_a_checkpoint_exists(home: Home) -> None:
     assert "Resume from the checkpoint" in rows(home)["now"]
 
 
+def test_a_stop_without_a_final_checkpoint_is_shown_as_an_error(home: Home) -> None:
+    write_log(home, START, ROUND, SAVED, events.Stop(9, "signal", "at round 9, which could not be saved", saved=False))
+    assert "error: it stopped at round 9, which could not be saved" in rows(home)["now"]
+
+
 def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:
     with daemon(home) as log:
         assert "Loading the model" in run(home).output

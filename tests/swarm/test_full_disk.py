@@ -48,7 +48,7 @@ async def test_full_disk_suspends_checkpoints_but_not_training(
     assert saved_round(home) == stop.round > last
     on, off = (event for event in event_log.read(home.events) if event["event"] == "alarm")
     assert (on["what"], on["on"], off["what"], off["on"]) == ("saving", True, "saving", False)
-    assert f"the checkpoint of round {last}, " in on["detail"]
+    assert f"the checkpoint of round {last} is kept" in on["detail"]
     assert not [path for path in home.path.rglob("*") if ".new" in path.name]
 
 
@@ -61,9 +61,25 @@ async def test_a_peer_that_leaves_while_the_disk_is_full_reports_that_nothing_wa
     swarm.join("ann")
     await swarm.train(5, "ann")
     (stop,) = (await swarm.stop()).values()
-    assert stop.reason == "signal"
+    assert (stop.reason, stop.saved) == ("signal", False)
+    assert stop.detail.endswith("which could not be saved; no checkpoint exists yet")
     assert any("left the swarm without saving" in message for message in swarm.messages)
     assert checkpoint.load(small_disk.path / "ann", RUN.run_id) is None
+
+
+@pytest.mark.slow
+async def test_a_peer_that_could_not_save_at_a_pause_tries_again_when_it_exits(small_disk: SmallDisk) -> None:
+    swarm, home = MemorySwarm(small_disk.path, RUN), Home(small_disk.path / "ann")
+    await swarm.join("ann", rounds=1)
+    shutil.rmtree(home.checkpoints)
+    small_disk.fill()
+    swarm.join("ann")
+    await swarm.train(2, "ann")
+    home.pause()
+    await swarm.until(lambda: any("left the swarm without saving" in message for message in swarm.messages))
+    small_disk.free()
+    (stop,) = (await swarm.stop()).values()
+    assert stop.saved and saved_round(home) == stop.round
 
 
 @pytest.mark.slow

@@ -112,3 +112,15 @@ def test_an_organizer_finishes_a_run_early_and_extends_it_while_no_peer_is_onlin
     swarm.join("ann", "--no-lan")
     swarm.until(lambda: len(swarm.events("ann", "round")) > done)
     assert "of 200000" in run_peer("status", "--home", ann).stdout
+
+
+def test_a_daemon_that_cannot_save_its_final_checkpoint_says_so_and_exits_with_1(swarm: ProcessSwarm) -> None:
+    ann = swarm.join("ann")
+    swarm.until(lambda: swarm.events("ann", "checkpoint"))
+    ann.send_signal(signal.SIGSTOP)
+    folder = swarm.folder / "ann" / "checkpoints"
+    folder.rename(swarm.folder / "moved")
+    folder.touch()
+    ann.send_signal(signal.SIGCONT)
+    swarm.stop("ann", status=1)
+    assert "which could not be saved; no checkpoint exists yet" in swarm.log("ann")
