@@ -137,8 +137,8 @@ class BaseAverager(ABC):
         return self._stats.counts
 
     @property
-    def divergences(self) -> list[float]:
-        """The divergences of the latest exchanges, oldest first."""
+    def divergences(self) -> list[tuple[str, float]]:
+        """The partner and the divergence of each of the latest exchanges, oldest first."""
         return list(self._stats.divergences)
 
     @property

@@ -61,7 +61,7 @@ class ExchangeStats:
         self.trust = PartnerTrust()
         self._log, self.now = events.write if events else lambda _: None, now
         self.divergence = DivergenceMonitor()
-        self.divergences: deque[float] = deque(maxlen=WINDOW)
+        self.divergences: deque[tuple[str, float]] = deque(maxlen=WINDOW)
         self._no_partner = ""
         self._alarms: set[str] = set()
         self._reported: dict[str, str] = {}
@@ -74,7 +74,7 @@ class ExchangeStats:
         self.scores.reset_failures(exchange.partner)
         self._no_partner = ""
         self._log(exchange)
-        self.divergences.append(exchange.divergence or 0.0)
+        self.divergences.append((exchange.partner, exchange.divergence or 0.0))
         if self.divergence.add(None if is_light else exchange.divergence):
             warning, divergence = self.divergence.warning, self.divergence.median or 0.0
             detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"

@@ -26,9 +26,6 @@ TARGET_DIVERGENCE = 0.002
 HALVING_S, MAX_EXTENSION_S = 30.0, 300.0
 """After the planned duration, exchanges continue toward the target as long as the divergence keeps halving in time."""
 
-WINDOW = 4
-"""Number of the latest exchanges from which the remaining divergence is estimated."""
-
 VERDICT_KEY = "peer.verdict"
 """Key in `State.extra` of the step after which the final averaging confirmed that the peers have one model."""
 
@@ -155,7 +152,7 @@ class FinalAveraging:
         components = self._components
         state = self._replica.state
         exchanges = components.averager.counts.exchanges
-        count = min(exchanges - self._exchanges_before, WINDOW)
+        count = exchanges - self._exchanges_before
         unfinished = [each.peer_id for each in self._find_stragglers()]
         return Evidence(
             divergences=components.averager.divergences[-count:] if count else (),

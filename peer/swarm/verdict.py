@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import median
+from statistics import fmean, median
 
 from peer.units import counted
 
@@ -19,7 +21,7 @@ class Evidence:
     """What a peer knows at the end of the final averaging.
 
     Attributes:
-        divergences: Divergences of the latest exchanges since this peer's last step.
+        divergences: Partner and divergence of each of the latest exchanges since this peer's last step.
         finished: Number of live peers that have finished training.
         unfinished: Ids of the live peers that have not.
         had_partners: Whether other peers have ever contributed to this peer's model.
@@ -28,7 +30,7 @@ class Evidence:
         is_non_iid: See `peer.ExchangeConfig.non_iid`.
     """
 
-    divergences: Sequence[float] = ()
+    divergences: Sequence[tuple[str, float]] = ()
     finished: int = 0
     unfinished: Sequence[str] = ()
     had_partners: bool = True
@@ -38,8 +40,15 @@ class Evidence:
 
     @property
     def divergence(self) -> float | None:
-        """The median divergence of the latest exchanges, or None if there were none."""
-        return median(self.divergences) if self.divergences else None
+        """The median over the partners of the root mean square of their divergences, or None without exchanges.
+
+        An exchange may contain only slices that training has hardly changed, so the exchanges with one partner are
+        pooled. The median keeps a single partner from deciding the result.
+        """
+        squares: dict[str, list[float]] = defaultdict(list)
+        for partner, divergence in self.divergences:
+            squares[partner].append(divergence**2)
+        return median(math.sqrt(fmean(each)) for each in squares.values()) if squares else None
 
 
 @dataclass(frozen=True)

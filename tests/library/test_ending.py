@@ -190,14 +190,15 @@ def test_a_failed_constructor_releases_the_home(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("evidence", "is_one_model"),
     [
-        (Evidence([0.3, 0.001, 0.001], finished=1), True),
-        (Evidence([0.001], finished=0), True),  # The partner has left first.
-        (Evidence([0.001], finished=5, unfinished=["ben"]), True),
+        (Evidence([("eve", 0.3), ("ben", 0.001), ("cat", 0.001)], finished=3), True),
+        (Evidence([("ben", each) for each in (0.16, 0.0003, 0.001, 0.0001)], finished=1), False),  # unchanged slices
+        (Evidence([("cat", 0.001)], finished=0), True),  # The partner has left first.
+        (Evidence([("cat", 0.001)], finished=5, unfinished=["ben"]), True),
         (Evidence(is_downloaded=True), True),
         (Evidence(had_partners=False), True),
-        (Evidence([0.07], finished=1), False),
-        (Evidence([0.001], unfinished=["ben"]), False),
-        (Evidence([0.001], finished=1, is_restored=True), False),
+        (Evidence([("cat", 0.07)], finished=1), False),
+        (Evidence([("cat", 0.001)], unfinished=["ben"]), False),
+        (Evidence([("cat", 0.001)], finished=1, is_restored=True), False),
         (Evidence(finished=1, had_partners=False), False),
         (Evidence(), False),
     ],
