@@ -236,6 +236,17 @@ class PartnerTrust:
         elif self.is_trusted(partner):
             record.is_reported = False
 
+    def forgive(self) -> None:
+        """Forget the scores of all partners that have not been reported.
+
+        A low score may be chance, which only further measurements correct. A peer that follows the others without
+        training takes no measurements, so it would otherwise never catch up with such a partner.
+        """
+        self._newcomers = Record()
+        for partner, record in self._records.items():
+            if not record.is_reported:
+                self._records[partner] = Record(applied_sweeps=record.applied_sweeps)
+
     def _score(self, record: Record) -> float:
         excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE
         lead = max(0.0, 2 * record.mean_pull - 1)

@@ -72,6 +72,8 @@ class FinalAveraging:
         logger.info("%s; running the final averaging", "all rounds are done" if clock.run_is_over else "the loop ended")
         await components.members.publish(clock.round, self._replica.state.shard, components.collect_claims())
         before = await queue.run(components.manager.remember_model)
+        if not clock.run_is_over:
+            components.averager.trust.forgive()
         components.retry_partners()
         await self._wait_for_stragglers()
         components.retry_partners()

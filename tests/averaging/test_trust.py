@@ -126,6 +126,15 @@ def test_a_partner_that_is_harmful_for_a_few_steps_loses_its_influence_but_is_no
     assert not trust.distrusted
 
 
+def test_only_partners_that_have_not_been_reported_are_forgiven() -> None:
+    trust = PartnerTrust()
+    exchange(trust, HONEST | {"eve": -2.0})
+    exchange(trust, HONEST | {"late": -2.0}, steps_per_turn=1)
+    assert trust.influence("late") < 0.1
+    trust.forgive()
+    assert (trust.influence("late"), trust.influence("eve")) == (1.0, 0.0)
+
+
 def test_a_sole_partner_cannot_set_its_own_threshold() -> None:
     assert exchange(PartnerTrust(), {"eve": -1.0})["eve"] < 0.05
 
