@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.harness import Report, ResourceMeter, log, run_benchmark
-from peer.averaging.delta import Delta, Layout, SlicedModel
+from peer.averaging.delta import Delta, ExchangeLayout, SlicedModel
 from peer.averaging.delta_queue import SKETCH_SIZE
 from peer.averaging.exchange_driver import MIN_FRAME_BYTES
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
@@ -177,7 +177,9 @@ def measure_scoring(name: str) -> dict[str, Any]:
     return {"case": "score", "cpu_s": sliced.count * slice_s, "share": slices_per_step * slice_s / step_s}
 
 
-def exchange(layout: Layout, weights: Sequence[Tensors], seed: bytes, frame_bytes: int, seconds: dict[str, Any]) -> int:
+def exchange(
+    layout: ExchangeLayout, weights: Sequence[Tensors], seed: bytes, frame_bytes: int, seconds: dict[str, Any]
+) -> int:
     """Average two models, add the CPU time of each stage to `seconds`, and return the size of all messages."""
     initiator, responder = (ExchangeProtocol(role, layout, seed, lambda norm: None) for role in (True, False))
     size_bytes = 0
@@ -206,7 +208,7 @@ def negotiation_bytes(run: Manifest, slices: list[int], seed: bytes) -> int:
     return 2 * GRPC_PREFIX_BYTES + Message(offer=offer).ByteSize() + Message(answer=answer).ByteSize()
 
 
-def squared_distance(layout: Layout, a: Tensors, b: Tensors) -> float:
+def squared_distance(layout: ExchangeLayout, a: Tensors, b: Tensors) -> float:
     """Return the squared distance between two models on the slices of an exchange."""
     return sum(float((batch.gather(a) - batch.gather(b)).square().sum()) for batch in layout.batches)
 

@@ -30,7 +30,7 @@ import torch
 
 from peer.errors import ConfigError
 from peer.monitoring.event_log import Tail
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.run import Run
 from peer.storage.home import Home
 from peer.system.cpu import release_freed_memory
@@ -236,9 +236,9 @@ class EmulatedPeer:
     home: Home
     child: ChildProcess
     tail: Tail
-    events: list[Record] = field(default_factory=list)
+    events: list[EventRecord] = field(default_factory=list)
 
-    def events_of(self, kind: str) -> list[Record]:
+    def events_of(self, kind: str) -> list[EventRecord]:
         """Return the events of one kind, oldest first."""
         return [event for event in self.events if event["event"] == kind]
 
@@ -346,14 +346,14 @@ def padded_steps(step_s: float) -> AbstractContextManager[object]:
     return patch("peer.lm.gradient_accumulation.GradientAccumulator.wait_for_forward", wait)
 
 
-def unix_s(event: Record) -> float:
+def unix_s(event: EventRecord) -> float:
     """Return the Unix time of an event."""
     return datetime.fromisoformat(event["time"]).timestamp()
 
 
 def training_totals(peers: Sequence[EmulatedPeer], skip: int = 1) -> dict[str, Any]:
     """Sum the peers' statistics, skipping the rounds before bandwidth is known. Sizes are per round."""
-    rounds, exchanges, sent_bytes, received_bytes = list[Record](), list[Record](), 0, 0
+    rounds, exchanges, sent_bytes, received_bytes = list[EventRecord](), list[EventRecord](), 0, 0
     for peer in peers:
         every = peer.events_of("round")
         before, last = every[skip - 1], every[-1]

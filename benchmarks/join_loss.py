@@ -30,7 +30,7 @@ from peer.replica.replica import Replica
 from peer.simulation.config import Experiment
 from peer.simulation.runner import Simulation, load_corpus
 from peer.simulation.virtual_peers import World, simulate_download
-from peer.statesync.blocks import UPDATE_BITS, WEIGHT_BITS, Layout
+from peer.statesync.blocks import UPDATE_BITS, WEIGHT_BITS, BlockLayout
 
 PEERS = 3
 ROUNDS_AFTER = 2
@@ -144,7 +144,7 @@ def copy_state(replica: Replica) -> State:
 def download(variant: Variant, history: list[list[State]]) -> tuple[State, int]:
     """Return the downloaded state and its size in bytes. `history` is indexed by round and then by donor."""
     layout = replace(
-        Layout.of(history[0][0]),
+        BlockLayout.of(history[0][0]),
         block_elements=BLOCK_ELEMENTS,
         weight_bits=variant.weight_bits,
         update_bits=variant.update_bits,

@@ -33,7 +33,7 @@ from peer.cli.main import main as run_peer
 from peer.lm.evaluation import WeightSpread
 from peer.lm.manifest import Manifest
 from peer.monitoring import event_log
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system.subprocesses import ChildProcess, exit_with_parent, start_peer
@@ -161,7 +161,7 @@ class Member:
         self._launch = launch
         self._arguments = [*arguments, "--home", str(home.path), "--listen", "127.0.0.1", "--no-port-mapping"]
         self._tail = event_log.Tail(home.events)
-        self._events: list[Record] = []
+        self._events: list[EventRecord] = []
         self.start()
 
     def start(self) -> None:
@@ -188,7 +188,7 @@ class Member:
             process.stdin.close()
         return status
 
-    def events(self, kind: str) -> list[Record]:
+    def events(self, kind: str) -> list[EventRecord]:
         """Return the events of one kind that all processes in this home have logged, oldest first."""
         self._events += self._tail.new()
         return [event for event in self._events if event["event"] == kind]
@@ -488,7 +488,7 @@ def measure_distances(run: Manifest, peers: Sequence[Member]) -> dict[str, float
     return {name: spread.distance(weights) for name, weights in models.items()}
 
 
-def last_value(events: Sequence[Record], key: str) -> Any:
+def last_value(events: Sequence[EventRecord], key: str) -> Any:
     """Return a field of the last event, or None if there are no events."""
     return events[-1][key] if events else None
 

@@ -42,7 +42,7 @@ from benchmarks.harness import (
     run_in_process,
 )
 from peer.core.validation import Validation
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.run import ExchangeConfig
 from peer.statesync import blocks
 from peer.storage import staging
@@ -131,7 +131,7 @@ class IdleOptimizer(torch.optim.Optimizer):
                 self.state[weight]["exp_avg_sq"] = weight.detach().clone()
 
 
-def open_swarm(home: Path, events: list[Record]) -> peer.Swarm:
+def open_swarm(home: Path, events: list[EventRecord]) -> peer.Swarm:
     """Return a swarm without other peers that appends its events to a list."""
     return peer.Swarm(RUN, home, organize=False, network=MemoryNetwork(MemoryHub(), "peer"), on_event=events.append)
 
@@ -230,7 +230,7 @@ def save_as_peer(model: nn.Module, home: Path, options: Namespace) -> list[Row]:
     shutil.rmtree(home, ignore_errors=True)
     gc.collect()
     release_freed_memory()
-    events: list[Record] = []
+    events: list[EventRecord] = []
     inner = IdleOptimizer(model)
     with open_swarm(home, events) as swarm, ExitStack() as stack:
         optimizer = peer.Optimizer(swarm, model, inner)
@@ -349,7 +349,7 @@ def has_reported(process: EmulatedPeer, kind: str) -> bool:
     return bool(process.events_of(kind))
 
 
-def report(record: Record) -> None:
+def report(record: EventRecord) -> None:
     """Print an event."""
     sys.stdout.write(json.dumps({"time": datetime.now(UTC).isoformat(), **record}) + "\n")
     sys.stdout.flush()

@@ -36,7 +36,7 @@ from peer.daemon.local_swarm import heldout_tokens
 from peer.errors import ConfigError, PeerError
 from peer.lm.evaluation import WeightSpread, measure_losses
 from peer.lm.manifest import Manifest
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.wan import Line
@@ -232,7 +232,7 @@ class Member:
             self._count(event)
         self.counted = len(self.peer.events)
 
-    def _count(self, event: Record) -> None:
+    def _count(self, event: EventRecord) -> None:
         now_s = unix_s(event)
         if event["event"] in ("start", "round"):
             if event["event"] == "round":

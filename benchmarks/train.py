@@ -36,7 +36,7 @@ from benchmarks.harness import (
 from peer.lm.manifest import Manifest
 from peer.lm.models.configs import resolve_config
 from peer.monitoring import event_log
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.storage.home import Home
 from peer.system.subprocesses import ChildProcess, ChildProcesses, core_count
 from tests.support.browser import open_browser
@@ -167,7 +167,7 @@ def start_daemon(
     return processes.start("peer", "join", *options)
 
 
-def rounds_of(folder: Path) -> list[Record]:
+def rounds_of(folder: Path) -> list[EventRecord]:
     """Return the round events of a daemon started by `start_daemon`."""
     return [event for event in event_log.read(Home(folder / "peer").events) if event["event"] == "round"]
 

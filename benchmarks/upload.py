@@ -28,7 +28,7 @@ from peer import Optimizer
 from peer.daemon.config import Config
 from peer.lm.manifest import Manifest
 from peer.lm.trainer import Trainer
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.storage.home import Home
 from tests.wan import Line
 
@@ -110,7 +110,7 @@ def has_exchange_after(peer: EmulatedPeer, time_s: float) -> bool:
     return any(unix_s(each) > time_s for each in peer.events_of("exchange"))
 
 
-def share_within(exchange: Record, begin_s: float, end_s: float) -> float:
+def share_within(exchange: EventRecord, begin_s: float, end_s: float) -> float:
     """Return the fraction of an exchange's duration that falls between two Unix times."""
     ended_s, seconds = unix_s(exchange), float(exchange["seconds"])
     return max(0.0, min(ended_s, end_s) - max(ended_s - seconds, begin_s)) / seconds

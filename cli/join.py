@@ -12,7 +12,7 @@ from typing import Any, TextIO
 import click
 
 from peer.daemon.config import MODEL, REMEMBERED, Config, forget_options, options_to_remember, reused_options
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.monitoring.wording import STATE_SOURCES
 from peer.storage.home import HOME, Home
 from peer.system.cpu import use_one_arena
@@ -119,11 +119,11 @@ class Printer:
         with suppress(OSError):
             print(line, file=self._out, flush=True)
 
-    def json(self, record: Record) -> None:
+    def json(self, record: EventRecord) -> None:
         """Print an event as one line of JSON, in the format of the event log."""
         self.print(json.dumps(record))
 
-    def event(self, record: Record) -> None:
+    def event(self, record: EventRecord) -> None:
         """Print an event in human-readable form.
 
         After a failed exchange, further failures with the same partner are not printed until an exchange with that
@@ -140,7 +140,7 @@ class Printer:
             self.print(sentence)
 
 
-def describe(record: Record) -> str | None:
+def describe(record: EventRecord) -> str | None:
     """Format an event as one line, or return None if the event is not printed."""
     match record["event"]:
         case "start":
@@ -181,7 +181,7 @@ def _loss(loss: float | None) -> str:
     return "not finite" if loss is None else f"{loss:.3f}"
 
 
-def _round(record: Record) -> str:
+def _round(record: EventRecord) -> str:
     loss = _loss(record["loss"])
     rate = record["tokens"] / record["seconds"] if record["seconds"] else 0.0
     return (

@@ -55,7 +55,7 @@ class Batch:
 
 
 @dataclass(frozen=True)
-class Layout:
+class ExchangeLayout:
     """The batches of an exchange. Each leg is the concatenation of the encoded batches, in this order."""
 
     batches: Sequence[Batch]
@@ -106,7 +106,7 @@ class SlicedModel:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         self.slice_bytes = sum(self.layout(range(self.count)).leg_bytes) / 2 / self.count
 
-    def layout(self, slices: Sequence[int]) -> Layout:
+    def layout(self, slices: Sequence[int]) -> ExchangeLayout:
         """Return the layout of an exchange of the given slices."""
         groups: dict[tuple[bool, int], list[Piece]] = defaultdict(list)
         for index in slices:
@@ -117,7 +117,7 @@ class SlicedModel:
             codec = CODECS["none" if are_statistics else self._codec]
             rows = MAX_BATCH // size
             batches += [Batch(codec, pieces[first : first + rows]) for first in range(0, len(pieces), rows)]
-        return Layout(batches)
+        return ExchangeLayout(batches)
 
 
 class DeltaSample:
@@ -128,7 +128,7 @@ class DeltaSample:
         order: A random permutation of the indices of the layout's batches, whose first entries are chosen.
     """
 
-    def __init__(self, layout: Layout, order: Sequence[int]) -> None:
+    def __init__(self, layout: ExchangeLayout, order: Sequence[int]) -> None:
         self._rows: list[tuple[Batch, Tensor]] = []
         self._chosen: set[int] = set()
         size = 0
@@ -183,7 +183,7 @@ class Delta:
         ProtocolError: If `reply` contains an invalid value.
     """
 
-    def __init__(self, layout: Layout, reply: Buffer, seed: bytes) -> None:
+    def __init__(self, layout: ExchangeLayout, reply: Buffer, seed: bytes) -> None:
         self.layout = layout
         self._reply = reply
         self._seed = seed

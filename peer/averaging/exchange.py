@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from peer.averaging.delta import Delta
 from peer.averaging.exchange_driver import ExchangeDriver
 from peer.averaging.negotiation import check_norm
-from peer.averaging.protocol import ExchangeProtocol, Phase
+from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.errors import Refusal
 from peer.monitoring import events
 
@@ -65,12 +65,12 @@ class Exchange:
     @property
     def applied(self) -> bool:
         """Whether both sides apply the delta."""
-        return self.protocol is not None and self.protocol.phase is Phase.APPLIED
+        return self.protocol is not None and self.protocol.state is ExchangeState.APPLIED
 
     @property
     def in_doubt(self) -> bool:
         """Whether the exchange ended before this peer could learn whether the partner applied the delta."""
-        return self.protocol is not None and self.protocol.phase is Phase.IN_DOUBT
+        return self.protocol is not None and self.protocol.state is ExchangeState.IN_DOUBT
 
     @property
     def active(self) -> bool:
@@ -78,7 +78,7 @@ class Exchange:
 
         An exchange whose outcome is in doubt does not count, because the partner has usually left for good.
         """
-        return self.protocol is None or self.protocol.phase not in (Phase.ABORTED, Phase.IN_DOUBT)
+        return self.protocol is None or self.protocol.state not in (ExchangeState.ABORTED, ExchangeState.IN_DOUBT)
 
     @property
     def delta(self) -> Delta:

@@ -12,7 +12,7 @@ offer, the peers take turns:
                     ◄────────   Done        the responder applies the delta; the initiator does so on Done
 
 Each leg is sent as a sequence of Frame messages, which the receiver acknowledges. `TABLE` lists the events that are
-allowed in each phase. Any other event raises `ProtocolError`, in which case the delta is not applied.
+allowed in each state. Any other event raises `ProtocolError`, in which case the delta is not applied.
 
 The caller performs all I/O: it passes each received message to `receive`, calls `compute` while `has_work` is true, and
 sends the messages returned by `next_message`.
@@ -26,13 +26,13 @@ from enum import Enum
 
 from torch import Tensor
 
-from peer.averaging.delta import Batch, Delta, Layout
+from peer.averaging.delta import Batch, Delta, ExchangeLayout
 from peer.averaging.pacing import ArrivalTimer
 from peer.errors import ProtocolError, Refusal, refusal_from_peer
 from peer.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message
 
 
-class Phase(Enum):
+class ExchangeState(Enum):
     """State of an exchange.
 
     `APPLIED`, `ABORTED` and `IN_DOUBT` are final states, although `IN_DOUBT` can still be resolved later.
@@ -59,24 +59,24 @@ class Event(Enum):
     LOST = "lost"  # The stream has ended or timed out.
 
 
-TABLE: dict[tuple[Phase, Event], Phase] = {
-    (Phase.INITIATING, Event.FRAME): Phase.INITIATING,
-    (Phase.INITIATING, Event.ACK): Phase.INITIATING,
-    (Phase.INITIATING, Event.COMMIT_SENT): Phase.COMMITTING,
-    (Phase.INITIATING, Event.ABORT): Phase.ABORTED,
-    (Phase.INITIATING, Event.LOST): Phase.ABORTED,
-    (Phase.COMMITTING, Event.DONE): Phase.APPLIED,
-    (Phase.COMMITTING, Event.ABORT): Phase.ABORTED,
-    (Phase.COMMITTING, Event.LOST): Phase.IN_DOUBT,
-    (Phase.IN_DOUBT, Event.DONE): Phase.APPLIED,
-    (Phase.IN_DOUBT, Event.ABORT): Phase.ABORTED,
-    (Phase.RESPONDING, Event.FRAME): Phase.RESPONDING,
-    (Phase.RESPONDING, Event.ACK): Phase.RESPONDING,
-    (Phase.RESPONDING, Event.COMMIT): Phase.APPLIED,
-    (Phase.RESPONDING, Event.ABORT): Phase.ABORTED,
-    (Phase.RESPONDING, Event.LOST): Phase.ABORTED,
+TABLE: dict[tuple[ExchangeState, Event], ExchangeState] = {
+    (ExchangeState.INITIATING, Event.FRAME): ExchangeState.INITIATING,
+    (ExchangeState.INITIATING, Event.ACK): ExchangeState.INITIATING,
+    (ExchangeState.INITIATING, Event.COMMIT_SENT): ExchangeState.COMMITTING,
+    (ExchangeState.INITIATING, Event.ABORT): ExchangeState.ABORTED,
+    (ExchangeState.INITIATING, Event.LOST): ExchangeState.ABORTED,
+    (ExchangeState.COMMITTING, Event.DONE): ExchangeState.APPLIED,
+    (ExchangeState.COMMITTING, Event.ABORT): ExchangeState.ABORTED,
+    (ExchangeState.COMMITTING, Event.LOST): ExchangeState.IN_DOUBT,
+    (ExchangeState.IN_DOUBT, Event.DONE): ExchangeState.APPLIED,
+    (ExchangeState.IN_DOUBT, Event.ABORT): ExchangeState.ABORTED,
+    (ExchangeState.RESPONDING, Event.FRAME): ExchangeState.RESPONDING,
+    (ExchangeState.RESPONDING, Event.ACK): ExchangeState.RESPONDING,
+    (ExchangeState.RESPONDING, Event.COMMIT): ExchangeState.APPLIED,
+    (ExchangeState.RESPONDING, Event.ABORT): ExchangeState.ABORTED,
+    (ExchangeState.RESPONDING, Event.LOST): ExchangeState.ABORTED,
 }
-FINAL = frozenset({Phase.APPLIED, Phase.ABORTED, Phase.IN_DOUBT})
+FINAL = frozenset({ExchangeState.APPLIED, ExchangeState.ABORTED, ExchangeState.IN_DOUBT})
 
 MESSAGE_EVENTS = {event.value: event for event in Event if event not in (Event.COMMIT_SENT, Event.LOST)}
 """Mapping from the name of a message body to the event that it triggers."""
@@ -102,7 +102,7 @@ class ExchangeProtocol:
 
     Attributes:
         refusal: Why the exchange was aborted or lost, or None if it was not.
-        delta: The delta, or None until leg 3 is known. It may be applied only in the `APPLIED` phase.
+        delta: The delta, or None until leg 3 is known. It may be applied only in the `APPLIED` state.
         sent_bytes: Payload bytes sent so far.
         received_bytes: Payload bytes received so far.
         acked_bytes: Payload bytes that the partner has acknowledged so far.
@@ -110,9 +110,9 @@ class ExchangeProtocol:
     """
 
     def __init__(
-        self, is_initiator: bool, layout: Layout, seed: bytes, check_norm: Callable[[float], Refusal | None]
+        self, is_initiator: bool, layout: ExchangeLayout, seed: bytes, check_norm: Callable[[float], Refusal | None]
     ) -> None:
-        self.phase = Phase.INITIATING if is_initiator else Phase.RESPONDING
+        self.state = ExchangeState.INITIATING if is_initiator else ExchangeState.RESPONDING
         self.layout = layout
         self.refusal: Refusal | None = None
         self.delta: Delta | None = None
@@ -133,8 +133,8 @@ class ExchangeProtocol:
 
     @property
     def ended(self) -> bool:
-        """Whether the exchange has reached a final phase."""
-        return self.phase in FINAL
+        """Whether the exchange has reached a final state."""
+        return self.state in FINAL
 
     @property
     def legs(self) -> int:
@@ -189,7 +189,7 @@ class ExchangeProtocol:
             self._outgoing = self._outgoing[max_bytes:]
             self.sent_bytes += len(payload)
             return Message(frame=Frame(payload=payload))
-        if self.phase is Phase.INITIATING and self.delta is not None:
+        if self.state is ExchangeState.INITIATING and self.delta is not None:
             self._advance(Event.COMMIT_SENT)
             return Message(commit=Commit())
         return None
@@ -265,18 +265,18 @@ class ExchangeProtocol:
         """End the exchange and queue an Abort message for the partner, unless the exchange has already ended."""
         if not self.ended:
             # After Commit, the responder may have applied the delta even if its messages are invalid.
-            self._advance(Event.LOST if self.phase is Phase.COMMITTING else Event.ABORT)
+            self._advance(Event.LOST if self.state is ExchangeState.COMMITTING else Event.ABORT)
             self.refusal = refusal
             self._control = [Message(abort=Abort(reason=refusal.reason, detail=refusal.detail))]
 
     def resolve(self, applied: bool) -> None:
-        """Resolve the `IN_DOUBT` phase according to whether the responder has applied the delta."""
+        """Resolve the `IN_DOUBT` state according to whether the responder has applied the delta."""
         self._advance(Event.DONE if applied else Event.ABORT)
 
     def _advance(self, event: Event) -> None:
         self._check(event)
-        self.phase = TABLE[self.phase, event]
+        self.state = TABLE[self.state, event]
 
     def _check(self, event: Event) -> None:
-        if (self.phase, event) not in TABLE:
-            raise ProtocolError("late" if self.ended else "malformed", f"{event.value} in phase {self.phase.value}")
+        if (self.state, event) not in TABLE:
+            raise ProtocolError("late" if self.ended else "malformed", f"{event.value} in state {self.state.value}")

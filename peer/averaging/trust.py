@@ -111,7 +111,7 @@ class Effect(NamedTuple):
 
 
 @dataclass
-class Record:
+class PartnerScore:
     """Exponentially decaying sums over the deltas of one partner.
 
     Attributes:
@@ -186,8 +186,8 @@ class PartnerTrust:
     """The records of the `MAX_RECORDS` most recent partners."""
 
     def __init__(self) -> None:
-        self._records: dict[str, Record] = {}  # least recently used first
-        self._newcomers = Record()
+        self._records: dict[str, PartnerScore] = {}  # least recently used first
+        self._newcomers = PartnerScore()
         self._recent: deque[str] = deque(maxlen=RECENT_DELTAS)
         self._threshold = 0.0
         self._usual_persistence = 0.0
@@ -203,7 +203,7 @@ class PartnerTrust:
 
     def influence(self, partner: str) -> float:
         """Return the factor, from 0 to 1, by which a partner's next delta is multiplied."""
-        record = self._records.get(partner, Record())
+        record = self._records.get(partner, PartnerScore())
         earned = min(1.0, record.applied_sweeps / NEWCOMER_SWEEPS)
         return self.trust(partner) * (NEWCOMER_SHARE + (1 - NEWCOMER_SHARE) * earned)
 
@@ -242,12 +242,12 @@ class PartnerTrust:
         A low score may be chance, which only further measurements correct. A peer that follows the others without
         training takes no measurements, so it would otherwise never catch up with such a partner.
         """
-        self._newcomers = Record()
+        self._newcomers = PartnerScore()
         for partner, record in self._records.items():
             if not record.is_reported:
                 self._records[partner] = Record(applied_sweeps=record.applied_sweeps)
 
-    def _score(self, record: Record) -> float:
+    def _score(self, record: PartnerScore) -> float:
         excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE
         lead = max(0.0, 2 * record.mean_pull - 1)
         max_penalty = MAX_PENALTY + lead * (MAX_LEADER_PENALTY - MAX_PENALTY)
@@ -260,7 +260,7 @@ class PartnerTrust:
         The peer itself votes for a benefit of 0, and all newcomers share one vote, so neither one partner nor a series
         of new identities can lower the threshold.
         """
-        records = [self._records.get(partner, Record()) for partner in set(self._recent)]
+        records = [self._records.get(partner, PartnerScore()) for partner in set(self._recent)]
         voters = [record for record in records if record.measured_sweeps >= NEWCOMER_SWEEPS]
         if len(voters) < len(records):
             voters.append(self._newcomers)
@@ -268,14 +268,14 @@ class PartnerTrust:
         self._threshold = benefit - MARGIN * abs(benefit)
         self._usual_persistence = max(0.0, median_low(record.persistence for record in voters))
 
-    def _use_record(self, partner: str) -> Record:
+    def _use_record(self, partner: str) -> PartnerScore:
         record = self._records.pop(partner, None) or self._new_record()
         self._records[partner] = record
         if len(self._records) > MAX_RECORDS:
             del self._records[next(iter(self._records))]
         return record
 
-    def _new_record(self) -> Record:
+    def _new_record(self) -> PartnerScore:
         if self._score(self._newcomers) >= 0:
-            return Record()
+            return PartnerScore()
         return replace(self._newcomers, benefit=0.0, weight=0.0, sweeps=0.0, measured_sweeps=0.0, sketches={})

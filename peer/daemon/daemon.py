@@ -24,7 +24,7 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import hub_download
 from peer.lm.multi_gpu import WorkerGroup, is_worker, launch_workers, run_worker
 from peer.lm.trainer import Trainer
-from peer.monitoring.events import Record, Stop
+from peer.monitoring.events import EventRecord, Stop
 from peer.monitoring.status import Status, update
 from peer.storage import checkpoint
 from peer.storage.home import Home
@@ -62,7 +62,7 @@ class Daemon:
         home: Home,
         workers: WorkerGroup | None = None,
         *,
-        on_event: Callable[[Record], None] | None = None,
+        on_event: Callable[[EventRecord], None] | None = None,
         **options: Any,
     ) -> None:
         self._config, self._run, self._home, self._workers = config, run, home, workers
@@ -109,7 +109,7 @@ class Daemon:
         assert swarm.end is not None
         return swarm.end
 
-    def _record_event(self, record: Record) -> None:
+    def _record_event(self, record: EventRecord) -> None:
         self._status = update(copy(self._status), record)  # The training thread may be reading the previous status.
         if self._on_event is not None:
             self._on_event(record)
@@ -171,7 +171,7 @@ Each connection needs a file descriptor, and the default limit is often 1024 or 
 """
 
 
-def main(config: Config, on_event: Callable[[Record], None], options: Mapping[str, Any] | None = None) -> Stop:
+def main(config: Config, on_event: Callable[[EventRecord], None], options: Mapping[str, Any] | None = None) -> Stop:
     """Run one peer until it stops. User-facing messages are sent to the "peer" logger.
 
     Args:
@@ -192,11 +192,11 @@ def main(config: Config, on_event: Callable[[Record], None], options: Mapping[st
         return _run_daemon(chosen, on_event, options if chosen is config else None)
 
 
-def _run_daemon(config: Config, on_event: Callable[[Record], None], options: Mapping[str, Any] | None) -> Stop:
+def _run_daemon(config: Config, on_event: Callable[[EventRecord], None], options: Mapping[str, Any] | None) -> Stop:
     home = Home(config.home)
     seen: set[str] = set()
 
-    def forward(record: Record) -> None:
+    def forward(record: EventRecord) -> None:
         seen.add(record["event"])
         on_event(record)
 

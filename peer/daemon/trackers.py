@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 from peer.daemon.config import Config
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.storage.home import Home
 
 logger = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ DEFAULT_PROJECT = "peerloom"
 _START_FIELDS = ("peer_id", "model", "parameters", "device", "dtype", "round", "how", "version")
 _NOT_LOGGED = ("round", "partner", "event", "time")
 
-Listener = Callable[[Record], None]
+Listener = Callable[[EventRecord], None]
 """A callback that receives each logged event.
 
 It may be called from any thread, and must not block or raise exceptions.
@@ -69,7 +69,7 @@ def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator
             track = partial(_log_to_wandb, project or DEFAULT_PROJECT) if package == "wandb" else _log_to_tensorboard
             listeners.append(stack.enter_context(tracker_thread(name, partial(track, config.home, run))))
 
-        def listen(record: Record) -> None:
+        def listen(record: EventRecord) -> None:
             for listener in listeners:
                 listener(record)
 
@@ -77,7 +77,7 @@ def event_listener(config: Config, run: Manifest, printer: Listener) -> Iterator
 
 
 @contextmanager
-def tracker_thread(name: str, track: Callable[[Record, Iterator[Record]], None]) -> Iterator[Listener]:
+def tracker_thread(name: str, track: Callable[[EventRecord, Iterator[EventRecord]], None]) -> Iterator[Listener]:
     """Run a tracker in a separate thread and yield its listener.
 
     New events are dropped while the tracker's queue holds `QUEUE_EVENTS` events.
@@ -87,9 +87,9 @@ def tracker_thread(name: str, track: Callable[[Record, Iterator[Record]], None])
         track: Function that receives the `start` event and an iterator over the subsequent `round` and `validation`
             events. If this function raises an exception, the tracker is disabled.
     """
-    pending: queue.Queue[Record | None] = queue.Queue()
+    pending: queue.Queue[EventRecord | None] = queue.Queue()
 
-    def listen(record: Record) -> None:
+    def listen(record: EventRecord) -> None:
         if record["event"] in ("start", "round", "validation") and pending.qsize() < QUEUE_EVENTS:
             pending.put(record)
 
@@ -110,7 +110,7 @@ def tracker_thread(name: str, track: Callable[[Record, Iterator[Record]], None])
         thread.join(CLOSE_TIMEOUT_S)
 
 
-def scalars(record: Record) -> dict[str, float]:
+def scalars(record: EventRecord) -> dict[str, float]:
     """Return the finite metrics of a `round` or `validation` event, keyed by name."""
     if record["event"] == "validation":
         names = ("loss", "best_loss", "best_round")
@@ -121,7 +121,7 @@ def scalars(record: Record) -> dict[str, float]:
     return found
 
 
-def _log_to_tensorboard(home: Path, run: Manifest, start: Record, records: Iterator[Record]) -> None:
+def _log_to_tensorboard(home: Path, run: Manifest, start: EventRecord, records: Iterator[EventRecord]) -> None:
     """Write TensorBoard event files. After a restart, logging resumes at the round of the restored checkpoint."""
     from torch.utils.tensorboard import SummaryWriter
 
@@ -133,7 +133,7 @@ def _log_to_tensorboard(home: Path, run: Manifest, start: Record, records: Itera
                 writer.add_scalar(name, value, record["round"])
 
 
-def _log_to_wandb(project: str, home: Path, run: Manifest, start: Record, records: Iterator[Record]) -> None:
+def _log_to_wandb(project: str, home: Path, run: Manifest, start: EventRecord, records: Iterator[EventRecord]) -> None:
     """Log metrics to Weights & Biases.
 
     A new W&B run is created each time the daemon starts. The W&B runs of all peers in the swarm belong to one group.

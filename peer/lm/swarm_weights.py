@@ -23,10 +23,10 @@ from peer.lm.verification import Verifier
 from peer.membership.member_list import MemberList
 from peer.net.base import Network
 from peer.net.client import ClientOptions, client_session
-from peer.statesync.blocks import Layout
+from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile, file_bytes
-from peer.statesync.transfer import PIECE_BYTES, SLOW_TIMEOUT_S
+from peer.statesync.transfer import FRAGMENT_BYTES, SLOW_TIMEOUT_S
 from peer.system import files
 from peer.system.progress import activity
 from peer.units import counted, size
@@ -140,7 +140,7 @@ class WeightsFetcher:
         self._run = run
         self._members = members
         self._folder = folder
-        self._layout = Layout.of(state_of(run.build_on_meta(), with_frozen=not run.lora), is_exact=True)
+        self._layout = BlockLayout.of(state_of(run.build_on_meta(), with_frozen=not run.lora), is_exact=True)
         self._search_end_s = time.monotonic() + search_s
         self._comparison = _Comparison(verifier)
         self._asked: set[str] = set()
@@ -254,7 +254,7 @@ class WeightsFetcher:
             # A donor that starts over earns no time for the bytes that it has sent before.
             if done_bytes > received_bytes and not deadline.expired():
                 received_bytes = done_bytes
-                earned_s = 8 * PIECE_BYTES / SLOWEST_BITS_PER_S
+                earned_s = 8 * FRAGMENT_BYTES / SLOWEST_BITS_PER_S
                 deadline.reschedule(min((deadline.when() or 0.0) + earned_s, clock() + SLOW_TIMEOUT_S))
 
         def describe() -> str:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from peer.monitoring.events import Alarm, Amended, Event, Start, record
-from peer.monitoring.events import Record as Record
+from peer.monitoring.events import EventRecord as EventRecord
 
 LIMIT_BYTES = 8 << 20
 KEPT_FILES = 3
@@ -36,7 +36,7 @@ class EventLog:
     def __init__(
         self,
         path: Path,
-        on_record: Callable[[Record], None] | None = None,
+        on_record: Callable[[EventRecord], None] | None = None,
         limit_bytes: int = LIMIT_BYTES,
         now: Callable[[], float] = time.time,
     ) -> None:
@@ -46,8 +46,8 @@ class EventLog:
         self._now = now
         self._lock = threading.Lock()
         self._file: int | None = None
-        self._start: Record | None = None
-        self._pending_alarms: dict[str, Record] = {}
+        self._start: EventRecord | None = None
+        self._pending_alarms: dict[str, EventRecord] = {}
 
     def write(self, event: Event) -> None:
         """Append an event to the log. Write errors are suppressed."""
@@ -72,7 +72,7 @@ class EventLog:
         with self._lock:
             self._close_file()
 
-    def _append(self, entry: Record) -> None:
+    def _append(self, entry: EventRecord) -> None:
         data = b"".join(_line(each) for each in [*self._pending_alarms.values(), entry])
         file = self._open()
         size_bytes = os.fstat(file).st_size
@@ -113,7 +113,7 @@ class Tail:
         self._inode, self._offset, self._line = -1, 0, b""
         self._has_read = False
 
-    def new(self) -> Iterator[Record]:
+    def new(self) -> Iterator[EventRecord]:
         """Yield the events written since the last call. The first call yields the whole log."""
         for line in self._new_lines():
             entry = _parse(line)
@@ -146,7 +146,7 @@ class Tail:
         return (os.fstat(file.fileno()).st_ino, line) == (self._inode, self._line)
 
 
-def read(path: Path) -> Iterator[Record]:
+def read(path: Path) -> Iterator[EventRecord]:
     """Yield all events of a log, including its rotated files, oldest first. Malformed lines are skipped."""
     return Tail(path).new()
 
@@ -156,11 +156,11 @@ def log_files(path: Path) -> list[Path]:
     return [path, *(path.with_name(f"{path.name}.{number}") for number in range(1, KEPT_FILES + 1))]
 
 
-def _line(entry: Record) -> bytes:
+def _line(entry: EventRecord) -> bytes:
     return json.dumps(entry, allow_nan=False).encode() + b"\n"
 
 
-def _parse(line: bytes) -> Record | None:
+def _parse(line: bytes) -> EventRecord | None:
     try:
         entry = json.loads(line)
     except ValueError:

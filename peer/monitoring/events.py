@@ -12,7 +12,7 @@ from dataclasses import dataclass, fields
 from datetime import UTC, datetime
 from typing import Any, ClassVar
 
-Record = dict[str, Any]
+EventRecord = dict[str, Any]
 """An event as written to the log."""
 
 
@@ -430,7 +430,7 @@ class Stop(Event):
     saved: bool = True
 
 
-def record(event: Event, time_s: float) -> Record:
+def record(event: Event, time_s: float) -> EventRecord:
     """Convert an event to a log record, using the Unix timestamp `time_s` as the record's time."""
     stamp = datetime.fromtimestamp(time_s, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     values = {field.name: _json_value(getattr(event, field.name)) for field in fields(event)}

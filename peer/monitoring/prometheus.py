@@ -15,7 +15,7 @@ from prometheus_client.core import Metric as Family
 from prometheus_client.registry import Collector
 
 from peer.errors import ConfigError
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.monitoring.status import Status, assess, update
 from peer.net.addresses import format_address
 from peer.storage.home import Home
@@ -105,7 +105,7 @@ class StatusCollector(Collector):
             buckets=EXCHANGE_SECONDS,
         )
 
-    def update(self, record: Record) -> None:
+    def update(self, record: EventRecord) -> None:
         """Update the metrics with a logged event."""
         with self._lock:
             self._status = update(self._status, record)

@@ -14,7 +14,7 @@ from statistics import median
 
 from peer.errors import REASONS, ConfigError
 from peer.monitoring import event_log
-from peer.monitoring.events import Evaluation, Record
+from peer.monitoring.events import Evaluation, EventRecord
 from peer.monitoring.upload import Upload, merge_uploads
 from peer.storage.home import Holder, Home
 from peer.storage.traffic import MonthlyTraffic
@@ -201,12 +201,12 @@ _COPIED_EVENTS = ("start", "round", "state-decision", "resume")
 _COUNTS = ("exchanges", "declined", "failed", "bytes_sent", "bytes_received")
 
 
-def fold(records: Iterable[Record]) -> Status:
+def fold(records: Iterable[EventRecord]) -> Status:
     """Compute the status from a chronologically ordered sequence of events."""
     return reduce(update, records, Status())
 
 
-def update(status: Status, record: Record) -> Status:
+def update(status: Status, record: EventRecord) -> Status:
     """Apply an event to a status and return the updated status.
 
     A `start` event resets the status. Unknown events are ignored.
@@ -281,7 +281,7 @@ def _set_activity(status: Status, phase: str, peers: int, time: str) -> None:
         status.work_share = None
 
 
-def _add_round(status: Status, record: Record) -> None:
+def _add_round(status: Status, record: EventRecord) -> None:
     seconds = status.round_s = record["seconds"]
     status.tokens_per_s = record["tokens"] / seconds if seconds else None
     status.round_tokens = record["tokens"]
@@ -297,7 +297,7 @@ def _add_round(status: Status, record: Record) -> None:
         setattr(status, name, max(getattr(status, name), record[name]))
 
 
-def _add_exchange(status: Status, record: Record) -> None:
+def _add_exchange(status: Status, record: EventRecord) -> None:
     status.exchanges += 1
     status.last_exchange = record["time"]
     _add_bytes(status, record)
@@ -311,7 +311,7 @@ def _add_exchange(status: Status, record: Record) -> None:
         status.divergence = median(status.divergences)
 
 
-def _add_skip(status: Status, record: Record) -> None:
+def _add_skip(status: Status, record: EventRecord) -> None:
     # A partner can send an arbitrary string as the reason, so unknown reasons are grouped together.
     reason = record["reason"] if record["reason"] in REASONS else "other"
     status.skipped[reason] = status.skipped.get(reason, 0) + 1
@@ -325,7 +325,7 @@ def _add_skip(status: Status, record: Record) -> None:
             _add_upload(status, record)
 
 
-def _add_upload(status: Status, record: Record) -> None:
+def _add_upload(status: Status, record: EventRecord) -> None:
     ended_s = _unix_time(record["time"])
     is_refusal = record.get("reason") == "budget"
     new = Upload(ended_s - record.get("seconds", 0.0), ended_s, record["bytes_sent"], int(is_refusal))
@@ -339,12 +339,12 @@ def _add_upload(status: Status, record: Record) -> None:
     status.round_upload = merge_uploads([status.round_upload, new]) if status.round_upload else new
 
 
-def _add_bytes(status: Status, record: Record) -> None:
+def _add_bytes(status: Status, record: EventRecord) -> None:
     status.bytes_sent += record["bytes_sent"]
     status.bytes_received += record["bytes_received"]
 
 
-def _incident(record: Record) -> Incident:
+def _incident(record: EventRecord) -> Incident:
     return Incident(record["reason"], record["detail"], record["time"], record.get("partner"))
 
 

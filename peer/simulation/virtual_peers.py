@@ -24,7 +24,7 @@ from peer.replica.replica import Replica
 from peer.simulation.config import Experiment
 from peer.simulation.gradients import BatchedGradients
 from peer.simulation.network_model import Change, Links, Presence
-from peer.statesync.blocks import Layout
+from peer.statesync.blocks import BlockLayout
 
 MIN_SHARDS = 16
 """Minimum number of data shards.
@@ -68,13 +68,13 @@ class VirtualPeer:
 
     def serve_state(self) -> tuple[State, int]:
         """Return the training state served to joining peers, along with its size in bytes."""
-        layout = Layout.of(self.state)
+        layout = BlockLayout.of(self.state)
         self.sent_bytes += layout.size_bytes
         state = simulate_download(layout, [self.state] * len(layout.blocks))
         return replace(state, round=self.state.round, init_hash=self.state.init_hash), layout.size_bytes
 
 
-def simulate_download(layout: Layout, sources: Sequence[State]) -> State:
+def simulate_download(layout: BlockLayout, sources: Sequence[State]) -> State:
     """Return the tensors that a joiner decodes if each block is read from the state at its index in `sources`."""
     decoded = torch.empty(layout.decoded_elements, dtype=torch.float32, device="cpu")
     for index, (block, source) in enumerate(zip(layout.blocks, sources, strict=True)):

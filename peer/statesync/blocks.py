@@ -34,7 +34,7 @@ class Segment(NamedTuple):
     """A range of the flattened elements of one tensor.
 
     Attributes:
-        key: The tensor's key in `Layout.shapes`.
+        key: The tensor's key in `BlockLayout.shapes`.
         offsets: Position of the range in the decoded state. A quantized range has a second position for its anchor.
     """
 
@@ -56,7 +56,7 @@ BlockValues = list[list[Tensor]]
 
 
 @dataclass(frozen=True)
-class Layout:
+class BlockLayout:
     """The tensors of a download, and their encoding.
 
     The *decoded state* is a flat float32 tensor. It holds the model's tensors, followed by the anchor.
@@ -75,7 +75,7 @@ class Layout:
     update_bits: int = UPDATE_BITS
 
     @classmethod
-    def of(cls, state: State, is_exact: bool = False, skips_frozen: bool = False) -> Layout:
+    def of(cls, state: State, is_exact: bool = False, skips_frozen: bool = False) -> BlockLayout:
         """Return the layout of a state. The elements of its tensors are not read."""
         parts = {"weights": state.weights, "fixed": {} if skips_frozen else state.fixed, "buffers": state.buffers}
         shapes = {f"{part}/{name}": shape for part in parts for name, shape in shapes_of(parts[part]).items()}

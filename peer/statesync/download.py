@@ -20,7 +20,7 @@ from peer.errors import ProtocolError, Unreachable
 from peer.net.base import Network, Stream, open_request
 from peer.run import Run
 from peer.statesync.state_file import Source, StateFile
-from peer.statesync.transfer import IDLE_TIMEOUT_S, PIECE_BYTES, SLOW_TIMEOUT_S, receive_answer, receive_pieces
+from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, receive_answer, receive_fragments
 from peer.wire.peer_pb2 import BlockRequest, Message, StateHeader, StateRequest
 
 WINDOW = 3
@@ -42,7 +42,7 @@ This period is capped at `IDLE_TIMEOUT_S`. Until it ends, retries continue even 
 """
 
 Progress = Callable[[Member, int], None]
-"""Called for each piece with its donor and the number of bytes that are present. An error stops that donor."""
+"""Called for each fragment with its donor and the number of bytes that are present. An error stops that donor."""
 
 
 class Download:
@@ -57,7 +57,7 @@ class Download:
 
     Attributes:
         headers: The latest valid header of each donor, keyed by peer id.
-        received_bytes: Total size of the pieces that this attempt has received.
+        received_bytes: Total size of the fragments that this attempt has received.
     """
 
     def __init__(self, network: Network, run: Run, file: StateFile, progress: Progress, can_mix: bool = False) -> None:
@@ -160,17 +160,17 @@ class Download:
         stored_bytes = sum(sizes[each] for each in self.file.sources)
         payload = bytearray()
 
-        def append(piece: bytes) -> None:
-            if len(piece) != min(PIECE_BYTES, sizes[index] - len(payload)):
-                raise ProtocolError("malformed", f"the donor sent a piece of invalid size {len(piece)}")
-            payload.extend(piece)
-            self.received_bytes += len(piece)
+        def append(fragment: bytes) -> None:
+            if len(fragment) != min(FRAGMENT_BYTES, sizes[index] - len(payload)):
+                raise ProtocolError("malformed", f"the donor sent a fragment of invalid size {len(fragment)}")
+            payload.extend(fragment)
+            self.received_bytes += len(fragment)
             self._progress(donor, stored_bytes + len(payload))
 
         answer = await _expect_answer(stream, IDLE_TIMEOUT_S)
         if not answer.HasField("block_header"):
             raise ProtocolError("malformed", "the donor sent a block without its header")
-        await receive_pieces(stream, append, sizes[index], PIECE_BYTES)
+        await receive_fragments(stream, append, sizes[index], FRAGMENT_BYTES)
         if len(payload) < sizes[index]:
             raise Unreachable("the donor ended the stream early")
         source = Source(donor.peer_id, self.headers[donor.peer_id].snapshot_id, answer.block_header.round)

@@ -22,7 +22,7 @@ from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Skip, StateDownload
 from peer.net.base import cancel_tasks
-from peer.statesync.blocks import Layout
+from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import WINDOW, Download
 from peer.statesync.state_file import StateFile, file_bytes
 from peer.statesync.state_manager import StateManager
@@ -125,12 +125,12 @@ class StateFetcher:
 
     # ------------------------------------------------------------------ what is downloaded from whom
 
-    def _choose_layout(self, first: Member) -> Layout:
+    def _choose_layout(self, first: Member) -> BlockLayout:
         own = self._replica.state
         # No training follows that would remove the rounding errors from a finished model.
         is_over = self._run.is_over(self._members.amendment, first.round, first.summary.tokens)
         has_frozen = bool(own.fixed) and first.summary.init_hash == own.init_hash[:16]
-        return Layout.of(own, is_exact=is_over, skips_frozen=has_frozen)
+        return BlockLayout.of(own, is_exact=is_over, skips_frozen=has_frozen)
 
     def _can_combine(self, first: Member, other: Member) -> bool:
         """Return whether two donors report models that could also be averaged."""
@@ -146,7 +146,7 @@ class StateFetcher:
         missing = len(file.layout.blocks) - len(file.sources)
         return max(1, min(MAX_CONCURRENT, missing // WINDOW))
 
-    async def _open(self, first: Member, layout: Layout) -> StateFile:
+    async def _open(self, first: Member, layout: BlockLayout) -> StateFile:
         """Return the partial download of a donor's model, without outdated blocks and those of blocked peers."""
         model = f"{self._run.run_id} {first.summary.init_hash!a} {first.summary.generation}"
         file = self._file
@@ -161,7 +161,7 @@ class StateFetcher:
 
     # ------------------------------------------------------------------ downloading
 
-    async def _attempt(self, remaining: list[Member], layout: Layout) -> Candidate | None:
+    async def _attempt(self, remaining: list[Member], layout: BlockLayout) -> Candidate | None:
         """Download the model of the first donor, and remove the donors that fail from `remaining`."""
         first = remaining[0]
         self._first = first.peer_id
@@ -173,7 +173,7 @@ class StateFetcher:
         file = await self._open(first, layout)
         if file.sources and not file.is_complete:
             logger.info("continuing a download: %d of %d blocks are intact", len(file.sources), len(layout.blocks))
-        progress = partial(self._on_piece, ProgressLog(layout.size_bytes))
+        progress = partial(self._on_fragment, ProgressLog(layout.size_bytes))
         download = Download(self._members.network, self._run, file, progress, can_mix)
         waiting = iter(group)
         count = self._concurrency(first, file)
@@ -248,7 +248,7 @@ class StateFetcher:
                 self._manager.policy.reject(donor.peer_id, time.monotonic())
         self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
 
-    def _on_piece(self, log: ProgressLog, donor: Member, done_bytes: int) -> None:
+    def _on_fragment(self, log: ProgressLog, donor: Member, done_bytes: int) -> None:
         """Log the progress, and stop a donor that the organizer has blocked or rolled back since it was chosen."""
         log.update(donor, done_bytes)
         self.downloaded = (100 * done_bytes // log.size_bytes) / 100
@@ -269,7 +269,7 @@ class ProgressLog:
         self._donors: set[str] = set()
 
     def update(self, donor: Member, done_bytes: int) -> None:
-        """Record that a piece has arrived, and that `done_bytes` of the state are now present."""
+        """Record that a fragment has arrived, and that `done_bytes` of the state are now present."""
         now_s = time.monotonic()
         self._first_bytes = min(done_bytes, self._first_bytes or done_bytes)
         self._donors.add(donor.peer_id)

@@ -28,13 +28,13 @@ from peer.identity import SIGNATURE_BYTES
 from peer.membership.member_list import require_compatible
 from peer.net.base import IncomingStream, Member, Network, open_request, refuse
 from peer.run import RESTRICTED, FetchFile, Run
-from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_pieces
+from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_fragments
 from peer.system import toml
 from peer.system.files import check_bounds
-from peer.wire.peer_pb2 import Message, Piece, RunRequest
+from peer.wire.peer_pb2 import Fragment, Message, RunRequest
 
 RUN, SIGNATURE = "run.json", "run.signature"
-PIECE_BYTES = 1 << 20
+FRAGMENT_BYTES = 1 << 20
 MAX_READERS = 8
 
 SEARCH_S, POLL_S = 60.0, 1.0
@@ -80,8 +80,8 @@ class RunConfigServer:
             # Errors are ignored because the requested file may be optional.
             with suppress(OSError, ValueError, OverflowError), self._open(request.file) as file:
                 file.seek(request.offset)
-                while piece := await asyncio.to_thread(file.read, PIECE_BYTES):
-                    await stream.send(Message(piece=Piece(payload=piece)), IDLE_TIMEOUT_S)
+                while fragment := await asyncio.to_thread(file.read, FRAGMENT_BYTES):
+                    await stream.send(Message(fragment=Fragment(payload=fragment)), IDLE_TIMEOUT_S)
         finally:
             self._readers.remove(stream.peer_id)
 
@@ -237,7 +237,7 @@ async def _append(network: Network, member: Member, name: str, file: BinaryIO, m
     """Download the rest of a file from one peer."""
     request = RunRequest(protocol=PROTOCOL, run_id=member.run_id, file=name, offset=file.tell())
     async with open_request(network, member, Message(run_request=request), IDLE_TIMEOUT_S) as stream:
-        await receive_pieces(stream, file.write, max_bytes - request.offset, PIECE_BYTES)
+        await receive_fragments(stream, file.write, max_bytes - request.offset, FRAGMENT_BYTES)
 
 
 def parse_run_config(text: bytes) -> dict[str, Any]:

@@ -21,11 +21,11 @@ from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream, refuse
 from peer.replica.replica import Replica
 from peer.replica.weights_view import WeightsView
-from peer.statesync.blocks import BlockValues, Layout
+from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import Source, StateFile
-from peer.statesync.transfer import IDLE_TIMEOUT_S, PIECE_BYTES, SLOW_TIMEOUT_S, check_request
+from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, check_request
 from peer.system import files
-from peer.wire.peer_pb2 import BlockHeader, Message, Piece, StateHeader, StateRequest, TensorEntry
+from peer.wire.peer_pb2 import BlockHeader, Fragment, Message, StateHeader, StateRequest, TensorEntry
 
 MAX_READERS = 8
 """Maximum number of peers that download at the same time. Further requests are refused as "busy"."""
@@ -153,7 +153,7 @@ class StateServer:
         """Answer a reader's requests, and yield the size of each block that has been sent."""
         revision = self._replica.revision
         state = snapshot.state if snapshot else self._replica.state
-        layout = Layout.of(state, request.exact, request.skip_frozen)
+        layout = BlockLayout.of(state, request.exact, request.skip_frozen)
         header = StateHeader(
             round=state.round,
             generation=state.generation,
@@ -173,16 +173,16 @@ class StateServer:
             if snapshot is None and self._replica.revision != revision:
                 return  # The state has been replaced. The reader reconnects and checks the new header.
             await stream.send(Message(block_header=BlockHeader(round=state.round)), IDLE_TIMEOUT_S)
-            for at in range(0, len(payload), PIECE_BYTES):
+            for at in range(0, len(payload), FRAGMENT_BYTES):
                 if refusal := self._members.check_access(stream.peer_id) or (_STOPPING if self._closed else None):
                     raise ProtocolError(refusal.reason, refusal.detail)
-                await stream.send(Message(piece=Piece(payload=payload[at : at + PIECE_BYTES])), IDLE_TIMEOUT_S)
+                await stream.send(Message(fragment=Fragment(payload=payload[at : at + FRAGMENT_BYTES])), IDLE_TIMEOUT_S)
             yield len(payload)
 
-    def _encode(self, layout: Layout, state: State, index: int) -> bytes:
+    def _encode(self, layout: BlockLayout, state: State, index: int) -> bytes:
         return layout.encode(self._read(layout, state, index))
 
-    def _read(self, layout: Layout, state: State, index: int) -> BlockValues:
+    def _read(self, layout: BlockLayout, state: State, index: int) -> BlockValues:
         """Copy a block to the CPU. The weights lock is held only while the copy is queued.
 
         Raises:
@@ -207,7 +207,7 @@ class StateServer:
             is_reusable = snapshot is not None and (snapshot.snapshot_id == wanted or not is_due)
             if not is_reusable and is_due and not (snapshot and snapshot.readers):
                 snapshot = self.snapshot = None  # Free its disk space first.
-                layout = Layout.of(self._replica.state, is_exact=True)
+                layout = BlockLayout.of(self._replica.state, is_exact=True)
                 self._next_snapshot_s = time.monotonic() + layout.size_bytes / SNAPSHOT_BYTES_PER_S
                 with suppress(OSError):
                     await asyncio.to_thread(self._take_snapshot, layout)
@@ -219,7 +219,7 @@ class StateServer:
             snapshot.readers += 1
             return snapshot
 
-    def _take_snapshot(self, layout: Layout) -> None:
+    def _take_snapshot(self, layout: BlockLayout) -> None:
         """Copy the model block by block, which takes seconds instead of the minutes of a download."""
         revision = self._replica.revision
         live = self._replica.state

@@ -18,7 +18,7 @@ from typing import BinaryIO, NamedTuple
 import torch
 
 from peer.core.state import State
-from peer.statesync.blocks import BlockValues, Layout
+from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.system import files
 
 _SOURCE = struct.Struct("<32sQQ")
@@ -34,7 +34,7 @@ class Source(NamedTuple):
     round: int = 0
 
 
-def file_bytes(layout: Layout) -> int:
+def file_bytes(layout: BlockLayout) -> int:
     """Return the size of a `StateFile`, which takes 8 bytes per quantized weight and 4 bytes per other element."""
     return _ENTRY_BYTES * len(layout.blocks) + 4 * layout.decoded_elements
 
@@ -53,7 +53,7 @@ class StateFile:
         sources: The source of each stored block, keyed by the block's index. The dictionary is replaced on each change.
     """
 
-    def __init__(self, path: Path, layout: Layout, model: str = "") -> None:
+    def __init__(self, path: Path, layout: BlockLayout, model: str = "") -> None:
         self.path = path
         self.layout = layout
         self.model = model

@@ -1,4 +1,4 @@
-"""What the transfers of states and of files have in common: a checked request, and data that is sent in pieces."""
+"""What the transfers of states and of files have in common: a checked request, and data that is sent in fragments."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from peer.errors import ProtocolError, Refusal, refusal_from_peer
 from peer.net.base import Stream
 from peer.wire.peer_pb2 import Message, RunRequest, StateRequest
 
-PIECE_BYTES = 16 * 1024
-"""Size of the pieces of a state's block. Each piece resets the idle timeout, so slow connections do not time out."""
+FRAGMENT_BYTES = 16 * 1024
+"""Size of the fragments of a state's block. Each fragment resets the idle timeout, so slow connections do not time out."""
 
 IDLE_TIMEOUT_S = 20.0
 """Timeout for sending or receiving a single message, in seconds."""
@@ -25,18 +25,20 @@ def check_request(request: StateRequest | RunRequest, run_id: str) -> Refusal | 
     return check_protocol(request.protocol) or (other_run if request.run_id != run_id else None)
 
 
-async def receive_pieces(stream: Stream, write: Callable[[bytes], object], max_bytes: int, piece_bytes: int) -> None:
-    """Call `write` on each incoming piece until the stream ends or `max_bytes` bytes have been received.
+async def receive_fragments(
+    stream: Stream, write: Callable[[bytes], object], max_bytes: int, fragment_bytes: int
+) -> None:
+    """Call `write` on each incoming fragment until the stream ends or `max_bytes` bytes have been received.
 
     Raises:
-        ProtocolError: If the sender refuses the request, exceeds `max_bytes`, or sends a short piece before the last
-            piece. Rejecting short pieces prevents a sender from prolonging the transfer indefinitely.
+        ProtocolError: If the sender refuses the request, exceeds `max_bytes`, or sends a short fragment before the last
+            fragment. Rejecting short fragments prevents a sender from prolonging the transfer indefinitely.
         Unreachable: If the connection is lost.
     """
     done_bytes = 0
     while done_bytes < max_bytes and (message := await receive_answer(stream, IDLE_TIMEOUT_S)) is not None:
-        if not (payload := message.piece.payload) or done_bytes % piece_bytes:
-            raise ProtocolError("malformed", "received an incomplete piece before the end of the transfer")
+        if not (payload := message.fragment.payload) or done_bytes % fragment_bytes:
+            raise ProtocolError("malformed", "received an incomplete fragment before the end of the transfer")
         done_bytes += len(payload)
         if done_bytes > max_bytes:
             raise ProtocolError("oversized", f"the peer sent more than {max_bytes} bytes")

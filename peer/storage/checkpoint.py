@@ -41,7 +41,7 @@ from peer.core.state import SCALARS, State, Tensors, all_finite, has_nan
 from peer.core.validation import TOLERANCE, Validation, with_margin
 from peer.errors import Cancelled, ConfigError
 from peer.storage import retention, tensor_file
-from peer.storage.tensor_file import Chunk, Layout
+from peer.storage.tensor_file import Chunk, FileLayout
 from peer.system import files
 
 FORMAT = 5
@@ -100,7 +100,7 @@ class Contents:
     state: State
     label: Label
     parts: dict[str, dict[str, Any]]
-    layouts: dict[str, Layout]
+    layouts: dict[str, FileLayout]
     chunks: Iterator[Chunk]
 
     @property

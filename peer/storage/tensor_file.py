@@ -28,7 +28,7 @@ Chunk = tuple[str, Tensor]
 
 
 @dataclass(frozen=True)
-class Layout:
+class FileLayout:
     """The header of a safetensors file, and the size of the data that follows it."""
 
     header: bytes
@@ -40,7 +40,7 @@ class Layout:
         return len(self.header) + self.data_bytes
 
 
-def layout_of(tensors: Mapping[str, Tensor]) -> Layout:
+def layout_of(tensors: Mapping[str, Tensor]) -> FileLayout:
     """Return the layout of the file that holds `tensors`. The elements of the tensors are not read."""
     entries = {}
     end = 0
@@ -50,7 +50,7 @@ def layout_of(tensors: Mapping[str, Tensor]) -> Layout:
         entries[name] = {"dtype": _dtype_name(tensor.dtype), "shape": tensor.shape, "data_offsets": (start, end)}
     text = json.dumps(entries, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
-    return Layout(len(text).to_bytes(8, "little") + text, end)
+    return FileLayout(len(text).to_bytes(8, "little") + text, end)
 
 
 def chunks_of(tensors: Mapping[str, Tensor]) -> Iterator[Chunk]:
@@ -61,7 +61,7 @@ def chunks_of(tensors: Mapping[str, Tensor]) -> Iterator[Chunk]:
                 yield name, values
 
 
-def write(path: Path, layout: Layout, chunks: Iterator[Chunk]) -> str:
+def write(path: Path, layout: FileLayout, chunks: Iterator[Chunk]) -> str:
     """Write a file, flush it to disk, and return its hexadecimal SHA-256 digest.
 
     Args:

@@ -19,7 +19,7 @@ from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.membership.organizer import start_or_resume
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Record, Stop, TaskInfo
+from peer.monitoring.events import EventRecord, Stop, TaskInfo
 from peer.net.base import Network
 from peer.net.client import ClientOptions, connect
 from peer.net.dht import KNOWN_FILE
@@ -90,7 +90,7 @@ class Swarm:
         *,
         organize: bool = True,
         config: SwarmConfig | None = None,
-        on_event: Callable[[Record], None] | None = None,
+        on_event: Callable[[EventRecord], None] | None = None,
         network: Network | None = None,
         **settings: Any,
     ) -> None:
@@ -365,7 +365,7 @@ def _record_output(_: logging.LogRecord) -> bool:
     return True
 
 
-def _log_event(record: Record) -> None:
+def _log_event(record: EventRecord) -> None:
     if record["event"] == "round":
         loss = "" if record["loss"] is None else f", loss {record['loss']:.4g}"
         names = {"steps": "step", "peers": "other peer", "exchanges": "exchange"}

@@ -11,7 +11,7 @@ from peer.core.liveness import LIFE_S, is_fresh
 from peer.core.member import Claims, Member
 from peer.errors import printable
 from peer.membership.member_list import PeerList
-from peer.monitoring.event_log import Record, Tail
+from peer.monitoring.event_log import EventRecord, Tail
 from peer.monitoring.status import AVERAGING_STATES, OFFLINE_STATES, TRAINING_STATES, Status, read_status, update
 from peer.monitoring.upload import limiting_option
 from peer.monitoring.wording import describe_reason, describe_reasons
@@ -347,7 +347,7 @@ class HomeReader:
             self._add(record)
         return read_status(self._home, logged=self._logged)
 
-    def _add(self, record: Record) -> None:
+    def _add(self, record: EventRecord) -> None:
         if record["event"] in ("start", "state-decision"):
             for curve in (self.loss, self.others_loss, self.divergence, self.validation):
                 curve.rewind(record["round"])

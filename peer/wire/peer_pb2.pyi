@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Message(_message.Message):
-    __slots__ = ("offer", "answer", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "block_request", "block_header", "piece", "summary_request", "summary", "run_request", "amendment_request", "amendment_update")
+    __slots__ = ("offer", "answer", "frame", "ack", "commit", "done", "abort", "inquiry", "outcome", "state_request", "state_header", "block_request", "block_header", "fragment", "summary_request", "summary", "run_request", "amendment_request", "amendment_update")
     OFFER_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
@@ -21,7 +21,7 @@ class Message(_message.Message):
     STATE_HEADER_FIELD_NUMBER: _ClassVar[int]
     BLOCK_REQUEST_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HEADER_FIELD_NUMBER: _ClassVar[int]
-    PIECE_FIELD_NUMBER: _ClassVar[int]
+    FRAGMENT_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_REQUEST_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     RUN_REQUEST_FIELD_NUMBER: _ClassVar[int]
@@ -40,13 +40,13 @@ class Message(_message.Message):
     state_header: StateHeader
     block_request: BlockRequest
     block_header: BlockHeader
-    piece: Piece
+    fragment: Fragment
     summary_request: SummaryRequest
     summary: Summary
     run_request: RunRequest
     amendment_request: AmendmentRequest
     amendment_update: AmendmentUpdate
-    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., piece: _Optional[_Union[Piece, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ...) -> None: ...
+    def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ...) -> None: ...
 
 class Offer(_message.Message):
     __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "summary")
@@ -139,7 +139,7 @@ class Outcome(_message.Message):
     def __init__(self, result: _Optional[_Union[Outcome.Result, str]] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("round", "generation", "age_s", "untrained", "dataset", "loss", "loss_round", "tokens", "init_hash", "work_weight", "done")
+    __slots__ = ("round", "generation", "age_s", "untrained", "dataset", "loss", "loss_round", "tokens", "init_hash", "work_weight", "done", "final", "fingerprint")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     AGE_S_FIELD_NUMBER: _ClassVar[int]
@@ -151,6 +151,8 @@ class Summary(_message.Message):
     INIT_HASH_FIELD_NUMBER: _ClassVar[int]
     WORK_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
+    FINAL_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     round: int
     generation: int
     age_s: float
@@ -162,7 +164,17 @@ class Summary(_message.Message):
     init_hash: str
     work_weight: float
     done: bool
-    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., age_s: _Optional[float] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., done: bool = ...) -> None: ...
+    final: bool
+    fingerprint: Fingerprint
+    def __init__(self, round: _Optional[int] = ..., generation: _Optional[int] = ..., age_s: _Optional[float] = ..., untrained: bool = ..., dataset: _Optional[str] = ..., loss: _Optional[float] = ..., loss_round: _Optional[int] = ..., tokens: _Optional[int] = ..., init_hash: _Optional[str] = ..., work_weight: _Optional[float] = ..., done: bool = ..., final: bool = ..., fingerprint: _Optional[_Union[Fingerprint, _Mapping]] = ...) -> None: ...
+
+class Fingerprint(_message.Message):
+    __slots__ = ("weights", "frozen")
+    WEIGHTS_FIELD_NUMBER: _ClassVar[int]
+    FROZEN_FIELD_NUMBER: _ClassVar[int]
+    weights: _containers.RepeatedScalarFieldContainer[float]
+    frozen: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, weights: _Optional[_Iterable[float]] = ..., frozen: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class SummaryRequest(_message.Message):
     __slots__ = ()
@@ -183,20 +195,22 @@ class StateRequest(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exact: bool = ..., skip_frozen: bool = ..., snapshot_id: _Optional[int] = ...) -> None: ...
 
 class StateHeader(_message.Message):
-    __slots__ = ("round", "init_hash", "tensors", "tokens", "snapshot_id", "generation")
+    __slots__ = ("round", "init_hash", "tensors", "tokens", "snapshot_id", "generation", "origin")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     INIT_HASH_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
     round: int
     init_hash: str
     tensors: _containers.RepeatedCompositeFieldContainer[TensorEntry]
     tokens: int
     snapshot_id: int
     generation: int
-    def __init__(self, round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., tokens: _Optional[int] = ..., snapshot_id: _Optional[int] = ..., generation: _Optional[int] = ...) -> None: ...
+    origin: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., tokens: _Optional[int] = ..., snapshot_id: _Optional[int] = ..., generation: _Optional[int] = ..., origin: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class TensorEntry(_message.Message):
     __slots__ = ("name", "shape")
@@ -218,7 +232,7 @@ class BlockHeader(_message.Message):
     round: int
     def __init__(self, round: _Optional[int] = ...) -> None: ...
 
-class Piece(_message.Message):
+class Fragment(_message.Message):
     __slots__ = ("payload",)
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     payload: bytes

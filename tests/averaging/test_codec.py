@@ -16,7 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from peer.averaging.codec import CODECS
 from peer.averaging.delta import SlicedModel
-from peer.averaging.protocol import Phase
+from peer.averaging.protocol import ExchangeState
 from peer.core.state import Tensors
 from peer.core.token_count import partner_pull
 from peer.errors import ProtocolError, Refusal
@@ -182,11 +182,11 @@ def test_the_weighted_mean_is_preserved_by_late_lossy_and_concurrent_exchanges(
             yield
         for side in (pair.initiator, pair.responder):
             side.connection_lost(Refusal("lost", ""))
-        if pair.initiator.phase is Phase.IN_DOUBT:
-            pair.initiator.resolve(pair.responder.phase is Phase.APPLIED)
+        if pair.initiator.state is ExchangeState.IN_DOUBT:
+            pair.initiator.resolve(pair.responder.state is ExchangeState.APPLIED)
         for side, own, partner, sign in ((pair.initiator, one, other, -1), (pair.responder, other, one, 1)):
             yield
-            if side.phase is Phase.APPLIED and side.delta is not None:
+            if side.state is ExchangeState.APPLIED and side.delta is not None:
                 side.delta.add_(sign * partner_pull(work[own], work[partner]), models[own])
 
     running = [exchange(peers[0], peers[1], index, turns) for peers, index, turns in plans]

@@ -13,7 +13,7 @@ import torch
 from peer.averaging.delta import SlicedModel
 from peer.averaging.exchange import LEAVING
 from peer.averaging.exchange_driver import FRAME_S, MIN_FRAME_BYTES, ExchangeDriver
-from peer.averaging.protocol import ExchangeProtocol, Phase
+from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.core.state import State
 from peer.net.base import Stream
 from peer.replica.weights_lock import WeightsLock
@@ -85,8 +85,8 @@ class Side:
         self.running = asyncio.create_task(self.driver.run())
 
     @property
-    def ending(self) -> tuple[Phase, str]:
-        return self.protocol.phase, self.protocol.refusal.reason if self.protocol.refusal else ""
+    def ending(self) -> tuple[ExchangeState, str]:
+        return self.protocol.state, self.protocol.refusal.reason if self.protocol.refusal else ""
 
     @property
     def frame_bytes(self) -> list[int]:
@@ -150,7 +150,7 @@ async def first_frame(side: Side) -> None:
 async def test_both_sides_end_with_the_same_delta(codec: str, bits_per_s: float) -> None:
     async with pair(codec, bits_per_s=bits_per_s) as (initiator, responder):
         await end(initiator, responder)
-        assert initiator.ending == responder.ending == (Phase.APPLIED, "")
+        assert initiator.ending == responder.ending == (ExchangeState.APPLIED, "")
         assert initiator.protocol.delta is not None and responder.protocol.delta is not None
         assert initiator.protocol.delta.norm == responder.protocol.delta.norm > 0
 
@@ -183,20 +183,20 @@ async def test_slow_transfer_does_not_time_out() -> None:
     link = slow(100e3)
     async with pair(initiator_fault=link, responder_fault=link, idle_timeout_s=1.0) as (initiator, responder):
         await end(initiator, responder)
-        assert initiator.ending == responder.ending == (Phase.APPLIED, "")
+        assert initiator.ending == responder.ending == (ExchangeState.APPLIED, "")
 
 
 async def test_first_exchange_survives_much_lower_bandwidth_than_assumed() -> None:
     link = slow(8 * 2**14 / 0.2)
     async with pair(initiator_fault=link, responder_fault=link, bits_per_s=10e6, idle_timeout_s=1.0) as sides:
         await end(*sides)
-        assert {side.ending for side in sides} == {(Phase.APPLIED, "")}
+        assert {side.ending for side in sides} == {(ExchangeState.APPLIED, "")}
 
 
 async def test_responder_with_a_slow_upload_keeps_receiving() -> None:
     async with pair(shapes=LARGE, initiator_fault=slow(16e6), bits_per_s=10e6, idle_timeout_s=1.0) as sides:
         await end(*sides)
-        assert {side.ending for side in sides} == {(Phase.APPLIED, "")}
+        assert {side.ending for side in sides} == {(ExchangeState.APPLIED, "")}
 
 
 async def test_long_local_computation_does_not_trigger_the_idle_timeout(
@@ -212,14 +212,14 @@ async def test_long_local_computation_does_not_trigger_the_idle_timeout(
 
         monkeypatch.setattr(asyncio, "to_thread", run_slowly)
         await end(initiator, responder)
-        assert initiator.ending == responder.ending == (Phase.APPLIED, "")
+        assert initiator.ending == responder.ending == (ExchangeState.APPLIED, "")
 
 
 @pytest.mark.parametrize("number", [0, 3])
 async def test_stalled_transfer_times_out(number: int) -> None:
     async with pair(responder_fault=stuck("frame", number), idle_timeout_s=1.0) as (initiator, responder):
         await end(initiator, responder)
-        assert initiator.ending == responder.ending == (Phase.ABORTED, "silent")
+        assert initiator.ending == responder.ending == (ExchangeState.ABORTED, "silent")
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ async def test_stalled_transfer_times_out(number: int) -> None:
 async def test_messages_without_progress_do_not_reset_the_idle_timeout(replace: Callable[[Frame], Message]) -> None:
     async with pair(initiator_fault=useless(replace), responder_silence_s=1.0) as (_, responder):
         await end(responder)
-        assert responder.ending == (Phase.ABORTED, "silent")
+        assert responder.ending == (ExchangeState.ABORTED, "silent")
         assert 5 < len(responder.stream.received) < 15  # timed out after a second, while messages were still arriving
 
 
@@ -241,7 +241,7 @@ async def test_exchange_has_a_maximum_duration(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("peer.averaging.exchange_driver.MAX_EXCHANGE_S", 0.5)
     async with pair(initiator_fault=slow(50e3), responder_fault=slow(50e3)) as (initiator, responder):
         await end(initiator, responder)
-        assert initiator.protocol.phase is responder.protocol.phase is Phase.ABORTED
+        assert initiator.protocol.state is responder.protocol.state is ExchangeState.ABORTED
         assert "silent" in (initiator.ending[1], responder.ending[1])
 
 
@@ -251,20 +251,20 @@ async def test_exchange_has_a_maximum_duration(monkeypatch: pytest.MonkeyPatch) 
 async def test_without_done_the_initiator_is_in_doubt_and_the_responder_applies_the_delta() -> None:
     async with pair(initiator_fault=stuck("done")) as (initiator, responder):
         await end(initiator, responder)
-        assert initiator.ending == (Phase.IN_DOUBT, "silent")
-        assert responder.ending == (Phase.APPLIED, "")
+        assert initiator.ending == (ExchangeState.IN_DOUBT, "silent")
+        assert responder.ending == (ExchangeState.APPLIED, "")
 
 
 async def test_responder_never_aborts_after_applying_the_delta() -> None:
     """The responder is cancelled while Done is waiting to be sent."""
     async with pair(responder_fault=stuck("done"), idle_timeout_s=5.0) as (initiator, responder):
         async with asyncio.timeout(DEADLINE_S):
-            while responder.protocol.phase is not Phase.APPLIED:
+            while responder.protocol.state is not ExchangeState.APPLIED:
                 await asyncio.sleep(0.01)
         responder.running.cancel()
         await end(initiator)
-        assert responder.protocol.phase is Phase.APPLIED
-        assert initiator.protocol.phase is Phase.IN_DOUBT
+        assert responder.protocol.state is ExchangeState.APPLIED
+        assert initiator.protocol.state is ExchangeState.IN_DOUBT
 
 
 @pytest.mark.parametrize("first", [0, 1])
@@ -278,7 +278,7 @@ async def test_leaving_peer_sends_its_partner_the_reason(first: int, cancel: boo
         else:
             sides[first].driver.abandon(LEAVING)
         await asyncio.wait({side.running for side in sides})
-        assert {side.ending for side in sides} == {(Phase.ABORTED, "stopping")}
+        assert {side.ending for side in sides} == {(ExchangeState.ABORTED, "stopping")}
 
 
 async def test_broken_stream_ends_the_exchange_on_both_sides() -> None:
@@ -286,7 +286,7 @@ async def test_broken_stream_ends_the_exchange_on_both_sides() -> None:
         await first_frame(responder)
         responder.network.cut()
         await end(initiator, responder)
-        assert initiator.ending == responder.ending == (Phase.ABORTED, "lost")
+        assert initiator.ending == responder.ending == (ExchangeState.ABORTED, "lost")
 
 
 async def test_running_out_of_memory_aborts_the_exchange_without_blaming_either_peer() -> None:
@@ -297,7 +297,7 @@ async def test_running_out_of_memory_aborts_the_exchange_without_blaming_either_
     async with pair() as (initiator, responder):
         responder.state.weights = Exhausted()
         await end(initiator, responder)
-        assert initiator.ending == responder.ending == (Phase.ABORTED, "busy")
+        assert initiator.ending == responder.ending == (ExchangeState.ABORTED, "busy")
 
 
 async def test_local_error_is_raised() -> None:

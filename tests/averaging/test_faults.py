@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.averaging.protocol import Event, Phase
+from peer.averaging.protocol import Event, ExchangeState
 from tests.support.exchange_peer import ExchangePeer, training, until
 from tests.support.faults import (
     DEADLINE_S,
@@ -27,11 +27,11 @@ from tests.support.memory_network import MemoryHub
 from tests.support.virtual_time import use_virtual_time
 
 GRPC_STEPS = [
-    ProtocolStep(Phase.RESPONDING, Event.FRAME),
-    ProtocolStep(Phase.INITIATING, Event.FRAME),
-    ProtocolStep(Phase.RESPONDING, Event.COMMIT),
-    ProtocolStep(Phase.COMMITTING, Event.DONE),
-    ProtocolStep(Phase.IN_DOUBT, Event.DONE),
+    ProtocolStep(ExchangeState.RESPONDING, Event.FRAME),
+    ProtocolStep(ExchangeState.INITIATING, Event.FRAME),
+    ProtocolStep(ExchangeState.RESPONDING, Event.COMMIT),
+    ProtocolStep(ExchangeState.COMMITTING, Event.DONE),
+    ProtocolStep(ExchangeState.IN_DOUBT, Event.DONE),
 ]
 """Steps that are also distinguishable on a real network."""
 
@@ -68,16 +68,18 @@ async def test_fault_at_any_step_is_atomic_and_peers_continue(
 async def test_unreachable_step_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ensures that a new row of the state table is either tested or given a trigger in `Scenario`."""
     use_virtual_time(monkeypatch)
-    harm = await find_harm(tmp_path, [ProtocolStep(Phase.RESPONDING, Event.DONE)], FAULTS["reset"], FaultyNetwork)
+    harm = await find_harm(
+        tmp_path, [ProtocolStep(ExchangeState.RESPONDING, Event.DONE)], FAULTS["reset"], FaultyNetwork
+    )
     assert "responding, done was never reached" in str(harm)
 
 
 @pytest.mark.parametrize(
     ("step", "fault"),
     [
-        (ProtocolStep(Phase.INITIATING, Event.FRAME), Fault("stalled")),
-        (ProtocolStep(Phase.RESPONDING, Event.FRAME), Fault("frozen", "other")),
-        (ProtocolStep(Phase.COMMITTING, Event.DONE), Fault("killed", "other")),
+        (ProtocolStep(ExchangeState.INITIATING, Event.FRAME), Fault("stalled")),
+        (ProtocolStep(ExchangeState.RESPONDING, Event.FRAME), Fault("frozen", "other")),
+        (ProtocolStep(ExchangeState.COMMITTING, Event.DONE), Fault("killed", "other")),
     ],
     ids=str,
 )

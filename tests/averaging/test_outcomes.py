@@ -13,7 +13,7 @@ from peer.averaging.outcomes import ExchangeStats
 from peer.errors import Refusal
 from peer.monitoring import event_log, events
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 
 EXCHANGE = events.ExchangeDone("cd", "initiator", 4, 4, 2, 0.5, 1000, 2000, 0.5, 0.1, 2e7, 0.01)
 BUSY = Refusal("busy", "it is in another exchange")
@@ -24,7 +24,7 @@ def stats(tmp_path: Path) -> ExchangeStats:
     return ExchangeStats(EventLog(tmp_path / "events.jsonl"))
 
 
-def logged(folder: Path) -> list[Record]:
+def logged(folder: Path) -> list[EventRecord]:
     return list(event_log.read(folder / "events.jsonl"))
 
 

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from peer.averaging.codec import CODECS
 from peer.averaging.delta import Batch
-from peer.averaging.protocol import FINAL, MAX_FRAME_BYTES, TABLE, Event, ExchangeProtocol, Phase
+from peer.averaging.protocol import FINAL, MAX_FRAME_BYTES, TABLE, Event, ExchangeProtocol, ExchangeState
 from peer.core.state import Tensors
 from peer.errors import ProtocolError, Refusal
 from peer.wire.peer_pb2 import Abort, Ack, Commit, Done, Frame, Message, Offer
@@ -106,40 +106,44 @@ MESSAGES: dict[Event, Message] = {
 }
 
 
-def exchange_in(phase: Phase) -> ExchangeProtocol:
+def exchange_in(phase: ExchangeState) -> ExchangeProtocol:
     pair = make_pair()
-    side = pair.responder if phase is Phase.RESPONDING else pair.initiator
-    side.phase = phase
+    side = pair.responder if phase is ExchangeState.RESPONDING else pair.initiator
+    side.state = phase
     return side
 
 
 @pytest.mark.parametrize("event", list(MESSAGES))
-@pytest.mark.parametrize("phase", list(Phase))
-def test_a_message_that_the_table_does_not_allow_is_an_error(phase: Phase, event: Event) -> None:
+@pytest.mark.parametrize("phase", list(ExchangeState))
+def test_a_message_that_the_table_does_not_allow_is_an_error(phase: ExchangeState, event: Event) -> None:
     exchange = exchange_in(phase)
     if (phase, event) not in TABLE:
         with pytest.raises(ProtocolError, match="late" if phase in FINAL else "malformed"):
             exchange.receive(MESSAGES[event])
-        assert exchange.phase is phase
+        assert exchange.state is phase
     elif event not in (Event.FRAME, Event.COMMIT):  # their other conditions are tested below
         exchange.receive(MESSAGES[event])
-        assert exchange.phase is TABLE[phase, event]
+        assert exchange.state is TABLE[phase, event]
 
 
 @pytest.mark.parametrize("message", [Message(), Message(offer=Offer())], ids=["empty", "offer"])
 def test_unrelated_message_type_is_refused(message: Message) -> None:
     with pytest.raises(ProtocolError, match="malformed"):
-        exchange_in(Phase.RESPONDING).receive(message)
+        exchange_in(ExchangeState.RESPONDING).receive(message)
 
 
 @pytest.mark.parametrize(
     ("phase", "end"),
-    [(Phase.INITIATING, Phase.ABORTED), (Phase.COMMITTING, Phase.IN_DOUBT), (Phase.APPLIED, Phase.APPLIED)],
+    [
+        (ExchangeState.INITIATING, ExchangeState.ABORTED),
+        (ExchangeState.COMMITTING, ExchangeState.IN_DOUBT),
+        (ExchangeState.APPLIED, ExchangeState.APPLIED),
+    ],
 )
-def test_abort_is_in_doubt_only_after_commit(phase: Phase, end: Phase) -> None:
+def test_abort_is_in_doubt_only_after_commit(phase: ExchangeState, end: ExchangeState) -> None:
     exchange = exchange_in(phase)
     exchange.abort(LOST)
-    assert exchange.phase is end
+    assert exchange.state is end
 
 
 # ---------------------------------------------------------------- protocol violations
@@ -151,7 +155,7 @@ def test_a_frame_of_the_wrong_size_is_refused(leg: int, size_bytes: int) -> None
     pair = make_pair()
     with pytest.raises(ProtocolError, match="oversized"):
         pair.run(replace_first_frame(pair, leg, lambda _: [Message(frame=Frame(payload=bytes(size_bytes)))]))
-    assert Phase.APPLIED not in pair.phases
+    assert ExchangeState.APPLIED not in pair.phases
 
 
 @pytest.mark.parametrize("leg", [1, 2, 3])
@@ -166,7 +170,7 @@ def test_leg_with_a_missing_frame_is_incomplete(leg: int) -> None:
     pair = make_pair()
     with contextlib.suppress(ProtocolError):  # both sides may also wait for more
         pair.run(replace_first_frame(pair, leg, lambda _: []), max_bytes=100)
-    assert Phase.APPLIED not in pair.phases
+    assert ExchangeState.APPLIED not in pair.phases
 
 
 def test_a_commit_before_the_last_leg_is_refused() -> None:
@@ -184,7 +188,7 @@ def test_a_commit_before_the_last_leg_is_refused() -> None:
     ],
 )
 def test_an_impossible_acknowledgment_is_refused(ack: Ack) -> None:
-    exchange = exchange_in(Phase.RESPONDING)
+    exchange = exchange_in(ExchangeState.RESPONDING)
     exchange.sent_bytes = 100
     exchange.receive(Message(ack=Ack(received_bytes=100)))
     with pytest.raises(ProtocolError, match="invalid ack"):
@@ -197,7 +201,7 @@ def test_a_delta_that_one_side_refuses_is_applied_by_neither(verdicts: list[Refu
     pair = Pair(model(1), model(2), check_norm=lambda norm: next(remaining))
     with pytest.raises(ProtocolError, match="proportion"):
         pair.run()
-    assert Phase.APPLIED not in pair.phases
+    assert ExchangeState.APPLIED not in pair.phases
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -221,16 +225,16 @@ def test_exchange_is_atomic_whenever_the_stream_breaks(codec: str, max_bytes: in
     pair.run(lambda message: [message] if next(numbers) < last else [], max_bytes)
     pair.initiator.connection_lost(LOST)
     pair.responder.connection_lost(LOST)
-    if pair.initiator.phase is Phase.IN_DOUBT:
-        pair.initiator.resolve(pair.responder.phase is Phase.APPLIED)
-    assert pair.initiator.phase is pair.responder.phase
-    if Phase.APPLIED in pair.phases:
+    if pair.initiator.state is ExchangeState.IN_DOUBT:
+        pair.initiator.resolve(pair.responder.state is ExchangeState.APPLIED)
+    assert pair.initiator.state is pair.responder.state
+    if ExchangeState.APPLIED in pair.phases:
         assert_equal_deltas(pair)
 
 
-@pytest.mark.parametrize(("lost", "end"), [("commit", Phase.ABORTED), ("done", Phase.APPLIED)])
-def test_a_lost_final_message_leaves_the_initiator_in_doubt(lost: str, end: Phase) -> None:
+@pytest.mark.parametrize(("lost", "end"), [("commit", ExchangeState.ABORTED), ("done", ExchangeState.APPLIED)])
+def test_a_lost_final_message_leaves_the_initiator_in_doubt(lost: str, end: ExchangeState) -> None:
     pair = make_pair().run(lambda message: [] if message.WhichOneof("body") == lost else [message])
     pair.initiator.connection_lost(LOST)
     pair.responder.connection_lost(LOST)
-    assert pair.phases == (Phase.IN_DOUBT, end)
+    assert pair.phases == (ExchangeState.IN_DOUBT, end)

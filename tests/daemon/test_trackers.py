@@ -24,7 +24,7 @@ from peer.daemon.trackers import Listener, event_listener, scalars, tracker_thre
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.monitoring import events
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from tests.support.messages import collect_messages
 from tests.support.sample_events import EXCHANGE, ROUND, START
 
@@ -32,7 +32,7 @@ RUN = Manifest.preset("gpt-nano")
 STARTED = events.record(START, 0.0)
 
 
-def round_event(number: int, loss: float = 2.5) -> Record:
+def round_event(number: int, loss: float = 2.5) -> EventRecord:
     return events.record(replace(ROUND, round=number, loss=loss), 0.0)
 
 
@@ -47,7 +47,7 @@ def test_scalars_use_event_field_names_and_omit_nulls() -> None:
 
 
 def test_a_failing_tracker_is_reported_once() -> None:
-    def track(start: Record, records: Iterator[Record]) -> None:
+    def track(start: EventRecord, records: Iterator[EventRecord]) -> None:
         raise RuntimeError("no room")
 
     messages = collect_messages()
@@ -61,7 +61,7 @@ def test_hung_tracker_delays_neither_training_nor_exit(monkeypatch: pytest.Monke
     monkeypatch.setattr(trackers, "CLOSE_TIMEOUT_S", 0.01)
     gate, rounds = threading.Event(), Future[list[int]]()
 
-    def track(start: Record, records: Iterator[Record]) -> None:
+    def track(start: EventRecord, records: Iterator[EventRecord]) -> None:
         gate.wait()
         rounds.set_result([record["round"] for record in records])
 
@@ -151,7 +151,7 @@ def wandb_records(file: Path) -> tuple[list[dict[str, float]], dict[str, Any]]:
 
     history, run = list[dict[str, float]](), dict[str, Any]()
     for data in leveldb_log(file.read_bytes()):
-        entry = wandb_internal_pb2.Record.FromString(data)
+        entry = wandb_internal_pb2.EventRecord.FromString(data)
         if entry.HasField("history"):
             items = entry.history.item
             history.append({item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in items})

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 import peer
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.storage import checkpoint
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.waiting import DEADLINE_S
@@ -23,7 +23,7 @@ from tests.support.waiting import DEADLINE_S
 RUN = peer.Run("counting", rounds=1_000_000, inner_steps=1)
 
 
-def open_swarm(home: Path, events: list[Record] | None = None) -> peer.Swarm:
+def open_swarm(home: Path, events: list[EventRecord] | None = None) -> peer.Swarm:
     events = [] if events is None else events
     return peer.Swarm(RUN, home, organize=False, network=MemoryNetwork(MemoryHub(), "ann"), on_event=events.append)
 
@@ -78,7 +78,7 @@ def test_a_kill_during_a_background_save_leaves_a_checkpoint_of_a_single_step(tm
 
 
 def test_leaving_waits_for_the_save_in_flight_and_stops_the_writer(tmp_path: Path) -> None:
-    events: list[Record] = []
+    events: list[EventRecord] = []
     before = set(threading.enumerate())
     with open_swarm(tmp_path, events) as swarm:
         optimizer = counting_optimizer(swarm)

@@ -159,4 +159,4 @@ async def test_a_daemon_sends_the_base_only_if_the_manifest_allows_it(tmp_path: 
         answer = await stream.receive(60)
     await swarm.stop()
     assert answer is not None and answer.HasField("abort") != serve_base
-    assert answer.piece.payload == (Path(FOLDER, "model.safetensors").read_bytes() if serve_base else b"")
+    assert answer.fragment.payload == (Path(FOLDER, "model.safetensors").read_bytes() if serve_base else b"")

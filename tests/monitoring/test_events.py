@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 from peer.monitoring import event_log, events
 from peer.monitoring.event_log import EventLog, Tail, log_files
-from peer.monitoring.events import Event, Record
+from peer.monitoring.events import Event, EventRecord
 from tests.support.small_disk import limit_file_size
 
 DOCS = Path(__file__).parents[2] / "docs" / "events.md"
@@ -46,7 +46,7 @@ def checkpoint(number: int) -> Event:
     return events.Checkpoint(number, "somewhere", 0, 0.0)
 
 
-def rounds(records: Iterable[Record]) -> list[int]:
+def rounds(records: Iterable[EventRecord]) -> list[int]:
     return [entry["round"] for entry in records if entry["event"] == "checkpoint"]
 
 
@@ -192,7 +192,7 @@ def test_invalid_line_is_skipped(path: Path, line: str) -> None:
 
 
 def test_concurrent_threads_write_whole_lines_in_echo_order(path: Path) -> None:
-    echoed = list[Record]()
+    echoed = list[EventRecord]()
     log = EventLog(path, on_record=echoed.append)
 
     def write() -> None:

@@ -22,7 +22,7 @@ from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.monitoring import event_log
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.net.addresses import Multiaddr
 from peer.net.lan_discovery import MAX_LAN_PEERS, SERVICE, Announcement, LanDiscovery, is_own_address
 from peer.net.network import InternetNetwork
@@ -265,7 +265,7 @@ class Lan:
     def log(self, host: int) -> str:
         return self._log(host).read_text() if self._log(host).exists() else ""
 
-    def events(self, host: int, kind: str) -> list[Record]:
+    def events(self, host: int, kind: str) -> list[EventRecord]:
         path = self.folder / str(host) / "events.jsonl"
         return [event for event in event_log.read(path) if event["event"] == kind] if path.exists() else []
 

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 import torch
-from hypothesis import Phase, given, settings
+from hypothesis import ExchangeState, given, settings
 from hypothesis import strategies as st
 
 from peer.averaging.partners import MAX_PREFERENCE, PeerScores, choose_partner
@@ -41,7 +41,7 @@ def test_no_claim_moves_a_peer_beyond_its_partner(own: float, claim: float) -> N
 
 
 @pytest.mark.parametrize("equal_weights", [False, True])
-@settings(max_examples=2, deadline=None, phases=[Phase.generate])
+@settings(max_examples=2, deadline=None, phases=[ExchangeState.generate])
 @given(st.permutations([0.5, 1.0, 1.0, 2.0]), st.floats(0.05, 0.2))
 def test_late_lossy_and_concurrent_exchanges_preserve_the_weighted_mean(
     equal_weights: bool, steps_s: list[float], latency_s: float

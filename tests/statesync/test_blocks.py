@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from peer.core.state import State, state_of
 from peer.lm.manifest import Manifest
-from peer.statesync.blocks import Layout
+from peer.statesync.blocks import BlockLayout
 from peer.statesync.quantization import GROUP_ELEMENTS, dequantize, quantize, quantized_bytes
 from peer.statesync.state_file import Source, StateFile
 from tests.support.small_disk import flip_bit
@@ -39,7 +39,7 @@ def test_a_non_finite_value_is_not_hidden(value: float) -> None:
 def test_gpt_720m_takes_under_two_bytes_per_parameter() -> None:
     state = state_of(Manifest.preset("gpt-720m").build_on_meta())
     parameters = sum(weight.numel() for weight in state.weights.values())
-    assert Layout.of(state).size_bytes <= 2 * parameters
+    assert BlockLayout.of(state).size_bytes <= 2 * parameters
 
 
 def sample_state() -> State:
@@ -52,7 +52,7 @@ def sample_state() -> State:
     return State(weights, anchor, fixed={"base": torch.randn(300, generator=generator).bfloat16()}, buffers=buffers)
 
 
-def fill(path: Path, layout: Layout, model: str = "model") -> StateFile:
+def fill(path: Path, layout: BlockLayout, model: str = "model") -> StateFile:
     file = StateFile(path, layout, model)
     for index in reversed(range(len(layout.blocks))):
         payload = layout.encode(layout.read(sample_state(), index))
@@ -61,7 +61,7 @@ def fill(path: Path, layout: Layout, model: str = "model") -> StateFile:
     return file
 
 
-LAYOUT = replace(Layout.of(sample_state()), block_elements=250)
+LAYOUT = replace(BlockLayout.of(sample_state()), block_elements=250)
 
 
 @pytest.mark.parametrize("is_exact", [False, True])

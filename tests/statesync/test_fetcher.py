@@ -56,14 +56,14 @@ async def hub(monkeypatch: pytest.MonkeyPatch) -> MemoryHub:
     return MemoryHub()
 
 
-def uplink(piece_s: float) -> Fault:
-    """Return a fault with which a donor sends one piece per `piece_s` seconds, to all its readers together."""
+def uplink(fragment_s: float) -> Fault:
+    """Return a fault with which a donor sends one fragment per `fragment_s` seconds, to all its readers together."""
     lock = asyncio.Lock()
 
     async def fault(donor: FakeDonor, message: Message) -> None:
-        if message.HasField("piece"):
+        if message.HasField("fragment"):
             async with lock:
-                await asyncio.sleep(piece_s)
+                await asyncio.sleep(fragment_s)
 
     return fault
 
@@ -127,7 +127,7 @@ async def test_the_blocks_of_a_donor_that_leaves_are_kept(hub: MemoryHub, tmp_pa
         joiner.manager.validator.eval_fn = None
     assert await joiner.catch_up()
     assert blocks_by_donor(joiner.replica.state, ann, ben) == {"ann": 3, "ben": BLOCKS - 3}
-    assert joiner.network.pieces == BLOCKS and not blamed(joiner)
+    assert joiner.network.fragments == BLOCKS and not blamed(joiner)
 
 
 @pytest.mark.parametrize("why", ["no eval_fn", "non-iid", "rollback", "finished", "another model"])
@@ -185,7 +185,7 @@ async def test_garbage_neither_wins_nor_gets_honest_donors_blamed(
     assert await joiner.catch_up()
     assert eve.served and "?" not in blocks_by_donor(joiner.replica.state, *honest)
     assert blamed(joiner) == ({"eve"} if is_first or math.isnan(error) else set())
-    assert joiner.network.pieces <= (3 if is_first else 2) * BLOCKS
+    assert joiner.network.fragments <= (3 if is_first else 2) * BLOCKS
     assert not joiner.home.download.exists()
 
 
@@ -250,7 +250,7 @@ async def test_frozen_parameters_are_downloaded_exactly_and_only_if_needed(
     joiner.replica.state.init_hash = eve.state.init_hash if has_them else "2" * 128
     assert await joiner.catch_up()
     assert torch.equal(joiner.replica.state.fixed["base"], base) and not blamed(joiner)
-    assert joiner.network.pieces == BLOCKS if has_them else joiner.network.pieces > 5 * BLOCKS
+    assert joiner.network.fragments == BLOCKS if has_them else joiner.network.fragments > 5 * BLOCKS
 
 
 # ---------------------------------------------------------------- interruptions
@@ -260,7 +260,7 @@ async def interrupt_download(hub: MemoryHub, folder: Path, run: Run = RUN, is_ki
     """Start a download, and end it or this process once `KEPT` blocks have arrived."""
 
     async def pace() -> None:
-        if joiner.network.pieces == KEPT:
+        if joiner.network.fragments == KEPT:
             if is_killed:
                 os.kill(os.getpid(), signal.SIGKILL)
             fetching.cancel()
@@ -293,7 +293,7 @@ async def test_a_download_resumes_after_kill_9_without_fetching_a_block_again(hu
     (ann,) = await start_trained(hub, ann=12)
     joiner = Joiner(hub, tmp_path)
     assert await joiner.catch_up()
-    assert joiner.network.pieces == BLOCKS - KEPT
+    assert joiner.network.fragments == BLOCKS - KEPT
     assert is_state_of(joiner.replica.state, ann)
 
 
@@ -316,7 +316,7 @@ async def test_a_restarted_joiner_keeps_the_blocks_that_are_still_valid(
     found = await joiner.fetch()
     expected = {"nothing": {"ann": BLOCKS}, "donor has left": {"ann": KEPT, "ben": BLOCKS - KEPT}}
     assert blocks_by_donor(found.state, ann, ben) == expected.get(change, {"ben": BLOCKS})
-    assert joiner.network.pieces == BLOCKS - KEPT * (change in expected)
+    assert joiner.network.fragments == BLOCKS - KEPT * (change in expected)
 
 
 async def test_a_partial_download_is_deleted_once_it_is_not_needed(hub: MemoryHub, tmp_path: Path) -> None:
@@ -335,12 +335,12 @@ async def test_a_partial_download_is_deleted_once_it_is_not_needed(hub: MemoryHu
 # ---------------------------------------------------------------- a full disk
 
 
-@pytest.mark.parametrize("pieces", [0, 3])
+@pytest.mark.parametrize("fragments", [0, 3])
 async def test_a_full_disk_stops_a_new_peer_with_advice_and_keeps_its_blocks(
-    hub: MemoryHub, small_disk: SmallDisk, pieces: int
+    hub: MemoryHub, small_disk: SmallDisk, fragments: int
 ) -> None:
     async def fill_the_disk() -> None:
-        if joiner.network.pieces == pieces:
+        if joiner.network.fragments == fragments:
             small_disk.fill()
 
     (ann,) = await start_trained(hub, ann=12)
@@ -348,11 +348,11 @@ async def test_a_full_disk_stops_a_new_peer_with_advice_and_keeps_its_blocks(
     await fill_the_disk()
     with pytest.raises(ConfigError, match=f"the disk is full; free some space for '{joiner.home.path}': .* are needed"):
         await joiner.catch_up()
-    assert ann.served == bool(pieces) and not blamed(joiner)
+    assert ann.served == bool(fragments) and not blamed(joiner)
     small_disk.free()
     joiner = Joiner(hub, small_disk.path)
     assert await joiner.catch_up()
-    assert joiner.network.pieces <= BLOCKS - pieces and is_state_of(joiner.replica.state, ann)
+    assert joiner.network.fragments <= BLOCKS - fragments and is_state_of(joiner.replica.state, ann)
 
 
 async def test_a_trained_peer_that_cannot_store_a_download_reports_it_and_continues(

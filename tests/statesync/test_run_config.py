@@ -20,7 +20,7 @@ from peer.net.base import IncomingStream, Serve
 from peer.statesync import run_config
 from peer.statesync.run_config import RunConfigServer, fetch_run_config, parse_run_config
 from peer.system import toml
-from peer.wire.peer_pb2 import Message, Piece
+from peer.wire.peer_pb2 import Fragment, Message
 from tests.support.fake_donor import refuse_calls, start_client
 from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.virtual_time import use_virtual_time
@@ -52,7 +52,7 @@ def serve_with(server: RunConfigServer) -> Serve:
 def serve_text(text: bytes) -> Serve:
     async def serve(stream: IncomingStream) -> None:
         await stream.receive(20)
-        await stream.send(Message(piece=Piece(payload=text)), 20)
+        await stream.send(Message(fragment=Fragment(payload=text)), 20)
 
     return serve
 
@@ -149,10 +149,10 @@ async def test_a_slow_peer_does_not_use_up_the_search(tmp_path: Path) -> None:
 async def test_peer_that_trickles_bytes_is_skipped(tmp_path: Path) -> None:
     async def trickle(stream: IncomingStream) -> None:
         for byte in PRESET.canonical().encode():
-            await stream.send(Message(piece=Piece(payload=bytes([byte]))), 20)
+            await stream.send(Message(fragment=Fragment(payload=bytes([byte]))), 20)
         await stream.receive(20)
 
     hub = MemoryHub()
     await start_peer(hub, "eve", PRESET.run_id, trickle)
-    with pytest.raises(Unreachable, match="incomplete piece"):
+    with pytest.raises(Unreachable, match="incomplete fragment"):
         await fetch(hub, PRESET.run_id, tmp_path, search_s=0.1)

@@ -16,7 +16,7 @@ from peer.core.member import Member
 from peer.core.state import State, Tensors
 from peer.core.version import PROTOCOL
 from peer.net.base import Stream
-from peer.statesync.blocks import Layout
+from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import MAX_TRIES, Download, Progress
 from peer.statesync.server import SNAPSHOT_BYTES_PER_S, StateServer
 from peer.statesync.state_file import StateFile
@@ -52,7 +52,7 @@ async def request_state(donor: FakeDonor, name: str, **options: Any) -> tuple[St
 
 
 async def download(donor: FakeDonor, path: Path, is_exact: bool, progress: Progress = lambda *_: None) -> State:
-    file = StateFile(path, Layout.of(donor.state, is_exact))
+    file = StateFile(path, BlockLayout.of(donor.state, is_exact))
     attempt = Download(await start_client(donor.hub, "ben"), RUN, file, progress)
     await attempt.fetch_from(ANN)
     return attempt.state(ANN)
@@ -140,17 +140,17 @@ async def test_a_long_download_outlasts_an_outage(ann: FakeDonor, tmp_path: Path
 async def test_an_exact_copy_is_one_state_even_if_the_donor_trains_and_the_connection_breaks(
     ann: FakeDonor, tmp_path: Path
 ) -> None:
-    expected, pieces = copy_weights(ann), list[int]()
+    expected, fragments = copy_weights(ann), list[int]()
 
     def train_and_cut(donor: Member, done_bytes: int) -> None:
-        pieces.append(done_bytes)
+        fragments.append(done_bytes)
         train(ann)
-        if len(pieces) == 8:
+        if len(fragments) == 8:
             disconnect(ann.hub)
 
     state = await download(ann, tmp_path / "state", True, train_and_cut)
     assert are_equal(state.weights, expected)
-    assert (ann.served, len(pieces)) == (2, 16)
+    assert (ann.served, len(fragments)) == (2, 16)
 
 
 async def test_blocks_of_two_snapshots_are_never_mixed(ann: FakeDonor, tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ async def test_blocks_of_two_snapshots_are_never_mixed(ann: FakeDonor, tmp_path:
 
 
 async def test_readers_cannot_make_a_donor_write_snapshots_faster_than_its_limit(ann: FakeDonor) -> None:
-    interval_s = Layout.of(ann.state, is_exact=True).size_bytes / SNAPSHOT_BYTES_PER_S
+    interval_s = BlockLayout.of(ann.state, is_exact=True).size_bytes / SNAPSHOT_BYTES_PER_S
     ids = set[int]()
     for number in range(20):
         stream, answer = await request_state(ann, f"eve{number}", exact=True)

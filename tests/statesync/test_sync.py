@@ -56,17 +56,17 @@ async def test_joiner_late_in_the_first_round_gets_the_current_weights(tmp_path:
 
 
 async def send_nan(donor: FakeDonor, message: Message) -> None:
-    if message.HasField("piece"):
-        message.piece.payload = b"\xff" * len(message.piece.payload)
+    if message.HasField("fragment"):
+        message.fragment.payload = b"\xff" * len(message.fragment.payload)
 
 
 async def send_one_byte(donor: FakeDonor, message: Message) -> None:
-    if message.HasField("piece"):
-        message.piece.payload = b"x"
+    if message.HasField("fragment"):
+        message.fragment.payload = b"x"
 
 
 async def end_early(donor: FakeDonor, message: Message) -> None:
-    if message.HasField("piece"):
+    if message.HasField("fragment"):
         raise EndOfStream
 
 
@@ -260,7 +260,7 @@ async def test_a_third_peer_that_leaves_does_not_disturb_a_download(tmp_path: Pa
     ann, _ = await start_donors(hub, ann=12, cat=10)
 
     async def kill_cat(donor: FakeDonor, message: Message) -> None:
-        if message.HasField("piece"):
+        if message.HasField("fragment"):
             hub.kill("cat")
 
     ann.fault = kill_cat

@@ -17,7 +17,7 @@ from peer.core.state import Tensors
 from peer.membership.member_list import MemberList
 from peer.monitoring import event_log
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.net.base import IncomingStream
 from peer.run import Run
 from tests.support.faulty_stream import FaultyNetwork
@@ -91,7 +91,7 @@ class ExchangePeer:
         """Return a copy of the weights."""
         return {name: weight.clone() for name, weight in self.state.weights.items()}
 
-    def events(self, *kinds: str) -> list[Record]:
+    def events(self, *kinds: str) -> list[EventRecord]:
         """Return the events of the given kinds."""
         return [event for event in event_log.read(self._log) if event["event"] in kinds]
 

@@ -155,7 +155,7 @@ async def no_fault(donor: FakeDonor, message: Message) -> None:
 
 async def stall(donor: FakeDonor, message: Message) -> None:
     """Send nothing after the header, and keep the stream open."""
-    if message.HasField("piece"):
+    if message.HasField("fragment"):
         await asyncio.Event().wait()
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from peer.averaging.exchange import Exchange
-from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, Phase
+from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, ExchangeState
 from peer.wire.peer_pb2 import Message, Outcome
 from tests.support.exchange_peer import ExchangePeer, acquaint
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
@@ -35,18 +35,18 @@ PAIR = ("ann", "ben")
 class ProtocolStep:
     """A phase of an exchange and the event that is about to occur in it."""
 
-    phase: Phase
+    phase: ExchangeState
     event: Event
 
     def __str__(self) -> str:
-        return f"{self.phase.value}, {self.event.value}"
+        return f"{self.state.value}, {self.event.value}"
 
 
 PROTOCOL_STEPS = tuple(ProtocolStep(*pair) for pair in TABLE)
 
 LOST_BEFORE = {
-    ProtocolStep(Phase.IN_DOUBT, Event.DONE): Event.DONE,
-    ProtocolStep(Phase.IN_DOUBT, Event.ABORT): Event.COMMIT_SENT,
+    ProtocolStep(ExchangeState.IN_DOUBT, Event.DONE): Event.DONE,
+    ProtocolStep(ExchangeState.IN_DOUBT, Event.ABORT): Event.COMMIT_SENT,
 }
 """The message that must be dropped first, so that the initiator queries the outcome and receives this answer."""
 
@@ -174,20 +174,20 @@ class Scenario:
         if self._happened or exchange is None or exchange.protocol is None:
             return message
         self.exchanges[stream.owner], self._protocols[stream.owner] = exchange, exchange.protocol
-        phase, event = exchange.protocol.phase, _event(message, sending)
+        phase, event = exchange.protocol.state, _event(message, sending)
         if event is Event.COMMIT_SENT:  # the phase changes before the message is sent
-            phase = Phase.INITIATING
-        if (phase, event) == (self._step.phase, self._step.event):
+            phase = ExchangeState.INITIATING
+        if (phase, event) == (self._step.state, self._step.event):
             return await self._inject(stream, message, sending)
-        if self._prepared or not self._prepare(stream.owner, exchange.protocol.phase, event, sending):
+        if self._prepared or not self._prepare(stream.owner, exchange.protocol.state, event, sending):
             return message
         return await self._inject(stream, message, sending) if self._step.event is Event.LOST else None
 
-    def _prepare(self, name: str, phase: Phase, event: Event | None, sending: bool) -> bool:
+    def _prepare(self, name: str, phase: ExchangeState, event: Event | None, sending: bool) -> bool:
         """Force a step that exchanges do not normally reach; return False if it is too early."""
         if self._step in LOST_BEFORE:
             self._prepared = event is LOST_BEFORE[self._step]
-        elif phase is self._step.phase and (event is Event.COMMIT_SENT or not sending):
+        elif phase is self._step.state and (event is Event.COMMIT_SENT or not sending):
             self._prepared = self._step.event in (Event.LOST, Event.ABORT)
         if self._prepared and self._step.event is Event.ABORT and self._step not in LOST_BEFORE:
             self.peers[_other(name)].averager.abandon()

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from peer.averaging.negotiation import check_norm
-from peer.averaging.protocol import Phase
+from peer.averaging.protocol import ExchangeState
 from peer.core.state import Tensors
 from peer.errors import ProtocolError
 from peer.wire.peer_pb2 import Frame, Message
@@ -39,7 +39,9 @@ def corrupt_exchange(codec: str, number: int, seed: int) -> None:
 
     pair = Pair(model(1), model(2), codec, check_norm=lambda norm: check_norm(norm, MODEL_NORM))
     pair.run(tamper, FRAME_BYTES)
-    deltas = [side.delta for side in (pair.initiator, pair.responder) if side.phase is Phase.APPLIED and side.delta]
+    deltas = [
+        side.delta for side in (pair.initiator, pair.responder) if side.state is ExchangeState.APPLIED and side.delta
+    ]
     if not deltas:
         raise ProtocolError("truncated", "no side has a delta")
     for delta in deltas:

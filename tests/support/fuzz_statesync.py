@@ -17,12 +17,12 @@ from peer.core.version import PROTOCOL
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Serve
 from peer.run import Run
-from peer.statesync.blocks import Layout
+from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.server import StateServer
 from peer.statesync.state_file import StateFile
 from peer.statesync.transfer import receive_answer
-from peer.wire.peer_pb2 import BlockHeader, BlockRequest, Message, Piece, StateHeader, StateRequest, TensorEntry
+from peer.wire.peer_pb2 import BlockHeader, BlockRequest, Fragment, Message, StateHeader, StateRequest, TensorEntry
 from tests.support.fuzz_input import worded
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_network import MemoryHub, MemoryNetwork
@@ -35,18 +35,18 @@ REQUESTS = st.tuples(worded(REQUEST), st.just(BlockRequest())) | st.tuples(st.ju
 """A joiner's messages, one of which is corrupted."""
 
 WEIGHTS = {name: torch.ones(shape) for name, shape in SHAPES.items()}
-LAYOUT = Layout.of(State(WEIGHTS))
+LAYOUT = BlockLayout.of(State(WEIGHTS))
 HEADER = StateHeader(
     round=7,
     init_hash="0" * 64,
     tensors=[TensorEntry(name=f"weights/{name}", shape=shape) for name, shape in SHAPES.items()],
 )
 BLOCK = BlockHeader(round=7)
-PIECE = Piece(payload=LAYOUT.encode(LAYOUT.read(State(WEIGHTS, WEIGHTS), 0)))
+FRAGMENT = Fragment(payload=LAYOUT.encode(LAYOUT.read(State(WEIGHTS, WEIGHTS), 0)))
 ANSWERS = st.one_of(
-    st.tuples(worded(HEADER), st.just(BLOCK), st.just(PIECE)),
-    st.tuples(st.just(HEADER), worded(BLOCK), st.just(PIECE)),
-    st.tuples(st.just(HEADER), st.just(BLOCK), worded(PIECE)),
+    st.tuples(worded(HEADER), st.just(BLOCK), st.just(FRAGMENT)),
+    st.tuples(st.just(HEADER), worded(BLOCK), st.just(FRAGMENT)),
+    st.tuples(st.just(HEADER), st.just(BLOCK), worded(FRAGMENT)),
 )
 """A donor's messages, one of which is corrupted."""
 
@@ -68,7 +68,7 @@ async def _network_with_donor(serve: Serve) -> AsyncIterator[MemoryNetwork]:
         raise error
 
 
-async def download(header: StateHeader, block: BlockHeader, piece: Piece) -> None:
+async def download(header: StateHeader, block: BlockHeader, fragment: Fragment) -> None:
     """Download the state from a donor that sends the given messages."""
 
     async def serve(stream: IncomingStream) -> None:
@@ -76,7 +76,7 @@ async def download(header: StateHeader, block: BlockHeader, piece: Piece) -> Non
         await stream.send(Message(state_header=header), TIMEOUT_S)
         if await stream.receive(TIMEOUT_S) is not None:
             await stream.send(Message(block_header=block), TIMEOUT_S)
-            await stream.send(Message(piece=piece), TIMEOUT_S)
+            await stream.send(Message(fragment=fragment), TIMEOUT_S)
 
     async with _network_with_donor(serve) as network:
         with tempfile.TemporaryDirectory() as folder:
@@ -104,5 +104,5 @@ async def ask_donor(request: StateRequest, block: BlockRequest) -> None:
         await stream.send(Message(block_request=block), TIMEOUT_S)
         answers = [await receive_answer(stream, TIMEOUT_S) for _ in range(3)]
         await stream.close()
-    assert [answer and answer.WhichOneof("body") for answer in answers] == ["state_header", "block_header", "piece"]
+    assert [answer and answer.WhichOneof("body") for answer in answers] == ["state_header", "block_header", "fragment"]
     assert not donor.readers

@@ -10,7 +10,7 @@ from pathlib import Path
 from peer.membership.member_list import MemberList
 from peer.monitoring import event_log
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.net.base import Stream, cancel_tasks
 from peer.replica.validator import Validator
 from peer.run import Run
@@ -26,19 +26,19 @@ from tests.support.memory_network import MemoryHub, MemoryNetwork
 
 BLOCK_ELEMENTS = 512
 BLOCKS = 16
-"""A block size for tests, and the resulting number of blocks of `RUN`. Each block is one piece."""
+"""A block size for tests, and the resulting number of blocks of `RUN`. Each block is one fragment."""
 
 Pace = Callable[[], Awaitable[object]]
 NO_PAUSE: Pace = partial(asyncio.sleep, 0)
 
 
 class PacedNetwork(MemoryNetwork):
-    """Waits for `pace` before every message of a stream except the first, and counts received `pieces`."""
+    """Waits for `pace` before every message of a stream except the first, and counts received `fragments`."""
 
     def __init__(self, hub: MemoryHub, name: str, pace: Pace) -> None:
         super().__init__(hub, name)
         self.pace = pace
-        self.pieces = 0
+        self.fragments = 0
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         return _PacedStream(self, await super().dial(address, timeout_s))
@@ -53,8 +53,8 @@ class _PacedStream(ForwardingStream):
         if self.received_bytes:
             await self._network.pace()
         message = await super().receive(timeout_s)
-        if message is not None and message.HasField("piece"):
-            self._network.pieces += 1
+        if message is not None and message.HasField("fragment"):
+            self._network.fragments += 1
         return message
 
 
@@ -97,6 +97,6 @@ class Joiner:
         finally:
             await cancel_tasks([serving])
 
-    def events(self, kind: str) -> list[Record]:
+    def events(self, kind: str) -> list[EventRecord]:
         """Return the logged events of one kind."""
         return [event for event in event_log.read(self.home.events) if event["event"] == kind]

@@ -15,7 +15,7 @@ from peer.daemon import daemon as daemon_module
 from peer.daemon.config import Config
 from peer.daemon.daemon import Daemon
 from peer.lm.manifest import Manifest
-from peer.monitoring.events import Record, Stop
+from peer.monitoring.events import EventRecord, Stop
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.swarm.components import Components
@@ -53,7 +53,7 @@ class MemorySwarm:
         self.networks: dict[str, MemoryNetwork] = {}
         self.lives: dict[str, asyncio.Task[Stop]] = {}
         self.messages = collect_messages()
-        self._records: dict[str, list[Record]] = defaultdict(list)
+        self._records: dict[str, list[EventRecord]] = defaultdict(list)
 
     def join(
         self,
@@ -90,7 +90,7 @@ class MemorySwarm:
         replica = self.node(name).replica
         return await asyncio.wait_for(replica.queue.run(lambda _: job(replica.state)), DEADLINE_S)
 
-    def events(self, name: str, kind: str | None = None) -> list[Record]:
+    def events(self, name: str, kind: str | None = None) -> list[EventRecord]:
         """Return a peer's logged events, optionally filtered by kind."""
         return [event for event in self._records[name] if kind in (None, event["event"])]
 

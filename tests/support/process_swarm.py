@@ -17,7 +17,7 @@ import psutil
 
 from peer.lm.manifest import Manifest
 from peer.monitoring import event_log
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from tests.support.reaper import Reaper
 
 PEER = Path(sys.executable).with_name("peer")
@@ -60,7 +60,7 @@ class Processes:
         """Return a process's output so far."""
         return self._log(name).read_text() if self._log(name).exists() else ""
 
-    def events(self, home: str, kind: str) -> list[Record]:
+    def events(self, home: str, kind: str) -> list[EventRecord]:
         """Return the events of one kind from a home's log."""
         path = self.folder / home / "events.jsonl"
         return [event for event in event_log.read(path) if event["event"] == kind] if path.exists() else []

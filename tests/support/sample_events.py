@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 
 from peer.monitoring import events
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Event, Record
+from peer.monitoring.events import Event, EventRecord
 from peer.storage.home import Home
 
 PID = os.getpid()
@@ -52,7 +52,7 @@ def stamp(second: int) -> str:
     return f"2026-01-31T12:00:{second:02}.000Z"
 
 
-def records(*logged: Event) -> list[Record]:
+def records(*logged: Event) -> list[EventRecord]:
     """Return log records for the events, one second apart."""
     return [{**events.record(event, 0.0), "time": stamp(second % 60)} for second, event in enumerate(logged)]
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from peer.averaging.delta import Delta, SlicedModel
-from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol, Phase
+from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol, ExchangeState
 from peer.core.state import Tensors, shapes_of
 from peer.errors import Refusal
 from peer.wire.peer_pb2 import Message
@@ -55,8 +55,8 @@ class Pair:
         self.responder = ExchangeProtocol(False, self.layout, seed.to_bytes(16), check_norm)
 
     @property
-    def phases(self) -> tuple[Phase, Phase]:
-        return self.initiator.phase, self.responder.phase
+    def phases(self) -> tuple[ExchangeState, ExchangeState]:
+        return self.initiator.state, self.responder.state
 
     @property
     def deltas(self) -> tuple[Delta, Delta]:
@@ -84,6 +84,6 @@ class Pair:
 
     def apply(self) -> None:
         """Move both sides by half of the delta."""
-        assert self.phases == (Phase.APPLIED, Phase.APPLIED)
+        assert self.phases == (ExchangeState.APPLIED, ExchangeState.APPLIED)
         self.deltas[0].add_(-0.5, self.a)
         self.deltas[1].add_(0.5, self.b)

@@ -66,10 +66,10 @@ LIAR = """
 import torch
 from peer.cli.main import main
 from peer.replica.replica import Replica
-from peer.statesync.blocks import Layout
+from peer.statesync.blocks import BlockLayout
 
-encode = Layout.encode
-Layout.encode = lambda layout, values: encode(layout, [list(map(torch.randn_like, each)) for each in values])
+encode = BlockLayout.encode
+BlockLayout.encode = lambda layout, values: encode(layout, [list(map(torch.randn_like, each)) for each in values])
 Replica.work_weight = 1e15
 main()
 """

@@ -18,7 +18,7 @@ import torch
 from torch.testing import assert_close
 
 import peer
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from peer.monitoring.status import read_status
 from peer.net.base import Member, Serve
 from peer.storage import checkpoint
@@ -113,7 +113,7 @@ class Script(logging.Handler):
         self.home.create()
         self.hub = MemoryHub()
         self.network = HeldNetwork(self.hub, lambda: self.phase == self.held_in)
-        self.records: list[Record] = []
+        self.records: list[EventRecord] = []
         self.swarm = peer.Swarm(RUN, self.home, network=self.network, on_event=self.records.append, **settings)
         self.model = small_cnn()
         self.eval_fn: Callable[[], float] | None = None

@@ -173,7 +173,7 @@ async def test_peer_that_leaves_during_a_checkpoint_saves_again_afterwards(
 
 @pytest.mark.slow
 async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.statesync.server.PIECE_BYTES", 1024)
+    monkeypatch.setattr("peer.statesync.server.FRAGMENT_BYTES", 1024)
     swarm.join("ann")
     await swarm.train(1, "ann")
     donor, sent = swarm.node("ann").state_server, []
@@ -187,7 +187,7 @@ async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm, monkeypatch: 
 
         async def send(self, message: Message, timeout_s: float) -> None:
             sent.append(message.WhichOneof("body"))
-            if sent.count("piece") == 3:
+            if sent.count("fragment") == 3:
                 swarm.daemons["ann"].stop()
                 await swarm.until(lambda: donor._closed)
 
@@ -199,7 +199,7 @@ async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm, monkeypatch: 
 
     request = StateRequest(protocol=PROTOCOL, run_id=swarm.run.run_id)
     await donor.serve(JoinerStream(), request)
-    assert sent == ["state_header", "block_header", *["piece"] * 3, "abort"]
+    assert sent == ["state_header", "block_header", *["fragment"] * 3, "abort"]
     await swarm.stop()
 
 

@@ -16,7 +16,7 @@ import pytest
 from benchmarks import upload
 from benchmarks.harness import BOOTSTRAP, EmulatedPeer, EmulatedSwarm
 from peer.lm.manifest import Manifest
-from peer.monitoring.events import Record
+from peer.monitoring.events import EventRecord
 from tests.wan.lines import Line
 
 pytestmark = [pytest.mark.usefixtures("emulation"), pytest.mark.slow]
@@ -55,7 +55,7 @@ def emulated_swarm(folder: Path, lines: list[Line], order: list[int], layers: in
         yield swarm
 
 
-def since(peer: EmulatedPeer, kind: str, time: str) -> list[Record]:
+def since(peer: EmulatedPeer, kind: str, time: str) -> list[EventRecord]:
     """Return the events of one kind after a time."""
     return [event for event in peer.events_of(kind) if event["time"] > time]
 

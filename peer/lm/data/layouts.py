@@ -21,7 +21,7 @@ from peer.lm.models.chat import IGNORE_INDEX, Conversation, Messages, TokenizedE
 
 logger = logging.getLogger(__name__)
 
-Record = Mapping[str, Any]
+RawRecord = Mapping[str, Any]
 
 _PAIRS = (
     ("prompt", "completion"),
@@ -159,7 +159,7 @@ class RecordReader:
     def _mapped(self) -> Columns:
         return parse_columns(self.mapping)
 
-    def _document(self, record: Record, layout: Columns, unused: set[str]) -> str:
+    def _document(self, record: RawRecord, layout: Columns, unused: set[str]) -> str:
         """Return the document, and update `unused` with what else has been used or ignored."""
         if "segments" in layout:
             return _join_segments(record["segments"])
@@ -218,7 +218,7 @@ def _detect(names: Collection[str]) -> Columns | None:
     return layout
 
 
-def _explain_missing_layout(record: Record) -> str:
+def _explain_missing_layout(record: RawRecord) -> str:
     if (layout := _detect(record)) and (null := [name for name in sorted(_top_level(layout)) if record[name] is None]):
         return f'"{null[0]}" is null'
     if "chosen" in record:
@@ -244,7 +244,7 @@ def _is_empty(value: object) -> bool:
     return value in (None, "", "[]", [], {})
 
 
-def _lookup(record: Record, name: str) -> object:
+def _lookup(record: RawRecord, name: str) -> object:
     """Return a column's value. Dots in the name select nested fields, or the items of a list by their index."""
     value: object = record
     for key in name.split("."):
@@ -267,7 +267,7 @@ def _replace_surrogates(text: str) -> str:
     return text if text.isascii() else SURROGATE.sub("\ufffd", text)
 
 
-def _join_columns(record: Record, columns: Iterable[str], allow_numbers: bool = True) -> str:
+def _join_columns(record: RawRecord, columns: Iterable[str], allow_numbers: bool = True) -> str:
     """Join the nonempty columns with blank lines. The items of a list of strings are put on separate lines."""
     parts = []
     for name in columns:
@@ -287,7 +287,7 @@ def _join_columns(record: Record, columns: Iterable[str], allow_numbers: bool = 
 # ------------------------------------------------------------------ messages
 
 
-def _parse_turns(record: Record, columns: tuple[str, ...], role: str, unused: set[str]) -> list[dict[str, Any]]:
+def _parse_turns(record: RawRecord, columns: tuple[str, ...], role: str, unused: set[str]) -> list[dict[str, Any]]:
     """Return the messages of a prompt or a completion, which is either text or a list of messages."""
     values = [_lookup(record, name) for name in columns]
     if all(isinstance(value, list) and value and isinstance(value[0], dict) for value in values):
@@ -299,7 +299,7 @@ def _parse_turns(record: Record, columns: tuple[str, ...], role: str, unused: se
     return [{"role": role, "content": content}]
 
 
-def _check_answer(record: Record, name: str, answer: object) -> None:
+def _check_answer(record: RawRecord, name: str, answer: object) -> None:
     """Raise `ValueError` if the value of a completion column is not the text of one answer."""
     if isinstance(answer, list) and len(answer) > 1:
         raise ValueError(f'"{name}" is a list of answers; select the first one with completion={name}.0')
@@ -309,7 +309,7 @@ def _check_answer(record: Record, name: str, answer: object) -> None:
         raise ValueError(f'"{name}" is a letter, but the "choices" have no letters; replace it with text')
 
 
-def _parse_messages(record: Record, columns: tuple[str, ...], unused: set[str]) -> list[dict[str, Any]]:
+def _parse_messages(record: RawRecord, columns: tuple[str, ...], unused: set[str]) -> list[dict[str, Any]]:
     """Parse lists of messages in the OpenAI or ShareGPT format, and add their unknown keys to `unused`."""
     messages = []
     for name in columns:
@@ -327,7 +327,7 @@ def _parse_messages(record: Record, columns: tuple[str, ...], unused: set[str]) 
     return messages
 
 
-def _parse_message(value: Record) -> dict[str, Any]:
+def _parse_message(value: RawRecord) -> dict[str, Any]:
     role = value.get("role") or value.get("from")
     _refuse_unsupported([role])
     content = value.get("value") if value.get("content") is None else value["content"]
@@ -379,7 +379,7 @@ def _join_segments(segments: object) -> Conversation:
     return conversation
 
 
-def _tokenized_example(record: Record) -> TokenizedExample:
+def _tokenized_example(record: RawRecord) -> TokenizedExample:
     columns = {name: record[name] for name in ("input_ids", *_MASKS) if record.get(name) is not None}
     ids = columns["input_ids"]
     for name, values in columns.items():
