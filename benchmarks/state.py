@@ -44,12 +44,12 @@ from benchmarks.harness import (
 from peer.core.validation import Validation
 from peer.monitoring.events import EventRecord
 from peer.run import ExchangeConfig
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync import blocks
 from peer.storage import staging
 from peer.system import memory
 from peer.system.cpu import release_freed_memory
 from peer.units import counted
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.wan import Line
 
 MILLIONS = 720

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import secrets
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass
@@ -37,7 +36,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
 from peer.errors import ConfigError, ProtocolError
-from peer.system import files
+from peer.system import files, runtime
 
 FILE_NAME = "identity.key"
 SIGNATURE_BYTES = 64
@@ -90,7 +89,7 @@ class Identity:
     @classmethod
     def generate(cls) -> Identity:
         """Return a new identity that is not written to disk."""
-        return cls(secrets.token_bytes(32))
+        return cls(runtime.rng().randbytes(32))
 
     def sign(self, payload: bytes) -> bytes:
         """Return the 64-byte signature of the payload."""

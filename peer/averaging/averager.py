@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import time
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -22,6 +20,7 @@ from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
 from peer.net.base import IncomingStream, Stream, cancel_tasks
 from peer.replica.replica import Replica
+from peer.system import runtime
 from peer.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 
 IDLE_TIMEOUT_S = 5.0
@@ -49,7 +48,7 @@ class Averager(BaseAverager):
     def __init__(
         self, budget: BandwidthBudget, members: MemberList, replica: Replica, events: EventLog, block_advice: str = ""
     ) -> None:
-        super().__init__(budget, members, replica, ExchangeStats(events), os.urandom(16))
+        super().__init__(budget, members, replica, ExchangeStats(events), runtime.rng().randbytes(16))
         self._block_advice = block_advice
         self._rtt_s = 0.0  # round-trip time of the last offer
         self._reported_bytes = 0
@@ -83,8 +82,8 @@ class Averager(BaseAverager):
         """Stop accepting offers and abort any exchanges that are still open after `grace_s / 2` seconds."""
         self._leaving = True
         for _ in range(2):
-            end_s = time.monotonic() + grace_s / 2
-            while self._open and (left_s := end_s - time.monotonic()) > 0:
+            end_s = runtime.monotonic() + grace_s / 2
+            while self._open and (left_s := end_s - runtime.monotonic()) > 0:
                 self._one_ended.clear()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(left_s):
@@ -134,16 +133,16 @@ class Averager(BaseAverager):
 
     async def offer(self, partner: Member) -> None:
         """Offer an exchange to one partner and run it if the partner accepts."""
-        exchange = self._open_exchange(partner, os.urandom(EXCHANGE_ID_BYTES))
+        exchange = self._open_exchange(partner, runtime.rng().randbytes(EXCHANGE_ID_BYTES))
         stream: Stream | None = None
         try:
             stream = await self._members.dial(partner)
             if (offer := self._make_offer(exchange, stream.is_relayed)) is None:
                 return
-            sent_s = time.monotonic()
+            sent_s = runtime.monotonic()
             await stream.send(Message(offer=offer), ANSWER_S)
             answer = await _receive_answer(stream)
-            exchange.rtt_s = self._rtt_s = time.monotonic() - sent_s
+            exchange.rtt_s = self._rtt_s = runtime.monotonic() - sent_s
             self._read_answer(exchange, offer, answer)
             if exchange.protocol is None:
                 return

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 import random
-import time
 from collections import deque
 from concurrent.futures import Future
 from typing import NamedTuple
@@ -22,6 +21,7 @@ from peer.averaging.outcomes import ExchangeStats
 from peer.averaging.trust import Effect
 from peer.core.state import SuppressOutOfMemory, is_out_of_memory
 from peer.replica.replica import Replica
+from peer.system import runtime
 
 MAX_MEASUREMENTS = 8
 """Maximum number of applied deltas that wait for the next gradient."""
@@ -99,7 +99,7 @@ class DeltaQueue:
         delta, step = exchange.delta, self._replica.state.step
 
         def apply() -> None:
-            replica, began_s = self._replica, time.perf_counter()
+            replica, began_s = self._replica, runtime.monotonic()
             # The final model has already been saved, and the served weights must remain identical to it.
             if replica.is_final:
                 return
@@ -114,7 +114,7 @@ class DeltaQueue:
                     with SuppressOutOfMemory():
                         slope = sample.slope(replica.state.weights)
                 self._measurements.append(Measurement(exchange, sample, slope))
-            self._stall_s += time.perf_counter() - began_s
+            self._stall_s += runtime.monotonic() - began_s
 
         return self._replica.queue.post(apply)
 
@@ -149,12 +149,12 @@ class DeltaQueue:
         return stall_s
 
     def _finish_measurements(self) -> None:
-        began_s = time.perf_counter()
+        began_s = runtime.monotonic()
         for measurement in self._measurements:
             with SuppressOutOfMemory():
                 self._finish_measurement(*measurement)
         self._measurements.clear()
-        self._stall_s += time.perf_counter() - began_s
+        self._stall_s += runtime.monotonic() - began_s
 
     def _finish_measurement(self, exchange: Exchange, sample: DeltaSample, slope_before: float) -> None:
         slope_after = sample.slope(self._replica.state.weights)

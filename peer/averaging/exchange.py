@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -13,6 +12,7 @@ from peer.averaging.negotiation import check_norm
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.errors import Refusal
 from peer.monitoring import events
+from peer.system import runtime
 
 LEAVING = Refusal("stopping", "this peer is leaving the swarm or replacing its state")
 
@@ -46,7 +46,7 @@ class Exchange:
     sweeps: float = 0.0
     reserved_bytes: float = 0.0
     held_until_s: float = math.inf
-    began_s: float = field(default_factory=time.monotonic)
+    began_s: float = field(default_factory=runtime.monotonic)
     partner_round: int = 0
     partner_compute_ms: int = 0
     rtt_s: float | None = None
@@ -136,7 +136,7 @@ class Exchange:
             weight=abs(self.factor),
             bytes_sent=sent,
             bytes_received=received,
-            seconds=time.monotonic() - self.began_s,
+            seconds=runtime.monotonic() - self.began_s,
             rtt_s=self.rtt_s,
             up_bits_per_s=up_bits_per_s,
             delta_norm=self.delta.norm,

@@ -7,13 +7,13 @@ second task sends the outgoing messages, so that acknowledgments and aborts are 
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import suppress
 
 from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.net.base import Stream, cancel_tasks
 from peer.replica.weights_view import WeightsView
+from peer.system import runtime
 
 LAST_MESSAGE_S = 0.5
 """Time for which an Abort message may delay the end of an exchange, in seconds."""
@@ -112,10 +112,10 @@ class ExchangeDriver:
             self._ended.set()
 
     def _compute(self) -> None:
-        began_s = time.thread_time()
+        began_s = runtime.current().thread_time()
         with self._view.computing():
             self._protocol.compute(lambda batch: self._view.read(batch.read))
-        self.cpu_s += time.thread_time() - began_s
+        self.cpu_s += runtime.current().thread_time() - began_s
 
     async def _await_progress(self) -> None:
         """Receive messages until enough data has been transferred, a leg is complete, or the exchange has ended."""
@@ -128,7 +128,7 @@ class ExchangeDriver:
                 message = await self._stream.receive(self._max_s)
                 if message is None:
                     raise Unreachable("the partner closed the stream")
-                protocol.receive(message, time.monotonic())
+                protocol.receive(message, runtime.monotonic())
                 self._wake_sender.set()
                 if protocol.ended or protocol.legs > legs:
                     return

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from peer.membership.member_list import MemberList
 from peer.monitoring import events
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Alarm, Skip
+from peer.system import runtime
 from peer.wire.peer_pb2 import Inquiry, Message, Outcome
 
 PASSING = ("busy", "starting", "stopping", "budget")
@@ -55,7 +55,7 @@ class ExchangeStats:
         now: Function that returns the current time in seconds. Used to track each partner's backoff period.
     """
 
-    def __init__(self, events: EventLog | None, now: Callable[[], float] = lambda: time.monotonic()) -> None:
+    def __init__(self, events: EventLog | None, now: Callable[[], float] = runtime.monotonic) -> None:
         self.counts = Counts()
         self.scores = PeerScores()
         self.trust = PartnerTrust()
@@ -165,9 +165,9 @@ async def query_outcome(members: MemberList, partner: Member, exchange_id: bytes
     Returns:
         Whether the delta was applied, or None if the query times out or the responder does not know the outcome.
     """
-    end_s, pause_s = time.monotonic() + QUERY_TIMEOUT_S, QUERY_PAUSE_S
+    end_s, pause_s = runtime.monotonic() + QUERY_TIMEOUT_S, QUERY_PAUSE_S
     while (answer := await _query_once(members, partner, exchange_id)) is None:
-        if time.monotonic() + pause_s > end_s:
+        if runtime.monotonic() + pause_s > end_s:
             return None
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, MAX_QUERY_PAUSE_S)

@@ -245,7 +245,7 @@ class PartnerTrust:
         self._newcomers = PartnerScore()
         for partner, record in self._records.items():
             if not record.is_reported:
-                self._records[partner] = Record(applied_sweeps=record.applied_sweeps)
+                self._records[partner] = PartnerScore(applied_sweeps=record.applied_sweeps)
 
     def _score(self, record: PartnerScore) -> float:
         excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE

@@ -29,8 +29,9 @@ from peer.monitoring.status import Status, update
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.swarm.download_limits import DownloadLimits
-from peer.system.cpu import lower_priority, run_in_thread
+from peer.system.cpu import lower_priority
 from peer.system.progress import activity
+from peer.system.runtime import run_in_thread
 from peer.system.signals import on_shutdown_signal
 from peer.system.subprocesses import running_peer
 

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
-import time
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median_low
@@ -27,7 +25,7 @@ from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile, file_bytes
 from peer.statesync.transfer import FRAGMENT_BYTES, SLOW_TIMEOUT_S
-from peer.system import files
+from peer.system import files, runtime
 from peer.system.progress import activity
 from peer.units import counted, size
 
@@ -141,7 +139,7 @@ class WeightsFetcher:
         self._members = members
         self._folder = folder
         self._layout = BlockLayout.of(state_of(run.build_on_meta(), with_frozen=not run.lora), is_exact=True)
-        self._search_end_s = time.monotonic() + search_s
+        self._search_end_s = runtime.monotonic() + search_s
         self._comparison = _Comparison(verifier)
         self._asked: set[str] = set()
         self._failures: dict[str, str] = {}
@@ -224,8 +222,8 @@ class WeightsFetcher:
             is_rolling_back = 2 * len(current) < len(live)
             unasked = [member for member in current if member.peer_id not in self._asked]
             if unasked and not is_rolling_back:
-                return random.SystemRandom().choice(unasked)
-            if time.monotonic() >= self._search_end_s:
+                return runtime.rng().choice(unasked)
+            if runtime.monotonic() >= self._search_end_s:
                 if is_rolling_back:
                     raise Unreachable("most peers have not applied the latest rollback; try again in a few minutes")
                 break

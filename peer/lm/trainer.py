@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from threading import Thread
@@ -24,6 +23,7 @@ from peer.lm.models.causal_lm import trained_parameters
 from peer.lm.models.chat import count_labels
 from peer.lm.placement import PartwiseOptimizer, Placement
 from peer.monitoring.events import TaskInfo
+from peer.system import runtime
 
 if TYPE_CHECKING:
     from peer import Optimizer
@@ -87,13 +87,13 @@ class Trainer:
             optimizer.poll()
             return optimizer.finished
 
-        began_s, info = time.monotonic(), self._info
+        began_s, info = runtime.monotonic(), self._info
         cursor = self.cursor if self.cursor.shard == optimizer.shard else self.cursor.moved(optimizer.shard)
         try:
             self.last_batch, cursor = self._reader.read(cursor, self._run.data.batch, is_cancelled)
         except Cancelled:
             return
-        info.data_wait_s += time.monotonic() - began_s
+        info.data_wait_s += runtime.monotonic() - began_s
         if (revision := optimizer.progress.revision) != self._revision:
             self._revision = revision
             self.gradients.begin()
@@ -202,13 +202,13 @@ class ValidationSet:
     def windows(self, timeout_s: float = 0.0) -> Ints | None:
         """Return the token ids, or None if they do not become available within the timeout."""
         has_failed = not self._reading.is_alive() and self._windows is None
-        if has_failed and not isinstance(self.error, ConfigError) and time.monotonic() >= self._next_s:
+        if has_failed and not isinstance(self.error, ConfigError) and runtime.monotonic() >= self._next_s:
             self._start_reading()
         self._reading.join(timeout_s)
         return self._windows
 
     def _start_reading(self) -> None:
-        self._next_s = time.monotonic() + self._retry_s
+        self._next_s = runtime.monotonic() + self._retry_s
         self._reading = Thread(target=self._try_to_read, name="validation-set", daemon=True)
         self._reading.start()
 

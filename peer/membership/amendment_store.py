@@ -7,8 +7,6 @@ amendment in its home folder to avoid accepting an older version after a restart
 from __future__ import annotations
 
 import asyncio
-import random
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -20,7 +18,7 @@ from peer.core.amendment import MAX_LISTED_PEERS, PEER_ID_BYTES, Amendment, sign
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.identity import Identity, verify
 from peer.net.base import Member, Network, Stream, open_request, refuse, wait_for_event
-from peer.system import files
+from peer.system import files, runtime
 from peer.wire.peer_pb2 import AmendmentRequest, AmendmentUpdate, Message
 
 if TYPE_CHECKING:  # peer.run imports torch, which `peer top` does not need
@@ -55,7 +53,7 @@ class AmendmentStore:
     def __init__(self, run: Run, file: Path | None = None) -> None:
         self._run, self._file = run, file
         self._signed = AmendmentUpdate()
-        self._random = random.Random()
+        self._random = runtime.rng()
         self._changed = asyncio.Event()
         self.current = Amendment()
         self.refreshed = False
@@ -84,7 +82,7 @@ class AmendmentStore:
             known: Function that returns the live members of the run.
             changed: Callback that is invoked whenever the amendment changes.
         """
-        due_s = time.monotonic() + 2 * COMPARE_S * self._random.random()
+        due_s = runtime.monotonic() + 2 * COMPARE_S * self._random.random()
         # Comparisons run in background tasks so that an unresponsive peer does not delay the next amendment.
         async with asyncio.TaskGroup() as comparisons:
             while True:
@@ -92,10 +90,10 @@ class AmendmentStore:
                 if is_new := self._changed.is_set():
                     self._changed.clear()
                     changed()
-                if is_new or time.monotonic() >= due_s:
-                    due_s = time.monotonic() + 2 * COMPARE_S * self._random.random()
+                if is_new or runtime.monotonic() >= due_s:
+                    due_s = runtime.monotonic() + 2 * COMPARE_S * self._random.random()
                     comparisons.create_task(self.synchronize(network, known(), SPREAD if is_new else 1))
-                await wait_for_event(self._changed, min(FILE_POLL_S, due_s - time.monotonic()))
+                await wait_for_event(self._changed, min(FILE_POLL_S, due_s - runtime.monotonic()))
 
     async def refresh(self, network: Network) -> bool:
         """Synchronize with several peers and the saved file, and return whether the amendment changed."""

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -27,7 +25,7 @@ from peer.membership.amendment_store import AmendmentStore
 from peer.membership.sampling import MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
 from peer.net.dht_keys import SwarmSize
-from peer.system import files
+from peer.system import files, runtime
 from peer.wire.peer_pb2 import Message
 
 if TYPE_CHECKING:  # peer.run imports torch, which `peer top` does not need
@@ -122,7 +120,7 @@ class MemberList:
         self.network, self._run, self._file = network, run, file
         self.run_id, self.peer_id = run.run_id, network.peer_id
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0)
-        self._sample = PeerSample("" if is_client else network.peer_id, random.Random())
+        self._sample = PeerSample("" if is_client else network.peer_id, runtime.rng())
         self._warned_of_newer = set[bool]()
 
     @property
@@ -293,7 +291,7 @@ class MemberList:
 
     async def _write_file(self) -> None:
         if self._file is not None:
-            now_s = time.time()
+            now_s = runtime.time()
             ahead_s = now_s - self.now()
             peers = tuple(replace(member, expires_s=member.expires_s + ahead_s) for member in self.live)
             with suppress(OSError):  # ignore write errors, such as a full disk

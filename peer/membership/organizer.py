@@ -6,7 +6,6 @@ import logging
 import os
 import re
 import shutil
-import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -34,7 +33,7 @@ from peer.optim.inner import check_schedule
 from peer.run import Run
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from peer.system import files
+from peer.system import files, runtime
 from peer.units import quantity
 
 RunT = TypeVar("RunT", bound=Run)
@@ -185,7 +184,7 @@ def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, sta
             "the access list and all other earlier changes"
         )
     base = known if known.version else first_amendment(home, run)
-    return replace(base, version=next_version(known.version, time.time(), confirmed))
+    return replace(base, version=next_version(known.version, runtime.time(), confirmed))
 
 
 def with_access(draft: Amendment, run: Run, peers: Collection[str], invite: bool) -> Amendment:

@@ -6,7 +6,6 @@ import errno
 import json
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import BinaryIO
 
 from peer.monitoring.events import Alarm, Amended, Event, Start, record
 from peer.monitoring.events import EventRecord as EventRecord
+from peer.system import runtime
 
 LIMIT_BYTES = 8 << 20
 KEPT_FILES = 3
@@ -38,7 +38,7 @@ class EventLog:
         path: Path,
         on_record: Callable[[EventRecord], None] | None = None,
         limit_bytes: int = LIMIT_BYTES,
-        now: Callable[[], float] = time.time,
+        now: Callable[[], float] = runtime.time,
     ) -> None:
         self._path = path
         self._on_record = on_record

@@ -5,10 +5,9 @@ The status is used by `peer status`, `peer top`, `peer swarm` and the Prometheus
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
-from datetime import date, datetime
+from datetime import datetime
 from functools import reduce
 from statistics import median
 
@@ -18,7 +17,7 @@ from peer.monitoring.events import Evaluation, EventRecord
 from peer.monitoring.upload import Upload, merge_uploads
 from peer.storage.home import Holder, Home
 from peer.storage.traffic import MonthlyTraffic
-from peer.system import files
+from peer.system import files, runtime
 
 RECENT_EXCHANGES = 8
 """Number of recent exchanges over which the median divergence is computed.
@@ -410,7 +409,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     Raises:
         ConfigError: If no peer has ever run in this home directory.
     """
-    now_s = time.time() if now_s is None else now_s
+    now_s = runtime.time() if now_s is None else now_s
     holder = home.holder()
     status = fold(event_log.read(home.events)) if logged is None else replace(logged)
     address = "" if status.last_event else home.read_address()
@@ -437,7 +436,7 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
         status.is_bootstrap, status.bootstraps = True, [address]
     status.has_checkpoint = any(home.checkpoints.glob("[!.]*/*"))
     status.has_download = home.download.exists()
-    month_bytes = MonthlyTraffic(home.traffic).used_bytes(date.today())
+    month_bytes = MonthlyTraffic(home.traffic).used_bytes(runtime.local_time().date())
     return assess(replace(status, home=str(home.path), is_library=home.is_library, month_bytes=month_bytes), now_s)
 
 

@@ -1,8 +1,8 @@
 """The interface between a peer and the network.
 
 The daemon accesses the network through the `Network` interface. `peer.net.network` implements this interface with
-hivemind's DHT and gRPC, and `tests.support.memory_network` implements it within a single process. Both implementations
-pass the same contract tests.
+hivemind's DHT and gRPC, and `peer.simulation.memory_network` implements it within a single process. Both
+implementations pass the same contract tests.
 """
 
 from __future__ import annotations

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-import time
 from collections import Counter
 from collections.abc import Callable
 from threading import Lock
 from typing import Any
 
 from peer.errors import Refusal
+from peer.system import runtime
 
 MAX_INCOMING_STREAMS = 64
 """Maximum total number of open incoming streams.
@@ -180,12 +180,12 @@ class RateLimits:
             self.received_bytes += size_bytes * passed
         return passed
 
-    def throttle_download(self, size_bytes: int, sleep: Callable[[float], None] = time.sleep) -> None:
+    def throttle_download(self, size_bytes: int, sleep: Callable[[float], None] = runtime.sleep) -> None:
         """Count bytes downloaded by a worker thread, and block that thread as needed to enforce the download limit."""
         with self._counting:
             self.received_bytes += size_bytes
         if self._down is not None:
-            sleep(self._down.take(size_bytes, time.monotonic()))
+            sleep(self._down.take(size_bytes, runtime.monotonic()))
 
 
 def _bucket(bits_per_s: float | None) -> TokenBucket | None:

@@ -12,13 +12,11 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from threading import Event
-
-import torch
 
 from peer.core.state import State, is_out_of_memory, size_of
 from peer.core.validation import Validation
@@ -29,7 +27,7 @@ from peer.replica.save_schedule import SaveSchedule
 from peer.storage import checkpoint, retention, staging
 from peer.storage.checkpoint import Contents, Label
 from peer.storage.staging import Blocks, StagedChunks, StagingBuffer
-from peer.system import files, memory
+from peer.system import files, memory, runtime
 from peer.system.profiling import profiled
 from peer.system.progress import activity
 
@@ -71,7 +69,7 @@ class Checkpointer:
         self._max_bytes = max_bytes
         self._lost = lost
         self._schedule = schedule or SaveSchedule()
-        self._writer = ThreadPoolExecutor(1, "checkpoint", initializer=torch.set_num_threads, initargs=(1,))
+        self._writer = runtime.current().executor("checkpoint")
         self._last_write: Future[None] | None = None
         self._last_full_write: Future[None] | None = None
         self._buffer = StagingBuffer()
@@ -159,7 +157,7 @@ class Checkpointer:
         """Wait until every checkpoint that has been started is on disk or has failed, and free the buffer."""
         self._take_blocks()
         if self._last_write is not None:
-            self._last_write.result()
+            runtime.wait(self._last_write)
 
     def close(self) -> None:
         """Cancel any unfinished checkpoints and wait for the writer to stop. Nothing is written afterwards."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 from statistics import fmean, median_low
 
@@ -11,6 +10,7 @@ from peer.core.amendment import Amendment
 from peer.core.state import State
 from peer.core.summary import RoundLimits
 from peer.run import MIN_ROUNDS, Run
+from peer.system import runtime
 
 MIN_STEP_S = 0.001
 """Assumed minimum duration of an inner step, in seconds.
@@ -51,7 +51,7 @@ class RoundClock:
     """
 
     def __init__(self, run: Run, state: State, now: Callable[[], float] | None = None) -> None:
-        self.now, self.unix_time = now or time.monotonic, now or time.time
+        self.now, self.unix_time = now or runtime.monotonic, now or runtime.time
         self.limits = RoundLimits(run.exchange.max_lag, run.round_seconds or MIN_STEP_S * (run.inner_steps or 1))
         self.amendment = Amendment()
         self.others_per_s = self.step_s = 0.0

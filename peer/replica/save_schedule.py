@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+
+from peer.system import runtime
 
 SAVING_SHARE = 0.05
 """Maximum fraction of wall-clock time during which periodic checkpoints are being written."""
@@ -61,7 +62,9 @@ class SaveSchedule:
         best: The write budget of the best weights. Its burst is large, because short runs overfit most often.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic, bytes_per_day: float = MAX_BYTES_PER_DAY) -> None:
+    def __init__(
+        self, clock: Callable[[], float] = runtime.monotonic, bytes_per_day: float = MAX_BYTES_PER_DAY
+    ) -> None:
         self.periodic = WriteBudget((1 - BEST_SHARE) * bytes_per_day, 1 / 60, clock)
         self.best = WriteBudget(BEST_SHARE * bytes_per_day, 1 / 2, clock)
         self._clock = clock

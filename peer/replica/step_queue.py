@@ -9,11 +9,12 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
 from queue import SimpleQueue
-from threading import Event, RLock
+from threading import Event
 from typing import TypeVar
 
 from peer.errors import Unreachable
 from peer.replica.weights_lock import WeightsLock
+from peer.system import runtime
 from peer.system.profiling import profiled
 from peer.system.signals import defer_interrupt
 
@@ -29,7 +30,8 @@ class StepQueue:
     """
 
     def __init__(self, lock: WeightsLock) -> None:
-        self.owner, self._lock = RLock(), lock
+        self.owner = runtime.current().condition()
+        self._lock = lock
         self.turns = 0
         self._jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
 

@@ -7,12 +7,12 @@ GPU, where operations run asynchronously, `SideStream` enforces the same orderin
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from threading import RLock, get_ident
 
 import torch
+
+from peer.system import runtime
 
 
 class SideStream:
@@ -65,7 +65,6 @@ class SideStream:
 
 
 CPU = torch.device("cpu")
-READER_BACKOFF_S = 0.0005
 
 
 class WeightsLock:
@@ -73,7 +72,8 @@ class WeightsLock:
 
     def __init__(self, device: torch.device = CPU) -> None:
         self.side = SideStream(device)
-        self._lock = RLock()
+        self._runtime = runtime.current()
+        self._lock = self._runtime.condition()
         self._holder: int | None = None
         self._wanted = 0
         self._waited_s = 0.0
@@ -81,28 +81,30 @@ class WeightsLock:
     @contextmanager
     def for_update(self) -> Iterator[None]:
         """Return a context manager that holds the lock while the weights are modified."""
-        began = time.perf_counter()
+        began = runtime.monotonic()
         try:
             self._wanted += 1
             with self._lock:
-                self._waited_s += time.perf_counter() - began
+                self._waited_s += runtime.monotonic() - began
                 with self._holding(), self.side.updating():
                     yield
         finally:
-            self._wanted -= 1
+            with self._lock:
+                self._wanted -= 1
+                self._lock.notify_all()
 
     @contextmanager
     def for_read(self) -> Iterator[None]:
         """Hold the lock while reading the weights or modifying state that training reads only between steps."""
         # The thread that already holds the lock must not wait. Either the training thread is waiting for this thread,
         # or this is the training thread and it has already queued its update.
-        if self._holder == get_ident():
+        if self._holder == self._runtime.thread_id():
             yield
             return
-        while self._wanted > 0:
-            time.sleep(READER_BACKOFF_S)
-        with self._lock, self._holding(), self.side.reading():
-            yield
+        with self._lock:
+            self._lock.wait_for(lambda: self._wanted <= 0)
+            with self._holding(), self.side.reading():
+                yield
 
     def take_waited_s(self) -> float:
         """Return the time that the training thread spent waiting for the lock since the last call, in seconds."""
@@ -111,7 +113,7 @@ class WeightsLock:
 
     @contextmanager
     def _holding(self) -> Iterator[None]:
-        before, self._holder = self._holder, get_ident()
+        before, self._holder = self._holder, self._runtime.thread_id()
         try:
             yield
         finally:

@@ -6,7 +6,6 @@ Each donor is asked for the next block that nobody else has been asked for, so f
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import replace
@@ -21,6 +20,7 @@ from peer.net.base import Network, Stream, open_request
 from peer.run import Run
 from peer.statesync.state_file import Source, StateFile
 from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, receive_answer, receive_fragments
+from peer.system import runtime
 from peer.wire.peer_pb2 import BlockRequest, Message, StateHeader, StateRequest
 
 WINDOW = 3
@@ -81,7 +81,7 @@ class Download:
             OSError: If the file cannot be written.
         """
         tries = max_blocks = 0
-        began_s = progress_s = time.monotonic()
+        began_s = progress_s = runtime.monotonic()
         while True:
             try:
                 return await self._call(donor)
@@ -91,9 +91,9 @@ class Download:
                 if blocks > max_blocks:
                     tries = 0
                     max_blocks = blocks
-                    progress_s = time.monotonic()
+                    progress_s = runtime.monotonic()
                 tries += 1
-                idle_s = time.monotonic() - progress_s
+                idle_s = runtime.monotonic() - progress_s
                 if idle_s >= IDLE_TIMEOUT_S or (tries >= MAX_TRIES and idle_s >= RETRY_SHARE * (progress_s - began_s)):
                     raise
             await asyncio.sleep(PAUSE_S)
@@ -134,7 +134,7 @@ class Download:
             while not self.file.is_complete:
                 if len(pending) < WINDOW and (index := self._choose_block(pending)) is not None:
                     pending.append(index)
-                    self._requested_s.setdefault(index, time.monotonic())
+                    self._requested_s.setdefault(index, runtime.monotonic())
                     await stream.send(Message(block_request=BlockRequest(index=index)), IDLE_TIMEOUT_S)
                 elif pending:
                     await self._receive_block(stream, donor, pending[0])
@@ -151,7 +151,7 @@ class Download:
         for index in range(len(self._layout.blocks)):
             if index not in stored and index not in self._requested_s and index not in pending:
                 return index
-        now_s = time.monotonic()
+        now_s = runtime.monotonic()
         overdue = [index for index, at_s in self._requested_s.items() if now_s - at_s >= OVERDUE_S]
         return None if pending else max(set(overdue) - stored.keys(), default=None)
 

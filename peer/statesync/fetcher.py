@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -27,7 +26,7 @@ from peer.statesync.download import WINDOW, Download
 from peer.statesync.state_file import StateFile, file_bytes
 from peer.statesync.state_manager import StateManager
 from peer.storage.home import Home
-from peer.system import files
+from peer.system import files, runtime
 from peer.units import counted, duration, rate, size
 
 MAX_CONCURRENT = 3
@@ -165,7 +164,7 @@ class StateFetcher:
         """Download the model of the first donor, and remove the donors that fail from `remaining`."""
         first = remaining[0]
         self._first = first.peer_id
-        began_s = time.monotonic()
+        began_s = runtime.monotonic()
         view = self._manager.view()
         # The weights of a rollback cannot be verified, and an exact copy has only one original.
         can_mix = self.can_mix and not layout.is_exact and view.own.generation == view.generation
@@ -201,7 +200,7 @@ class StateFetcher:
                 await self.delete()
                 self._report_failure(donor, error)
             return None
-        took_s = time.monotonic() - began_s
+        took_s = runtime.monotonic() - began_s
         self._events.write(StateDownload(donor.peer_id, state.round, download.received_bytes, took_s, len(file.donors)))
         return Candidate(state, donor, helpers, took_s)
 
@@ -217,7 +216,7 @@ class StateFetcher:
             except TimeoutError:
                 self._timeouts = min(self._timeouts + 1, MAX_DOUBLINGS)
                 if not self._manager.view().needs_state:
-                    self._manager.policy.reject(donor.peer_id, time.monotonic())
+                    self._manager.policy.reject(donor.peer_id, runtime.monotonic())
                 late = f"the download did not finish within {duration(timeout_s)}"
                 self._report_failure(donor, Unreachable(f"{late}; one of the two connections is too slow"))
             except Unreachable as error:
@@ -245,7 +244,7 @@ class StateFetcher:
                 self.mismatches = dict(list(self.mismatches.items())[-MAX_MISMATCHES:])
                 logger.warning("cannot train with peer %s: %s", donor.peer_id[:8], error.detail)
             if error.reason in _INVALID_STATE:
-                self._manager.policy.reject(donor.peer_id, time.monotonic())
+                self._manager.policy.reject(donor.peer_id, runtime.monotonic())
         self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
 
     def _on_fragment(self, log: ProgressLog, donor: Member, done_bytes: int) -> None:
@@ -264,13 +263,13 @@ class ProgressLog:
 
     def __init__(self, size_bytes: int) -> None:
         self.size_bytes = size_bytes
-        self._began_s = self._logged_s = time.monotonic()
+        self._began_s = self._logged_s = runtime.monotonic()
         self._first_bytes: int | None = None
         self._donors: set[str] = set()
 
     def update(self, donor: Member, done_bytes: int) -> None:
         """Record that a fragment has arrived, and that `done_bytes` of the state are now present."""
-        now_s = time.monotonic()
+        now_s = runtime.monotonic()
         self._first_bytes = min(done_bytes, self._first_bytes or done_bytes)
         self._donors.add(donor.peer_id)
         if now_s - self._logged_s < PROGRESS_S:

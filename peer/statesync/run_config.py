@@ -12,8 +12,6 @@ import fcntl
 import hashlib
 import io
 import json
-import random
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -29,7 +27,7 @@ from peer.membership.member_list import require_compatible
 from peer.net.base import IncomingStream, Member, Network, open_request, refuse
 from peer.run import RESTRICTED, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_fragments
-from peer.system import toml
+from peer.system import runtime, toml
 from peer.system.files import check_bounds
 from peer.wire.peer_pb2 import Fragment, Message, RunRequest
 
@@ -135,22 +133,22 @@ async def _ask_peers(
         Unreachable: If no call succeeds within `search_s` seconds.
         ConfigError: If only peers with another protocol version were found in that time.
     """
-    end_s, why = time.monotonic() + search_s, "none was found"
+    end_s, why = runtime.monotonic() + search_s, "none was found"
     found: list[Member] = []
-    while time.monotonic() < end_s:
+    while runtime.monotonic() < end_s:
         found, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
         # Fetch the full member list, because a sample may not include any of the compatible peers.
         if found and not (network.swarm_size(run_id).is_counted or any(each.version.is_compatible for each in found)):
             found = await network.members(run_id, everyone=True)
         members = [each for each in found if each.addresses and each.version.is_compatible]
-        random.Random().shuffle(members)
+        runtime.rng().shuffle(members)
         # Peers with stale records are probably offline, so they are tried last.
         for tries, member in enumerate(sorted(members, key=lambda each: not is_fresh(each, now_s)), start=1):
             try:
                 return await ask(member)
             except (ProtocolError, Unreachable) as error:
                 why = f"{member.peer_id[:8]}: {error}"
-            if tries >= MIN_TRIES and time.monotonic() > end_s:
+            if tries >= MIN_TRIES and runtime.monotonic() > end_s:
                 break
         await asyncio.sleep(POLL_S)
     require_compatible(found)

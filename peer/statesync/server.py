@@ -8,8 +8,6 @@ export is not trained any further, so exact requests are served from a snapshot 
 from __future__ import annotations
 
 import asyncio
-import secrets
-import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -24,7 +22,7 @@ from peer.replica.weights_view import WeightsView
 from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import Source, StateFile
 from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, check_request
-from peer.system import files
+from peer.system import files, runtime
 from peer.wire.peer_pb2 import BlockHeader, Fragment, Message, StateHeader, StateRequest, TensorEntry
 
 MAX_READERS = 8
@@ -83,7 +81,7 @@ class StateServer:
         self.served_bytes = 0
         self.snapshot: Snapshot | None = None
         self._next_snapshot_s = 0.0
-        self._live_id = secrets.randbits(63)
+        self._live_id = runtime.rng().getrandbits(63)
         self._snapshot_lock = asyncio.Lock()
         self._encoding_lock = asyncio.Lock()  # All readers together occupy at most one thread.
         self._closed = False
@@ -113,7 +111,7 @@ class StateServer:
             self.served_bytes += sent_bytes
             if snapshot is not None:
                 snapshot.readers -= 1
-                snapshot.last_read_s = time.monotonic()
+                snapshot.last_read_s = runtime.monotonic()
 
     async def serve_summary(self, stream: Stream) -> None:
         """Send the current summary of the state.
@@ -142,7 +140,7 @@ class StateServer:
         snapshot = self.snapshot
         if snapshot is None or snapshot.readers:
             return
-        if time.monotonic() >= max(self._next_snapshot_s, snapshot.last_read_s + SLOW_TIMEOUT_S):
+        if runtime.monotonic() >= max(self._next_snapshot_s, snapshot.last_read_s + SLOW_TIMEOUT_S):
             self.snapshot = None
 
     # ------------------------------------------------------------------ blocks
@@ -203,12 +201,12 @@ class StateServer:
         """Add a reader to a recent snapshot or to the wanted one. Return None if the live state has to be served."""
         async with self._snapshot_lock:
             snapshot = self.snapshot
-            is_due = time.monotonic() >= self._next_snapshot_s
+            is_due = runtime.monotonic() >= self._next_snapshot_s
             is_reusable = snapshot is not None and (snapshot.snapshot_id == wanted or not is_due)
             if not is_reusable and is_due and not (snapshot and snapshot.readers):
                 snapshot = self.snapshot = None  # Free its disk space first.
                 layout = BlockLayout.of(self._replica.state, is_exact=True)
-                self._next_snapshot_s = time.monotonic() + layout.size_bytes / SNAPSHOT_BYTES_PER_S
+                self._next_snapshot_s = runtime.monotonic() + layout.size_bytes / SNAPSHOT_BYTES_PER_S
                 with suppress(OSError):
                     await asyncio.to_thread(self._take_snapshot, layout)
                 snapshot = self.snapshot
@@ -232,4 +230,4 @@ class StateServer:
             state = replace(
                 file.map(), round=live.round, generation=live.generation, init_hash=live.init_hash, work=live.work
             )
-        self.snapshot = Snapshot(1 + secrets.randbits(63), state, revision, time.monotonic())
+        self.snapshot = Snapshot(1 + runtime.rng().getrandbits(63), state, revision, runtime.monotonic())

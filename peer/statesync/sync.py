@@ -11,8 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
@@ -34,6 +32,7 @@ from peer.statesync.replacement import Decision, RecoveryPolicy
 from peer.statesync.state_manager import StateManager
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from peer.system import runtime
 from peer.units import counted, duration
 from peer.wire.peer_pb2 import Message, SummaryRequest
 
@@ -92,7 +91,7 @@ class StateSync:
         # Time until which donors are ignored unless they are most of the swarm.
         self._minority_s = 0.0
         # Use a separate generator so that the training script's global random state is not affected.
-        self._random = random.Random()
+        self._random = runtime.rng()
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -261,9 +260,9 @@ class StateSync:
 
     async def _wait_for_donor(self) -> Candidate | None:
         """Download a state before training. A peer that has no trained weights waits for busy donors."""
-        pause_s, began_s = FIRST_PAUSE_S, time.monotonic()
+        pause_s, began_s = FIRST_PAUSE_S, runtime.monotonic()
         while (candidate := await self.fetch(is_waiting=True)) is None and self._manager.view().needs_state:
-            if time.monotonic() - began_s >= min(BUSY_S * self.fetcher.busy_donors, MAX_BUSY_S):
+            if runtime.monotonic() - began_s >= min(BUSY_S * self.fetcher.busy_donors, MAX_BUSY_S):
                 break
             logger.info("all %d donors are serving other peers; retrying shortly", self.fetcher.busy_donors)
             # Add jitter so that waiting peers do not all retry at the same time.
@@ -300,10 +299,10 @@ class StateSync:
             if live:
                 self.fetcher.can_mix = True
                 await self.fetcher.delete()
-        elif time.monotonic() >= self._next_s:
+        elif runtime.monotonic() >= self._next_s:
             if (candidate := await self.fetch()) is not None:
                 await self._consider(candidate)
-            self._next_s = max(self._next_s, time.monotonic() + self._pause_s * self._random.uniform(1.0, 1.5))
+            self._next_s = max(self._next_s, runtime.monotonic() + self._pause_s * self._random.uniform(1.0, 1.5))
             self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
 
     async def fetch(self, is_waiting: bool = False) -> Candidate | None:
@@ -324,7 +323,7 @@ class StateSync:
         self.fetcher.busy_donors = 0
         await self._members.refresh()
         members = await self._update_summaries(self._choose_donors(self._extrapolate_members()))
-        count, began_s = len(self._find_donors(members)), time.monotonic()
+        count, began_s = len(self._find_donors(members)), runtime.monotonic()
         is_minority = 2 * count <= len(members) and not self._manager.view().needs_state
         if is_minority and (is_waiting or began_s < self._minority_s):
             return None
@@ -339,11 +338,11 @@ class StateSync:
             await self.fetcher.delete()  # This peer's own checkpoints are more important.
             candidate = None
         if is_minority:
-            self._minority_s = began_s + (time.monotonic() - began_s) / DOWNLOAD_SHARE
+            self._minority_s = began_s + (runtime.monotonic() - began_s) / DOWNLOAD_SHARE
         elif candidate is not None:
             self._download_s = candidate.seconds
             if not is_waiting:  # A download before training has not used any training time.
-                self._next_s = time.monotonic() + candidate.seconds * (1 / DOWNLOAD_SHARE - 1)
+                self._next_s = runtime.monotonic() + candidate.seconds * (1 / DOWNLOAD_SHARE - 1)
         return candidate
 
     def _find_donors(self, members: list[Member]) -> dict[str, int]:
@@ -397,10 +396,10 @@ class StateSync:
         members = list({member.peer_id: member for member in (*first, *self._random.sample(live, len(live)))}.values())
         # Query peers with fresh records first, so that offline peers do not use up the limited number of requests.
         members.sort(key=lambda member: not is_fresh(member, now_s))
-        began_s = time.monotonic()
+        began_s = runtime.monotonic()
         answers = await self._request_summaries(members[:MAX_DONORS])
         # If the requests took a long time, the earliest responses are outdated and must be requested again.
-        if time.monotonic() - began_s > max(1.0, self._replica.clock.round_s):
+        if runtime.monotonic() - began_s > max(1.0, self._replica.clock.round_s):
             answers = await self._request_summaries(answers)
         return answers + members[MAX_DONORS:]
 

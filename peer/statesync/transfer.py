@@ -10,7 +10,7 @@ from peer.net.base import Stream
 from peer.wire.peer_pb2 import Message, RunRequest, StateRequest
 
 FRAGMENT_BYTES = 16 * 1024
-"""Size of the fragments of a state's block. Each fragment resets the idle timeout, so slow connections do not time out."""
+"""Size of the fragments of a block. Each fragment resets the idle timeout, so slow connections do not time out."""
 
 IDLE_TIMEOUT_S = 20.0
 """Timeout for sending or receiving a single message, in seconds."""

@@ -25,7 +25,6 @@ import json
 import os
 import re
 import shutil
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -42,7 +41,7 @@ from peer.core.validation import TOLERANCE, Validation, with_margin
 from peer.errors import Cancelled, ConfigError
 from peer.storage import retention, tensor_file
 from peer.storage.tensor_file import Chunk, FileLayout
-from peer.system import files
+from peer.system import files, runtime
 
 FORMAT = 5
 MODEL_PARTS, OPTIMIZER_PARTS = ("weights", "fixed", "buffers"), ("anchor", "inner", "extra")
@@ -141,7 +140,7 @@ class LoadedCheckpoint:
     @property
     def age_s(self) -> float:
         """Seconds elapsed since the state was captured."""
-        return max(0.0, time.time() - self.time)
+        return max(0.0, runtime.time() - self.time)
 
 
 class DamagedCheckpoint(ConfigError):
@@ -443,7 +442,7 @@ def contents_of(state: State, run_id: str, label: Label) -> Contents:
     return Contents(
         run_id=run_id,
         state=State({}, validation=state.validation, **{key: getattr(state, key) for key in SCALARS}),
-        label=replace(label, time=time.time()) if label.time is None else label,
+        label=replace(label, time=runtime.time()) if label.time is None else label,
         parts=parts,
         layouts={name: tensor_file.layout_of(each) for name, each in tensors.items()},
         chunks=chain.from_iterable(map(tensor_file.chunks_of, tensors.values())),
@@ -458,7 +457,7 @@ def write(
     Raises:
         Cancelled: If `cancelled` returns True or the chunks end early. No checkpoint is added in that case.
     """
-    started_s = time.monotonic()
+    started_s = runtime.monotonic()
     folder = home / "checkpoints"
     state = contents.state
     run_id = contents.run_id
@@ -487,7 +486,7 @@ def write(
         found = managed_entries(home, run_id)
         default = max((retention.default_budget(each.weights_bytes, each.optimizer_bytes) for each in found), default=0)
         _prune(found, retention.plan_retention(found, max_bytes or default))
-    return SavedCheckpoint(folder / name, contents.size_bytes, time.monotonic() - started_s)
+    return SavedCheckpoint(folder / name, contents.size_bytes, runtime.monotonic() - started_s)
 
 
 def ensure_free_space(home: Path, size_bytes: int, run_id: str) -> None:

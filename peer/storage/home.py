@@ -11,7 +11,6 @@ import json
 import os
 import shlex
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -19,7 +18,7 @@ from pathlib import Path
 from threading import Event, Thread
 
 from peer.errors import ConfigError
-from peer.system import files, toml
+from peer.system import files, runtime, toml
 
 HOME = Path("~/.peerloom")
 """Default data directory."""
@@ -186,7 +185,7 @@ class Home:
                     files.lock_file(opened, LOCK_RETRY_S)
                 except ConfigError:
                     raise self.in_use(self.holder()) from None
-                holder = {"pid": os.getpid(), "started": time.time(), "run_id": run_id, "peer_id": peer_id}
+                holder = {"pid": os.getpid(), "started": runtime.time(), "run_id": run_id, "peer_id": peer_id}
                 os.ftruncate(file, 0)
                 os.pwrite(file, json.dumps(holder).encode() + b"\n", 0)
             self._lock = os.fstat(file)
@@ -206,7 +205,7 @@ class Home:
 
         Only the modification time of the lock file changes, so this also works if the disk is full.
         """
-        now_s = time.time()
+        now_s = runtime.time()
         with suppress(OSError):
             os.utime(self.lock_file, (now_s, now_s))
 

@@ -14,12 +14,12 @@ import mmap
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
-from threading import Condition
 
 import torch
 from torch import Tensor
 
 from peer.storage.tensor_file import CHUNK_BYTES, Chunk
+from peer.system import runtime
 
 BLOCK_BYTES = 32 << 20
 """The unit in which memory is requested from the operating system."""
@@ -59,7 +59,7 @@ class StagingBuffer:
     """
 
     def __init__(self) -> None:
-        self.changed = Condition()
+        self.changed = runtime.current().condition()
         self.used_bytes = 0
 
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from contextlib import closing
-from datetime import date, datetime
 
 from peer.errors import Refusal
 from peer.monitoring.event_log import EventLog
@@ -16,6 +14,7 @@ from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.availability import Availability
 from peer.swarm.config import SwarmConfig
+from peer.system import runtime
 from peer.system.progress import activity
 
 CHECK_S = 1.0
@@ -36,7 +35,7 @@ class DownloadLimits:
         self._rate = RateLimits(max_download=config.max_download)
         self._traffic = MonthlyTraffic(home.traffic)
         self._availability = Availability(config, home, self._traffic)
-        self._flushed_s = time.monotonic()
+        self._flushed_s = runtime.monotonic()
 
     def wait(self) -> None:
         """Block until downloading is allowed."""
@@ -48,16 +47,16 @@ class DownloadLimits:
                 self._log(Pause(0, refusal.reason, refusal.detail))
                 logger.info("the download is suspended: %s", refusal.detail)
             with activity(""):
-                time.sleep(CHECK_S)
+                runtime.sleep(CHECK_S)
         if reported is not None:
             self._log(Activity("syncing", 0))
             logger.info("resuming the download")
 
     def count(self, size_bytes: int) -> bool:
         """Record received bytes, block as needed to limit the rate, and return whether the download may continue."""
-        self._traffic.add(size_bytes, date.today())
-        if time.monotonic() - self._flushed_s >= FLUSH_S:
-            self._flushed_s = time.monotonic()
+        self._traffic.add(size_bytes, runtime.local_time().date())
+        if runtime.monotonic() - self._flushed_s >= FLUSH_S:
+            self._flushed_s = runtime.monotonic()
             self._traffic.flush()
         self._rate.throttle_download(size_bytes)
         return self._check() is None
@@ -67,7 +66,7 @@ class DownloadLimits:
         self._traffic.flush()
 
     def _check(self) -> Refusal | None:
-        return self._availability.check(datetime.now().astimezone())
+        return self._availability.check(runtime.local_time())
 
     def _log(self, event: Event) -> None:
         """Log an event for `peer status`, unless this process has not locked the home yet."""

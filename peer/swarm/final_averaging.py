@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from functools import partial
 from statistics import median_low
 
@@ -16,6 +15,7 @@ from peer.core.liveness import is_fresh
 from peer.core.member import Member
 from peer.swarm.components import Components
 from peer.swarm.verdict import Evidence, Verdict, judge
+from peer.system import runtime
 from peer.system.progress import activity
 from peer.units import counted
 
@@ -85,10 +85,10 @@ class FinalAveraging:
             await queue.run(partial(components.manager.restore_if_better, before))
 
     async def _wait_for_convergence(self) -> None:
-        began_s = halved_s = time.monotonic()
+        began_s = halved_s = runtime.monotonic()
         reference = math.inf
         while self._clock.is_done and (evidence := self._collect_evidence()).finished:
-            now_s = time.monotonic()
+            now_s = runtime.monotonic()
             divergence = math.inf if evidence.divergence is None else evidence.divergence
             if divergence < reference / 2:
                 reference = divergence
@@ -106,11 +106,11 @@ class FinalAveraging:
         components = self._components
         clock = self._clock
         patience_s = min(MAX_STRAGGLER_S, max(MIN_STRAGGLER_S, clock.limits.max_lag * clock.round_s))
-        began_s = since_s = read_s = time.monotonic()
+        began_s = since_s = read_s = runtime.monotonic()
         first_round = last_round = clock.round
         is_announced = clock.run_is_over
         while clock.is_done and (stragglers := self._find_stragglers()):
-            now_s = time.monotonic()
+            now_s = runtime.monotonic()
             await self._follow_rounds(first_round + clock.limits.max_round(now_s - began_s))
             if clock.round > last_round:
                 last_round = clock.round

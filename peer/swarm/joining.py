@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -18,6 +17,7 @@ from peer.net.base import Network
 from peer.storage import checkpoint
 from peer.swarm.components import Components
 from peer.swarm.context import NodeContext
+from peer.system import runtime
 
 BOOTSTRAP_TIMEOUT_S = 30.0
 """Timeout for reaching a bootstrap node, in seconds.
@@ -110,12 +110,12 @@ def start_event(components: Components, how: str) -> Start:
 
 async def _reach_bootstrap(network: Network) -> bool:
     """Wait briefly for a bootstrap node to respond."""
-    end_s = time.monotonic() + BOOTSTRAP_TIMEOUT_S
+    end_s = runtime.monotonic() + BOOTSTRAP_TIMEOUT_S
     if network.is_isolated:
         for failure in network.bootstrap_failures:
             logger.warning(failure.detail)
         logger.info("No bootstrap node is reachable; retrying for %.0f s", BOOTSTRAP_TIMEOUT_S)
-    while network.is_isolated and time.monotonic() < end_s:  # noqa: ASYNC110
+    while network.is_isolated and runtime.monotonic() < end_s:  # noqa: ASYNC110
         await asyncio.sleep(CHECK_S)
     return True
 

@@ -15,9 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-import time
 from collections.abc import Callable, Coroutine
-from datetime import datetime
 from typing import Any
 
 from peer.core.amendment import MAX_ROUNDS
@@ -47,7 +45,7 @@ from peer.swarm.gate import Gate, run_until
 from peer.swarm.joining import find_final_round, join_swarm, start_event
 from peer.swarm.life_cycle import LifeCycle, Phase, Trigger
 from peer.swarm.watchdog import Watchdog
-from peer.system import gpu_usage
+from peer.system import gpu_usage, runtime
 from peer.system.progress import activity
 
 POLL_S = 0.02
@@ -92,7 +90,7 @@ class Node:
         self.end: Stop | None = None
         self._life = LifeCycle()
         self._last_round = MAX_ROUNDS
-        self._loop_thread = threading.current_thread()
+        self._loop_thread = runtime.current().thread_id()
         self._opened = asyncio.Event()
         self._attached = asyncio.Event()
         # This is not a phase, because `close` must rule out further steps at once, without waiting for the event loop.
@@ -225,12 +223,12 @@ class Node:
     def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Run queued jobs until `condition` returns True or the node stops running."""
         while not (condition() or self._main.done()):
-            if threading.current_thread() is self._loop_thread:
+            if runtime.current().thread_id() == self._loop_thread:
                 raise ConfigError("this would block the swarm's event loop; train in a thread, or use a plain `with`")
             if self.components is not None:
                 self.components.replica.queue.serve()
             self._reporter.record_poll()
-            time.sleep(POLL_S)
+            runtime.sleep(POLL_S)
 
     def _may_train(self, components: Components) -> bool:
         replica = components.replica
@@ -368,10 +366,10 @@ class Node:
 
     async def _pause(self, components: Components) -> Trigger:
         """Run the phase PAUSED, which includes catching up with the swarm, and return the trigger that ends it."""
-        began_s = time.monotonic()
+        began_s = runtime.monotonic()
         if await self._gate.run(components.sync.catch_up) is None:
             return Trigger.STOP
-        self.context.events.write(Resume(self._round, time.monotonic() - began_s))
+        self.context.events.write(Resume(self._round, runtime.monotonic() - began_s))
         return Trigger.DONE
 
     def _stop_early(self) -> Stop:
@@ -409,7 +407,7 @@ class Node:
     def _check_available(self) -> Refusal | None:
         """Return a `Refusal` if this peer is currently excluded by the user's settings or by the access list."""
         members = self.context.members
-        refusal = self._availability.check(datetime.now().astimezone())
+        refusal = self._availability.check(runtime.local_time())
         return refusal or (members.check_access(members.peer_id) if members.amendments.refreshed else None)
 
     def _report_gate(self, why: Refusal | None) -> None:

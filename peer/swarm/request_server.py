@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -14,6 +13,7 @@ from peer.net.limits import ConnectionLimiter
 from peer.run import RESTRICTED
 from peer.statesync.run_config import RunConfigServer
 from peer.statesync.server import StateServer
+from peer.system import runtime
 from peer.wire.peer_pb2 import Message
 
 
@@ -38,7 +38,7 @@ class RequestServer:
     async def serve(self, stream: IncomingStream) -> None:
         """Serve one stream, subject to the connection limits."""
         with suppress(Unreachable):
-            if (refusal := self._limiter.enter(stream.peer_id, time.monotonic())) is not None:
+            if (refusal := self._limiter.enter(stream.peer_id, runtime.monotonic())) is not None:
                 await refuse(stream, refusal)
                 return
             try:

@@ -13,8 +13,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
-import torch
-
 from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.membership.organizer import start_or_resume
@@ -30,12 +28,12 @@ from peer.statesync.run_config import fetch_run_config
 from peer.storage.home import Home
 from peer.swarm.config import SwarmConfig
 from peer.swarm.node import Node
-from peer.system.cpu import run_in_thread, use_one_executor_thread
+from peer.system import runtime
+from peer.system.cpu import use_one_executor_thread
 from peer.system.progress import heartbeat
+from peer.system.runtime import run_in_thread
 from peer.system.signals import defer_interrupt
 from peer.units import counted
-
-CLOSE_TIMEOUT_S = 30.0
 
 _OPEN: dict[Swarm, int] = {}
 """The swarms that are open outside of a ``with`` block, and the id of the process that has opened each."""
@@ -242,8 +240,8 @@ class Swarm:
         with ExitStack() as stack:
             stack.enter_context(_default_logging())
             logger.info("starting a peer in '%s'", self._home.path)
-            loop = stack.enter_context(_background_loop())
-            asyncio.run_coroutine_threadsafe(self._open_node(), loop).result()
+            loop = stack.enter_context(runtime.current().event_loop())
+            runtime.wait(asyncio.run_coroutine_threadsafe(self._open_node(), loop))
             self._background = stack.pop_all()
 
     def _leave_at_exit(self) -> None:
@@ -322,26 +320,6 @@ def _close_at_exit() -> None:
     for swarm, pid in list(_OPEN.items()):
         if pid == os.getpid():  # The workers of a data loader inherit this function.
             swarm._leave_at_exit()
-
-
-@contextmanager
-def _background_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Run an event loop in a thread. On exit, the loop's remaining tasks are cancelled and awaited."""
-    loop, done, threads = asyncio.new_event_loop(), asyncio.Event(), torch.get_num_threads()
-
-    def run() -> None:
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:
-            runner.run(done.wait())
-
-    thread = threading.Thread(target=run, name="swarm", daemon=True)
-    thread.start()
-    try:
-        yield loop
-    finally:
-        loop.call_soon_threadsafe(done.set)
-        thread.join(CLOSE_TIMEOUT_S)
-        # Restore the default torch thread count, which was changed by the event loop's worker threads.
-        torch.set_num_threads(threads)
 
 
 @contextmanager

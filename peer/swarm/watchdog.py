@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
-from datetime import datetime
 
 from peer.monitoring.events import ReachabilityChange
 from peer.net.addresses import location_of
@@ -13,6 +11,7 @@ from peer.net.dht_time import clock_warning
 from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.context import NodeContext
 from peer.swarm.life_cycle import LifeCycle, Phase
+from peer.system import runtime
 
 TICK_S = 1.0
 FLUSH_S = 10.0
@@ -28,7 +27,7 @@ class Watchdog:
         self._life = life
         self._traffic = traffic
         self._counted_bytes = 0
-        self._flushed_s = time.monotonic()
+        self._flushed_s = runtime.monotonic()
         self._has_warned_of_clock = False
         self._route = "unknown"
 
@@ -55,14 +54,14 @@ class Watchdog:
 
     async def _count_traffic(self) -> None:
         total_bytes = self._context.network.transferred_bytes
-        self._traffic.add(total_bytes - self._counted_bytes, datetime.now().astimezone().date())
+        self._traffic.add(total_bytes - self._counted_bytes, runtime.local_time().date())
         self._counted_bytes = total_bytes
-        if time.monotonic() - self._flushed_s >= FLUSH_S:
-            self._flushed_s = time.monotonic()
+        if runtime.monotonic() - self._flushed_s >= FLUSH_S:
+            self._flushed_s = runtime.monotonic()
             await asyncio.to_thread(self._traffic.flush)
 
     def _check_clock(self) -> None:
-        if not self._has_warned_of_clock and (warning := clock_warning(time.time(), self._context.network.now())):
+        if not self._has_warned_of_clock and (warning := clock_warning(runtime.time(), self._context.network.now())):
             logger.warning(warning)
             self._has_warned_of_clock = True
 

@@ -16,28 +16,12 @@ import ctypes
 import os
 import sys
 import threading
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 NICE_LEVEL = 10
 """Niceness (`nice` value) of the CPU training threads."""
-
-
-def run_in_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
-    """Run `work` in a new thread that inherits the caller's torch thread count.
-
-    The thread does not block the shutdown of the event loop.
-    """
-    import torch  # Imported lazily because `use_one_arena` must be called first.
-
-    executor = ThreadPoolExecutor(1, name, initializer=torch.set_num_threads, initargs=(torch.get_num_threads(),))
-    future = asyncio.get_running_loop().run_in_executor(executor, work)
-    executor.shutdown(wait=False)
-    return future
 
 
 def lower_priority() -> None:

@@ -123,8 +123,10 @@ def defer_interrupt() -> Iterator[None]:
 
     A second Ctrl-C interrupts the block immediately.
     """
+    from peer.system import runtime  # Imported lazily, because it loads asyncio.
+
     handler = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or not callable(handler):
+    if runtime.current().thread_id() != threading.main_thread().ident or not callable(handler):
         yield
         return
     with Interrupts(lambda count: handler(signal.SIGINT, None) if count > 1 else None, [signal.SIGINT]) as interrupts:

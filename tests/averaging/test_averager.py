@@ -19,10 +19,10 @@ from peer.core.version import PROTOCOL
 from peer.errors import Unreachable
 from peer.lm.evaluation import WeightSpread
 from peer.replica.step_queue import StepQueue
+from peer.simulation.memory_network import MemoryHub
 from peer.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
 from tests.support.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, acquaint, training, until
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
-from tests.support.memory_network import MemoryHub
 from tests.support.shaped_network import ShapedNetwork, Uplink
 from tests.support.virtual_time import use_virtual_time
 

@@ -13,9 +13,9 @@ from peer.averaging import delta as delta_module
 from peer.averaging.delta import Delta, SlicedModel
 from peer.averaging.trust import NEWCOMER_SHARE, Effect
 from peer.run import ExchangeConfig
+from peer.simulation.memory_network import MemoryHub
 from tests.support.exchange_peer import RUN, ExchangePeer, training, until
 from tests.support.faulty_stream import FaultyNetwork
-from tests.support.memory_network import MemoryHub
 from tests.support.virtual_time import use_virtual_time
 
 HONEST = ("ben", "cat", "dan", "fay")

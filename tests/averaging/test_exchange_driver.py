@@ -18,9 +18,9 @@ from peer.core.state import State
 from peer.net.base import Stream
 from peer.replica.weights_lock import WeightsLock
 from peer.replica.weights_view import WeightsView
+from peer.simulation.memory_network import MemoryHub
 from peer.wire.peer_pb2 import Ack, Frame, Message
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, no_fault, stuck
-from tests.support.memory_network import MemoryHub
 from tests.support.virtual_time import use_virtual_time
 
 Shapes = dict[str, tuple[int, ...]]

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from peer.averaging.protocol import Event, ExchangeState
+from peer.simulation.memory_network import MemoryHub
 from tests.support.exchange_peer import ExchangePeer, training, until
 from tests.support.faults import (
     DEADLINE_S,
@@ -23,7 +24,6 @@ from tests.support.faults import (
 )
 from tests.support.faulty_stream import FaultyGrpcNetwork, FaultyNetwork
 from tests.support.frozen_tasks import create_task
-from tests.support.memory_network import MemoryHub
 from tests.support.virtual_time import use_virtual_time
 
 GRPC_STEPS = [

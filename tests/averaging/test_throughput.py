@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from peer.averaging.pacing import BandwidthBudget
+from peer.simulation.memory_network import MemoryHub
 from tests.support.exchange_peer import RUN, ExchangePeer, training
-from tests.support.memory_network import MemoryHub
 from tests.support.shaped_network import ShapedNetwork, Uplink
 from tests.support.virtual_time import use_virtual_time
 

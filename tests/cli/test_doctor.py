@@ -33,9 +33,9 @@ from peer.lm.manifest import Manifest
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.organizer import create_run, with_access
 from peer.net.base import BootstrapFailure, IncomingStream, Reachability
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.run_config import RunConfigServer
 from peer.storage.home import Home
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, run_peer
 from tests.support.small_disk import SmallDisk
 

@@ -12,9 +12,9 @@ import peer
 from peer.cli.main import group
 from peer.identity import Identity
 from peer.membership.amendment_store import AmendmentStore
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage.home import Home
 from peer.web.pages import HomePage
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 
 
 def test_a_library_run_is_inspected_and_amended(tmp_path: Path) -> None:

@@ -16,8 +16,8 @@ from torch import nn
 
 import peer
 from peer.monitoring.events import EventRecord
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.waiting import DEADLINE_S
 
 RUN = peer.Run("counting", rounds=1_000_000, inner_steps=1)

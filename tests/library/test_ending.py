@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from torch.testing import assert_close
 
 import peer
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
 from peer.swarm import final_averaging
 from peer.swarm.verdict import Evidence, judge
-from peer.system.cpu import run_in_thread
-from tests.support.memory_network import MemoryHub, MemoryNetwork
+from peer.system.runtime import run_in_thread
 from tests.support.memory_swarm import DEADLINE_S
 from tests.support.messages import collect_messages
 from tests.support.small_cnn import batch_loss, small_cnn
@@ -154,7 +154,7 @@ def test_steps_after_the_end_of_the_run_do_not_change_the_model(tmp_path: Path) 
 
 FLAT_SCRIPT = """
 import sys, torch, peer
-from tests.support.memory_network import MemoryHub, MemoryNetwork
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 swarm = peer.Swarm(peer.Run("flat", rounds=9, inner_steps=9), sys.argv[1], network=MemoryNetwork(MemoryHub(), "ann"))
 model = torch.nn.Linear(2, 2)
 opt = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))

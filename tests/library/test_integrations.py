@@ -15,8 +15,8 @@ from torch.testing import assert_close
 from torch.utils.data import DataLoader, TensorDataset
 
 import peer
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.messages import collect_messages
 from tests.support.tiny_llama import save_tiny_llama
 

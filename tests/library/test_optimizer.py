@@ -18,10 +18,10 @@ from torch.testing import assert_close
 import peer
 from peer.monitoring.status import read_status
 from peer.replica.weights_view import WeightsView
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.markdown import rows
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.small_cnn import batch_loss, small_cnn
 from tests.support.waiting import DEADLINE_S, wait_until
 

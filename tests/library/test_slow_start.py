@@ -10,7 +10,7 @@ import pytest
 
 import peer
 from peer.net.base import Serve
-from tests.support.memory_network import MemoryHub, MemoryNetwork
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from tests.support.process_swarm import Processes
 
 

@@ -15,10 +15,10 @@ from torch.testing import assert_close
 
 import peer
 from peer.monitoring.status import read_status
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.blocks import WEIGHT_BITS
 from peer.storage.home import Home
 from peer.swarm import activity
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import DEADLINE_S
 from tests.support.small_cnn import batch_loss, small_cnn
 

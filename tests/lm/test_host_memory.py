@@ -22,11 +22,11 @@ from peer.lm.lora import LoraConfig
 from peer.lm.manifest import Manifest
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.net.join_link import JoinLink
+from peer.simulation.memory_network import MemoryNetwork
 from peer.storage.home import Home
 from peer.units import size
 from tests.support.fake_huggingface_hub import FakeHub
 from tests.support.local_training import LocalPeer, tiny
-from tests.support.memory_network import MemoryNetwork
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.small_machine import set_memory
 

@@ -34,12 +34,12 @@ from peer.lm.trainer import Trainer
 from peer.monitoring.event_log import KEPT_FILES, LIMIT_BYTES
 from peer.optim.inner import ScheduleConfig
 from peer.run import RESTRICTED
+from peer.simulation.memory_network import MemoryNetwork
 from peer.statesync import run_config
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.storage.retention import CheckpointInfo, keeps_optimizer, plan_retention
 from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
-from tests.support.memory_network import MemoryNetwork
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.process_swarm import Processes, run_peer
 

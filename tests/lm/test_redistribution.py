@@ -23,6 +23,7 @@ from peer.lm.models import causal_lm, hub
 from peer.lm.models.tokenizer import load_tokenizer
 from peer.net.base import open_request
 from peer.run import RESTRICTED
+from peer.simulation.memory_network import MemoryHub
 from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.config import SwarmConfig
@@ -31,7 +32,6 @@ from peer.wire.peer_pb2 import Message, RunRequest
 from tests.support.fake_donor import start_client
 from tests.support.fake_huggingface_hub import FakeHub
 from tests.support.join_command import start
-from tests.support.memory_network import MemoryHub
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.messages import collect_messages
 from tests.support.virtual_time import use_virtual_time

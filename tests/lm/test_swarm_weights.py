@@ -32,9 +32,9 @@ from peer.lm.model_source import ModelSource
 from peer.lm.swarm_weights import WeightsFetcher
 from peer.lm.verification import Verifier
 from peer.membership.member_list import MemberList
+from peer.simulation.memory_network import MemoryHub
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import RUN, FakeDonor, Fault, die_after, initial_weights, stall, start_client
-from tests.support.memory_network import MemoryHub
 from tests.support.messages import collect_messages
 from tests.support.virtual_time import use_virtual_time
 

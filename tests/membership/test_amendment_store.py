@@ -18,10 +18,10 @@ from peer.membership import amendment_store
 from peer.membership.amendment_store import ANSWER_TIMEOUT_S, AmendmentStore
 from peer.monitoring.status import read_status
 from peer.net.base import IncomingStream
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage.home import Home
 from peer.wire.peer_pb2 import AmendmentUpdate, Message
 from tests.support.fake_donor import start_client
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
 
 ORGANIZER, IMPOSTOR = Identity(bytes(32)), Identity(bytes([9]) * 32)

@@ -10,9 +10,9 @@ import peer
 from peer.lm.manifest import Manifest
 from peer.membership.organizer import create_run, is_organizer
 from peer.net.join_link import JoinLink
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage.home import Home
 from tests.support.join_command import start
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 NODE = "/ip4/127.0.0.1/tcp/7700/p2p/12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA"

@@ -15,8 +15,8 @@ from peer.core.liveness import LIFE_S
 from peer.core.member import Claims, Member
 from peer.membership import member_list
 from peer.membership.member_list import MemberList, PeerList
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from tests.support.fake_donor import refuse_calls, start_client
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 
 CLAIMS = Claims(2.5, 5000.0, 2e7, ("cal", "dan"))

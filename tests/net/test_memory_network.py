@@ -1,13 +1,13 @@
-"""`tests.support.memory_network` features beyond the network contract: killed peers and partitions."""
+"""`peer.simulation.memory_network` features beyond the network contract: killed peers and partitions."""
 
 from __future__ import annotations
 
 import pytest
 
 from peer.errors import Unreachable
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from tests.net.discovery import record_of
 from tests.net.streams import HELLO, S, ask, echo
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 
 
 async def join(hub: MemoryHub, *names: str) -> list[MemoryNetwork]:

@@ -12,6 +12,7 @@ from peer.core.member import Member
 from peer.core.summary import StateSummary
 from peer.core.validation import Validation
 from peer.errors import ConfigError
+from peer.simulation.memory_network import MemoryHub
 from peer.statesync.replacement import ReplacementPolicy, SwarmView, decide_replacement, find_donors
 from peer.statesync.sync import BUSY_S
 from peer.swarm.active_period import MAX_SHARD_CHANGES
@@ -20,7 +21,6 @@ from tests.statesync.test_replacement import WEEK_S, at, model, view
 from tests.statesync.test_sync import change_a_shape
 from tests.support.fake_donor import RUN, FakeDonor, initial_weights, refuse_calls, start_donors
 from tests.support.joiner import Joiner
-from tests.support.memory_network import MemoryHub
 from tests.support.memory_swarm import MemorySwarm
 from tests.support.virtual_time import use_virtual_time
 

@@ -21,6 +21,7 @@ from peer.core.state import hash_frozen
 from peer.core.validation import Validation
 from peer.errors import ConfigError
 from peer.run import Run
+from peer.simulation.memory_network import MemoryHub
 from peer.statesync.download import OVERDUE_S
 from peer.statesync.fetcher import MAX_GAP_LAGS
 from peer.statesync.server import MAX_READERS
@@ -37,7 +38,6 @@ from tests.support.fake_donor import (
     start_donors,
 )
 from tests.support.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner
-from tests.support.memory_network import MemoryHub
 from tests.support.messages import collect_messages
 from tests.support.small_disk import SmallDisk, limit_file_size
 from tests.support.virtual_time import use_virtual_time

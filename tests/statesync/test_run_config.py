@@ -17,12 +17,12 @@ from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.lm.models import tokenizer
 from peer.net.base import IncomingStream, Serve
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync import run_config
 from peer.statesync.run_config import RunConfigServer, fetch_run_config, parse_run_config
 from peer.system import toml
 from peer.wire.peer_pb2 import Fragment, Message
 from tests.support.fake_donor import refuse_calls, start_client
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.virtual_time import use_virtual_time
 
 PRESET = Manifest.preset("gpt-nano")

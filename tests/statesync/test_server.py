@@ -16,6 +16,7 @@ from peer.core.member import Member
 from peer.core.state import State, Tensors
 from peer.core.version import PROTOCOL
 from peer.net.base import Stream
+from peer.simulation.memory_network import MemoryHub
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import MAX_TRIES, Download, Progress
 from peer.statesync.server import SNAPSHOT_BYTES_PER_S, StateServer
@@ -23,7 +24,6 @@ from peer.statesync.state_file import StateFile
 from peer.statesync.transfer import SLOW_TIMEOUT_S
 from peer.wire.peer_pb2 import BlockRequest, Message, StateRequest
 from tests.support.fake_donor import RUN, FakeDonor, start_client, start_donors
-from tests.support.memory_network import MemoryHub
 from tests.support.small_disk import limit_file_size
 from tests.support.virtual_time import use_virtual_time
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from peer.simulation.memory_network import MemoryHub
 from peer.statesync.server import MAX_READERS
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import (
@@ -24,7 +25,6 @@ from tests.support.fake_donor import (
     start_donors,
 )
 from tests.support.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner, PacedNetwork
-from tests.support.memory_network import MemoryHub
 from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
 from tests.support.virtual_time import use_virtual_time
 

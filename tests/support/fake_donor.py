@@ -24,12 +24,12 @@ from peer.lm.models import causal_lm
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Stream
 from peer.run import Run
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync import blocks
 from peer.statesync.server import StateServer
 from peer.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import tiny_run
 
 LAG = 5

@@ -12,10 +12,10 @@ import torch
 
 from peer.averaging.exchange import Exchange
 from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, ExchangeState
+from peer.simulation.memory_network import MemoryHub
 from peer.wire.peer_pb2 import Message, Outcome
 from tests.support.exchange_peer import ExchangePeer, acquaint
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
-from tests.support.memory_network import MemoryHub
 
 SHAPES: dict[str, tuple[int, ...]] = {"w": (256, 128), **{f"v{number}": (96, 128) for number in range(16)}}
 """A model with several slices, each of which takes several frames, so that both sides send acknowledgments."""

@@ -10,10 +10,10 @@ from peer.errors import Unreachable
 from peer.identity import Identity
 from peer.net.base import Serve, Stream
 from peer.net.grpc_transport import GrpcTransport
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.frozen_tasks import Freezer
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.tcp_proxy import TcpProxy
 
 MessageFault = Callable[["FaultyStream", Message, bool], Awaitable[Message | None]]

@@ -17,6 +17,7 @@ from peer.core.version import PROTOCOL
 from peer.membership.member_list import MemberList
 from peer.net.base import IncomingStream, Serve
 from peer.run import Run
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import Download
 from peer.statesync.server import StateServer
@@ -25,7 +26,6 @@ from peer.statesync.transfer import receive_answer
 from peer.wire.peer_pb2 import BlockHeader, BlockRequest, Fragment, Message, StateHeader, StateRequest, TensorEntry
 from tests.support.fuzz_input import worded
 from tests.support.manual_replica import ManualReplica
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 
 TIMEOUT_S = 20.0
 RUN = Run("test", rounds=100, inner_steps=4)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from peer.identity import Identity
 from peer.net.base import Serve, Stream
 from peer.net.grpc_transport import GrpcTransport
-from tests.support.memory_network import MemoryHub, MemoryNetwork
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 
 
 class GrpcNetwork(MemoryNetwork):

@@ -14,6 +14,7 @@ from peer.monitoring.events import EventRecord
 from peer.net.base import Stream, cancel_tasks
 from peer.replica.validator import Validator
 from peer.run import Run
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.fetcher import Candidate
 from peer.statesync.state_manager import StateManager
 from peer.statesync.sync import StateSync
@@ -22,7 +23,6 @@ from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import RUN, initial_weights, refuse_calls, weights_of
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 
 BLOCK_ELEMENTS = 512
 BLOCKS = 16

@@ -16,10 +16,10 @@ from peer.daemon.config import Config
 from peer.daemon.daemon import Daemon
 from peer.lm.manifest import Manifest
 from peer.monitoring.events import EventRecord, Stop
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.swarm.components import Components
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.messages import collect_messages
 
 # Training threads keep the priority of concurrent tests; otherwise they take minutes on a busy machine.

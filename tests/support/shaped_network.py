@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 from peer.net.base import Stream
 from peer.net.limits import RateLimits
+from peer.simulation.memory_network import MemoryHub
 from peer.wire.peer_pb2 import Message
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
-from tests.support.memory_network import MemoryHub
 
 INITIAL_WINDOW_BYTES = 14_600
 HANDSHAKE_ROUND_TRIPS = 3

@@ -24,9 +24,9 @@ from peer.daemon.daemon import Daemon
 from peer.lm.data.loader import SourceLoader
 from peer.lm.data.sampler import Cursor
 from peer.lm.models import tokenizer
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.memory_swarm import DEADLINE_S, tiny_run
 
 RUN = tiny_run(rounds=100_000)

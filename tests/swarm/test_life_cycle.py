@@ -21,12 +21,12 @@ import peer
 from peer.monitoring.events import EventRecord
 from peer.monitoring.status import read_status
 from peer.net.base import Member, Serve
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.swarm import activity, gate, watchdog
 from peer.swarm.life_cycle import LifeCycle, Phase, Trigger
 from tests.support.markdown import rows
-from tests.support.memory_network import MemoryHub, MemoryNetwork
 from tests.support.small_cnn import batch_loss, small_cnn
 
 DEADLINE_S = 120.0

@@ -24,10 +24,10 @@ from peer.lm.manifest import Manifest
 from peer.membership.member_list import MemberList
 from peer.membership.organizer import with_finish, with_rounds, with_tokens
 from peer.optim.inner import ScheduleConfig
+from peer.simulation.memory_network import MemoryNetwork
 from peer.statesync.replacement import SwarmView, vote_on_tokens
 from tests.support.join_command import start
 from tests.support.manual_replica import ManualReplica
-from tests.support.memory_network import MemoryNetwork
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 
 TRAINING_BYTES = 0.95 * 20_000

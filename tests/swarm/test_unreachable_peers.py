@@ -21,7 +21,7 @@ from peer.lm.manifest import Manifest
 from peer.membership import member_list
 from peer.monitoring.status import fold
 from peer.net.base import Reachability, Stream
-from tests.support.memory_network import MemoryNetwork
+from peer.simulation.memory_network import MemoryNetwork
 from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
 
 RUN = tiny_run(rounds=100_000)

@@ -13,7 +13,8 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from peer.system.cpu import lower_priority, run_in_thread, use_one_executor_thread
+from peer.system.cpu import lower_priority, use_one_executor_thread
+from peer.system.runtime import run_in_thread
 
 
 def torch_threads() -> tuple[int, int]:

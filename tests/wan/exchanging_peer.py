@@ -16,9 +16,9 @@ from peer.identity import Identity
 from peer.net.addresses import with_key
 from peer.net.base import Serve, Stream
 from peer.net.grpc_transport import GrpcTransport
+from peer.simulation.memory_network import MemoryHub
 from tests.support.exchange_peer import RUN, ExchangePeer, training
 from tests.support.faulty_stream import FaultyNetwork
-from tests.support.memory_network import MemoryHub
 
 PORT = 7700
 UNCOMPRESSED = replace(RUN, round_seconds=120.0, exchange=replace(RUN.exchange, codec="none"))

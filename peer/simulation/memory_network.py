@@ -1,23 +1,35 @@
-"""An in-process network on a single event loop, whose peers can be killed and partitioned.
+"""An in-process network on a single event loop, whose peers can be killed, partitioned and slowed down.
 
-Each peer has a `MemoryNetwork` on a shared `MemoryHub`. Messages are serialized, as with gRPC.
+Each peer has a `MemoryNetwork` on a shared `MemoryHub`. Messages are serialized, as with gRPC. They queue for the
+sender's uplink and the receiver's downlink. Packet loss, TCP slow start and the latency of the DHT are not modeled.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
+import contextvars
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from peer.errors import PeerError, Unreachable
 from peer.net.base import BootstrapFailure, Member, Reachability, Serve, Stream
 from peer.net.dht_keys import SwarmSize
+from peer.system import runtime
 from peer.wire.peer_pb2 import Message
 
 PIPE_BYTES = 4 << 20
 MAX_MESSAGE_BYTES = 4 << 20  # same as gRPC
+
+
+@dataclass(frozen=True)
+class Connection:
+    """A peer's access to the network. The one-way delay between two peers is the sum of their latencies."""
+
+    up_bits_per_s: float = math.inf
+    down_bits_per_s: float = math.inf
+    latency_s: float = 0.0
 
 
 class MemoryHub:
@@ -26,14 +38,14 @@ class MemoryHub:
     `now` returns the hub's Unix time, which determines when records expire.
     """
 
-    def __init__(self, now: Callable[[], float] = time.time) -> None:
+    def __init__(self, now: Callable[[], float] = runtime.time) -> None:
         self.now = now
         self.records: dict[tuple[str, str], Member] = {}
         self.signed: dict[bytes, Member] = {}
         """Every record ever published, since peers also forward outdated ones."""
 
         self.up: dict[str, MemoryNetwork] = {}
-        self.links: set[_Link] = set()
+        self.links: dict[_Link, None] = {}  # an ordered set
         self.records_before_partition: dict[tuple[str, str], Member] = {}
         self.swarm_size = 0
         """Swarm size estimate of all peers; 0 means the number of records."""
@@ -69,9 +81,17 @@ class MemoryHub:
 
 
 class MemoryNetwork:
-    """One peer's `peer.net.base.Network` on a hub; its address is its peer id with port 1."""
+    """One peer's `peer.net.base.Network` on a hub; its address is its peer id with port 1.
 
-    def __init__(self, hub: MemoryHub, peer_id: str) -> None:
+    Attributes:
+        connection: The bandwidth and latency. A new value applies to the messages that are sent afterwards.
+    """
+
+    def __init__(self, hub: MemoryHub, peer_id: str, connection: Connection | None = None) -> None:
+        self.connection = connection or Connection()
+        self._up_free_s = -math.inf
+        self._down_free_s = -math.inf
+        self._context = contextvars.Context()
         self._hub = hub
         self._peer_id = peer_id
         self.transferred_bytes = self.relayed_bytes = 0
@@ -81,6 +101,7 @@ class MemoryNetwork:
     async def start(self, serve: Serve) -> None:
         """Join the hub and accept streams."""
         self._serve = serve
+        self._context = contextvars.copy_context()  # Handlers belong to this peer, not to the caller.
         self._hub.up[self._peer_id] = self
 
     @property
@@ -163,7 +184,7 @@ class MemoryNetwork:
         other = self._hub.up.get(peer_id)
         if other is None or not self._alive or not self._hub.connected(self._peer_id, peer_id):
             raise Unreachable(f"{address} cannot be reached")
-        link = _Link(self._hub, self._peer_id, peer_id)
+        link = _Link(self._hub, self, other)
         other._accept(link.accepted)
         return link.dialed
 
@@ -181,6 +202,19 @@ class MemoryNetwork:
         for task in self._serving:
             task.cancel()
 
+    def _transmit(self, receiver: MemoryNetwork, size_bytes: int) -> tuple[float, float]:
+        """Queue a message on both connections, and return when it starts to leave and when it has arrived."""
+        own = self.connection
+        other = receiver.connection
+        start_s = max(runtime.monotonic(), self._up_free_s)
+        self._up_free_s = start_s + 8 * size_bytes / own.up_bits_per_s
+        received_s = max(start_s, receiver._down_free_s) + 8 * size_bytes / other.down_bits_per_s
+        if other.down_bits_per_s < math.inf:
+            receiver._down_free_s = received_s
+        self.transferred_bytes += size_bytes
+        receiver.transferred_bytes += size_bytes
+        return start_s, max(self._up_free_s, received_s) + own.latency_s + other.latency_s
+
     @property
     def _alive(self) -> bool:
         return self._serve is not None
@@ -188,7 +222,7 @@ class MemoryNetwork:
     def _accept(self, stream: _End) -> None:
         if self._serve is None:
             return
-        task = asyncio.ensure_future(self._serve(stream))
+        task = self._context.run(asyncio.ensure_future, self._serve(stream))
         self._serving.add(task)
         task.add_done_callback(lambda task: self._served(task, stream))
 
@@ -206,20 +240,20 @@ class MemoryNetwork:
 class _Link:
     """A stream between two peers: its two ends and, if it broke, the reason."""
 
-    def __init__(self, hub: MemoryHub, caller: str, callee: str) -> None:
-        self.peers = (caller, callee)
-        self.dialed = _End(self, callee)
-        self.accepted = _End(self, caller)
+    def __init__(self, hub: MemoryHub, caller: MemoryNetwork, callee: MemoryNetwork) -> None:
+        self.peers = (caller.peer_id, callee.peer_id)
+        self.dialed = _End(self, caller, callee)
+        self.accepted = _End(self, callee, caller)
         self.broken: str | None = None
         self.changed = asyncio.Event()
         self._hub = hub
-        hub.links.add(self)
+        hub.links[self] = None
 
     def cut(self, reason: str) -> None:
         """Make all pending and later calls on both ends raise `Unreachable`."""
         if self.broken is None:
             self.broken = reason
-        self._hub.links.discard(self)
+        self._hub.links.pop(self, None)
         self.changed.set()
 
     def other(self, end: _End) -> _End:
@@ -229,21 +263,23 @@ class _Link:
     def ended(self) -> None:
         """Wake the other end, and discard the stream once both ends are closed."""
         if self.dialed.over and self.accepted.over:
-            self._hub.links.discard(self)
+            self._hub.links.pop(self, None)
         self.changed.set()
 
 
 class _End:
     """One end of a stream, implementing `peer.net.base.IncomingStream`. `peer_id` identifies the remote end."""
 
-    def __init__(self, link: _Link, peer_id: str) -> None:
-        self.peer_id = peer_id
+    def __init__(self, link: _Link, own: MemoryNetwork, remote: MemoryNetwork) -> None:
+        self._own = own
+        self._remote = remote
+        self.peer_id = remote.peer_id
         self.is_relayed = False
         self.sent_bytes = 0
         self.received_bytes = 0
         self.over = False  # no longer sends or receives
         self.link = link
-        self._inbox: deque[bytes] = deque()
+        self._inbox: deque[tuple[float, bytes]] = deque()  # with the time of arrival
         self._waiting_bytes = 0
         self._closed = False
 
@@ -256,17 +292,25 @@ class _End:
         await self._until(lambda: other.over or other._waiting_bytes < PIPE_BYTES, timeout_s, "accepted")
         if other.over:
             raise Unreachable("the remote peer closed the stream")
-        other._inbox.append(data)
+        start_s, arrival_s = self._own._transmit(self._remote, len(data))
+        other._inbox.append((arrival_s, data))
         other._waiting_bytes += len(data)
         self.sent_bytes += len(data)
         self.link.changed.set()
+        if (queued_s := start_s - runtime.monotonic()) > 0:
+            await asyncio.sleep(queued_s)
 
     async def receive(self, timeout_s: float) -> Message | None:
         """Return the next message, or None once the other side has closed and all messages are consumed."""
+        end_s = runtime.monotonic() + timeout_s
         await self._until(lambda: bool(self._inbox) or self.link.other(self).over, timeout_s, "sent")
         if not self._inbox:
             return None
-        data = self._inbox.popleft()
+        arrival_s, _ = self._inbox[0]
+        if arrival_s > runtime.monotonic():
+            await asyncio.sleep(min(arrival_s, end_s) - runtime.monotonic())
+            await self._until(lambda: arrival_s <= end_s, 0.0, "sent")
+        _, data = self._inbox.popleft()
         self._waiting_bytes -= len(data)
         self.received_bytes += len(data)
         self.link.changed.set()
@@ -284,13 +328,17 @@ class _End:
         self.link.ended()
 
     async def _until(self, ready: Callable[[], bool], timeout_s: float, verb: str) -> None:
-        try:
-            async with asyncio.timeout(timeout_s):
-                while not (self._closed or self.link.broken or ready()):
-                    self.link.changed.clear()
-                    await self.link.changed.wait()
-        except TimeoutError:
-            raise Unreachable(f"the remote peer {verb} no data for {timeout_s:g} s") from None
+        def may_return() -> bool:
+            return self._closed or self.link.broken is not None or ready()
+
+        if not may_return():
+            try:
+                async with asyncio.timeout(timeout_s):
+                    while not may_return():
+                        self.link.changed.clear()
+                        await self.link.changed.wait()
+            except TimeoutError:
+                raise Unreachable(f"the remote peer {verb} no data in time") from None
         if self._closed:
             raise Unreachable("the stream is closed")
         if self.link.broken:

@@ -1,0 +1,367 @@
+"""A deterministic `peer.system.runtime.Runtime`, on which real peers run in one thread and on a virtual clock.
+
+As in the simulator of FoundationDB (Zhou et al., SIGMOD 2021, section 4), the code under test is unchanged:
+
+* The event loop never waits. When nothing is ready, its clock jumps to the next timer.
+* A thread is a greenlet. It runs ordinary blocking code, and yields to the event loop only when it sleeps or waits.
+  Computation takes no virtual time, so a training loop calls `peer.system.runtime.sleep` for the duration of a step.
+* All randomness derives from one seed.
+
+Example:
+    ```python
+    async def main() -> None:
+        await asyncio.gather(*(VirtualProcess(name).start_thread(train) for name in ("ann", "ben")))
+
+    run_virtual(main(), seed=1)
+    ```
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Executor, Future
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import Context, copy_context
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+from greenlet import getcurrent, greenlet
+
+from peer.system import runtime
+from peer.system.runtime import Runtime
+
+T = TypeVar("T")
+
+EPOCH_S = 1_800_000_000.0
+"""The Unix time at which every simulation starts."""
+
+
+class Deadlock(RuntimeError):
+    """Raised if every task and thread is waiting, and no timer is left to wake any of them."""
+
+
+def run_virtual(main: Coroutine[Any, Any, T], seed: int = 0) -> T:
+    """Run a coroutine on a virtual clock, like `asyncio.run`.
+
+    Raises:
+        Deadlock: If `main` can never complete.
+        BaseException: The first exception that asyncio would only have logged, such as that of an unawaited task.
+    """
+    loop = VirtualLoop(seed)
+    try:
+        with asyncio.Runner(loop_factory=lambda: loop) as runner:
+            try:
+                result = runner.run(main, context=VirtualProcess("main", loop).context)
+            finally:
+                loop.resume_all()
+    finally:
+        loop.kill_threads()
+    if loop.errors:
+        raise loop.errors[0]
+    return result
+
+
+class VirtualProcess(Runtime):
+    """A group of tasks and threads that share a random generator, and that can be suspended together.
+
+    Args:
+        name: Determines the process's randomness, together with the seed of the simulation.
+        loop: The event loop. Defaults to the running one.
+
+    Attributes:
+        context: The context in which this process is the current runtime.
+        max_job_s: Upper bound on the random duration of each `asyncio.to_thread` job, which varies the order of events.
+    """
+
+    def __init__(self, name: str, loop: VirtualLoop | None = None) -> None:
+        running = loop or asyncio.get_running_loop()
+        assert isinstance(running, VirtualLoop), "a virtual process must be created inside of run_virtual"
+        self.name = name
+        self.loop = running
+        self.rng = random.Random(f"{running.seed} {name}")
+        self.max_job_s = 0.0
+        self.context = copy_context()
+        self.context.run(runtime.CURRENT.set, self)
+
+    def start_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a coroutine in this process."""
+        return self.loop.create_task(work, context=self.context.copy())
+
+    def start_thread(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        """Run blocking code in this process."""
+        return asyncio.wrap_future(self.executor(self.name).submit(work), loop=self.loop)
+
+    def suspend(self) -> None:
+        """Stop all tasks and threads of this process, like SIGSTOP. Its clocks keep running."""
+        self.loop.suspended.setdefault(self, [])
+
+    def resume(self) -> None:
+        """Undo `suspend`."""
+        self.loop.resume(self)
+
+    def monotonic(self) -> float:
+        return self.loop.time()
+
+    def time(self) -> float:
+        return EPOCH_S + self.loop.time()
+
+    def thread_time(self) -> float:
+        return 0.0
+
+    def sleep(self, seconds: float) -> None:
+        thread = _current_thread()
+        self.loop.call_later(seconds, thread.wake)
+        thread.block()
+
+    def thread_id(self) -> int:
+        return id(getcurrent())
+
+    def condition(self) -> runtime.Condition:
+        return _Condition()
+
+    def executor(self, name: str, torch_threads: int = 1) -> Executor:
+        return _Executor(self, name)
+
+    def event_loop(self) -> AbstractContextManager[asyncio.AbstractEventLoop]:
+        return nullcontext(self.loop)
+
+
+class VirtualLoop(asyncio.BaseEventLoop):
+    """An event loop without I/O, whose clock jumps to the next timer when it is idle.
+
+    Attributes:
+        threads: The threads that have not ended.
+        errors: The exceptions that no caller has received.
+        suspended: The callbacks that each suspended process will run when it is resumed.
+    """
+
+    _ready: Any
+    _scheduled: list[asyncio.TimerHandle]
+
+    def __init__(self, seed: int) -> None:
+        super().__init__()
+        self.seed = seed
+        self.threads: dict[VirtualThread, None] = {}  # an ordered set
+        self.errors: list[BaseException] = []
+        self.suspended: dict[Runtime, list[asyncio.Handle]] = {}
+        self._now_s = 0.0
+        self._selector = self
+        numbers = itertools.count()
+        self.set_task_factory(lambda loop, work, **options: _NumberedTask(next(numbers), work, loop=loop, **options))
+        self.set_exception_handler(lambda _, context: self.errors.append(_exception_of(context)))
+
+    def time(self) -> float:
+        return self._now_s
+
+    def select(self, timeout_s: float | None) -> list[Any]:
+        """Advance the clock instead of waiting for I/O."""
+        if timeout_s is None:
+            raise Deadlock(f"no timer is left, and these threads are blocked: {[each.name for each in self.threads]}")
+        if timeout_s > 0:
+            self._now_s = self._scheduled[0].when()
+        return []
+
+    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
+        context = copy_context() if context is None else context
+        handle = asyncio.Handle(callback, args, self, context)
+        queue = self.suspended.get(context.get(runtime.CURRENT), self._ready) if self.suspended else self._ready  # type: ignore[arg-type]
+        queue.append(handle)
+        return handle
+
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+
+    def run_in_executor(self, executor: Any, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+        process = runtime.current()
+        assert isinstance(process, VirtualProcess)
+
+        def run() -> T:
+            if process.max_job_s:
+                process.sleep(process.rng.uniform(0.0, process.max_job_s))
+            return function(*args)
+
+        return asyncio.wrap_future((executor or process.executor("background")).submit(run), loop=self)
+
+    def resume(self, process: Runtime) -> None:
+        """Run the callbacks of a process again."""
+        self._ready.extend(self.suspended.pop(process, ()))
+
+    def resume_all(self) -> None:
+        """Resume every suspended process."""
+        for process in list(self.suspended):
+            self.resume(process)
+
+    def kill_threads(self) -> None:
+        """Unwind the threads that are still blocked when the simulation ends."""
+        while self.threads:
+            next(iter(self.threads)).kill()
+
+    def set_default_executor(self, executor: Executor) -> None:
+        """Ignore the executor, because its threads would not be virtual."""
+
+    def _process_events(self, events: list[Any]) -> None:
+        pass
+
+    def _write_to_self(self) -> None:
+        pass
+
+
+class VirtualThread(greenlet):
+    """A thread of a virtual process. It starts in the next iteration of the event loop."""
+
+    def __init__(self, process: VirtualProcess, name: str, work: Callable[[], object]) -> None:
+        super().__init__()
+        self.name = name
+        self.loop = process.loop
+        self.gr_context = process.context.copy()
+        self._process = process
+        self._work = work
+        self._is_grad_enabled = True
+        self._is_blocked = True
+        self.loop.threads[self] = None
+        self.wake()
+
+    def run(self) -> None:  # type: ignore[override]
+        try:
+            self._work()
+        finally:
+            del self.loop.threads[self]
+
+    def block(self) -> None:
+        """Yield to the event loop until `wake` is called."""
+        if self.loop.is_closed():
+            raise Deadlock("the simulation has ended")
+        self._is_blocked = True
+        assert self.parent is not None
+        self.parent.switch()
+
+    def wake(self) -> None:
+        """Let this thread continue, if it is blocked."""
+        if self._is_blocked:
+            self._is_blocked = False
+            self.loop.call_soon(self._continue, context=self._process.context)
+
+    def kill(self) -> None:
+        """Raise `GreenletExit` in this thread."""
+        self.parent = getcurrent()
+        with torch.set_grad_enabled(self._is_grad_enabled):
+            self.throw()
+        self.loop.threads.pop(self, None)
+
+    def _continue(self) -> None:
+        self.parent = getcurrent()
+        # The gradient mode belongs to the operating system's thread, which all greenlets share.
+        with torch.set_grad_enabled(self._is_grad_enabled):
+            self.switch()
+            self._is_grad_enabled = torch.is_grad_enabled()
+
+
+class _Condition:
+    """A reentrant lock and condition variable for virtual threads. The event loop may take it only while it is free."""
+
+    def __init__(self) -> None:
+        self._owner: greenlet | None = None
+        self._depth = 0
+        self._acquiring: list[VirtualThread] = []
+        self._waiting: list[VirtualThread] = []
+
+    def __enter__(self) -> None:
+        while self._owner not in (None, getcurrent()):
+            thread = _current_thread()
+            self._acquiring.append(thread)
+            thread.block()
+        self._owner = getcurrent()
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self._owner = None
+            _wake_all(self._acquiring)
+
+    def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
+        end_s = None if timeout is None else runtime.monotonic() + timeout
+        while not (result := predicate()) and (end_s is None or runtime.monotonic() < end_s - 1e-9):
+            self._wait(end_s)
+        return result
+
+    def notify_all(self) -> None:
+        _wake_all(self._waiting)
+
+    def _wait(self, end_s: float | None) -> None:
+        thread = _current_thread()
+        timer = None if end_s is None else thread.loop.call_at(end_s, thread.wake)
+        depth = self._depth
+        self._depth = 1
+        self.__exit__()
+        self._waiting.append(thread)
+        try:
+            thread.block()
+        finally:
+            if timer is not None:
+                timer.cancel()
+            if thread in self._waiting:
+                self._waiting.remove(thread)
+            self.__enter__()
+            self._depth = depth
+
+
+class _Executor(Executor):
+    """Runs jobs in order. A thread exists only while there are jobs."""
+
+    def __init__(self, process: VirtualProcess, name: str) -> None:
+        self._process = process
+        self._name = name
+        self._jobs: list[tuple[Future[Any], Callable[[], Any]]] = []
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **options: Any) -> Future[T]:
+        future: Future[T] = Future()
+        if not self._jobs:
+            VirtualThread(self._process, self._name, self._run_jobs)
+        self._jobs.append((future, partial(function, *args, **options)))
+        return future
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        if wait and self._jobs:
+            runtime.wait(self.submit(lambda: None))
+
+    def _run_jobs(self) -> None:
+        while self._jobs:
+            future, job = self._jobs[0]
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(job())
+                except BaseException as error:  # noqa: BLE001  as in any executor, the future receives it
+                    if not self._process.loop.is_closed():
+                        future.set_exception(error)
+            del self._jobs[0]
+
+
+class _NumberedTask(asyncio.Task[Any]):
+    """A task whose hash does not depend on its address, so that sets of tasks have a reproducible order."""
+
+    def __init__(self, number: int, work: Any, **options: Any) -> None:
+        self._number = number
+        super().__init__(work, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+def _current_thread() -> VirtualThread:
+    thread = getcurrent()
+    if not isinstance(thread, VirtualThread):
+        raise RuntimeError("this call would block the event loop; make it in a thread")
+    return thread
+
+
+def _wake_all(threads: list[VirtualThread]) -> None:
+    while threads:
+        threads.pop(0).wake()
+
+
+def _exception_of(context: dict[str, Any]) -> BaseException:
+    return context.get("exception") or RuntimeError(context["message"])
