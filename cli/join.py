@@ -97,7 +97,7 @@ def command(**flags: Any) -> None:
         from peer.daemon.daemon import main
 
     stop = main(config, printer.json if config.json else printer.event, options_to_remember(config, flags))
-    exit_process(0 if stop.saved else 1)
+    exit_process(0 if stop.saved and stop.verdict != "unconfirmed" else 1)
 
 
 # ---------------------------------------------------------------- output

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass
+from statistics import median
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
 
-from peer.core.state import State, Tensors, all_finite, copy_tensors, hash_model, state_of
+from peer.core.state import Tensors, all_finite, copy_tensors, hash_model, state_of
 from peer.errors import ConfigError
+from peer.monitoring.events import Round
 from peer.replica.model_checks import LoadGuard, check_supported, check_unchanged, make_contiguous
-from peer.replica.replica import Offload, Replica
+from peer.replica.replica import Offload, Replica, RoundStats
 from peer.replica.validator import EvalFn, Validator, in_eval_mode
 from peer.storage import checkpoint
 from peer.swarm.swarm import Swarm
@@ -100,7 +103,7 @@ class Optimizer(torch.optim.Optimizer):
         offload: Whether to offload the outer optimizer's state (one copy of the parameters) to the CPU.
         share_frozen: Whether to include frozen parameters in checkpoints and downloads. Set to False if every peer
             loads the frozen parameters itself, as with the base model of a LoRA adapter. In that case, the frozen
-            parameters are not verified.
+            parameters are compared only at the end of the run.
 
     Raises:
         PeerError: If the model is unsupported or does not match the checkpoint, or if the swarm cannot be joined.
@@ -150,10 +153,12 @@ class Optimizer(torch.optim.Optimizer):
         self._replica = replica = Replica(swarm.run, state, optimizer, offload)
         swarm.info.model = swarm.info.model or type(model).__name__
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
-        log = self._node.context.events.write
-        validator = Validator(replica, eval_fn, log, lambda: in_eval_mode(model), swarm.home)
+        replica.state_hooks.append(self._collect_extra_state)
+        validator = Validator(replica, eval_fn, self._node.events.write, lambda: in_eval_mode(model), swarm.home)
+        validator.default_dataset = swarm.peer_id
+        validator.epoch = lambda: swarm.info.epoch(state.tokens)
         try:
-            self._components = self._node.attach(validator, self._capture_state)
+            self._components = self._node.attach(validator)
         except BaseException as error:
             swarm.abort(error)
             raise
@@ -195,23 +200,39 @@ class Optimizer(torch.optim.Optimizer):
         loss, work = self._take_recorded(loss, work)
         replica = self._replica
         with replica.queue.owner:
-            if self.finished or replica.clock.is_done:  # An amendment may have ended the run since the last step.
+            if self.finished or not replica.may_step:
                 result = self._ignore_step(closure)
             else:
                 self._check_script()
                 result = replica.step(closure, loss, work)
+                self._components.checkpoints.prepare(lambda: replica.checkpoint_bytes)
             if replica.clock.round_is_over and not self.finished:
                 with defer_interrupt():
-                    self._check_unchanged()
-                    # If the peer is pausing or leaving, a queued job may save a checkpoint here. In that case, the
-                    # round is not completed.
-                    replica.queue.serve()
-                    if replica.is_active and replica.clock.round_is_over and replica.check_finite():
-                        self._components.end_round()
-            elif replica.is_active:
-                self._components.manager.prepare_save()
+                    self._end_round()
         self.poll()
         return result
+
+    @profiled("end_round")
+    def _end_round(self) -> None:
+        """Complete and log the round, and then validate and save the model if that is due."""
+        replica = self._replica
+        validator = self._components.validator
+        checkpoints = self._components.checkpoints
+        self._check_unchanged()
+        # A command may replace the state, or hold the replica to save it. The round is then not completed.
+        replica.queue.serve()
+        if not (replica.may_step and replica.clock.round_is_over and replica.check_finite()):
+            return
+        stats = replica.end_round()
+        self._log_round(stats)
+        is_save_due = checkpoints.is_due
+        is_measured = False
+        if (validator.is_due or (is_save_due and checkpoints.has_skipped_best)) and not replica.clock.run_is_over:
+            is_measured = validator.validate(stats.loss, lambda: self._node.is_leaving)
+        if is_save_due and replica.weights_status == "trained":
+            checkpoints.save_in_background(replica.capture(), is_measured)
+        elif is_measured:
+            checkpoints.keep_if_best(replica.state)
 
     @profiled("poll")
     def poll(self) -> None:
@@ -223,7 +244,7 @@ class Optimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If the peer has failed.
         """
-        self._node.wait_for_turn(self._components)
+        self._node.wait_for_turn()
         if self._final_tensors is None and self._node.end is not None:
             self._keep_final_tensors()
         if self.finished:
@@ -311,7 +332,7 @@ class Optimizer(torch.optim.Optimizer):
         loop ends long before the schedule.
         """
         self._has_late_schedule = False
-        self._replica.clock.is_scheduled = True
+        self._replica.declare_schedule()
         return self.completed
 
     @property
@@ -432,16 +453,44 @@ class Optimizer(torch.optim.Optimizer):
             self._has_warned = True
         return result
 
-    def _capture_state(self) -> State:
-        """Return the complete checkpoint state, without copying tensors."""
-        state = self._replica.state
+    def _log_round(self, stats: RoundStats) -> None:
+        replica = self._replica
+        averager = self._components.averager
+        members = self._node.members
+        info = self._swarm.info
+        losses = [member.claims.loss for member in members.live if member.claims.loss is not None]
+        event = Round(
+            round=replica.clock.round,
+            rounds=replica.clock.expected_rounds,
+            peers=members.count,
+            others_loss=median(losses) if losses else None,
+            stall_s=averager.take_stall_s(),
+            gain=replica.outer.gain,
+            sweep_s=replica.sweep_s if members.count and replica.sweep_s < math.inf else None,
+            sent_bits_per_s=8 * averager.take_sent_bytes() / max(stats.seconds, 1e-6),
+            allowance_bits_per_s=averager.pacer.allowance,
+            work_share=replica.work_share,
+            swarm_tokens=replica.state.tokens,
+            epoch=info.epoch(replica.state.tokens),
+            micro_batch=info.micro_batch,
+            data_wait_s=info.data_wait_s,
+            bad_rows=info.bad_rows,
+            relayed_bytes=members.network.relayed_bytes,
+            **asdict(stats),
+            **asdict(averager.counts),
+        )
+        self._node.events.write(event)
+        info.data_wait_s = 0.0
+
+    def _collect_extra_state(self) -> dict[str, Any]:
+        """Return what a checkpoint needs besides the replica's own state, without copying tensors."""
         for other in self._registered.values():
             # Zero out non-finite optimizer state, which would otherwise corrupt the weights after recovery.
             if isinstance(other, torch.optim.Optimizer):
                 for value in (each for slots in other.state.values() for each in slots.values()):
                     if isinstance(value, Tensor) and not value.is_sparse:
                         value.nan_to_num_(0.0, 0.0, 0.0)
-        extra = state.extra | {name: each.state_dict() for name, each in self._registered.items()}
+        extra = {name: each.state_dict() for name, each in self._registered.items()}
         if modules := {key: each for key, each in self._model.state_dict().items() if key.endswith("_extra_state")}:
             extra[_MODULES] = modules
         # Some optimizers store running estimates in their parameter groups. Only entries that have changed are saved,
@@ -461,7 +510,7 @@ class Optimizer(torch.optim.Optimizer):
             except ConfigError as error:
                 logger.warning("'%s' is omitted from the checkpoint: %s", name, error)
                 del extra[name]
-        return replace(state, inner=self._replica.inner_state, extra=extra)
+        return extra
 
     def _restore_groups(self) -> None:
         if len(saved := self._replica.state.extra.get(_GROUPS, ())) == len(self.param_groups):

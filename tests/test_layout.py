@@ -70,7 +70,6 @@ PURE_MODULES = [
     "peer.statesync.quantization",
     "peer.statesync.replacement",
     "peer.storage.retention",
-    "peer.swarm.life_cycle",
     "peer.swarm.verdict",
 ]
 """The modules and whole packages that use no socket, clock, file or global random state."""

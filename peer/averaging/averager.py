@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from typing import Any
 
 from peer.averaging.base import BaseAverager
 from peer.averaging.exchange import LEAVING, Exchange
-from peer.averaging.exchange_driver import ExchangeDriver
+from peer.averaging.exchange_driver import INTERNAL_ERROR, ExchangeDriver
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
 from peer.averaging.outcomes import ANSWER_S, ExchangeStats, outcome_message, query_outcome
 from peer.averaging.pacing import BandwidthBudget
 from peer.core.member import Member
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
+from peer.monitoring.error_alarm import ErrorAlarm
 from peer.monitoring.event_log import EventLog
-from peer.net.base import IncomingStream, Stream, cancel_tasks
+from peer.net.base import IncomingStream, Stream
 from peer.replica.replica import Replica
 from peer.system import runtime
+from peer.system.tasks import Notifier, background, task_group
 from peer.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
 
 IDLE_TIMEOUT_S = 5.0
@@ -30,8 +31,15 @@ ROUND_TRIPS = 8
 The timeout is `IDLE_TIMEOUT_S` + `ROUND_TRIPS` × RTT + 2 × the compute time announced by the slower peer.
 """
 
-TICK_S = 0.05
-IDLE_S = 0.25
+MIN_WAIT_S = 0.02
+RETRY_S = 0.25
+"""Time after which a due offer is attempted again if no partner or no slice was available."""
+
+OBSERVE_S = 1.0
+"""Interval at which the replica is told about the swarm."""
+
+GRACE_S = 1.5
+"""Time that open exchanges get to end when the peer leaves. They are aborted after half of it."""
 
 NON_IID_ADVICE = "If peers are meant to train on different data, use a run with exchange.non_iid = true"
 
@@ -52,43 +60,56 @@ class Averager(BaseAverager):
         self._block_advice = block_advice
         self._rtt_s = 0.0  # round-trip time of the last offer
         self._reported_bytes = 0
-        self._one_ended = asyncio.Event()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._errors = ErrorAlarm(events)
+        self._changed = Notifier()  # An exchange has ended, or its delta has been applied.
 
     # ------------------------------------------------------------------ an active period
 
     async def run(self) -> None:
-        """Offer exchanges at the rate that the pacer allows until cancelled.
+        """Offer exchanges at the rate that the pacer allows. Once cancelled, let the open exchanges end.
 
         Any exception that occurs while a delta is applied is re-raised here.
         """
-        self._leaving = False
+        self._leaving = self._has_left = False
         self._start_period()
-        checked_round = self._replica.clock.round
-        try:
-            while self._deltas.fault is None:
-                if isinstance(partner := self._next_partner(), Member):
-                    self._spawn(self.offer(partner))
-                if checked_round != self._replica.clock.round:
-                    checked_round = self._replica.clock.round
-                    self._check_contribution()
-                    self._stats.report_distrusted({each.peer_id for each in self._members.live}, self._advice)
-                await asyncio.sleep(IDLE_S if isinstance(partner, Refusal) else TICK_S)
-            raise self._deltas.fault
-        finally:
-            await cancel_tasks(self._tasks)
+        async with background(self._keep_observing()), task_group() as offers:
+            try:
+                while self._deltas.fault is None:
+                    if isinstance(partner := self._next_partner(), Member):
+                        offers.create_task(self.offer(partner))
+                        await asyncio.sleep(MIN_WAIT_S)
+                    else:
+                        await self._changed.wait(self._wait_s)
+                raise self._deltas.fault
+            finally:
+                await self._end_open_exchanges()
 
-    async def close(self, grace_s: float) -> None:
-        """Stop accepting offers and abort any exchanges that are still open after `grace_s / 2` seconds."""
+    @property
+    def _wait_s(self) -> float:
+        """Time after which an offer may be possible, even if no exchange ends before."""
+        if (due_s := self.pacer.next_offer_in_s) > 0:
+            return min(max(due_s, MIN_WAIT_S), self.interval_s)
+        return RETRY_S if self._members.live and not self._replica.status.is_final else OBSERVE_S
+
+    async def _keep_observing(self) -> None:
+        checked_round = self._replica.status.round
+        while True:
+            self._deltas.update_trust()
+            self._observe_swarm(self._members.count)
+            if (round := self._replica.status.round) != checked_round:
+                checked_round = round
+                self._check_contribution()
+                self._stats.report_distrusted({each.peer_id for each in self._members.live}, self._advice)
+            await asyncio.sleep(OBSERVE_S)
+
+    async def _end_open_exchanges(self) -> None:
         self._leaving = True
-        for _ in range(2):
-            end_s = runtime.monotonic() + grace_s / 2
-            while self._open and (left_s := end_s - runtime.monotonic()) > 0:
-                self._one_ended.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(left_s):
-                        await self._one_ended.wait()
-            self.abandon()
+        try:
+            for _ in range(2):
+                await self._changed.wait_for(lambda: not self._open, GRACE_S / 2)
+                self.abandon()
+        finally:
+            self._has_left = True
 
     @property
     def _advice(self) -> str:
@@ -160,6 +181,8 @@ class Averager(BaseAverager):
             if stream is not None and exchange.driver is None:
                 with suppress(Unreachable):
                     await stream.send(Message(abort=Abort(reason=error.reason, detail=error.detail)), ANSWER_S)
+        except Exception as error:  # noqa: BLE001  see `ErrorAlarm`
+            self._report_error(exchange, error)
         finally:
             self._end(exchange, stream)
             if stream is not None:
@@ -180,6 +203,8 @@ class Averager(BaseAverager):
             await self._run_protocol(exchange, stream)
         except Unreachable as error:
             exchange.mark_lost("lost", str(error))
+        except Exception as error:  # noqa: BLE001  see `ErrorAlarm`
+            self._report_error(exchange, error)
         finally:
             self._end(exchange, stream)
 
@@ -214,8 +239,12 @@ class Averager(BaseAverager):
         except ProtocolError as error:
             exchange.abandon(Refusal(error.reason, error.detail))
 
+    def _report_error(self, exchange: Exchange, error: Exception) -> None:
+        exchange.mark_lost(INTERNAL_ERROR.reason, INTERNAL_ERROR.detail)
+        self._errors.report("an exchange", error)
+
     def _end(self, exchange: Exchange, stream: Stream | None) -> None:
-        self._one_ended.set()
+        self._changed.notify()
         if stream is not None:
             exchange.bytes = stream.sent_bytes, stream.received_bytes
         if exchange.protocol is not None:
@@ -226,12 +255,11 @@ class Averager(BaseAverager):
         self._conclude(exchange)
 
     def _on_queued(self, exchange: Exchange, adding: Future[None]) -> None:
-        asyncio.wrap_future(adding).add_done_callback(lambda done: self._deltas.record_result(done, exchange))
+        def record_result(done: asyncio.Future[None]) -> None:
+            self._deltas.record_result(done, exchange)
+            self._changed.notify()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        asyncio.wrap_future(adding).add_done_callback(record_result)
 
 
 async def _receive_answer(stream: Stream) -> Answer:

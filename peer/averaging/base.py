@@ -17,6 +17,8 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from concurrent.futures import Future
+from dataclasses import replace
+from functools import partial
 from statistics import median_low
 from typing import Protocol
 
@@ -24,6 +26,7 @@ from peer.averaging.delta import SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
+from peer.averaging.exchange_driver import INTERNAL_ERROR
 from peer.averaging.negotiation import MAX_COMPUTE_MS, check_answer, check_offer, choose_slices
 from peer.averaging.outcomes import PASSING, Counts, ExchangeStats, OutcomeCache
 from peer.averaging.pacing import BandwidthBudget, Pacer, SweepTimer
@@ -32,7 +35,7 @@ from peer.averaging.protocol import ExchangeProtocol
 from peer.averaging.slices import SliceOrder
 from peer.averaging.trust import Effect, PartnerTrust
 from peer.core.liveness import is_fresh
-from peer.core.member import Member
+from peer.core.member import Claims, Member
 from peer.core.state import shapes_of
 from peer.core.summary import StateSummary, check_partner
 from peer.core.token_count import LIGHT_PULL, partner_pull
@@ -70,15 +73,14 @@ These exchanges also run one at a time, because a relay accepts only two connect
 MIN_EXCHANGE_S = 0.1
 """A peer takes part in at most one exchange per this many seconds, because each has a fixed cost in CPU time."""
 
+FINAL_EXCHANGE_S = 0.25
+"""Replaces a longer time between exchanges during the final averaging."""
+
 FIRST_ROUND_S = 10.0
 """Assumed duration of a round in seconds, used until the first step has been timed."""
 
 CPU_SHARE = 0.1
 """Maximum fraction of the time that a peer without a GPU spends on encoding, which competes with training."""
-
-FINAL_SWEEPS = 8
-MAX_FINAL_ROUNDS = 4
-"""The final averaging lasts long enough to exchange the whole model `FINAL_SWEEPS` times, but 1 to 4 rounds."""
 
 MIN_RELATIVE_SPEED = 0.01
 """Ratio of this peer's training speed to the median speed of the other peers below which an alarm is raised."""
@@ -125,7 +127,7 @@ class BaseAverager(ABC):
         self._deltas = DeltaQueue(replica, stats, random.Random(seed))
         self._random = random.Random(members.peer_id)
         self._open: list[Exchange] = []
-        self._leaving = self._suspended = False
+        self._leaving = self._has_left = self._suspended = False
         self._relay_free_s = -math.inf  # earliest time of the next offer through a relay
         self._cpu_s = 0.0  # CPU time of the last exchange
         self.pacer = Pacer(budget, self._model.slice_bytes, stats.now())
@@ -135,11 +137,6 @@ class BaseAverager(ABC):
     def counts(self) -> Counts:
         """Number of exchanges and number of bytes transferred since the peer started."""
         return self._stats.counts
-
-    @property
-    def divergences(self) -> list[tuple[str, float]]:
-        """The partner and the divergence of each of the latest exchanges, oldest first."""
-        return list(self._stats.divergences)
 
     @property
     def trust(self) -> PartnerTrust:
@@ -157,30 +154,52 @@ class BaseAverager(ABC):
         return tuple(dict.fromkeys(exchange.partner for exchange in self._active if exchange.protocol is not None))
 
     @property
-    def final_averaging_s(self) -> float:
-        """Duration of the averaging that follows the last round, in seconds."""
-        round_s = min(self._replica.clock.round_s, self._run.round_seconds or math.inf)
-        return min(max(round_s, FINAL_SWEEPS * self._allowed_sweep_s), MAX_FINAL_ROUNDS * round_s)
-
-    def observe_swarm(self, peers: int) -> None:
-        """Update the replica's estimate of the work of `peers` other peers. Distrusted peers count as idle."""
-        live = self._members.live
-        idle = {each.peer_id for each in live if not self.trust.is_trusted(each.peer_id)}
-        self._replica.observe_swarm(live, peers, idle)
+    def claims(self) -> Claims:
+        """The statistics that this peer publishes in its record."""
+        return replace(self._replica.claims, up_bits_per_s=self.pacer.bandwidth.bits_per_s, partners=self.partners)
 
     @property
-    def _allowed_sweep_s(self) -> float:
+    def obstacle(self) -> str:
+        """What has most recently kept this peer from exchanging."""
+        if self._replica.status.is_stalled:
+            return "the training loop has stopped calling step()"
+        if (refusal := self._stats.last_refusal) is not None:
+            return refusal.detail
+        return f"exchanges do not complete at {rate(self.pacer.allowance)}; raise --max-upload or --share if possible"
+
+    @property
+    def allowed_sweep_s(self) -> float:
         """Time in which the allowance pays for exchanging the whole model once, in seconds."""
         return 8 * self._model.slice_bytes * self._model.count / self.pacer.allowance
 
     @property
-    def _interval_s(self) -> float:
-        """Minimum time between two offers. A peer also answers offers, so it takes part in twice as many exchanges."""
-        clock = self._replica.clock
-        cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not clock.is_done else 0.0
-        round_s = clock.round_s or FIRST_ROUND_S
-        exchange_s = max(round_s / max(1, self._run.exchange.per_round), cpu_s / CPU_SHARE, MIN_EXCHANGE_S)
-        return 2 * exchange_s
+    def interval_s(self) -> float:
+        """Minimum time between two offers. A peer also answers offers, so it takes part in twice as many exchanges.
+
+        After the last step, there is no training to leave time for, and the peers should agree as soon as possible.
+        """
+        status = self._replica.status
+        exchange_s = (status.round_s or FIRST_ROUND_S) / max(1, self._run.exchange.per_round)
+        if status.is_run_over or (status.is_done and all(each.summary.is_done for each in self._members.live)):
+            exchange_s = min(exchange_s, FINAL_EXCHANGE_S)
+        cpu_s = self._cpu_s if self._replica.device.type == "cpu" and not status.is_done else 0.0
+        return 2 * max(exchange_s, cpu_s / CPU_SHARE, MIN_EXCHANGE_S)
+
+    def retry_partners(self) -> None:
+        """End the backoff from partners that have not misbehaved, because the reasons for their refusals are gone."""
+        for member in self._members.live:
+            if not self.scores.backoff(member.peer_id).offenses:
+                self.scores.reset_failures(member.peer_id)
+
+    def _observe_swarm(self, peers: int) -> None:
+        """Tell the replica how fast it is being mixed, and what the other peers do. Distrusted peers count as idle."""
+        replica = self._replica
+        live = self._members.live
+        idle = {each.peer_id for each in live if not self.trust.is_trusted(each.peer_id)}
+        sweep_s = self._sweep.estimate(self._stats.now(), self.allowed_sweep_s)
+        replica.queue.send("swarm", partial(replica.observe_swarm, live, peers, idle))
+        if self._run.exchange.per_round:
+            replica.queue.send("sweep", partial(replica.set_sweep_time, sweep_s))
 
     def _start_period(self) -> None:
         """Prepare for a period in which this peer takes part in the swarm."""
@@ -188,13 +207,11 @@ class BaseAverager(ABC):
         self._advance()
 
     def _advance(self) -> None:
-        """Refill the token bucket, and tell the replica how fast its weights are being mixed."""
+        """Refill the token bucket, and take note of what has happened since the last call."""
         now_s = self._stats.now()
         self._deltas.update_trust()
         self._evict_stalled()
-        self.pacer.advance(now_s, self._interval_s)
-        if self._run.exchange.per_round:
-            self._replica.sweep_s = self._sweep.estimate(now_s, self._allowed_sweep_s)
+        self.pacer.advance(now_s, self.interval_s)
 
     def _evict_stalled(self) -> None:
         """If all slots are taken, abort the oldest exchange that no longer holds its slices."""
@@ -215,9 +232,9 @@ class BaseAverager(ABC):
                 "use a GPU, or join a run with a smaller model"
             )
             self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
-        round_s = self._run.round_seconds or self._replica.clock.round_s
+        round_s = self._run.round_seconds or self._replica.status.round_s
         if live and self.pacer.bandwidth.bits_per_s and round_s:
-            sweep_s = self._allowed_sweep_s
+            sweep_s = self.allowed_sweep_s
             detail = (
                 f"this peer needs {duration(sweep_s)} to exchange the model once, so most of its work is lost. Allow "
                 f"{rate(self.pacer.allowance * sweep_s / round_s)} for exchanges (--max-upload, --share), or choose a "
@@ -232,7 +249,7 @@ class BaseAverager(ABC):
 
     @property
     def _is_busy(self) -> bool:
-        return self._suspended or self._replica.clock.is_stalled or len(self._open) >= MAX_OPEN
+        return self._suspended or self._replica.status.is_stalled or len(self._open) >= MAX_OPEN
 
     def _slice_quota(self, partner: str, counted: Sequence[Exchange]) -> int:
         """Return the maximum number of slices for another exchange with a partner.
@@ -273,14 +290,16 @@ class BaseAverager(ABC):
         """Start the protocol of an accepted exchange."""
         exchange.pull = self._pull(own_weight, claimed_weight)
         exchange.slices = slices
+        exchange.revision = self._replica.status.revision
         layout = self._model.layout(slices)
+        exchange.size = layout.sizes.total()
         exchange.sweeps = layout.sizes.total() / sum(self._model.sizes.values())
         is_initiator = exchange.role == "initiator"
         exchange.protocol = ExchangeProtocol(is_initiator, layout, exchange.exchange_id, exchange.check_norm)
         self._reserve(exchange, len(slices) * self._model.slice_bytes)
         exchange.held_until_s = self._stats.now()
         if self.trust.is_trusted(exchange.partner):  # Other deltas are mostly discarded, so they replace no exchange.
-            exchange.held_until_s += max(MIN_HOLD_S, self._replica.clock.round_s)
+            exchange.held_until_s += max(MIN_HOLD_S, self._replica.status.round_s)
             self._order.record(slices)
 
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
@@ -291,7 +310,7 @@ class BaseAverager(ABC):
     @property
     def _compute_ms(self) -> int:
         """Maximum time, in milliseconds, that this peer may spend computing without sending a message."""
-        return min(MAX_COMPUTE_MS, int(2000 * max(self._replica.clock.step_s, self._cpu_s)) + 1000)
+        return min(MAX_COMPUTE_MS, int(2000 * max(self._replica.status.step_s, self._cpu_s)) + 1000)
 
     # ------------------------------------------------------------------ as initiator
 
@@ -302,7 +321,7 @@ class BaseAverager(ABC):
             The partner, a refusal if no partner is available, or None if no exchange is due.
         """
         self._advance()
-        if self._leaving or self._replica.is_final or not self._run.exchange.per_round:
+        if self._leaving or self._replica.status.is_final or not self._run.exchange.per_round:
             return None
         if not self.pacer.slices_to_offer() or self._is_busy or not self._free_slices():
             return None
@@ -319,11 +338,11 @@ class BaseAverager(ABC):
         refusals = [refusal for _, refusal in checked if refusal is not None]
         if refusals and len(refusals) == len(checked):
             return refusals[0]
-        round_s = self._replica.clock.round_s
+        round_s = self._replica.status.round_s
         return choose_partner(
             [member for member, refusal in checked if refusal is None],
             self._members.peer_id,
-            self._replica.clock.round,
+            self._replica.status.round,
             self._run.exchange.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0),
             self._stats.scores,
             self._stats.now(),
@@ -362,7 +381,7 @@ class BaseAverager(ABC):
             compute_ms=self._compute_ms,
             slices=exchange.slices,
             max_slices=count,
-            summary=self._replica.summary.to_wire(),
+            summary=replace(self._replica.summary, fingerprint=None).to_wire(),
         )
 
     def _read_answer(self, exchange: Exchange, offer: Offer, answer: Answer) -> None:
@@ -406,7 +425,7 @@ class BaseAverager(ABC):
         """Return the reason why this peer cannot exchange with the initiator at all, if there is one."""
         if self._leaving:
             return Refusal("stopping", "this peer is leaving the swarm; try another peer")
-        if self._replica.is_final:
+        if self._replica.status.is_final:
             return Refusal("finished", "the run has finished, so this peer no longer accepts exchanges")
         if partner == self._members.peer_id:
             return Refusal("self", "the offer uses this peer's own id; give each daemon a separate home folder")
@@ -450,10 +469,11 @@ class BaseAverager(ABC):
         if exchange.applied:
             exchange.divergence = estimate_divergence(exchange.delta.distance, exchange.sweeps, exchange.model_norm)
         refusal = None if exchange.applied else exchange.refusal()
-        if refusal is None and (adding := self._deltas.add(exchange)) is not None:
+        if refusal is None and not self._has_left:
+            adding = self._deltas.add(exchange)
             is_trusted = self.trust.is_trusted(exchange.partner)
             self._sweep.record(len(exchange.slices) if is_trusted else 0, self._stats.now())
-            event = exchange.event(self._replica.clock.round, self.pacer.bandwidth.bits_per_s, self.pacer.allowance)
+            event = exchange.event(self._replica.status.round, self.pacer.bandwidth.bits_per_s, self.pacer.allowance)
             self._stats.done(event, is_light=exchange.pull < LIGHT_PULL)
             self._on_queued(exchange, adding)
         elif refusal is None:
@@ -464,8 +484,8 @@ class BaseAverager(ABC):
         else:
             self._stats.failed(exchange, refusal)
         # An exchange that fails after it has been accepted has wasted its slices, whatever reason the partner gives.
-        if refusal is not None and refusal not in (BUSY, LEAVING) and exchange.sweeps:
-            wasted = Effect(0.0, exchange.sweeps, exchange.pull, self._replica.state.step)
+        if refusal is not None and refusal not in (BUSY, LEAVING, INTERNAL_ERROR) and exchange.sweeps:
+            wasted = Effect(0.0, exchange.sweeps, exchange.pull, self._replica.status.step)
             self.trust.record_effect(exchange.partner, wasted)
         # Break the reference cycle between the protocol and the exchange. Otherwise, the delta would stay in memory
         # until the next full garbage collection.

@@ -79,29 +79,27 @@ class DeltaQueue:
 
     # ------------------------------------------------------------------ on the event loop
 
-    def add(self, exchange: Exchange) -> Future[None] | None:
+    def add(self, exchange: Exchange) -> Future[None]:
         """Scale a delta and queue it to be applied between two inner steps.
 
         Each peer scales the delta independently of its partner. Scaling can therefore shift the mean of the swarm's
         weights, but only toward a peer that applies less.
 
         Returns:
-            A future that completes when the delta has been applied, or None if this peer has left the swarm.
+            A future that completes when the delta has been applied.
         """
-        if not self._replica.is_active:
-            return None
         self.update_trust()
         self._clip(exchange)
         trust = self._stats.trust
         exchange.influence = trust.influence(exchange.partner)
         trust.record_delta(exchange.partner, exchange.sweeps)
         self.pending.append(exchange)
-        delta, step = exchange.delta, self._replica.state.step
+        delta, step = exchange.delta, self._replica.status.step
 
         def apply() -> None:
             replica, began_s = self._replica, runtime.monotonic()
-            # The final model has already been saved, and the served weights must remain identical to it.
-            if replica.is_final:
+            # Final weights no longer change, and the delta of a replaced state would bring back a part of it.
+            if replica.status.is_final or replica.revision != exchange.revision:
                 return
             is_measured = not (replica.run.exchange.non_iid or replica.clock.is_done)
             batches = range(len(delta.layout.batches))

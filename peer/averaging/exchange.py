@@ -25,6 +25,8 @@ class Exchange:
         role: "initiator" if this peer offered the exchange, otherwise "responder".
         slices: The slices that no other exchange may use: at first the offered ones, then the agreed ones.
         sweeps: Fraction of the model that the agreed slices contain.
+        size: Number of weights that the agreed slices contain.
+        revision: The revision of the state that the delta is computed for (see `ReplicaStatus.revision`).
         reserved_bytes: Tokens taken from the bucket in advance.
         held_until_s: Time at which the slices become available to other exchanges, even if this one has not ended.
         rtt_s: Round-trip time of the offer in seconds, or None if this peer is the responder.
@@ -44,6 +46,8 @@ class Exchange:
     exchange_id: bytes
     slices: Sequence[int] = ()
     sweeps: float = 0.0
+    size: int = 0
+    revision: int = 0
     reserved_bytes: float = 0.0
     held_until_s: float = math.inf
     began_s: float = field(default_factory=runtime.monotonic)
@@ -98,7 +102,7 @@ class Exchange:
 
     def check_norm(self, norm: float) -> Refusal | None:
         """Return a refusal if the given delta norm is unacceptable, or None otherwise."""
-        return check_norm(norm, self.model_norm)
+        return check_norm(norm, self.model_norm, self.size)
 
     def mark_lost(self, reason: str, detail: str) -> None:
         """End the exchange after a lost connection or a protocol violation."""

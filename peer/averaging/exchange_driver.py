@@ -36,6 +36,7 @@ FRAME_S = 0.05
 MIN_FRAME_BYTES = 2 * 1024
 
 STOPPING = Refusal("stopping", "this peer is stopping")
+INTERNAL_ERROR = Refusal("error", "an unexpected exception has ended the exchange; the 'error' alarm has the details")
 
 
 class ExchangeDriver:
@@ -67,7 +68,7 @@ class ExchangeDriver:
         self._ended = asyncio.Event()
 
     async def run(self) -> None:
-        """Run until the exchange completes, fails or times out."""
+        """Run until the exchange completes, fails or times out. An unexpected exception aborts it, and is raised."""
         sending = asyncio.create_task(self._send_all())
         taking_turns = asyncio.create_task(self._take_turns())
         try:
@@ -108,6 +109,9 @@ class ExchangeDriver:
             protocol.connection_lost(Refusal("lost", str(error)))
         except TimeoutError:
             protocol.connection_lost(Refusal("silent", f"no progress for {self._idle_timeout_s:.0f} s"))
+        except Exception:
+            protocol.abort(INTERNAL_ERROR)
+            raise
         finally:
             self._ended.set()
 

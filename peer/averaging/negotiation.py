@@ -97,16 +97,16 @@ def choose_slices(offered: Sequence[int], free: Sequence[int], count: int) -> li
     return sorted(ranks, key=ranks.__getitem__)[:count]
 
 
-def check_norm(norm: float, model_norm: float) -> Refusal | None:
-    """Check a delta's L2 norm against the model's norm, returning a refusal if the check fails.
+def check_norm(norm: float, model_norm: float, size: int = 0) -> Refusal | None:
+    """Check the L2 norm of a delta of `size` weights, and return a refusal if neither side may apply the delta.
 
     The reason is "non-finite" if either norm is NaN or infinite. The reason is "proportion" if `norm` exceeds twice
-    `model_norm`, which is the maximum distance between two models of that norm. Neither side applies a
-    refused delta. See also `peer.averaging.clipping`.
+    `model_norm`, which is the maximum distance between two models of that norm. A model that starts from zero has no
+    scale of its own, so weights of magnitude 1 are always in proportion. `peer.averaging.clipping` limits the rest.
     """
     if not (math.isfinite(norm) and math.isfinite(model_norm)):
         return Refusal("non-finite", "the delta contains NaN or infinity; it was discarded")
-    if norm > 2 * model_norm:
+    if norm > 2 * max(model_norm, math.sqrt(size)):
         detail = f"discarded a delta whose norm ({norm:.3g}) exceeds twice the model norm ({model_norm:.3g})"
         return Refusal("proportion", detail)
     return None

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
 
-from peer.averaging.divergence import ALARM_ON, WINDOW, DivergenceMonitor
+from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
 from peer.averaging.exchange import Exchange
 from peer.averaging.partners import OFFENSES_UNTIL_BAN, PeerScores
 from peer.averaging.trust import PartnerTrust
@@ -61,7 +61,7 @@ class ExchangeStats:
         self.trust = PartnerTrust()
         self._log, self.now = events.write if events else lambda _: None, now
         self.divergence = DivergenceMonitor()
-        self.divergences: deque[tuple[str, float]] = deque(maxlen=WINDOW)
+        self.last_refusal: Refusal | None = None
         self._no_partner = ""
         self._alarms: set[str] = set()
         self._reported: dict[str, str] = {}
@@ -74,7 +74,7 @@ class ExchangeStats:
         self.scores.reset_failures(exchange.partner)
         self._no_partner = ""
         self._log(exchange)
-        self.divergences.append((exchange.partner, exchange.divergence or 0.0))
+        self.last_refusal = None
         if self.divergence.add(None if is_light else exchange.divergence):
             warning, divergence = self.divergence.warning, self.divergence.median or 0.0
             detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"
@@ -102,6 +102,7 @@ class ExchangeStats:
         if refusal.reason not in (self._no_partner, "backoff"):
             self._log(Skip(None, "declined", refusal.reason, refusal.detail))
             self._no_partner = refusal.reason
+            self.last_refusal = refusal
 
     def check_minimum(self, what: str, value: float, minimum: float, detail: str) -> None:
         """Raise an alarm if a value is below its minimum, and clear it once the value reaches twice the minimum."""
@@ -125,6 +126,8 @@ class ExchangeStats:
         self.counts.bytes_received += bytes_received
 
     def _score(self, partner: str, refusal: Refusal, retry_after_s: float = 0.0, record_expires_s: float = 0.0) -> None:
+        if refusal.reason not in PASSING or self.last_refusal is None:
+            self.last_refusal = refusal
         if refusal.reason in PASSING:
             self.scores.record_busy(partner, self.now(), retry_after_s)
         elif refusal.reason in OFFENSES:

@@ -171,6 +171,11 @@ class Pacer:
         return self.affordable_slices if is_due else 0
 
     @property
+    def next_offer_in_s(self) -> float:
+        """Time until the next offer is due, unless tokens are spent in the meantime."""
+        return max(self._next_offer_s - self._now_s, (self._min_bytes - self._balance_bytes) / self._bytes_in(1.0))
+
+    @property
     def affordable_slices(self) -> int:
         """Number of slices that the bucket holds."""
         return self._slices(self._balance_bytes)

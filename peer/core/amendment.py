@@ -117,6 +117,11 @@ class Amendment:
     rollback: Rollback | None = None
     tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)] | None = None
 
+    @property
+    def generation(self) -> int:
+        """The generation of the latest rollback, or 0 if there is none."""
+        return self.rollback.generation if self.rollback else 0
+
     def budget(self, manifest_tokens: int | None) -> int | None:
         """Return the effective token budget, if any."""
         return self.tokens if self.rounds else manifest_tokens

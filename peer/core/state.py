@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,8 +16,16 @@ from peer.errors import OutOfMemory
 Tensors = dict[str, Tensor]
 """Mapping from parameter names to tensors, in the order in which the model defines them."""
 
-SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "started_s")
-"""Names of the scalar and string fields of `State`."""
+SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "started_s", "origin")
+"""Names of the fields of `State` that are stored as JSON."""
+
+_OUT_OF_MEMORY = (
+    "out of memory",
+    "not enough memory",
+    "can't allocate memory",
+    "ALLOC_FAILED",
+    "CUFFT_INTERNAL_ERROR",  # cuFFT's error if it cannot allocate a plan (pytorch/pytorch#119420)
+)
 
 
 @dataclass
@@ -47,6 +55,9 @@ class State:
         generation: Identifier of the latest rollback that was applied to this state, or 0 if there was none.
         started_s: Unix time at which this model started training, according to the local clock.
         tokens: Estimated total work that all peers have contributed to this model.
+        origin: Projection of the initial weights (see `peer.core.fingerprint`), from which the distance trained is
+            measured.
+        unshared: The frozen parameters that every peer loads itself. They are neither saved nor sent.
     """
 
     weights: Tensors
@@ -64,6 +75,8 @@ class State:
     generation: int = 0
     started_s: float = 0.0
     tokens: int = 0
+    origin: Sequence[float] = ()
+    unshared: Tensors = field(default_factory=dict)
 
     @property
     def model_tensors(self) -> Tensors:
@@ -103,8 +116,13 @@ def state_of(model: nn.Module, with_frozen: bool = True) -> State:
     buffers = {name: each for name, each in model.named_buffers() if name in persistent}
     weights: Tensors = {name: each for name, each in model.named_parameters() if each.requires_grad}
     weights |= {name: each for name, each in buffers.items() if is_statistic(name) and each.dtype == torch.float32}
-    fixed = {name: each.detach() for name, each in model.named_parameters() if with_frozen and name not in weights}
-    return State(weights, fixed=fixed, buffers=_LiveBuffers(model, [name for name in buffers if name not in weights]))
+    frozen: Tensors = {name: each for name, each in model.named_parameters() if name not in weights}
+    return State(
+        weights,
+        fixed={name: each.detach() for name, each in frozen.items()} if with_frozen else {},
+        buffers=_LiveBuffers(model, [name for name in buffers if name not in weights]),
+        unshared={} if with_frozen else frozen,
+    )
 
 
 def is_statistic(name: str) -> bool:
@@ -176,10 +194,10 @@ def describe_mismatch(own: Mapping[str, tuple[int, ...]], other: Mapping[str, tu
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an exception is an out-of-memory error.
 
-    The error message is also checked because PyTorch has a dedicated exception class only for GPUs.
+    The error message is also checked, because PyTorch has a dedicated exception class only for its own GPU allocator.
     """
     return isinstance(error, (torch.OutOfMemoryError, MemoryError, OutOfMemory)) or any(
-        words in str(error) for words in ("out of memory", "not enough memory", "can't allocate memory", "ALLOC_FAILED")
+        words in str(error) for words in _OUT_OF_MEMORY
     )
 
 

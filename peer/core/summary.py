@@ -6,9 +6,11 @@ and to select the states that are worth downloading (`peer.statesync.replacement
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from peer.core.fingerprint import Fingerprint, Projection, parse_projection
 from peer.core.token_count import MAX_TOKENS, MIN_WORK_WEIGHT, bound_weight
 from peer.core.validation import Validation, with_margin
 from peer.errors import ProtocolError, Refusal
@@ -41,7 +43,9 @@ class StateSummary:
         tokens: See `peer.core.state.State`.
         init_hash: The first 16 digits of `State.init_hash`.
         work_weight: See `Replica.work_weight`.
-        is_done: See `RoundClock.is_done`.
+        is_done: See `ReplicaStatus.is_done`.
+        is_final: Whether the peer has ended its final averaging, so that its weights no longer change.
+        fingerprint: The latest measurement of the model of a peer that is done.
     """
 
     round: int = 0
@@ -53,6 +57,18 @@ class StateSummary:
     init_hash: str = ""
     work_weight: float = MIN_WORK_WEIGHT
     is_done: bool = False
+    is_final: bool = False
+    fingerprint: Fingerprint | None = None
+
+    def distance(self, other: StateSummary, origin: Projection) -> float:
+        """Return `Fingerprint.distance`, or infinity unless both models have been measured."""
+        if self.fingerprint is None or other.fingerprint is None:
+            return math.inf
+        return self.fingerprint.distance(other.fingerprint, origin)
+
+    def has_same_model(self, other: StateSummary, origin: Projection) -> bool:
+        """Return whether both models have been measured, and `Fingerprint.matches`."""
+        return bool(self.fingerprint and other.fingerprint and self.fingerprint.matches(other.fingerprint, origin))
 
     def to_wire(self) -> Summary:
         """Return the protobuf message."""
@@ -61,6 +77,10 @@ class StateSummary:
         )
         message.tokens, message.init_hash, message.work_weight = self.tokens, self.init_hash, self.work_weight
         message.done = self.is_done
+        message.final = self.is_final
+        if self.fingerprint is not None:
+            message.fingerprint.weights.extend(self.fingerprint.weights)
+            message.fingerprint.frozen.extend(self.fingerprint.frozen)
         if (found := self.validation) is not None:
             message.loss, message.loss_round, message.dataset = found.loss, found.round, found.dataset
         return message
@@ -78,6 +98,10 @@ class StateSummary:
         validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
         weights: WeightsStatus = "initial" if message.untrained else "trained"
         tokens = min(message.tokens, MAX_TOKENS)
+        fingerprint = None
+        if message.HasField("fingerprint"):
+            sent = message.fingerprint
+            fingerprint = Fingerprint(parse_projection(sent.weights), parse_projection(sent.frozen))
         return cls(
             round=message.round,
             generation=message.generation,
@@ -88,6 +112,8 @@ class StateSummary:
             init_hash=message.init_hash[:16],
             work_weight=bound_weight(message.work_weight),
             is_done=message.done,
+            is_final=message.final and fingerprint is not None,
+            fingerprint=fingerprint,
         )
 
 

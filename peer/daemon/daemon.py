@@ -89,7 +89,7 @@ class Daemon:
             PeerError: If the peer cannot start or fails during training.
         """
         async with self.swarm as swarm:
-            if not (swarm.is_run_over or self._is_stopping):
+            if not self._is_stopping:
                 swarm.register_pause_hook(self._abandon_step)
                 training = run_in_thread("training", self._train)
                 training.add_done_callback(lambda _: swarm.stop())

@@ -204,8 +204,7 @@ class WeightsFetcher:
 
     @property
     def _generation(self) -> int:
-        rollback = self._members.amendment.rollback
-        return rollback.generation if rollback else 0
+        return self._members.amendment.generation
 
     async def _choose_peer(self) -> Member | None:
         """Return a random peer that has not been asked yet, or None if none appears before the search ends.

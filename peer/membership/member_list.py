@@ -106,6 +106,9 @@ class MemberList:
         file: Path to which the member list is written for other processes on this machine.
         is_client: If True, include the member whose peer id equals `network.peer_id`. This is needed because a client
             can share the identity of a running peer.
+
+    Attributes:
+        listeners: Functions that are called whenever records have been read from the DHT.
     """
 
     def __init__(
@@ -121,6 +124,7 @@ class MemberList:
         self.run_id, self.peer_id = run.run_id, network.peer_id
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0)
         self._sample = PeerSample("" if is_client else network.peer_id, runtime.rng())
+        self.listeners: list[Callable[[], None]] = []
         self._warned_of_newer = set[bool]()
 
     @property
@@ -132,6 +136,12 @@ class MemberList:
     def live(self) -> list[Member]:
         """The other live members that use a compatible version, or a random sample of them in a large swarm."""
         return [member for member in self._admitted if member.version.is_compatible]
+
+    @property
+    def records(self) -> list[Member]:
+        """The records in `live`, and the unexpired tombstones of peers that have left."""
+        records = self._sample.records(self.now())
+        return [each for each in records if each.version.is_compatible and self.check_access(each.peer_id) is None]
 
     @property
     def _admitted(self) -> list[Member]:
@@ -184,6 +194,8 @@ class MemberList:
     async def refresh(self) -> list[Member]:
         """Read a sample of records from the DHT and return the live members."""
         self._sample.add(await self.network.members(self.run_id), self.now())
+        for listener in self.listeners:
+            listener()
         return self.live
 
     async def check_versions(self, has_checkpoint: bool = False) -> None:
@@ -240,9 +252,10 @@ class MemberList:
         )
         return await self.network.publish(self._own)
 
-    async def withdraw(self) -> None:
-        """Replace this peer's record with a tombstone."""
-        await self.network.withdraw(self._own)
+    async def withdraw(self, summary: StateSummary | None = None) -> None:
+        """Replace this peer's record with a tombstone, which holds only the given summary of its last state."""
+        summary = summary or StateSummary(round=self._own.round)
+        await self.network.withdraw(replace(self._own, round=summary.round, claims=Claims(state=summary)))
 
     async def run(self, progress: Callable[[], tuple[int, int]], claims: Callable[[], Claims] = Claims) -> None:
         """Periodically publish this peer's record and refresh the member list until canceled.

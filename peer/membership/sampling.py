@@ -72,12 +72,16 @@ class PeerSample:
         """Return the records of live peers, sorted by peer id."""
         return [known for _, (known, _) in sorted(self._known.items()) if known.addresses and known.expires_s > now_s]
 
+    def records(self, now_s: float) -> list[Member]:
+        """Return the unexpired records, including the tombstones of peers that have left."""
+        return [record for record, _ in self._known.values() if record.expires_s > now_s]
+
     def select(self, now_s: float) -> list[Member]:
         """Return a random sample of records to send to a partner.
 
         The sample may include the records of peers that have left.
         """
-        known = [record for record, _ in self._known.values() if record.expires_s > now_s]
+        known = self.records(now_s)
         return self._random.sample(known, min(MAX_PER_PARTNER, len(known)))
 
     def _drop_some(self, sample: dict[str, tuple[Member, str]], peers: list[str], limit: int) -> None:

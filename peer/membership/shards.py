@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 
 def choose_shard(peer_id: str, shards: int, taken: Collection[int]) -> int:
@@ -14,3 +14,12 @@ def choose_shard(peer_id: str, shards: int, taken: Collection[int]) -> int:
     """
     first = zlib.crc32(peer_id.encode())
     return next((at % shards for at in range(first, first + shards) if at % shards not in taken), first % shards)
+
+
+def resolve_conflict(peer_id: str, shard: int, shards: int, others: Mapping[str, int]) -> int | None:
+    """Return a free shard if one exists and a peer with a lower id reads `shard`. `others` maps peer ids to shards."""
+    if not any(each == shard and other < peer_id for other, each in others.items()):
+        return None
+    taken = set(others.values())
+    free = choose_shard(peer_id, shards, taken)
+    return None if free in taken else free

@@ -296,8 +296,9 @@ class Alarm(Event):
     what: "divergence" (the peers' weights are too far apart), "saving" (no checkpoint can be written),
         "slow-device" and "slow-upload" (a slow device or upload limits this peer's contribution), "waiting" (too few
         peers to start), "overfitting" (validation loss rises while training loss falls), "loss-spike" (validation
-        loss has jumped), "distrust" (partners send harmful or invalid deltas) or "bootstrap" (a bootstrap address
-        answers with another identity)
+        loss has jumped), "distrust" (partners send harmful or invalid deltas), "no-exchanges" (none for several
+        rounds, although other peers are online), "error" (an unexpected exception has ended an exchange or a request)
+        or "bootstrap" (a bootstrap address answers with another identity)
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action
     value: median divergence over the last 8 exchanges, or null for alarms other than "divergence"
@@ -421,6 +422,8 @@ class Stop(Event):
     reason: "finished" (all rounds were completed), "signal" (a shutdown was requested) or "error"
     detail: explanation
     saved: false if the final checkpoint could not be written
+    verdict: "one-model" (most peers were measured to hold this peer's final model), "unconfirmed" (training has ended,
+        but this was not measured) or "unfinished" (the peer has left before the end of the run)
     """
 
     kind = "stop"
@@ -428,6 +431,7 @@ class Stop(Event):
     reason: str
     detail: str
     saved: bool = True
+    verdict: str = "unfinished"
 
 
 def record(event: Event, time_s: float) -> EventRecord:

@@ -26,7 +26,7 @@ from peer.net.addresses import (
     parse_multiaddr,
     split_relay,
 )
-from peer.net.base import BootstrapFailure, Claims, Member, Reachability, Serve, Stream, cancel_tasks, wait_for_event
+from peer.net.base import BootstrapFailure, Member, Reachability, Serve, Stream, cancel_tasks, wait_for_event
 from peer.net.dht import Dht, sign_record, verified_record
 from peer.net.dht_keys import SwarmSize
 from peer.net.grpc_transport import GrpcTransport
@@ -221,7 +221,7 @@ class InternetNetwork:
     async def withdraw(self, member: Member) -> None:
         """Supersede earlier records by storing a tombstone (a record without addresses) that expires after them."""
         end_s = max(self._last_expiry_s, member.expires_s) + 0.001
-        gone = replace(member, addresses=(), expires_s=end_s, claims=Claims())
+        gone = replace(member, addresses=(), expires_s=end_s)
         with suppress(ProtocolError, TimeoutError):
             async with asyncio.timeout(WITHDRAW_TIMEOUT_S):
                 await self._dht.publish(sign_record(gone, self._identity))

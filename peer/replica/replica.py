@@ -5,6 +5,7 @@ The replica does not load data, compute losses or perform I/O.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
@@ -17,6 +18,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from peer.core.amendment import Amendment
+from peer.core.fingerprint import Fingerprint
 from peer.core.member import Claims, Member
 from peer.core.scratch import Scratch
 from peer.core.state import (
@@ -28,12 +31,16 @@ from peer.core.state import (
     copy_tensors,
     is_out_of_memory,
     offloaded_copy,
+    size_of,
 )
 from peer.core.summary import StateSummary, WeightsStatus
 from peer.core.token_count import MAX_SPEED_RATIO, combined_speed, partner_pull
+from peer.core.validation import Validation
 from peer.errors import OutOfMemory
 from peer.optim.outer import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, local_update_norm, momentum_of, outer_step
+from peer.replica.projection import find_frozen, project_frozen, project_weights
 from peer.replica.round_clock import RoundClock
+from peer.replica.status import ReplicaStatus
 from peer.replica.step_queue import StepQueue
 from peer.replica.weights_lock import WeightsLock
 from peer.run import Run
@@ -41,6 +48,11 @@ from peer.system.profiling import profiled
 
 Offload = Mapping[str, Collection[str]]
 """Maps a part of the state ("anchor" or "inner") to the names of the parameters to offload to the CPU."""
+
+MIN_SCHEDULED_SHARE = 0.8
+"""A loop that ends before this fraction of a run with a learning rate schedule causes a warning."""
+
+logger = logging.getLogger(__name__)
 
 
 class WeightDelta(Protocol):
@@ -66,8 +78,8 @@ class RoundStats:
 class Replica:
     """Applies inner and outer steps to a model's tensors in place. Each peer, real or simulated, has one replica.
 
-    Only the training thread changes the state. Other threads hold `lock` while reading the state and submit their
-    changes to `queue`.
+    Only the training thread calls the methods that change a replica. Other threads send such calls to `queue`, read the
+    immutable `status`, `summary` and `claims`, and hold `lock` while they read tensors.
 
     If the device runs out of memory, an outer step, a delta or a new state is applied completely or not at all. Each of
     them has all the device memory that it depends on before it modifies the first tensor.
@@ -81,12 +93,12 @@ class Replica:
 
     Attributes:
         step_hooks: Functions that are called after each inner step, while its gradients are available.
-        weights_status: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).
-        revision: Number of times the state has been replaced.
-        sweep_s: Time in which this peer exchanges the whole model once, in seconds. The averager updates this value.
+        state_hooks: Functions whose results are added to `State.extra` in checkpoints.
+        listeners: Functions that are called whenever the status has changed other than by a step.
+        weights_status: See `ReplicaStatus.weights`.
+        revision: See `ReplicaStatus.revision`.
+        sweep_s: Time in which this peer exchanges the whole model once, in seconds.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
-        is_active: Whether the peer is participating in the swarm.
-        is_final: Whether the run is over and the weights must no longer change.
     """
 
     def __init__(
@@ -102,12 +114,19 @@ class Replica:
         self.clock = RoundClock(run, state, now)
         self.lock = WeightsLock(self.device)
         self.step_hooks: list[Callable[[], None]] = []
+        self.state_hooks: list[Callable[[], dict[str, Any]]] = []
+        self.listeners: list[Callable[[], None]] = []
+        self.limits = self.clock.limits
         self.queue = StepQueue(self.lock)
+        state.origin = project_weights(state.weights)
         state.started_s = self.clock.unix_time()
         state.anchor = {name: self._place("anchor", name, each.detach()) for name, each in state.weights.items()}
         self._scratch = Scratch(state.weights)
         self.weights_status: WeightsStatus = "initial" if run.init_hash in ("", state.init_hash) else "missing"
-        self.revision, self.is_active, self.is_final = 0, False, False
+        self.revision = 0
+        self._last_allowed_round = 0
+        self._is_final = False
+        self._fingerprint: Fingerprint | None = None
         self.sweep_s = math.inf
         self._lr: Tensor | float = 0.0
         self.outer = OuterSettings()
@@ -126,6 +145,96 @@ class Replica:
             }
             for slot, named in self.inner_state.items()
         }
+
+    @property
+    def status(self) -> ReplicaStatus:
+        """A snapshot for other threads."""
+        state = self.state
+        clock = self.clock
+        return ReplicaStatus(
+            weights=self.weights_status,
+            revision=self.revision,
+            generation=state.generation,
+            origin=state.origin,
+            round=state.round,
+            rounds=clock.rounds,
+            expected_rounds=clock.expected_rounds,
+            step=state.step,
+            tokens=state.tokens,
+            shard=state.shard,
+            step_s=clock.step_s,
+            round_s=clock.round_s,
+            is_stalled=clock.is_stalled,
+            is_run_over=clock.run_is_over,
+            has_loop_ended=clock.has_loop_ended,
+            is_final=self._is_final,
+        )
+
+    def _notify(self) -> None:
+        for listener in self.listeners:
+            listener()
+
+    # ------------------------------------------------------------------ beginning and end of training
+
+    @property
+    def may_step(self) -> bool:
+        """Whether the replica has been released, and has steps left to take."""
+        return self.status.can_train(self._last_allowed_round)
+
+    def release(self, last_round: int) -> None:
+        """Begin a round, and allow steps until `last_round` is complete."""
+        self._last_allowed_round = last_round
+        self.clock.begin_round()
+        self._notify()
+
+    def hold(self) -> None:
+        """Allow no further steps until `release` is called."""
+        self._last_allowed_round = 0
+
+    def amend(self, amendment: Amendment) -> None:
+        """Apply the organizer's changes. After an extension or a rollback, the weights are no longer final."""
+        self.clock.amendment = amendment
+        if not self.clock.is_done or amendment.generation > self.state.generation:
+            self._reopen()
+        self._notify()
+
+    def declare_schedule(self) -> None:
+        """Record that the script's learning rate depends on the progress of the run."""
+        self.clock.is_scheduled = True
+
+    def end_loop(self) -> None:
+        """Record that the training loop takes no more steps."""
+        clock = self.clock
+        if clock.is_scheduled and clock.completed < MIN_SCHEDULED_SHARE:
+            logger.warning(
+                f"the training loop has ended after {clock.completed:.1%} of the run and of its learning rate "
+                "schedule, so the model may be poorly trained; loop until opt.finished, and set the length with "
+                "Run(rounds=...) or Run(tokens=..., unit='steps')"
+            )
+        clock.has_loop_ended = True
+        self._notify()
+
+    def follow_round(self, round: int) -> None:
+        """Advance the round of a replica whose loop has ended."""
+        self.clock.set_round(max(self.state.round, min(round, self.clock.rounds)), self.state.tokens)
+        self._notify()
+
+    @profiled("fingerprint")
+    def measure_fingerprint(self) -> None:
+        """Add the current fingerprint to `summary`, if the replica is done. Frozen tensors are measured only once."""
+        if self.clock.is_done and not self._is_final:
+            frozen = self._fingerprint.frozen if self._fingerprint else project_frozen(find_frozen(self.state))
+            self._fingerprint = Fingerprint(project_weights(self.state.weights), frozen)
+
+    def finalize(self) -> None:
+        """Make the weights of a replica that is done final, so that it ignores further deltas."""
+        self.measure_fingerprint()
+        self._is_final = self.clock.is_done
+        self._notify()
+
+    def _reopen(self) -> None:
+        self._is_final = False
+        self._fingerprint = None
 
     # ------------------------------------------------------------------ training
 
@@ -226,8 +335,26 @@ class Replica:
         """
         losses = self._round_losses()
         if (len(losses) and not losses.isfinite().any()) or not self.state.is_finite:
-            self.weights_status = "missing"
+            self.discard_weights()
         return self.weights_status != "missing"
+
+    def discard_weights(self) -> None:
+        """Mark the weights as missing, so that they are replaced before the next step."""
+        self.weights_status = "missing"
+        self._reopen()
+        self._notify()
+
+    def record_validation(self, validation: Validation) -> None:
+        """Store the validation loss of the current weights."""
+        self.state.validation = validation
+
+    def set_shard(self, shard: int) -> None:
+        """Change the data shard that the training loop should read."""
+        self.state.shard = shard
+
+    def set_sweep_time(self, sweep_s: float) -> None:
+        """Update the time in which this peer exchanges the whole model once, on which the outer settings depend."""
+        self.sweep_s = sweep_s
 
     def end_round(self) -> RoundStats:
         """Finish the round and begin the next one."""
@@ -247,6 +374,7 @@ class Replica:
         stats = RoundStats(clock.steps, float(losses.nanmean()), lr, clock.work, seconds, norm, self.optimizer_bytes)
         clock.next_round()
         self._last_round = stats
+        self._notify()
         return stats
 
     @torch.no_grad()
@@ -289,6 +417,8 @@ class Replica:
             init_hash=state.init_hash[:16],
             work_weight=self.work_weight,
             is_done=self.clock.is_done,
+            is_final=self._is_final,
+            fingerprint=self._fingerprint,
         )
 
     @property
@@ -358,6 +488,18 @@ class Replica:
             if isinstance(each, Tensor)
         )
 
+    @property
+    def checkpoint_bytes(self) -> int:
+        """Approximate size of a full checkpoint."""
+        return size_of(self.state.model_tensors) + size_of(self.state.anchor) + self.optimizer_bytes
+
+    def capture(self) -> State:
+        """Return the complete state for a checkpoint, without copying tensors."""
+        extra = dict(self.state.extra)
+        for hook in self.state_hooks:
+            extra |= hook()
+        return replace(self.state, inner=self.inner_state, extra=extra)
+
     @torch.no_grad()
     def load_state(self, state: State) -> None:
         """Copy a checkpoint's state into the model and the optimizers. Existing tensors are overwritten in place.
@@ -383,6 +525,7 @@ class Replica:
                 f"{self.device} has too little memory to load the training state; close other programs that use it"
             ) from None
         copy_tensors(own.anchor, state.anchor)
+        state = replace(state, origin=state.origin or own.origin)
         for name in (*SCALARS, "validation", "extra"):
             setattr(own, name, getattr(state, name))
         self.optimizer.state.clear()
@@ -392,6 +535,8 @@ class Replica:
         self.weights_status, self.revision = "trained", self.revision + 1
         self._steps_since_outer = 0
         self.clock.begin_round(keep_deadline=True)
+        self._reopen()
+        self._notify()
 
     def catch_up(self, state: State) -> None:
         """Copy another training state, preserving this peer's own counters and its position in the dataset."""
@@ -399,14 +544,19 @@ class Replica:
         self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=own.extra))
         self.set_round(state.round, state.tokens)
 
-    def set_round(self, round: int, tokens: int) -> None:
-        """Set the round and the token count without changing the weights."""
+    def set_round(self, round: int, tokens: int, age_s: float | None = None) -> None:
+        """Set the round, the token count and optionally the age of the model, without changing the weights."""
+        if age_s is not None:
+            self.state.started_s = self.clock.unix_time() - age_s
         self.clock.set_round(round, tokens)
         self.revision += 1
+        self._reopen()
+        self._notify()
 
-    def finalize(self) -> None:
-        """Mark the weights as final, so that further deltas are refused and existing snapshots become stale."""
-        self.is_final, self.revision = True, self.revision + 1
+    def restore_weights(self, weights: Tensors) -> None:
+        """Overwrite the weights and the anchor with an earlier copy of the weights."""
+        copy_tensors(self.state.weights, weights)
+        copy_tensors(self.state.anchor, weights)
 
     def offload(self) -> None:
         """Move the anchor to the CPU."""

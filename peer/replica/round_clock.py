@@ -205,8 +205,8 @@ class RoundClock:
 
     @property
     def run_is_over(self) -> bool:
-        """Whether all rounds have been completed."""
-        return self.round >= self.rounds
+        """Whether the run has ended. A token budget ends it only once the round that has exhausted it is complete."""
+        return self._run.is_over(self.amendment, self.round, self._began_tokens)
 
     @property
     def is_done(self) -> bool:

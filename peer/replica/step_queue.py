@@ -1,14 +1,13 @@
-"""A queue through which other threads modify the state.
+"""A queue through which other threads send commands to a replica.
 
-The training thread runs the jobs between two inner steps, so no copy of the model is needed.
+The training thread runs the commands between two inner steps, so no copy of the model is needed.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from concurrent.futures import Future
-from queue import SimpleQueue
 from threading import Event
 from typing import TypeVar
 
@@ -22,18 +21,28 @@ T = TypeVar("T")
 
 
 class StepQueue:
-    """Jobs that the training thread runs between two inner steps, with the weights lock held.
+    """Jobs that the training thread runs in order between two inner steps, with the weights lock held.
 
     Attributes:
         owner: Lock held by the training thread. Other threads acquire it only at shutdown.
-        turns: Number of calls to `serve`. It does not change while the training loop is paused.
+        turns: Number of calls to `serve`. It does not change while the training loop is busy with other work.
+        is_idle: Whether the training thread is waiting for jobs.
     """
 
     def __init__(self, lock: WeightsLock) -> None:
         self.owner = runtime.current().condition()
-        self._lock = lock
         self.turns = 0
-        self._jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self.is_idle = False
+        self._lock = lock
+        self._changed = runtime.current().condition()
+        self._jobs: dict[Hashable, Callable[[], object]] = {}  # oldest first
+
+    def send(self, key: Hashable, job: Callable[[], object]) -> None:
+        """Queue a job in place of any waiting job with the same key. Its exception is raised in the training thread."""
+        with self._changed:
+            self._jobs.pop(key, None)
+            self._jobs[key] = job
+            self._changed.notify_all()
 
     def post(self, job: Callable[[], T]) -> Future[T]:
         """Queue a job. The job runs even if the returned future is no longer awaited."""
@@ -50,7 +59,7 @@ class StepQueue:
                 future.set_exception(Unreachable("interrupted twice; exiting without saving a new checkpoint"))
                 raise
 
-        self._jobs.put(run)
+        self.send(future, run)
         return future
 
     async def run(self, job: Callable[[Callable[[], bool]], T]) -> T:
@@ -69,7 +78,28 @@ class StepQueue:
     def serve(self) -> None:
         """Run all queued jobs."""
         self.turns += 1
-        if not self._jobs.empty():
+        if self._jobs:
             with self.owner, defer_interrupt(), self._lock.for_update():
-                while not self._jobs.empty():
-                    self._jobs.get_nowait()()
+                while (job := self._take()) is not None:
+                    job()
+
+    def serve_until(self, predicate: Callable[[], bool]) -> None:
+        """Run jobs as they arrive until `predicate` is true. It is checked after each job and each call to `wake`."""
+        self.serve()
+        while not predicate():
+            try:
+                self.is_idle = True
+                with self._changed:
+                    self._changed.wait_for(lambda: bool(self._jobs) or predicate())
+            finally:
+                self.is_idle = False
+            self.serve()
+
+    def wake(self) -> None:
+        """Make `serve_until` check its predicate."""
+        with self._changed:
+            self._changed.notify_all()
+
+    def _take(self) -> Callable[[], object] | None:
+        with self._changed:
+            return self._jobs.pop(next(iter(self._jobs))) if self._jobs else None

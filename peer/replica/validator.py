@@ -5,17 +5,17 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from numbers import Real
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from peer.core.state import can_overwrite, copy_tensors, is_out_of_memory
-from peer.core.validation import Validation, ValidationMonitor
+from peer.core.state import Tensors, can_overwrite, copy_tensors, is_out_of_memory
+from peer.core.validation import TOLERANCE, Validation, ValidationMonitor, with_margin
 from peer.errors import Cancelled, ConfigError, OutOfMemory
 from peer.monitoring.events import Alarm, Evaluation, Event
 from peer.storage.temporary_copy import temporary_copy
@@ -44,6 +44,13 @@ _ADVICE = {
 }
 
 logger = logging.getLogger(__name__)
+
+
+class MeasuredModel(NamedTuple):
+    """A copy of the trained weights, and their validation loss."""
+
+    weights: Tensors
+    validation: Validation
 
 
 class Validator:
@@ -141,9 +148,57 @@ class Validator:
             return None
         return Validation(sum(losses) / len(losses), self.replica.clock.round, dataset)
 
+    def validate(self, training_loss: float = math.nan, cancelled: Callable[[], bool] = bool) -> bool:
+        """Measure and log the validation loss. If the loss is not finite, the weights are discarded.
+
+        Returns:
+            Whether a finite loss was measured.
+        """
+        try:
+            validation = self.measure({}, cancelled) if self.dataset else None
+        except (Cancelled, OutOfMemory):
+            return False
+        if validation is None:
+            return False
+        if not math.isfinite(validation.loss):
+            self.replica.discard_weights()
+            return False
+        self.record(validation, training_loss)
+        return True
+
+    def remember_model(self, cancelled: Callable[[], bool] = bool) -> MeasuredModel | None:
+        """Measure and copy the model. Returns None if that fails or if its loss says nothing about other models."""
+        if self.replica.run.exchange.non_iid or not self.dataset:
+            return None
+        try:
+            if (validation := self.measure({}, cancelled)) is not None:
+                return MeasuredModel(temporary_copy(self.replica.state.weights, self.folder), validation)
+        except OutOfMemory as error:
+            logger.warning("the result of the final averaging will not be checked: %s", error)
+        except Cancelled:
+            pass
+        return None
+
+    def restore_if_better(self, before: MeasuredModel, cancelled: Callable[[], bool] = bool) -> None:
+        """Restore the weights from before the final averaging if it has raised the loss.
+
+        No gradients are computed during the final averaging, so a harmful partner cannot be recognized any earlier.
+        """
+        with suppress(OutOfMemory):
+            after = self.measure({}, cancelled)
+            if after is None or after.loss <= with_margin(before.validation.loss, TOLERANCE):
+                return
+            self.replica.restore_weights(before.weights)
+            logger.warning(
+                "the final averaging raised the validation loss from %.3f to %.3f, so this peer keeps its own weights, "
+                "which differ from those of the other peers; a partner may be dishonest",
+                before.validation.loss,
+                after.loss,
+            )
+
     def record(self, validation: Validation, training_loss: float = math.nan) -> None:
         """Log a measurement and store it in the training state."""
-        self.replica.state.validation = validation
+        self.replica.record_validation(validation)
         best, loss = self.monitor.add(validation, training_loss), validation.loss
         self._log(Evaluation(validation.round, self.epoch(), loss, best.loss, best.round, self._took_s))
         for what in sorted(self.monitor.alarms - self._alarms):

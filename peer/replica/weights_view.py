@@ -32,7 +32,7 @@ class WeightsView:
         self._state = state
         self._lock = lock
         self._norm = 0.0
-        self._norm_round = -1
+        self._norm_key = (-1, -1)
 
     @contextmanager
     def computing(self) -> Iterator[None]:
@@ -62,13 +62,15 @@ class WeightsView:
     def norm(self, recompute: bool = False) -> float:
         """Return the L2 norm of the weights.
 
-        A finite norm is cached until the end of the round. Pass ``recompute=True`` to bypass the cache.
+        A finite norm is cached until the round ends or the number of steps has doubled, because the first steps may
+        change it a lot. Pass ``recompute=True`` to bypass the cache.
         """
-        if recompute or self._norm_round != self._state.round or not math.isfinite(self._norm):
+        key = (self._state.round, self._state.step.bit_length())
+        if recompute or self._norm_key != key or not math.isfinite(self._norm):
             with self.computing():
                 norms = [self.read(partial(_norm_of, name)) for name in self._state.weights]
                 self._norm = math.hypot(*torch.stack(norms).tolist())
-            self._norm_round = self._state.round
+            self._norm_key = key
         return self._norm
 
 

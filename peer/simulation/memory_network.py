@@ -154,7 +154,7 @@ class MemoryNetwork:
         """Replace this peer's record with one that has no addresses."""
         known = self._hub.records.get((member.run_id, member.peer_id), member)
         if member.peer_id == self._peer_id and self._alive:
-            gone = replace(known, addresses=(), expires_s=max(known.expires_s, member.expires_s) + 0.001)
+            gone = replace(member, addresses=(), expires_s=max(known.expires_s, member.expires_s) + 0.001)
             self._hub.records[member.run_id, member.peer_id] = gone
 
     def swarm_size(self, run_id: str) -> SwarmSize:

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 import torch
 
+from peer.core.fingerprint import parse_projection
 from peer.core.member import Member
 from peer.core.state import State, describe_mismatch, hash_frozen
 from peer.core.version import PROTOCOL
@@ -108,7 +109,10 @@ class Download:
         state = self.file.map()
         if not self._layout.skips_frozen and header.init_hash[64:] != hash_frozen(state):
             raise ProtocolError("init-hash", "the donor's frozen parameters do not match the run")
-        return replace(state, round=header.round, init_hash=header.init_hash, generation=header.generation)
+        origin = parse_projection(header.origin) if header.origin else ()
+        return replace(
+            state, round=header.round, init_hash=header.init_hash, generation=header.generation, origin=origin
+        )
 
     async def _call(self, donor: Member) -> None:
         request = StateRequest(

@@ -23,8 +23,8 @@ from peer.monitoring.events import Skip, StateDownload
 from peer.net.base import cancel_tasks
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import WINDOW, Download
+from peer.statesync.replacer import StateReplacer
 from peer.statesync.state_file import StateFile, file_bytes
-from peer.statesync.state_manager import StateManager
 from peer.storage.home import Home
 from peer.system import files, runtime
 from peer.units import counted, duration, rate, size
@@ -77,11 +77,11 @@ class StateFetcher:
         mismatches: Maps the ids of recent donors to a description of how their models differ from the local model.
     """
 
-    def __init__(self, members: MemberList, manager: StateManager, home: Home, events: EventLog) -> None:
+    def __init__(self, members: MemberList, replacer: StateReplacer, home: Home, events: EventLog) -> None:
         self._members = members
-        self._manager = manager
-        self._replica = manager.replica
-        self._run = manager.replica.run
+        self._replacer = replacer
+        self._replica = replacer.replica
+        self._run = replacer.replica.run
         self._home = home
         self._events = events
         self._file: StateFile | None = None
@@ -127,7 +127,9 @@ class StateFetcher:
     def _choose_layout(self, first: Member) -> BlockLayout:
         own = self._replica.state
         # No training follows that would remove the rounding errors from a finished model.
-        is_over = self._run.is_over(self._members.amendment, first.round, first.summary.tokens)
+        is_over = first.summary.is_final or self._run.is_over(
+            self._members.amendment, first.round, first.summary.tokens
+        )
         has_frozen = bool(own.fixed) and first.summary.init_hash == own.init_hash[:16]
         return BlockLayout.of(own, is_exact=is_over, skips_frozen=has_frozen)
 
@@ -139,7 +141,7 @@ class StateFetcher:
 
     def _concurrency(self, first: Member, file: StateFile) -> int:
         """Return the number of donors to use at once. A peer that cannot check a mixture trusts as few as possible."""
-        can_measure = self._manager.view().can_measure and not self._run.exchange.non_iid
+        can_measure = self._replacer.view().can_measure and not self._run.exchange.non_iid
         if not can_measure or first.summary.validation is None:
             return 1
         missing = len(file.layout.blocks) - len(file.sources)
@@ -165,7 +167,7 @@ class StateFetcher:
         first = remaining[0]
         self._first = first.peer_id
         began_s = runtime.monotonic()
-        view = self._manager.view()
+        view = self._replacer.view()
         # The weights of a rollback cannot be verified, and an exact copy has only one original.
         can_mix = self.can_mix and not layout.is_exact and view.own.generation == view.generation
         group = [first, *(each for each in remaining[1:] if can_mix and self._can_combine(first, each))]
@@ -215,8 +217,8 @@ class StateFetcher:
                 return True
             except TimeoutError:
                 self._timeouts = min(self._timeouts + 1, MAX_DOUBLINGS)
-                if not self._manager.view().needs_state:
-                    self._manager.policy.reject(donor.peer_id, runtime.monotonic())
+                if not self._replacer.view().needs_state:
+                    self._replacer.policy.reject(donor.peer_id, runtime.monotonic())
                 late = f"the download did not finish within {duration(timeout_s)}"
                 self._report_failure(donor, Unreachable(f"{late}; one of the two connections is too slow"))
             except Unreachable as error:
@@ -244,7 +246,7 @@ class StateFetcher:
                 self.mismatches = dict(list(self.mismatches.items())[-MAX_MISMATCHES:])
                 logger.warning("cannot train with peer %s: %s", donor.peer_id[:8], error.detail)
             if error.reason in _INVALID_STATE:
-                self._manager.policy.reject(donor.peer_id, runtime.monotonic())
+                self._replacer.policy.reject(donor.peer_id, runtime.monotonic())
         self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
 
     def _on_fragment(self, log: ProgressLog, donor: Member, done_bytes: int) -> None:

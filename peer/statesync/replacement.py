@@ -11,6 +11,9 @@ Validation losses are not compared if the peer cannot measure a loss, or if both
 initial weights. In these cases, the peers' self-reported progress decides, but a model never replaces one that more
 peers share (see `_prevails`).
 
+Averaging cannot merge a model into one that is final. A final model that most other peers hold is therefore adopted
+unless it is clearly worse (see `find_final_holders`).
+
 A peer without trained weights uses the loss of its initial weights as the standard. A single peer can move this peer
 past the middle of the remaining run only with weights that are measured to be better.
 
@@ -26,6 +29,7 @@ from dataclasses import dataclass, replace
 from statistics import median_high, median_low
 from typing import Literal
 
+from peer.core.fingerprint import MAX_DISTANCE, Projection
 from peer.core.summary import (
     CLEAR_MARGIN,
     MAX_ROUND,
@@ -74,6 +78,7 @@ class SwarmView:
         budget: The token count at which the run ends, if any.
         rollback_donor: Id of the organizer's peer, which serves the weights of the latest rollback.
         rejected: Ids of the donors whose states this peer has rejected.
+        origin: See `peer.core.state.State`.
     """
 
     own: StateSummary
@@ -89,6 +94,7 @@ class SwarmView:
     rollback_donor: str = ""
     rejected: frozenset[str] = frozenset()
     is_non_iid: bool = False
+    origin: Projection = ()
 
     @property
     def candidates(self) -> dict[str, StateSummary]:
@@ -140,6 +146,24 @@ class Decision:
     age_s: float
 
 
+def find_final_holders(view: SwarmView) -> list[str]:
+    """Return the ids of the peers that hold the swarm's final model, which are most of the other peers or none.
+
+    A model that is final before the end of the run concerns only a peer whose loop has ended too. A peer whose own
+    model is final counts as a holder of that model.
+    """
+    final = {
+        peer_id: other.fingerprint
+        for peer_id, other in view.candidates.items()
+        if other.is_final and other.fingerprint and (view.own.is_done or view.progress(other.round, other.tokens) >= 1)
+    }
+    for center in final.values():
+        holders = [peer_id for peer_id, each in final.items() if center.distance(each, view.origin) <= MAX_DISTANCE]
+        if 2 * len(holders) > len(view.others) + view.own.is_final:
+            return holders
+    return []
+
+
 def find_donors(view: SwarmView) -> list[str]:
     """Return the ids of the peers whose state is worth downloading and evaluating.
 
@@ -152,6 +176,8 @@ def find_donors(view: SwarmView) -> list[str]:
         return list(view.candidates if view.is_majority(len(followers)) else view.candidates.keys() - followers)
     if own.weights == "missing" or own.generation < view.generation:
         return list(view.candidates)
+    if holders := find_final_holders(view):
+        return [peer_id for peer_id in holders if own.distance(view.others[peer_id], view.origin) > MAX_DISTANCE]
     trained = {
         peer_id: other
         for peer_id, other in view.candidates.items()
@@ -245,6 +271,11 @@ def _compare(view: SwarmView, donor: str, measured: Validation | None) -> Decisi
     baseline = None if own.weights == "trained" or is_confirmed else own.validation
     if baseline and measured and is_better(baseline, measured, CLEAR_MARGIN):
         return keep("worse", f"the initial weights are better: {_describe(measured, baseline)}")
+    if own.generation == view.generation and donor in find_final_holders(view):
+        standard = None if view.is_non_iid or view.needs_state else own.validation
+        if standard and measured and is_better(standard, measured, CLEAR_MARGIN):
+            return keep("worse", f"the final model is clearly worse: {_describe(measured, standard)}")
+        return Decision("replace", "final", "most peers have ended on this model", claimed.round, claimed.age_s)
     claimed = replace(claimed, validation=measured)
     view = replace(view, others={**view.others, donor: claimed})
     round, age_s = _vote(view, measured, donor)
@@ -400,12 +431,14 @@ class ReplacementPolicy:
         self.patience_s = patience_s
         # Maps each peer id to the number of consecutive rejections and the time at which the backoff ends.
         self._rejected: dict[str, tuple[int, float]] = {}
-        self._generation, self._apart_since_s = 0, math.inf
+        self._stage = (0, False)  # A rollback or a final model outdates all rejections.
+        self._apart_since_s = math.inf
 
     def find_donors(self, view: SwarmView, now_s: float) -> dict[str, int]:
         """Map each donor from `find_donors` that is not in backoff to its number of consecutive rejections."""
-        if view.generation != self._generation:
-            self._generation, self._rejected = view.generation, {}
+        if (stage := (view.generation, bool(find_final_holders(view)))) != self._stage:
+            self._stage = stage
+            self._rejected.clear()
         is_apart = not (view.needs_state or view.limits.are_near(view.own.round, _vote(view, view.own.validation)[0]))
         self._apart_since_s = min(self._apart_since_s, now_s) if is_apart else math.inf
         history = {donor: self._rejected.get(donor, (0, now_s)) for donor in find_donors(self._at(view, now_s))}

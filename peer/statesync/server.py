@@ -2,7 +2,8 @@
 
 A joiner gets each block from the live state, so a donor keeps no copy and holds the weights lock no longer than an
 exchange does. The blocks of a download therefore belong to different steps, a difference that training soon removes. An
-export is not trained any further, so exact requests are served from a snapshot on disk.
+export is not trained any further, so exact requests are served from a snapshot on disk. Once the run has
+ended, the live state is served instead, because a joiner would take an earlier snapshot for the final model.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ MAX_READERS = 8
 SNAPSHOT_BYTES_PER_S = 1_000_000
 """Maximum average rate at which other peers can make this peer write snapshots. Until then, a snapshot is reused."""
 
-CLEANUP_INTERVAL_S = 1.0
+CLEANUP_INTERVAL_S = 10.0
 
 FIRST_ROUND = 0.25
 """Fraction of the first round during which a peer's weights still count as the initial weights."""
@@ -100,7 +101,7 @@ class StateServer:
         snapshot = None
         sent_bytes = 0
         try:
-            if request.exact and not self._replica.is_final:
+            if request.exact and not self._has_ended:
                 snapshot = await self._open_snapshot(request.snapshot_id)
             async for block_bytes in self._send_state(stream, request, snapshot):
                 sent_bytes += block_bytes
@@ -112,6 +113,12 @@ class StateServer:
             if snapshot is not None:
                 snapshot.readers -= 1
                 snapshot.last_read_s = runtime.monotonic()
+
+    @property
+    def _has_ended(self) -> bool:
+        """Whether this peer's summary may tell a reader that the run has ended."""
+        status = self._replica.status
+        return status.is_done or self._run.is_over(self._members.amendment, status.round, status.tokens)
 
     async def serve_summary(self, stream: Stream) -> None:
         """Send the current summary of the state.
@@ -149,7 +156,7 @@ class StateServer:
         self, stream: IncomingStream, request: StateRequest, snapshot: Snapshot | None
     ) -> AsyncIterator[int]:
         """Answer a reader's requests, and yield the size of each block that has been sent."""
-        revision = self._replica.revision
+        revision = self._replica.status.revision
         state = snapshot.state if snapshot else self._replica.state
         layout = BlockLayout.of(state, request.exact, request.skip_frozen)
         header = StateHeader(
@@ -158,6 +165,7 @@ class StateServer:
             init_hash=state.init_hash,
             tensors=[TensorEntry(name=name, shape=shape) for name, shape in layout.shapes.items()],
             tokens=state.work,
+            origin=self._replica.status.origin,
         )
         if request.exact:
             header.snapshot_id = snapshot.snapshot_id if snapshot else self._live_id + revision
@@ -168,7 +176,7 @@ class StateServer:
                 raise ProtocolError("malformed", "expected a request for a block of the state")
             async with self._encoding_lock:
                 payload = await asyncio.to_thread(self._encode, layout, state, index)
-            if snapshot is None and self._replica.revision != revision:
+            if snapshot is None and self._replica.status.revision != revision:
                 return  # The state has been replaced. The reader reconnects and checks the new header.
             await stream.send(Message(block_header=BlockHeader(round=state.round)), IDLE_TIMEOUT_S)
             for at in range(0, len(payload), FRAGMENT_BYTES):
@@ -212,14 +220,14 @@ class StateServer:
                 snapshot = self.snapshot
             elif not is_reusable:
                 return None
-            if snapshot is None or snapshot.revision != self._replica.revision:
+            if snapshot is None or snapshot.revision != self._replica.status.revision:
                 return None
             snapshot.readers += 1
             return snapshot
 
     def _take_snapshot(self, layout: BlockLayout) -> None:
         """Copy the model block by block, which takes seconds instead of the minutes of a download."""
-        revision = self._replica.revision
+        revision = self._replica.status.revision
         live = self._replica.state
         with files.scratch_folder(str(self._folder)) as folder:
             file = StateFile(folder / "snapshot", layout)

@@ -4,7 +4,7 @@ This module carries out the decisions made by `peer.statesync.replacement` in th
 
     records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
 
-`peer.statesync.fetcher` performs the download, and `peer.statesync.state_manager` the last three steps.
+`peer.statesync.fetcher` performs the download, and `peer.statesync.replacer` the last three steps.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from peer.optim.outer import reset_to_anchor
 from peer.replica.round_clock import STALL_S
 from peer.statesync.donors import rank_donors
 from peer.statesync.fetcher import Candidate, StateFetcher
-from peer.statesync.replacement import Decision, RecoveryPolicy
-from peer.statesync.state_manager import StateManager
+from peer.statesync.replacement import Decision, RecoveryPolicy, find_final_holders
+from peer.statesync.replacer import StateReplacer
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import runtime
@@ -64,30 +64,30 @@ class StateSync:
     """Obtains the initial training state and later replaces it according to the rules in `peer.statesync.replacement`.
 
     Args:
-        suspend_exchanges: Function that returns a context manager for suspending exchanges. Exchanges are suspended
+        suspend_exchanges: Function that returns a context replacer for suspending exchanges. Exchanges are suspended
             while the state is being replaced, because open exchanges refer to the old weights.
 
     Attributes:
-        final_revision: The value of `Replica.revision` after the model of a finished run was adopted, or None.
+        is_busy: Whether `poll` is downloading or measuring a state.
     """
 
     def __init__(
         self,
         members: MemberList,
-        manager: StateManager,
+        replacer: StateReplacer,
         home: Home,
         events: EventLog,
         suspend_exchanges: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
-        self._members, self._manager, self._home, self._events = members, manager, home, events
-        self._replica, self._run, self._suspend_exchanges = manager.replica, manager.replica.run, suspend_exchanges
-        self.fetcher = StateFetcher(members, manager, home, events)
-        self.final_revision: int | None = None
+        self._members, self._replacer, self._home, self._events = members, replacer, home, events
+        self._replica, self._run, self._suspend_exchanges = replacer.replica, replacer.replica.run, suspend_exchanges
+        self.fetcher = StateFetcher(members, replacer, home, events)
+        self.is_busy = False
         self._recovery = RecoveryPolicy()
         self._generation = 0
         self._pause_s = FIRST_PAUSE_S
         self._next_s = self._download_s = 0.0
-        self._has_seen_end = False
+        self._end_stage = 0  # 1 once most other peers have completed the run, and 2 once their model is final
         # Time until which donors are ignored unless they are most of the swarm.
         self._minority_s = 0.0
         # Use a separate generator so that the training script's global random state is not affected.
@@ -108,13 +108,13 @@ class StateSync:
         if loaded is not None:
             for warning in loaded.warnings:
                 logger.warning(warning)
-            resumed, checkpoints = self._checked_state(loaded), self._manager.checkpoints
+            resumed, checkpoints = self._checked_state(loaded), self._replacer.checkpoints
             await self._replica.queue.run(lambda _: self._replica.load_state(resumed))
-            self._manager.validator.monitor = ValidationMonitor(
+            self._replacer.validator.monitor = ValidationMonitor(
                 checkpoints.best if checkpoints else None, resumed.validation
             )
             age = duration(loaded.age_s)
-            logger.info("resuming at round %d from a checkpoint that is %s old", self._replica.clock.round, age)
+            logger.info("resuming at round %d from a checkpoint that is %s old", self._replica.status.round, age)
             best = checkpoint.clearly_better(self._home.path, self._run.run_id, resumed.validation)
             if name is None and best is not None and best.time > loaded.time:
                 logger.warning(
@@ -122,7 +122,7 @@ class StateSync:
                     "state; to continue from them, restart with --checkpoint best"
                 )
         if name is not None:
-            state = await asyncio.to_thread(self._read_checkpoint, name, self._manager.view().generation)
+            state = await asyncio.to_thread(self._read_checkpoint, name, self._replacer.view().generation)
             await self._restore(state, "checkpoint", "requested", f"--checkpoint {name} was given")
         return loaded is not None or name is not None
 
@@ -178,16 +178,16 @@ class StateSync:
         if mismatch := describe_mismatch(*layouts):
             raise ConfigError(f"checkpoint '{loaded.path}' is from another model: {mismatch}; use another home folder")
         state, age_s = loaded.state, max(0.0, loaded.time - loaded.state.started_s)
-        round = min(state.round, self._replica.clock.limits.max_round(age_s))
+        round = min(state.round, self._replica.limits.max_round(age_s))
         if round < state.round:
             message = "checkpoint '%s' is labeled round %d, which is implausible after %s of training; using round %d"
             logger.warning(message, loaded.path, state.round, duration(age_s), round)
-        return replace(state, round=round, started_s=min(state.started_s, self._replica.clock.unix_time() - age_s))
+        return replace(state, round=round, started_s=min(state.started_s, runtime.time() - age_s))
 
     async def _restore(self, state: State, source: str, reason: str, why: str) -> None:
         """Resume training from a state that is stored locally."""
         with self._suspend_exchanges():
-            await self._replica.queue.run(lambda _: self._manager.replace_state(state))
+            await self._replica.queue.run(lambda _: self._replacer.replace_state(state))
         detail = f"continuing from the {source} of round {state.round}: {why}"
         self._events.write(StateDecision(state.round, source, True, reason, detail))
 
@@ -197,7 +197,7 @@ class StateSync:
         The local rollback checkpoint is used if it is available. Otherwise, a search for a donor is started.
         """
         order = self._members.amendment.rollback
-        if order is None or order.generation <= max(self._generation, self._replica.state.generation):
+        if order is None or order.generation <= max(self._generation, self._replica.status.generation):
             return
         self._pause_s, self._next_s = FIRST_PAUSE_S, 0.0
         logger.info("the organizer has rolled the run back to round %d", order.round)
@@ -214,15 +214,10 @@ class StateSync:
     # ------------------------------------------------------------------ other peers
 
     @property
-    def has_finished(self) -> bool:
-        """Whether this peer has completed all rounds and no rollback is pending."""
-        return self._replica.clock.run_is_over and not self._manager.view().needs_state
-
-    @property
     def has_missed_end(self) -> bool:
         """Whether most other peers have completed the run, but this peer has not."""
         live = self._members.live
-        return 2 * sum(map(self._is_at_end, live)) > len(live) and not self._replica.clock.run_is_over
+        return 2 * sum(map(self._is_at_end, live)) > len(live) and not self._replica.status.is_run_over
 
     def _is_at_end(self, member: Member) -> bool:
         return self._run.is_over(self._members.amendment, member.round, member.summary.tokens)
@@ -251,17 +246,17 @@ class StateSync:
         for _ in range(MAX_DONORS + 2):  # The first download may be a mixture.
             if (candidate := await self._wait_for_donor()) is None:
                 break
-            decision = await self._consider(candidate)
+            decision = await self._consider(candidate, is_returning=True)
             if decision.action == "replace":
                 return True
-            if not (self._manager.view().needs_state or decision.reason == "mixed"):
+            if not (self._replacer.view().needs_state or decision.reason == "mixed"):
                 break
         return False
 
     async def _wait_for_donor(self) -> Candidate | None:
         """Download a state before training. A peer that has no trained weights waits for busy donors."""
         pause_s, began_s = FIRST_PAUSE_S, runtime.monotonic()
-        while (candidate := await self.fetch(is_waiting=True)) is None and self._manager.view().needs_state:
+        while (candidate := await self.fetch(is_waiting=True)) is None and self._replacer.view().needs_state:
             if runtime.monotonic() - began_s >= min(BUSY_S * self.fetcher.busy_donors, MAX_BUSY_S):
                 break
             logger.info("all %d donors are serving other peers; retrying shortly", self.fetcher.busy_donors)
@@ -281,29 +276,37 @@ class StateSync:
         if len(live := self._members.live) > 1 and all(each.peer_id in mismatches for each in live):
             raise ConfigError(f"{mismatches[live[0].peer_id]}; build the same model as the other peers")
 
-    async def poll(self) -> None:
-        """Look for a better state during training.
+    async def poll(self) -> bool:
+        """Look for a better state during training, and return whether the state has been replaced.
 
         States and summaries are requested only if the other peers' records suggest that a donor is available.
         """
+        revision = self._replica.status.revision
         await self._follow_rollback()
-        if self.has_missed_end and not self._has_seen_end:  # The last download cannot wait for the time budget.
-            self._has_seen_end = True
+        live = self._extrapolate_members()
+        view = self._replacer.view(live)
+        stage = 2 if find_final_holders(view) else int(self.has_missed_end)
+        if stage > self._end_stage:  # The last downloads cannot wait for the time budget.
             self._pause_s = FIRST_PAUSE_S
             self._next_s = 0.0
-        own, live = self._replica.summary, self._extrapolate_members()
+        self._end_stage = stage
         # If two models have different initial weights, up-to-date summaries are needed to determine which model is
         # ahead.
-        if not (self._choose_donors(live) or any(have_different_inits(own, each.summary) for each in live)):
+        if not (self._choose_donors(live) or any(have_different_inits(view.own, each.summary) for each in live)):
             self._pause_s = FIRST_PAUSE_S
             if live:
                 self.fetcher.can_mix = True
                 await self.fetcher.delete()
         elif runtime.monotonic() >= self._next_s:
-            if (candidate := await self.fetch()) is not None:
-                await self._consider(candidate)
+            try:
+                self.is_busy = True
+                if (candidate := await self.fetch()) is not None:
+                    await self._consider(candidate)
+            finally:
+                self.is_busy = False
             self._next_s = max(self._next_s, runtime.monotonic() + self._pause_s * self._random.uniform(1.0, 1.5))
             self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
+        return self._replica.status.revision != revision
 
     async def fetch(self, is_waiting: bool = False) -> Candidate | None:
         """Download a state from the best available donors, resuming a partial download if possible.
@@ -322,17 +325,17 @@ class StateSync:
         """
         self.fetcher.busy_donors = 0
         await self._members.refresh()
-        members = await self._update_summaries(self._choose_donors(self._extrapolate_members()))
-        count, began_s = len(self._find_donors(members)), runtime.monotonic()
-        is_minority = 2 * count <= len(members) and not self._manager.view().needs_state
+        members = await self._update_summaries(self._choose_donors(self._extrapolate_members(), is_waiting))
+        count, began_s = len(self._find_donors(members, is_waiting)), runtime.monotonic()
+        is_minority = 2 * count <= len(members) and not self._replacer.view().needs_state
         if is_minority and (is_waiting or began_s < self._minority_s):
             return None
-        if not (donors := self._choose_donors(members)):
+        if not (donors := self._choose_donors(members, is_waiting)):
             return None
         try:
             candidate = await self.fetcher.fetch(donors)
         except ConfigError as error:
-            if is_waiting and self._replica.weights_status != "trained":
+            if is_waiting and self._replica.status.weights != "trained":
                 raise
             self._events.write(Skip(None, "failed", "state-sync", str(error)))
             await self.fetcher.delete()  # This peer's own checkpoints are more important.
@@ -345,8 +348,8 @@ class StateSync:
                 self._next_s = runtime.monotonic() + candidate.seconds * (1 / DOWNLOAD_SHARE - 1)
         return candidate
 
-    def _find_donors(self, members: list[Member]) -> dict[str, int]:
-        return self._manager.find_donors(members, self._download_s / DOWNLOAD_SHARE)
+    def _find_donors(self, members: list[Member], is_returning: bool) -> dict[str, int]:
+        return self._replacer.find_donors(members, self._download_s / DOWNLOAD_SHARE, is_returning)
 
     def _extrapolate_members(self) -> list[Member]:
         """Return the live members, with their round numbers extrapolated to the current time.
@@ -368,15 +371,15 @@ class StateSync:
         If the member is not training or the run's rounds have no fixed duration, `start` is returned unchanged.
         """
         round_s = member.claims.tokens_per_s and self._run.round_seconds
-        return max(start, min(start + round(seconds / round_s), self._replica.clock.rounds)) if round_s else start
+        return max(start, min(start + round(seconds / round_s), self._replica.status.rounds)) if round_s else start
 
-    def _choose_donors(self, members: list[Member]) -> list[Member]:
+    def _choose_donors(self, members: list[Member], is_returning: bool = False) -> list[Member]:
         """Return the donors in order of preference.
 
         If a download is incomplete, its donor is listed first. Donors whose records are stale or whose states were
         previously rejected are listed last.
         """
-        rejections = self._find_donors(members)
+        rejections = self._find_donors(members, is_returning)
         begun = self.fetcher.donor
         now_s = self._members.now()
 
@@ -399,7 +402,7 @@ class StateSync:
         began_s = runtime.monotonic()
         answers = await self._request_summaries(members[:MAX_DONORS])
         # If the requests took a long time, the earliest responses are outdated and must be requested again.
-        if runtime.monotonic() - began_s > max(1.0, self._replica.clock.round_s):
+        if runtime.monotonic() - began_s > max(1.0, self._replica.status.round_s):
             answers = await self._request_summaries(answers)
         return answers + members[MAX_DONORS:]
 
@@ -418,19 +421,19 @@ class StateSync:
 
     # ------------------------------------------------------------------ measuring and replacing
 
-    async def _consider(self, candidate: Candidate) -> Decision:
+    async def _consider(self, candidate: Candidate, is_returning: bool = False) -> Decision:
         """Validate a downloaded state, apply the replacement rule, and delete the download unless it is still used."""
         donor, replica = candidate.donor.peer_id, self._replica
         await self._members.refresh()
-        view = self._manager.view([candidate.donor, *await self._update_summaries([candidate.donor])])
+        view = self._replacer.view([candidate.donor, *await self._update_summaries([candidate.donor])], is_returning)
         viewed_s = replica.clock.now()
-        max_wait_s = 2 * replica.clock.step_s + max(STALL_S, self._run.exchange.max_lag * replica.clock.round_s)
+        max_wait_s = 2 * replica.status.step_s + max(STALL_S, self._run.exchange.max_lag * replica.status.round_s)
 
         def consider(cancelled: Callable[[], bool]) -> Decision:
             # If the training loop has paused since the download, the state keeps its round and is replaced again.
             began_s = replica.clock.now()
             since_s = viewed_s if began_s - viewed_s <= max_wait_s else began_s
-            decision = self._manager.consider(candidate.state, donor, view, cancelled, candidate.helpers)
+            decision = self._replacer.consider(candidate.state, donor, view, cancelled, candidate.helpers)
             # On a slow device, the swarm may complete further rounds while this peer evaluates and saves the models.
             round = self._round_after(decision.round, replica.clock.now() - since_s, candidate.donor)
             if decision.action != "keep" and round > decision.round:
@@ -443,8 +446,6 @@ class StateSync:
             others = f" and {counted(len(candidate.helpers), 'other')}" if candidate.helpers else ""
             detail = f"{outcome} the weights of peer {donor[:8]}{others}: {decision.detail}"
             is_replaced = decision.action == "replace"
-            if is_replaced and self._is_at_end(candidate.donor):
-                self.final_revision = replica.revision
             self._events.write(StateDecision(replica.clock.round, donor, is_replaced, decision.reason, detail))
             return decision
 

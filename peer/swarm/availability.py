@@ -16,7 +16,7 @@ from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.config import SwarmConfig
 from peer.swarm.hours import DAY_MINUTES, clock
-from peer.system import gpu_usage
+from peer.system import gpu_usage, runtime
 from peer.units import exact_size
 
 BUSY_CHECKS = 3
@@ -26,17 +26,37 @@ Brief bursts of GPU activity are therefore ignored.
 """
 
 IDLE_S = 30.0
+SAVE_S = 10.0
 
 
 class Availability:
-    """The user's availability rules for one peer, checked about once per second.
+    """The user's availability rules for one peer, and the traffic that counts against its quota.
 
-    Assign a `GpuYieldPolicy` to `gpu` to pause training while another program uses the GPU.
+    Attributes:
+        gpu: The policy for yielding the GPU, or None if other programs are ignored.
     """
 
-    def __init__(self, config: SwarmConfig, home: Home, traffic: MonthlyTraffic) -> None:
-        self._config, self._home, self._traffic = config, home, traffic
+    def __init__(self, config: SwarmConfig, home: Home) -> None:
+        self._config = config
+        self._home = home
+        self._traffic = MonthlyTraffic(home.traffic)
+        self._saved_s = runtime.monotonic()
         self.gpu: GpuYieldPolicy | None = None
+
+    def watch_gpu(self, device: str) -> None:
+        """Begin to yield the given device to other programs, if the user has asked for that."""
+        if self._config.yield_gpu and (gpu := gpu_usage.open_gpu(device)):
+            self.gpu = GpuYieldPolicy(gpu)
+
+    def count_traffic(self, size_bytes: int) -> bool:
+        """Add to this month's traffic, and return whether it is time to call `save_traffic`."""
+        self._traffic.add(size_bytes, runtime.local_time().date())
+        return runtime.monotonic() - self._saved_s >= SAVE_S
+
+    def save_traffic(self) -> None:
+        """Write the traffic count to the home."""
+        self._saved_s = runtime.monotonic()
+        self._traffic.flush()
 
     def check(self, now: datetime) -> Refusal | None:
         """Return a refusal if training is not allowed at `now` (timezone-aware local time), otherwise None."""

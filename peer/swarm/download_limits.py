@@ -11,14 +11,12 @@ from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Activity, Event, Pause
 from peer.net.limits import RateLimits
 from peer.storage.home import Home
-from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.availability import Availability
 from peer.swarm.config import SwarmConfig
 from peer.system import runtime
 from peer.system.progress import activity
 
 CHECK_S = 1.0
-FLUSH_S = 10.0
 
 logger = logging.getLogger(__name__)
 
@@ -33,9 +31,7 @@ class DownloadLimits:
         self._home = home
         # The swarm adds everything that passes `config.rate_limits` to the monthly traffic, so that one is not used.
         self._rate = RateLimits(max_download=config.max_download)
-        self._traffic = MonthlyTraffic(home.traffic)
-        self._availability = Availability(config, home, self._traffic)
-        self._flushed_s = runtime.monotonic()
+        self._availability = Availability(config, home)
 
     def wait(self) -> None:
         """Block until downloading is allowed."""
@@ -43,7 +39,7 @@ class DownloadLimits:
         while (refusal := self._check()) is not None:
             if refusal != reported:
                 reported = refusal
-                self._traffic.flush()
+                self.flush()
                 self._log(Pause(0, refusal.reason, refusal.detail))
                 logger.info("the download is suspended: %s", refusal.detail)
             with activity(""):
@@ -54,16 +50,14 @@ class DownloadLimits:
 
     def count(self, size_bytes: int) -> bool:
         """Record received bytes, block as needed to limit the rate, and return whether the download may continue."""
-        self._traffic.add(size_bytes, runtime.local_time().date())
-        if runtime.monotonic() - self._flushed_s >= FLUSH_S:
-            self._flushed_s = runtime.monotonic()
-            self._traffic.flush()
+        if self._availability.count_traffic(size_bytes):
+            self.flush()
         self._rate.throttle_download(size_bytes)
         return self._check() is None
 
     def flush(self) -> None:
         """Save the traffic count."""
-        self._traffic.flush()
+        self._availability.save_traffic()
 
     def _check(self) -> Refusal | None:
         return self._availability.check(runtime.local_time())

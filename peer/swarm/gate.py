@@ -1,17 +1,15 @@
-"""Suspends a peer's work on the event loop while the peer is unavailable, and ends it when the peer is stopped."""
+"""Suspends a peer's work on the event loop while the peer is unavailable."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
 
 from peer.errors import Refusal
-from peer.net.base import cancel_tasks
 from peer.system.progress import activity
-
-CHECK_S = 1.0
+from peer.system.tasks import Notifier, run_until
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -26,71 +24,43 @@ class Gate:
 
     Attributes:
         refusal: The result of the last check.
-        stopping: Event that is set once the peer is shutting down.
-        closed: Event that is set while the peer is shutting down or unavailable.
+        closed: Event that is set while the peer is unavailable.
     """
 
     def __init__(self, check: Callable[[], Refusal | None], on_wait: Callable[[Refusal | None], None]) -> None:
-        self._check, self._on_wait = check, on_wait
         self.refusal: Refusal | None = None
-        self.stopping, self.closed = asyncio.Event(), asyncio.Event()
+        self.closed = asyncio.Event()
+        self._check = check
+        self._on_wait = on_wait
+        self._changed = Notifier()
 
-    def stop(self) -> None:
-        """Mark the peer as shutting down, which closes the gate permanently."""
-        self.stopping.set()
-        self.closed.set()
-
-    def update(self) -> Refusal | None:
-        """Check whether the peer is available, and set or clear the `closed` event accordingly."""
+    def update(self) -> None:
+        """Check whether the peer is available, and open or close the gate accordingly."""
         self.refusal = self._check()
-        if self.refusal is not None:
-            self.closed.set()
-        elif not self.stopping.is_set():
+        if self.refusal is None:
             self.closed.clear()
-        return self.refusal
+        else:
+            self.closed.set()
+        self._changed.notify()
 
-    async def wait(self) -> bool:
-        """Wait until the peer is available.
-
-        Returns:
-            True once the peer is available, or False if the peer is stopped while waiting.
-        """
+    async def wait(self) -> None:
+        """Wait until the peer is available. Another task must keep calling `update`."""
+        self.update()
         reported: Refusal | None = None
-        while not self.stopping.is_set():
-            if (refusal := self.update()) is None:
-                if reported is not None:
-                    self._on_wait(None)
-                    logger.info("resuming")
-                return True
+        while (refusal := self.refusal) is not None:
             if refusal != reported:
                 reported = refusal
                 self._on_wait(refusal)
                 logger.info("training is suspended: %s", refusal.detail)
             with activity(""):
-                await asyncio.sleep(CHECK_S)
-        return False
+                await self._changed.wait()
+        if reported is not None:
+            self._on_wait(None)
+            logger.info("resuming")
 
-    async def run(self, work: Callable[[], Awaitable[T]]) -> T | None:
-        """Run `work`, restarting it after each pause.
-
-        Returns:
-            The result of `work`, or None if the peer is stopped first.
-        """
-        while await self.wait():
+    async def run(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Return the result of `work`, which must not be None. A pause cancels the work, and it is then repeated."""
+        while True:
+            await self.wait()
             if (result := await run_until(self.closed, work())) is not None:
                 return result
-        return None
-
-
-async def run_until(event: asyncio.Event, work: Awaitable[T]) -> T | None:
-    """Run `work` until it completes or `event` is set.
-
-    Returns:
-        The result of `work`, or None if it was cancelled because the event was set first.
-    """
-    task, interrupted = asyncio.ensure_future(work), asyncio.create_task(event.wait())
-    try:
-        await asyncio.wait({task, interrupted}, return_when=asyncio.FIRST_COMPLETED)
-        return task.result() if task.done() else None
-    finally:
-        await cancel_tasks((interrupted, task))

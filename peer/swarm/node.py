@@ -1,57 +1,70 @@
-"""Takes a peer through the phases of `peer.swarm.life_cycle` on the swarm's event loop.
+"""The life of a peer, as one coroutine on the swarm's event loop.
 
-The node never changes the model itself. It posts jobs to the replica's queue, and the training thread runs them in
-`Node.wait_for_turn`. Outside of the active phase, `Node.wait_for_turn` also blocks the training thread.
+    connect ─► join ─► train ─► finish ─► serve ─► leave
+                         ▲                           │
+                         └───────── resume ◄─────────┘   after a pause, or to replace non-finite weights
 
-A node shuts down in this order:
+Each phase owns its tasks, and the failure of any task fails the peer. Stopping a peer cancels the coroutine, which
+leaves the swarm and saves a checkpoint on its way out. Every way out ends with a `Stop` event that has a verdict.
 
-    1. LEAVING    stop the tasks of the active period, save a checkpoint and withdraw the record (see `ActivePeriod`)
-    2. STOPPING   cancel the background tasks, and close the network
-    3. `close`    run the remaining jobs, wait for the checkpoint writer, and log the `stop` event
+The node never changes the model itself. It sends commands to the replica's queue, and the training thread runs them
+between two steps. That thread blocks in `Node.wait_for_turn` whenever the node has not released the replica.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import threading
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 
-from peer.core.amendment import MAX_ROUNDS
-from peer.core.state import State
+import torch
+
+from peer import __version__
+from peer.core.amendment import MAX_ROUNDS, Amendment
+from peer.core.state import all_finite
 from peer.errors import ConfigError, PeerError, Refusal
 from peer.membership.amendment_store import AmendmentStore
+from peer.membership.duplicates import watch_for_duplicates
 from peer.membership.member_list import MemberList
+from peer.membership.organizer import is_organizer
+from peer.membership.shards import choose_shard, resolve_conflict
 from peer.monitoring.event_log import EventLog
-from peer.monitoring.events import Activity, Pause, Resume, Stop, TaskInfo
-from peer.net.base import IncomingStream, Network, cancel_tasks, wait_for_event
+from peer.monitoring.events import Alarm, Amended, Pause, Resume, Start, Stop, TaskInfo
+from peer.net.addresses import location_of
+from peer.net.base import Network
 from peer.net.join_link import JoinLink
-from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S
+from peer.optim.outer import reset_to_anchor
 from peer.replica.validator import Validator
 from peer.run import Run
-from peer.statesync.run_config import RunConfigServer
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from peer.storage.traffic import MonthlyTraffic
-from peer.swarm.active_period import ActivePeriod
-from peer.swarm.activity import ActivityReporter
-from peer.swarm.availability import Availability, GpuYieldPolicy
+from peer.swarm.availability import Availability
 from peer.swarm.components import Components
 from peer.swarm.config import SwarmConfig
-from peer.swarm.context import NodeContext
-from peer.swarm.final_averaging import recall_verdict
-from peer.swarm.gate import Gate, run_until
-from peer.swarm.joining import find_final_round, join_swarm, start_event
-from peer.swarm.life_cycle import LifeCycle, Phase, Trigger
-from peer.swarm.watchdog import Watchdog
-from peer.system import gpu_usage, runtime
+from peer.swarm.gate import Gate
+from peer.swarm.health import HealthMonitor, Phase
+from peer.swarm.request_server import RequestServer
+from peer.swarm.verdict import Outcome, Verdict
+from peer.system import runtime
+from peer.system.cpu import release_freed_memory
 from peer.system.progress import activity
+from peer.system.tasks import Notifier, background, run_to_completion, run_until
+from peer.units import counted
 
-POLL_S = 0.02
+TICK_S = 1.0
+"""Interval at which the node checks what sends no notification, such as the time of day and the files in its home."""
 
-MIN_SCHEDULED_SHARE = 0.8
-"""A loop that ends before this fraction of a run with a learning rate schedule causes a warning."""
+BOOTSTRAP_TIMEOUT_S = 30.0
+"""Time after which a new peer that reaches no bootstrap node starts to train alone."""
+
+MAX_SHARD_CHANGES = 4
+"""Limit between two pauses. A change restarts reading, so false claims could make this peer repeat its data."""
 
 logger = logging.getLogger(__name__)
 
@@ -60,370 +73,555 @@ class Node:
     """Connects a replica to the other peers of its run. A node must be created on the swarm's event loop.
 
     Attributes:
-        context: The parts of the node that do not need a replica.
+        phase: What the node is doing.
         components: The result of `attach`, or None until an optimizer has been created.
-        pause_hooks: Functions that are called on the event loop whenever the active phase ends.
-        end: The `Stop` event that records why the peer left, or None if the peer is still running. After a failure,
-            this attribute is not set until `close` is called.
+        pause_hooks: Functions that are called on the event loop whenever the peer pauses or leaves.
+        stopping: Event that is set once the peer has begun to leave for good.
+        end: The `Stop` event that records why the peer left, or None if the peer is still running.
     """
 
     def __init__(
         self, run: Run, home: Home, config: SwarmConfig, network: Network, events: EventLog, info: TaskInfo
     ) -> None:
-        members = MemberList(network, run, AmendmentStore(run, home.amendment(run.run_id)), home.swarm)
-        traffic = MonthlyTraffic(home.traffic)
-        self._availability = Availability(config, home, traffic)
-        self._gate = Gate(self._check_available, self._report_gate)
-        self.context = NodeContext(
-            run=run,
-            home=home,
-            config=config,
-            info=info,
-            events=events,
-            members=members,
-            run_config=RunConfigServer(run),
-            gate=self._gate,
-            loop=asyncio.get_running_loop(),
-        )
+        self.run = run
+        self.home = home
+        self.config = config
+        self.events = events
+        self.info = info
+        self.members = MemberList(network, run, AmendmentStore(run, home.amendment(run.run_id)), home.swarm)
+        self.phase = Phase.PAUSED
         self.components: Components | None = None
         self.pause_hooks: list[Callable[[], None]] = []
+        self.stopping = asyncio.Event()
         self.end: Stop | None = None
-        self._life = LifeCycle()
+        self._availability = Availability(config, home)
+        self._gate = Gate(self._check_available, self._report_pause)
+        self._health = HealthMonitor(self.members, events)
+        self._requests = RequestServer(run, self.members, events, self._check_active)
+        self._changed = Notifier()  # The member list or the replica's status has changed.
+        self._amendment = Amendment()
         self._last_round = MAX_ROUNDS
+        self._start: Start | None = None
+        self._is_saved = True
+        self._loop = asyncio.get_running_loop()
         self._loop_thread = runtime.current().thread_id()
-        self._opened = asyncio.Event()
-        self._attached = asyncio.Event()
-        # This is not a phase, because `close` must rule out further steps at once, without waiting for the event loop.
-        self._closing = threading.Event()
-        self._reporter = ActivityReporter(self.context, self._life, lambda: self.components)
-        self._background_tasks: list[asyncio.Task[None]] = []
-        self._spawn(Watchdog(self.context, self._life, traffic).run())
-        self._spawn(self._reporter.run())
+        self._attaching = threading.Lock()
+        self._is_closing = False
+        self._connected: Future[None] = Future()
+        self._stopped: Future[None] = Future()
         self._main = asyncio.create_task(self._run())
 
-    @property
-    def phase(self) -> Phase:
-        """The current phase of the life cycle."""
-        return self._life.phase
+    # ------------------------------------------------------------------ the life cycle, on the event loop
 
-    @property
-    def is_run_over(self) -> bool:
-        """Whether the end of the run has caused the peer to leave the swarm or prevented it from joining."""
-        return self._life.cause is Trigger.RUN_OVER
+    async def _run(self) -> None:
+        try:
+            try:
+                async with background(self._watch()):
+                    is_finished = await run_until(self.stopping, self._live())
+                if not self._is_saved:  # Space may have been freed during a pause.
+                    await self._save()
+            finally:
+                self.stopping.set()
+                await self.members.network.close()
+            self.end = self._describe_end(bool(is_finished))
+            self._stopped.set_result(None)
+        except BaseException as error:  # noqa: BLE001  the training thread receives it
+            self._stopped.set_exception(error)
+        if not self._connected.done():
+            self._connected.set_result(None)
+        self._changed.notify()
+        if self.components is not None:
+            self.components.replica.queue.wake()
+
+    async def _live(self) -> bool:
+        """Pass through all phases, and return True. The caller cancels this coroutine to stop the peer."""
+        await self._gate.wait()
+        await self._connect()
+        await self._changed.wait_for(lambda: self.components)  # The script has been loading the model.
+        await self.members.refresh_amendment()
+        self._apply_amendment()
+        async with background(self._follow_amendments()):
+            how = await self._join()
+            if self._parts.ending.verdict.is_one_model and not self.config.serve:
+                return True
+            self._announce_start(how)
+            async with background(self._watch_for_duplicates()):
+                while not await self._take_part():
+                    await self._resume()
+        return True
+
+    async def _connect(self) -> None:
+        self._enter(Phase.STARTING)
+        with activity("starting the network"):
+            await self.members.network.start(self._requests.serve)
+        self._connected.set_result(None)
+
+    async def _join(self) -> str:
+        """Load the state from a checkpoint or from other peers, and return its source (see `events.Start.how`).
+
+        Raises:
+            ConfigError: If no usable state is found, or if the model does not match the checkpoint or the other peers.
+        """
+        replica = self._parts.replica
+        with activity("joining the swarm"):
+            if checkpoint.newest(self.home.path) is None:
+                await self._reach_bootstrap()
+            is_resumed = await self._parts.sync.load_checkpoint(self.config.checkpoint)
+            await self._parts.ending.restore()
+            self.members.listeners += [self._parts.ending.observe_members, self._changed.notify]
+            await self.members.refresh()
+            self.members.warn_of_other_versions()
+            has_caught_up = await self._gate.run(partial(self._catch_up, is_resumed))
+            if self.config.link and not is_resumed and not has_caught_up:
+                self._parts.sync.check_same_model()
+        if not is_resumed:
+            shard = choose_shard(self.members.peer_id, self.run.shards, {each.shard for each in self.members.live})
+            await replica.queue.run(lambda _: replica.set_shard(shard))
+        if self.config.rounds:
+            self._last_round = replica.status.round + self.config.rounds
+        if has_caught_up and replica.status.is_final:
+            await self._save()
+        if has_caught_up or is_resumed:
+            return "caught-up" if has_caught_up else "resumed"
+        return "fresh" if self.members.live else "fresh-alone"
+
+    async def _catch_up(self, is_trained: bool = True) -> bool:
+        """Get the best state that is available before training, and return whether it came from another peer."""
+        replica = self._parts.replica
+        sync = self._parts.sync
+        if is_trained and not await replica.queue.run(lambda _: replica.check_finite()):
+            await sync.recover()
+        if replica.status.weights == "missing":
+            await sync.download_initial_weights()
+        elif self._parts.ending.is_settled or not await sync.catch_up():
+            return False
+        await self._parts.ending.recognize_final_model()
+        return True
+
+    async def _take_part(self) -> bool:
+        """Be a member of the swarm until the peer has finished or has to pause, and return whether it has finished."""
+        parts = self._parts
+        membership = self.members.run(self._find_position, lambda: parts.averager.claims)
+        try:
+            async with background(membership, parts.averager.run(), parts.state_server.run(), self._follow_swarm()):
+                try:
+                    return bool(await run_until(self._gate.closed, self._train_and_finish()))
+                finally:
+                    self._enter(Phase.LEAVING)
+                    for hook in self.pause_hooks:
+                        hook()
+        finally:
+            await run_to_completion(self._leave())
+
+    async def _train_and_finish(self) -> bool:
+        """Return True once this peer has nothing left to do, or False if its weights have become non-finite."""
+        replica = self._parts.replica
+        while True:
+            await self._train()
+            if replica.status.weights == "missing":
+                return False
+            if not replica.status.is_done:  # The peer was asked to train only some of the rounds.
+                return True
+            await self._finish()
+            if replica.status.is_final and self.config.serve and not replica.status.has_loop_ended:
+                await self._serve()
+            if replica.status.is_final:
+                return True
+
+    async def _train(self) -> None:
+        """Let the training thread take steps for as long as there are any to take."""
+        replica = self._parts.replica
+
+        def is_over() -> bool:
+            return not replica.status.can_train(self._last_round)
+
+        if is_over():
+            return
+        await self._wait_for_peers()
+        self._enter(Phase.TRAINING)
+        self._parts.ending.record_absence()
+        replica.queue.send("turn", partial(replica.release, self._last_round))
+        try:
+            await self._changed.wait_for(is_over)
+        finally:
+            replica.queue.send("turn", replica.hold)
+
+    async def _finish(self) -> None:
+        """Run the final averaging, and then check whether the organizer has extended the run or rolled it back."""
+        parts = self._parts
+
+        def validate(cancelled: Callable[[], bool]) -> None:
+            if parts.replica.status.is_final and parts.validator.validate(cancelled=cancelled):
+                parts.checkpoints.keep_if_best(parts.replica.state, force=True)
+
+        self._enter(Phase.FINISHING)
+        await parts.ending.run()
+        await self.members.refresh_amendment()
+        self._apply_amendment()
+        await parts.replica.queue.run(validate)
+
+    async def _serve(self) -> None:
+        """Serve the final model until the run is extended or rolled back."""
+        self._enter(Phase.SERVING)
+        logger.info("the run has finished; serving its model to other peers (press Ctrl-C to stop)")
+        await self._save()
+        with activity(""):
+            await self._changed.wait_for(lambda: not self._parts.replica.status.is_final)
+
+    async def _leave(self) -> None:
+        await asyncio.gather(self._save(), self.members.withdraw(self._parts.replica.summary))
+
+    async def _resume(self) -> None:
+        """Replace non-finite weights, wait until the peer is available again, and catch up with the swarm."""
+        if self._parts.replica.status.weights == "missing":
+            self._enter(Phase.SYNCING)
+            await self._parts.sync.recover()
+        if self._gate.closed.is_set():
+            began_s = runtime.monotonic()
+            await self._gate.run(self._catch_up)
+            self.events.write(Resume(self._round, runtime.monotonic() - began_s))
+
+    # ------------------------------------------------------------------ waits and background tasks
+
+    async def _reach_bootstrap(self) -> None:
+        network = self.members.network
+        if network.is_isolated:
+            for failure in network.bootstrap_failures:
+                logger.warning(failure.detail)
+            logger.info("No bootstrap node is reachable; retrying for %.0f s", BOOTSTRAP_TIMEOUT_S)
+            await self._changed.wait_for(lambda: not network.is_isolated, BOOTSTRAP_TIMEOUT_S)
+
+    async def _wait_for_peers(self) -> None:
+        """Wait until the number of peers that the run requires has joined, or another peer has begun to train."""
+        if not self._count_missing_peers():
+            return
+        self._enter(Phase.WAITING)
+        while missing := self._count_missing_peers():
+            detail = f"waiting for {counted(missing, 'more peer')}; to start immediately, restart with --peers 1"
+            self.events.write(Alarm("waiting", True, detail))
+            with activity(detail):
+                while self._count_missing_peers() == missing:
+                    await self._changed.wait()
+                    await self.members.refresh()
+        self.events.write(Alarm("waiting", False, "training begins"))
+
+    async def _watch(self) -> None:
+        """Check the home, the user's limits and the peer's health.
+
+        Raises:
+            ConfigError: If the home has been removed or moved.
+        """
+        counted_bytes = 0
+        try:
+            while True:
+                await asyncio.sleep(TICK_S)
+                if self.home.lost:
+                    raise self.home.removed()
+                self.home.renew_lock()
+                new_bytes = self.members.network.transferred_bytes - counted_bytes
+                counted_bytes += new_bytes
+                if self._availability.count_traffic(new_bytes):
+                    await asyncio.to_thread(self._availability.save_traffic)
+                self._gate.update()
+                self._health.check(self.phase, self.components, TICK_S)
+                if self.phase in (Phase.STARTING, Phase.WAITING):  # The network does not announce new connections.
+                    self._changed.notify()
+        finally:
+            self._availability.save_traffic()
+
+    async def _follow_amendments(self) -> None:
+        await self.members.amendments.follow(self.members.network, lambda: self.members.live, self._apply_amendment)
+
+    async def _watch_for_duplicates(self) -> None:
+        if is_organizer(self.home, self.run) and not self.run.closed:
+            await watch_for_duplicates(self.members, self.run.definition_id)
+
+    async def _follow_swarm(self) -> None:
+        """After each change, resolve conflicts over data shards and check whether other peers have a better state."""
+        parts = self._parts
+        queue = parts.replica.queue
+        shard_changes = 0
+        while True:
+            turns = queue.turns
+            await self._changed.wait()
+            await asyncio.sleep(TICK_S)  # Rounds may be much shorter.
+            if shard_changes < MAX_SHARD_CHANGES and (shard := self._find_better_shard()) is not None:
+                shard_changes += 1
+                queue.send("shard", partial(parts.replica.set_shard, shard))
+            # A state that is downloaded during a pause of the training loop would be outdated before it could be
+            # loaded. The final model is the exception, and its donors are about to leave.
+            is_responsive = queue.is_idle or queue.turns != turns
+            if (
+                (is_responsive or parts.sync.has_missed_end)
+                and not self._parts.ending.is_settled
+                and await parts.sync.poll()
+            ):
+                parts.averager.retry_partners()
+
+    # ------------------------------------------------------------------ blocking calls from outside the event loop
 
     @property
     def has_left(self) -> bool:
         """Whether the peer has left the swarm. Once it has left, further training steps are ignored."""
-        return self._closing.is_set() or self._main.done()
+        return self._is_closing or self._stopped.done()
 
     @property
-    def has_trained(self) -> bool:
-        """Whether this process has taken a step."""
-        return self.components is not None and self.components.replica.clock.step_s > 0
+    def is_leaving(self) -> bool:
+        """Whether the peer is about to pause or stop, so that long jobs should be cancelled."""
+        return self.stopping.is_set() or self._gate.closed.is_set()
 
     @property
-    def is_one_model(self) -> bool:
-        """See `Swarm.is_one_model`."""
-        if self.components is not None and self.components.verdict is not None:
-            return self.components.verdict.is_one_model
-        return self.is_run_over
+    def verdict(self) -> Verdict:
+        """The verdict if the peer were to leave now."""
+        if self.components is None:
+            return Verdict(Outcome.UNFINISHED, "this peer left before training began")
+        return self.components.ending.verdict
 
-    def stop(self) -> None:
-        """Ask the peer to leave the swarm. This method can be called from any thread."""
-        self.context.call_soon(self._gate.stop)
+    @property
+    def link(self) -> JoinLink:
+        """The join link, which contains the addresses of this peer and its bootstrap node."""
+        bootstraps = (*self.config.bootstrap[:1], *self.members.network.bootstraps[:1])
+        return JoinLink.to(self.run.run_id, self.run.organizer, bootstraps)
 
-    # ------------------------------------------------------------------ blocking calls from outside the event loop
+    async def open(self) -> None:
+        """Wait until the peer is available or has stopped, so that the script does not load its model too early."""
+        await self._changed.wait_for(lambda: self.phase is not Phase.PAUSED or self._stopped.done())
 
-    def attach(self, validator: Validator, capture: Callable[[], State]) -> Components:
-        """Build the components for a replica, and block until the replica's initial state is available.
+    def wait_for_link(self) -> JoinLink:
+        """Return the join link. If the network is about to start, block until this peer's address is known."""
+        if not self._connected.done():
+            self._check_thread()
+            runtime.wait(self._connected)
+        return self.link
 
-        Args:
-            validator: The validator that holds the replica to attach.
-            capture: Function that returns the complete state for a checkpoint.
+    def attach(self, validator: Validator) -> Components:
+        """Hand the node the replica that `validator` holds, and block until the replica has its initial state.
 
         Raises:
             ConfigError: If a replica is already attached.
         """
         if self.components is not None:
             raise ConfigError("this swarm already has an optimizer; create a new peer.Swarm for each optimizer")
-        context = self.context
-        replica = validator.replica
-        if context.config.yield_gpu and (gpu := gpu_usage.open_gpu(str(replica.device))):
-            self._availability.gpu = GpuYieldPolicy(gpu)
-        self.components = components = Components(context, validator, capture)
-        context.call_soon(self._attached.set)
-        self.wait_for_turn(components)
-        was_stopped_early = self._main.done() and not (self._closing.is_set() or replica.revision)
-        if was_stopped_early and (loaded := checkpoint.load(context.home.path, context.run.run_id)):
-            # Load the checkpoint, because the caller may export the model afterwards.
-            replica.load_state(loaded.state)
+        self._check_thread()
+        components = Components(validator, self.members, self.home, self.config, self.events)
+        replica = components.replica
+        replica.listeners.append(partial(self._call_soon, self._changed.notify))
+        self._availability.watch_gpu(str(replica.device))
+        with self._attaching:
+            if self._is_closing:
+                return components
+            self.components = components
+        self._call_soon(partial(self._requests.attach, components))
+        self._call_soon(self._changed.notify)
+        self.wait_for_turn()
+        was_stopped_early = self._stopped.done() and not (self._is_closing or replica.revision)
+        if was_stopped_early and (loaded := checkpoint.load(self.home.path, self.run.run_id)):
+            replica.load_state(loaded.state)  # The script may export the model.
         return components
 
-    def wait_for_turn(self, components: Components) -> None:
-        """Run the queued jobs, and block until this peer may train or has left the swarm.
+    def wait_for_turn(self) -> None:
+        """Run the node's commands until this peer may take a step or has left. Re-raises the node's exception."""
+        if not self._is_closing:
+            replica = self._parts.replica
+            replica.queue.serve_until(lambda: replica.may_step or self.has_left)
+        if self._stopped.done() and not self._is_closing:
+            self._stopped.result()
 
-        Any exception raised by the node is re-raised here.
-        """
-
-        def may_return() -> bool:
-            return self._may_train(components) or self.has_left
-
-        components.replica.queue.serve()
-        while not may_return():
-            self._wait_until(may_return)
-            components.replica.clock.begin_round()
-        if self._main.done() and not self._closing.is_set():
-            self._main.result()
-
-    def finish(self) -> None:
-        """End training, and block until the peer has taken part in the final averaging and left the swarm.
-
-        Any exception raised by the node is re-raised here.
-        """
+    def finish(self, timeout_s: float | None = None) -> None:
+        """End training, and block until the peer has left, which it does after `timeout_s` seconds at the latest."""
         if self.components is not None and not self.has_left:
-            clock = self.components.replica.clock
-            if clock.is_scheduled and clock.completed < MIN_SCHEDULED_SHARE:
-                logger.warning(
-                    f"the training loop has ended after {clock.completed:.1%} of the run and of its learning rate "
-                    "schedule, so the model may be poorly trained; loop until opt.finished, and set the length with "
-                    "Run(rounds=...) or Run(tokens=..., unit='steps')"
-                )
-            clock.has_loop_ended = True
-            self.wait_for_turn(self.components)
+            self._check_thread()
+            if timeout_s is not None:
+                self._call_soon(partial(self._loop.call_later, timeout_s, self.stopping.set))
+            self.components.replica.end_loop()
+            self.wait_for_turn()
 
-    def wait_for_link(self) -> JoinLink:
-        """Return the join link. If the network is about to start, block until this peer's address is known."""
-        self._wait_until(lambda: self.phase not in (Phase.WAITING, Phase.CONNECTING))
-        return self.context.link
+    def stop(self) -> None:
+        """Ask the peer to leave the swarm. This method can be called from any thread."""
+        self._call_soon(self.stopping.set)
 
     def close(self, error: BaseException | None) -> None:
         """Leave the swarm, save a checkpoint, and log the stop event.
 
-        If `error` is None, any exception raised by the node is re-raised here.
+        If `error` is None, the node's exception is re-raised here.
         """
-        self._closing.set()
+        with self._attaching:
+            self._is_closing = True
         self.stop()
-        try:
-            self._wait_until(self._main.done)
-            if (components := self.components) is not None:
-                with components.replica.queue.owner:  # Another thread may still be staging a checkpoint.
+        if (components := self.components) is not None:
+            queue = components.replica.queue
+            queue.wake()
+            try:
+                queue.serve_until(self._stopped.done)
+                with queue.owner:  # Another thread may still be staging a checkpoint.
                     # Drain the queue so that no job from a cancelled caller runs after the home directory is unlocked.
-                    components.replica.queue.serve()
+                    queue.serve()
                     components.checkpoints.flush()
-        finally:
-            if self.components is not None:
-                self.components.checkpoints.close()
-        if (failure := self._main.exception() or (error if isinstance(error, Exception) else None)) is not None:
-            self.end = Stop(self._round, "error", str(failure) if isinstance(failure, PeerError) else repr(failure))
+            finally:
+                components.checkpoints.close()
+        with suppress(Exception):
+            runtime.wait(self._stopped)
+        if (failure := self._stopped.exception() or (error if isinstance(error, Exception) else None)) is not None:
+            detail = str(failure) if isinstance(failure, PeerError) else repr(failure)
+            self.end = Stop(self._round, "error", detail, self._is_saved, self.verdict.outcome.value)
         assert self.end is not None
-        self.context.events.write(self.end)
+        self.events.write(self.end)
         if error is None:
-            self._main.result()
+            self._stopped.result()
 
-    def _wait_until(self, condition: Callable[[], bool]) -> None:
-        """Run queued jobs until `condition` returns True or the node stops running."""
-        while not (condition() or self._main.done()):
-            if runtime.current().thread_id() == self._loop_thread:
-                raise ConfigError("this would block the swarm's event loop; train in a thread, or use a plain `with`")
-            if self.components is not None:
-                self.components.replica.queue.serve()
-            self._reporter.record_poll()
-            runtime.sleep(POLL_S)
+    def _check_thread(self) -> None:
+        if runtime.current().thread_id() == self._loop_thread:
+            raise ConfigError("this would block the swarm's event loop; train in a thread, or use a plain `with`")
 
-    def _may_train(self, components: Components) -> bool:
-        replica = components.replica
-        has_rounds_left = not replica.clock.is_done and replica.clock.round < self._last_round
-        is_ready = replica.weights_status != "missing" and not (replica.is_final or components.awaited_peers)
-        return self.phase is Phase.ACTIVE and has_rounds_left and is_ready
+    def _call_soon(self, function: Callable[[], object]) -> None:
+        """Schedule a function on the event loop from any thread. Nothing happens if the loop has been closed."""
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(function)
 
-    # ------------------------------------------------------------------ the phases, on the event loop
+    # ------------------------------------------------------------------ the replica
 
-    async def open(self) -> None:
-        """Wait until the peer is available for training or has been stopped.
-
-        Waiting prevents the caller from loading the model before the peer is allowed to train.
-        """
-        await run_until(self._gate.stopping, self._opened.wait())
-
-    async def _run(self) -> None:
-        try:
-            end = await self._start_and_train()
-        except BaseException:
-            self._advance(Trigger.FAILURE)
-            raise
-        finally:
-            self._gate.stop()
-            await cancel_tasks(self._background_tasks)
-            try:
-                await self.context.network.close()
-            finally:
-                self._advance(Trigger.DONE)
-        for task in self._background_tasks:
-            if not task.cancelled():
-                task.result()
-        self.end = end
-
-    async def _start_and_train(self) -> Stop:
-        """Pass through the phases from WAITING to STOPPING, and return why the peer stops."""
-        # WAITING
-        if not await self._gate.wait():
-            return self._stop_early()
-        final_round = find_final_round(self.context)
-        self._advance(Trigger.DONE if final_round is None else Trigger.RUN_OVER)
-        self._reporter.report()
-        self._opened.set()
-        if final_round is not None:
-            return await self._restore_final_model(final_round)
-
-        # CONNECTING. The caller loads the model at the same time, since each can take several seconds.
-        if not await run_until(self._gate.stopping, self._connect()):
-            return self._stop_early()
-        self._advance(Trigger.DONE)
-
-        # LOADING
-        if (components := await self._wait_for_components()) is None:
-            return self._stop_early()
-        self._advance(Trigger.DONE)
-
-        # JOINING
-        with activity("joining the swarm"):
-            how = await join_swarm(components, self._spawn)
-        if how is None:
-            return self._stop_early()
-        if how == "over":
-            await recall_verdict(components)
-            self._advance(Trigger.RUN_OVER)
-            return _already_finished(components.replica.clock.expected_rounds)
-        if self.context.config.rounds:
-            self._last_round = self._round + self.context.config.rounds
-        self.context.events.write(start_event(components, how))
-        return await self._train(components)
-
-    async def _restore_final_model(self, final_round: int) -> Stop:
-        """Run the phase RESTORING, which gives the caller the model of a finished run without connecting."""
-        if (components := await self._wait_for_components()) is None:
-            self._advance(Trigger.STOP)
-        else:
-            await components.sync.load_checkpoint()
-            await recall_verdict(components)
-            self._advance(Trigger.DONE)
-        return _already_finished(final_round)
-
-    async def _train(self, components: Components) -> Stop:
-        """Repeat the phases ACTIVE, LEAVING, SYNCING and, if necessary, PAUSED until the peer stops."""
-        clock = components.replica.clock
-        while True:
-            is_saved = await self._take_part(components)
-            trigger = await self._sync(components)
-            where = f"at round {clock.round}" + (f" of {clock.expected_rounds}" if clock.expected_rounds else "")
-            if trigger is Trigger.UNAVAILABLE:
-                self._advance(trigger)
-                trigger = await self._pause(components)
-            if trigger is not Trigger.DONE:
-                if not is_saved:  # Space may have been freed during a pause.
-                    is_saved = await components.replica.queue.run(lambda _: components.manager.save())
-                self._advance(trigger)
-                detail = where if is_saved else f"{where}, which could not be saved; {components.checkpoints.fallback}"
-                return Stop(clock.round, "signal" if trigger is Trigger.STOP else "finished", detail, is_saved)
-
-    async def _take_part(self, components: Components) -> bool:
-        """Enter the phase ACTIVE, and return at the end of the phase LEAVING. Returns False if saving failed."""
-        period = ActivePeriod(components, self._last_round)
-        self._advance(Trigger.DONE)
-        try:
-            self._reporter.report()
-            await period.wait()
-        finally:
-            self._advance(Trigger.DONE)
-            try:
-                for hook in self.pause_hooks:
-                    hook()
-                self._reporter.report()
-            finally:
-                await period.stop_tasks()
-        is_saved = await period.save_and_withdraw()
-        self._advance(Trigger.DONE)
-        return is_saved
-
-    async def _sync(self, components: Components) -> Trigger:
-        """Run the phase SYNCING, and return the trigger that ends it."""
-        replica = components.replica
-        stopping = self._gate.stopping
-        serve = self.context.config.serve
-        if replica.weights_status == "missing":
-            await run_until(stopping, components.sync.recover())
-        elif replica.clock.run_is_over and not serve:
-            await run_until(stopping, _follow_amendment(components))
-        if components.sync.has_finished and (stopping.is_set() or not serve):
-            return Trigger.RUN_OVER
-        if replica.clock.round >= self._last_round:
-            return Trigger.ROUND_LIMIT
-        if stopping.is_set():
-            return Trigger.STOP
-        if replica.clock.has_loop_ended:
-            return Trigger.ROUND_LIMIT
-        return Trigger.DONE if self._gate.refusal is None else Trigger.UNAVAILABLE
-
-    async def _pause(self, components: Components) -> Trigger:
-        """Run the phase PAUSED, which includes catching up with the swarm, and return the trigger that ends it."""
-        began_s = runtime.monotonic()
-        if await self._gate.run(components.sync.catch_up) is None:
-            return Trigger.STOP
-        self.context.events.write(Resume(self._round, runtime.monotonic() - began_s))
-        return Trigger.DONE
-
-    def _stop_early(self) -> Stop:
-        self._advance(Trigger.STOP)
-        return Stop(0, "signal", "stopped before training began")
-
-    def _advance(self, trigger: Trigger) -> None:
-        self._life.advance(trigger)
-        logger.debug("entering the phase '%s' (%s)", self.phase.value, trigger.value)
-
-    async def _connect(self) -> bool:
-        with activity("starting the network"):
-            await self.context.network.start(self._serve)
-        return True
-
-    async def _wait_for_components(self) -> Components | None:
-        """Wait until `attach` has been called. Returns None if the peer is stopped first."""
-        return self.components if await run_until(self._gate.stopping, self._attached.wait()) else None
-
-    async def _serve(self, stream: IncomingStream) -> None:
-        """Serve an incoming stream, or ignore it if the model is not loaded within `FIRST_MESSAGE_TIMEOUT_S`."""
-        if await wait_for_event(self._attached, FIRST_MESSAGE_TIMEOUT_S) and self.components is not None:
-            await self.components.requests.serve(stream)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Start a task that runs until the phase STOPPING. If it fails, the peer saves and leaves the swarm."""
-        task = asyncio.create_task(work)
-        task.add_done_callback(lambda _: self._gate.stop())
-        self._background_tasks.append(task)
+    @property
+    def _parts(self) -> Components:
+        assert self.components is not None
+        return self.components
 
     @property
     def _round(self) -> int:
-        return 0 if self.components is None else self.components.replica.clock.round
+        return 0 if self.components is None else self.components.replica.status.round
+
+    async def _save(self) -> None:
+        """Save a checkpoint, wait until it is on disk, and release cached memory."""
+        parts = self._parts
+
+        def save(_: object) -> bool:
+            if parts.replica.weights_status != "trained":
+                parts.checkpoints.flush()
+                return True
+            state = parts.replica.capture()
+            is_saved = parts.checkpoints.save(state if all_finite(state.weights) else reset_to_anchor(state))
+            if parts.replica.device.type == "cuda":
+                torch.cuda.empty_cache()
+            release_freed_memory()
+            return is_saved
+
+        was_saved = self._is_saved
+        self._is_saved = await parts.replica.queue.run(save)
+        if was_saved and not self._is_saved:
+            logger.warning("left the swarm without saving; progress since the last checkpoint will be lost on exit")
+
+    def _apply_amendment(self) -> None:
+        """Send the latest amendment to the replica, and log an event if anything has changed."""
+        previous = self._amendment
+        self._amendment = amendment = self.members.amendment
+        if replace(previous, version=amendment.version) != amendment:
+            replica = self._parts.replica
+            replica.queue.send("amendment", partial(replica.amend, amendment))
+            self._parts.averager.abandon_refused()
+            rounds = self.run.expected_rounds(amendment, replica.status.round, replica.status.tokens)
+            self.events.write(Amended(amendment.version, rounds, amendment.describe(self.run.rounds, self.run.tokens)))
+
+    def _find_better_shard(self) -> int | None:
+        """Return a free shard if this peer has to yield its own, provided that all peers are known or most are free."""
+        members = self.members
+        if not (members.knows_all or 2 * members.count < self.run.shards):
+            return None
+        shards = {member.peer_id: member.shard for member in members.live}
+        return resolve_conflict(members.peer_id, self._parts.replica.status.shard, self.run.shards, shards)
+
+    # ------------------------------------------------------------------ what other peers see
+
+    def _find_position(self) -> tuple[int, int]:
+        status = self._parts.replica.status
+        return status.round, status.shard
+
+    def _count_missing_peers(self) -> int:
+        status = self._parts.replica.status
+        if status.tokens or status.is_done or any(each.summary.tokens for each in self.members.live):
+            return 0
+        return max(0, (self.config.peers or self.run.peers or 1) - 1 - self.members.count)
 
     def _check_available(self) -> Refusal | None:
         """Return a `Refusal` if this peer is currently excluded by the user's settings or by the access list."""
-        members = self.context.members
+        members = self.members
         refusal = self._availability.check(runtime.local_time())
         return refusal or (members.check_access(members.peer_id) if members.amendments.refreshed else None)
 
-    def _report_gate(self, why: Refusal | None) -> None:
-        if why is None:
-            self.context.events.write(Activity("syncing", self.context.members.count))
-        else:
-            self.context.events.write(Pause(self._round, why.reason, why.detail))
+    def _check_active(self) -> Refusal | None:
+        """Return None if this peer is active, or a `Refusal` to send to other peers if it is not."""
+        if self.phase.is_active:
+            return None
+        if (refusal := self._gate.refusal) is not None:
+            return Refusal(refusal.reason, "this peer has left the swarm temporarily; try another peer")
+        if self.phase is Phase.LEAVING:
+            return Refusal("stopping", "this peer is leaving the swarm; try another peer")
+        return Refusal("starting", "this peer is not ready yet; try another peer")
 
+    # ------------------------------------------------------------------ what the user sees
 
-async def _follow_amendment(components: Components) -> None:
-    """Before leaving a finished run, check whether the organizer has extended it or rolled it back."""
-    await components.members.refresh_amendment()
-    components.apply_amendment()
-    if not components.sync.has_finished:
-        await components.sync.catch_up()
+    def _enter(self, phase: Phase) -> None:
+        self.phase = phase
+        logger.debug("entering the phase '%s'", phase)
+        self._health.check(phase, self.components)
+        self._changed.notify()
 
+    def _report_pause(self, why: Refusal | None) -> None:
+        if why is not None:
+            self._enter(Phase.PAUSED)
+            self.events.write(Pause(self._round, why.reason, why.detail))
+        elif self.components is not None:
+            self._enter(Phase.SYNCING)
 
-def _already_finished(rounds: int) -> Stop:
-    return Stop(rounds, "finished", f"all {rounds} rounds were already completed")
+    def _announce_start(self, how: str) -> None:
+        """Log the `start` event, and the join command unless other peers can use the link that this peer has used."""
+        network = self.members.network
+        config = self.config
+        if config.link is None or network.is_isolated:
+            why = "Peers" if config.bootstrap else "No bootstrap node was given; peers"
+            if network.is_isolated:
+                why = "No bootstrap node is reachable (still retrying), so this peer starts its own swarm; peers"
+            logger.info("%s elsewhere can join with:\n  %s", why, self.info.join_command.format(self.link))
+        if how == "fresh-alone" and config.bootstrap:
+            logger.warning(
+                "no other peers are online for this run, so training starts at round 0. If the run has already been "
+                "trained, this peer will load the existing model when another peer reconnects."
+            )
+        replica = self._parts.replica
+        self._start = Start(
+            peer_id=self.members.peer_id,
+            run_id=self.run.run_id,
+            name=self.run.name,
+            model=self.info.model,
+            parameters=self.info.parameters,
+            device=str(replica.device),
+            dtype=self.info.dtype,
+            processes=self.info.processes,
+            unit=self.run.unit,
+            round=replica.status.round,
+            rounds=replica.status.expected_rounds,
+            how=how,
+            addresses=tuple(map(location_of, network.addresses)),
+            bootstraps=network.bootstraps,
+            link=str(self.link),
+            pid=os.getpid(),
+            version=__version__,
+            max_upload=config.max_upload,
+            max_download=config.max_download,
+            quota=config.quota,
+        )
+        self.events.write(self._start)
+
+    def _describe_end(self, is_finished: bool) -> Stop:
+        verdict = self.verdict
+        if self._start is None:
+            if verdict.is_one_model:
+                detail = f"all {self._round} rounds were already completed"
+                return Stop(self._round, "finished", detail, self._is_saved, verdict.outcome.value)
+            return Stop(self._round, "signal", "stopped before training began", self._is_saved, verdict.outcome.value)
+        status = self._parts.replica.status
+        if status.is_done and not status.is_final:
+            logger.warning("%s", verdict.detail)
+        detail = f"at round {status.round}" + (f" of {status.expected_rounds}" if status.expected_rounds else "")
+        if not self._is_saved:
+            detail += f", which could not be saved; {self._parts.checkpoints.fallback}"
+        reason = "finished" if is_finished or status.is_final else "signal"
+        return Stop(status.round, reason, detail, self._is_saved, verdict.outcome.value)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from peer.averaging.averager import Averager
-from peer.errors import Refusal, Unreachable
+from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
-from peer.net.base import IncomingStream, refuse
-from peer.net.limits import ConnectionLimiter
-from peer.run import RESTRICTED
+from peer.monitoring.error_alarm import ErrorAlarm
+from peer.monitoring.event_log import EventLog
+from peer.net.base import IncomingStream, refuse, wait_for_event
+from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S, ConnectionLimiter
+from peer.run import RESTRICTED, Run
 from peer.statesync.run_config import RunConfigServer
-from peer.statesync.server import StateServer
+from peer.swarm.components import Components
 from peer.system import runtime
 from peer.wire.peer_pb2 import Message
 
@@ -20,35 +22,48 @@ from peer.wire.peer_pb2 import Message
 class RequestServer:
     """Serves requests from other peers.
 
-    The `check_active` callback returns a `Refusal` while this peer is inactive.
+    Args:
+        run: The definition of the run.
+        members: Provides the access list and the amendments.
+        events: Receives an alarm if a request fails unexpectedly.
+        check_active: Function that returns a `Refusal` while this peer is inactive.
     """
 
     def __init__(
-        self,
-        members: MemberList,
-        run_config: RunConfigServer,
-        averager: Averager,
-        state: StateServer,
-        check_active: Callable[[], Refusal | None],
+        self, run: Run, members: MemberList, events: EventLog, check_active: Callable[[], Refusal | None]
     ) -> None:
-        self._members, self._check_active = members, check_active
-        self._run_config, self._averager, self._state = run_config, averager, state
+        self._members = members
+        self._check_active = check_active
+        self._run_config = RunConfigServer(run)
         self._limiter = ConnectionLimiter()
+        self._errors = ErrorAlarm(events)
+        self._components: Components | None = None
+        self._attached = asyncio.Event()
+
+    def attach(self, components: Components) -> None:
+        """Begin to answer requests. Until then, callers wait for up to `FIRST_MESSAGE_TIMEOUT_S`."""
+        self._components = components
+        self._attached.set()
 
     async def serve(self, stream: IncomingStream) -> None:
         """Serve one stream, subject to the connection limits."""
-        with suppress(Unreachable):
-            if (refusal := self._limiter.enter(stream.peer_id, runtime.monotonic())) is not None:
+        if not await wait_for_event(self._attached, FIRST_MESSAGE_TIMEOUT_S) or self._components is None:
+            return
+        if (refusal := self._limiter.enter(stream.peer_id, runtime.monotonic())) is not None:
+            with suppress(Unreachable):
                 await refuse(stream, refusal)
-                return
-            try:
-                message = await stream.receive(self._limiter.first_message_timeout_s)
-                if message is not None:
-                    await self._answer(stream, message)
-            finally:
-                self._limiter.leave(stream.peer_id)
+            return
+        try:
+            if (message := await stream.receive(self._limiter.first_message_timeout_s)) is not None:
+                await self._answer(stream, message, self._components)
+        except (Unreachable, ProtocolError):
+            pass  # The caller has left or has broken the rules.
+        except Exception as error:  # noqa: BLE001  see `ErrorAlarm`
+            self._errors.report("a request from another peer", error)
+        finally:
+            self._limiter.leave(stream.peer_id)
 
-    async def _answer(self, stream: IncomingStream, message: Message) -> None:
+    async def _answer(self, stream: IncomingStream, message: Message, components: Components) -> None:
         inactive = self._check_active()
         is_public = message.HasField("run_request") and not message.run_request.file.startswith(RESTRICTED)
         if is_public and (inactive is None or inactive.reason == "starting"):
@@ -61,16 +76,16 @@ class RequestServer:
             await refuse(stream, refusal)
         elif message.HasField("inquiry"):
             # Answer inquiries even while inactive, because the partner is waiting for the outcome of an exchange.
-            await self._averager.answer_inquiry(stream, message.inquiry)
+            await components.averager.answer_inquiry(stream, message.inquiry)
         elif inactive is not None:
             await refuse(stream, inactive)
         elif message.HasField("run_request"):
             await self._run_config.serve(stream, message.run_request)
         elif message.HasField("offer"):
-            await self._averager.answer_offer(stream, message.offer)
+            await components.averager.answer_offer(stream, message.offer)
         elif message.HasField("summary_request"):
-            await self._state.serve_summary(stream)
+            await components.state_server.serve_summary(stream)
         elif message.HasField("state_request"):
-            await self._state.serve(stream, message.state_request)
+            await components.state_server.serve(stream, message.state_request)
         else:
             await refuse(stream, Refusal("malformed", "a stream must begin with an offer or a request"))

@@ -35,6 +35,12 @@ from peer.system.runtime import run_in_thread
 from peer.system.signals import defer_interrupt
 from peer.units import counted
 
+EXIT_TIMEOUT_S = 15.0
+"""Time for the final averaging of a script that exits without `Optimizer.finish`.
+
+It is short, because the script may have failed: an exit hook cannot tell ``sys.exit(1)`` from a normal end.
+"""
+
 _OPEN: dict[Swarm, int] = {}
 """The swarms that are open outside of a ``with`` block, and the id of the process that has opened each."""
 
@@ -111,7 +117,7 @@ class Swarm:
     @property
     def run(self) -> Run:
         """The run's definition, which is downloaded if the swarm was created from a join link."""
-        return self.node.context.run
+        return self.node.run
 
     @property
     def link(self) -> str:
@@ -126,12 +132,13 @@ class Swarm:
     @property
     def peer_id(self) -> str:
         """The peer id, which an organizer uses to invite or block this peer."""
-        return self.node.context.members.peer_id
+        return self.node.members.peer_id
 
     @property
     def is_run_over(self) -> bool:
-        """Whether the run is known to have ended, in which case this peer does not train."""
-        return self.node.is_run_over
+        """Whether this peer has completed the run. It is False until the optimizer has been created."""
+        components = self.node.components
+        return components is not None and components.replica.status.is_run_over
 
     @property
     def is_one_model(self) -> bool:
@@ -140,7 +147,7 @@ class Swarm:
         It is False while the peer is training, if the peer was stopped, and if the final averaging failed to confirm
         that the peers have the same model. In the last case, a warning gives the reason.
         """
-        return self.node.is_one_model
+        return self.node.verdict.is_one_model
 
     @property
     def end(self) -> Stop | None:
@@ -178,7 +185,7 @@ class Swarm:
 
     async def wait_stopping(self) -> None:
         """Wait until the peer starts shutting down. Use this method inside an ``async with`` block."""
-        await self.node.context.gate.stopping.wait()
+        await self.node.stopping.wait()
 
     def open(self) -> Self:
         """Open the swarm without a ``with`` block, for example to read `run` before building the model.
@@ -234,7 +241,9 @@ class Swarm:
 
     @property
     def _awaits_finish(self) -> bool:
-        return self.node.has_trained and not (self._is_stopped or self.node.has_left)
+        components = self.node.components
+        has_trained = components is not None and components.replica.status.step_s > 0
+        return has_trained and not (self._is_stopped or self.node.has_left)
 
     def _start(self) -> None:
         with ExitStack() as stack:
@@ -246,17 +255,17 @@ class Swarm:
 
     def _leave_at_exit(self) -> None:
         error = getattr(sys, "last_value", None)  # the uncaught exception, if any
-        if error is None and self._awaits_finish and self.node.context.members.live:
+        if error is None and self._awaits_finish and self.node.members.live:
             logger.warning(
                 "the script has ended before the final averaging, so a model that it has saved differs from those of "
                 "the other peers; call opt.finish() after the training loop"
             )
-            self._finish_and_close()
+            self._finish_and_close(EXIT_TIMEOUT_S)
         self.close(error)
 
-    def _finish_and_close(self) -> None:
+    def _finish_and_close(self, timeout_s: float | None = None) -> None:
         try:
-            self.node.finish()
+            self.node.finish(timeout_s)
         except BaseException as error:
             self.close(error)
             raise

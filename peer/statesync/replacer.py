@@ -1,22 +1,19 @@
-"""Validate, save and replace a replica's model. The replacement rule is defined in `peer.statesync.replacement`."""
+"""Measures a downloaded state, and replaces the replica's state if the rule in `peer.statesync.replacement` says so."""
 
 from __future__ import annotations
 
 import logging
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple
 
 from torch import Tensor
 
 from peer.core.member import Member
-from peer.core.state import State, Tensors, all_finite, copy_tensors, is_statistic, size_of
+from peer.core.state import State, is_statistic
 from peer.core.summary import CLEAR_MARGIN, StateSummary
-from peer.core.validation import TOLERANCE, Validation, ValidationMonitor, with_margin
-from peer.errors import Cancelled, OutOfMemory
-from peer.optim.outer import reset_to_anchor
+from peer.core.validation import Validation, ValidationMonitor, with_margin
+from peer.errors import OutOfMemory
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.validator import Validator
 from peer.statesync.replacement import Decision, ReplacementPolicy, SwarmView, vote_on_tokens
@@ -29,13 +26,6 @@ The bound gives other peers enough time to read a new record and respond to it.
 """
 
 logger = logging.getLogger(__name__)
-
-
-class MeasuredModel(NamedTuple):
-    """A copy of the trained weights, and their validation loss."""
-
-    weights: Tensors
-    validation: Validation
 
 
 class _Extrapolation(Mapping[str, Tensor]):
@@ -56,96 +46,19 @@ class _Extrapolation(Mapping[str, Tensor]):
         return len(self._tensors)
 
 
-class StateManager:
-    """Validates, saves and replaces the state of a replica. These operations run between inner steps.
+class StateReplacer:
+    """Replaces the state of a replica. `replace_state` and `consider` must run on the training thread.
 
     Args:
         validator: Measures the replica's loss.
-        checkpoints: The checkpoint writer, or None to disable saving (used by simulated peers).
-        capture: Function that returns the complete state for a checkpoint.
+        checkpoints: The checkpoint writer, or None to disable saving.
     """
 
-    def __init__(
-        self, validator: Validator, checkpoints: Checkpointer | None = None, capture: Callable[[], State] | None = None
-    ) -> None:
-        self.replica, self.validator, self.checkpoints = validator.replica, validator, checkpoints
+    def __init__(self, validator: Validator, checkpoints: Checkpointer | None = None) -> None:
+        self.replica = validator.replica
+        self.validator = validator
+        self.checkpoints = checkpoints
         self.policy = ReplacementPolicy(MIN_PATIENCE_S)
-        self._capture = capture or (lambda: replace(self.replica.state, inner=self.replica.inner_state))
-
-    def prepare_save(self) -> None:
-        """If the current round will end with a checkpoint, start allocating memory for it."""
-        if self.checkpoints is not None:
-            state = self.replica.state
-            self.checkpoints.prepare(
-                lambda: size_of(state.model_tensors) + size_of(state.anchor) + self.replica.optimizer_bytes
-            )
-
-    def end_round(self, training_loss: float, cancelled: Callable[[], bool] = bool) -> None:
-        """Validate the model and start saving a checkpoint, if they are due."""
-        checkpoints = self.checkpoints
-        is_save_due = checkpoints is not None and checkpoints.is_due
-        may_be_best = checkpoints is not None and is_save_due and checkpoints.has_skipped_best
-        is_measured = False
-        if (self.validator.is_due or may_be_best) and not self.replica.clock.run_is_over:
-            is_measured = self._validate(training_loss, cancelled)
-        if checkpoints is None or self.replica.weights_status != "trained":
-            return
-        if is_save_due:
-            checkpoints.save_in_background(self._capture(), is_measured)
-        elif is_measured:
-            checkpoints.keep_if_best(self.replica.state)
-
-    def validate(self, training_loss: float = math.nan, cancelled: Callable[[], bool] = bool) -> None:
-        """Validate the model now, and keep its weights if they are the best, regardless of the write budget."""
-        if self._validate(training_loss, cancelled) and self.checkpoints is not None:
-            self.checkpoints.keep_if_best(self.replica.state, force=True)
-
-    def remember_model(self, cancelled: Callable[[], bool] = bool) -> MeasuredModel | None:
-        """Measure and copy the model. Returns None if that fails or if its loss says nothing about other models."""
-        if self.replica.run.exchange.non_iid or not self.validator.dataset:
-            return None
-        try:
-            if (validation := self.validator.measure({}, cancelled)) is not None:
-                return MeasuredModel(temporary_copy(self.replica.state.weights, self.validator.folder), validation)
-        except OutOfMemory as error:
-            logger.warning("the result of the final averaging will not be checked: %s", error)
-        except Cancelled:
-            pass
-        return None
-
-    def restore_if_better(self, before: MeasuredModel, cancelled: Callable[[], bool] = bool) -> None:
-        """Restore the weights from before the final averaging if it has raised the loss, and make them final.
-
-        No gradients are computed during the final averaging, so a harmful partner cannot be recognized any earlier.
-        """
-        with suppress(Cancelled, OutOfMemory):
-            after = self.validator.measure({}, cancelled)
-            if after is None or after.loss <= with_margin(before.validation.loss, TOLERANCE):
-                return
-            state = self.replica.state
-            copy_tensors(state.weights, before.weights)
-            copy_tensors(state.anchor, before.weights)
-            self.replica.finalize()
-            logger.warning(
-                "the final averaging raised the validation loss from %.3f to %.3f, so this peer keeps its own weights, "
-                "which differ from those of the other peers; a partner may be dishonest",
-                before.validation.loss,
-                after.loss,
-            )
-
-    def save(self) -> bool:
-        """Save the state and wait until all checkpoints are on disk. If the weights are not finite, use the anchor.
-
-        Returns:
-            False if saving was attempted and failed, otherwise True.
-        """
-        if self.checkpoints is None:
-            return True
-        if self.replica.weights_status != "trained":
-            self.checkpoints.flush()
-            return True
-        state = self._capture()
-        return self.checkpoints.save(state if all_finite(state.weights) else reset_to_anchor(state))
 
     def replace_state(self, state: State) -> None:
         """Replace the state using `Replica.catch_up`, and start saving a checkpoint before and after doing so."""
@@ -157,19 +70,20 @@ class StateManager:
         if state.generation != generation:
             self.validator.monitor = ValidationMonitor()
         if self.checkpoints is not None:
-            self.checkpoints.save_in_background(self._capture())
+            self.checkpoints.save_in_background(self.replica.capture())
 
-    def view(self, members: Sequence[Member] = ()) -> SwarmView:
+    def view(self, members: Sequence[Member] = (), is_returning: bool = False) -> SwarmView:
         """Build the input to the replacement rule from the state summaries of this peer and of `members`."""
         own, clock = self.replica.summary, self.replica.clock
         order = clock.amendment.rollback
         return SwarmView(
             own=own,
             others={member.peer_id: member.summary for member in members},
-            generation=max(own.generation, order.generation if order else 0),
+            generation=max(own.generation, clock.amendment.generation),
             limits=clock.limits,
             best=self.validator.monitor.best,
-            is_returning=not self.replica.is_active and not clock.run_is_over,
+            is_returning=is_returning and not clock.run_is_over,
+            origin=self.replica.status.origin,
             can_measure=self.validator.eval_fn is not None,
             is_non_iid=self.replica.run.exchange.non_iid,
             last_round=clock.amendment.last_round(self.replica.run.rounds),
@@ -177,7 +91,9 @@ class StateManager:
             rollback_donor=order.donor if order else "",
         )
 
-    def find_donors(self, members: Sequence[Member], min_patience_s: float = 0.0) -> dict[str, int]:
+    def find_donors(
+        self, members: Sequence[Member], min_patience_s: float = 0.0, is_returning: bool = False
+    ) -> dict[str, int]:
         """Find the peers whose state should be downloaded now.
 
         Returns:
@@ -185,7 +101,7 @@ class StateManager:
         """
         clock = self.replica.clock
         self.policy.patience_s = max(MIN_PATIENCE_S, 2 * clock.limits.max_lag * clock.round_s, min_patience_s)
-        return self.policy.find_donors(self.view(members), clock.now())
+        return self.policy.find_donors(self.view(members, is_returning), clock.now())
 
     def consider(
         self,
@@ -237,31 +153,12 @@ class StateManager:
             state.started_s = clock.unix_time() - decision.age_s
             state.round = decision.round
             # A token count reported by a single peer must not be able to exhaust the token budget.
-            is_trusted = decision.reason == "ahead" and not clock.budget
+            is_trusted = decision.reason == "final" or (decision.reason == "ahead" and not clock.budget)
             state.tokens = claimed.tokens if is_trusted else vote_on_tokens(view, decision.round)
             self.replace_state(state)
         elif decision.action == "rejoin":
-            replica.state.started_s = clock.unix_time() - decision.age_s
-            replica.set_round(decision.round, vote_on_tokens(view, decision.round))
+            replica.set_round(decision.round, vote_on_tokens(view, decision.round), decision.age_s)
         return decision
-
-    def _validate(self, training_loss: float, cancelled: Callable[[], bool]) -> bool:
-        """Measure and log the validation loss. If the loss is not finite, the weights are marked as missing.
-
-        Returns:
-            Whether a finite loss was measured.
-        """
-        try:
-            validation = self.validator.measure({}, cancelled) if self.validator.dataset else None
-        except (Cancelled, OutOfMemory):
-            return False
-        if validation is None:
-            return False
-        if not math.isfinite(validation.loss):
-            self.replica.weights_status = "missing"
-            return False
-        self.validator.record(validation, training_loss)
-        return True
 
     def _measure_baseline(self, dataset: str, cancelled: Callable[[], bool]) -> Validation | None:
         """Return the loss of this peer's untrained weights, or None if it is no standard for the swarm's model."""

@@ -1,0 +1,71 @@
+"""A few hundred bytes from which the distance between two models can be estimated.
+
+A fingerprint is a random linear projection, which preserves distances up to about ±10% (Johnson and Lindenstrauss,
+1984). `peer.replica.projection` computes it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from peer.errors import ProtocolError
+
+Projection = Sequence[float]
+
+SIZE = 64
+"""Number of values in a projection."""
+
+MAX_VALUE = 1e30
+
+MAX_DISTANCE = 0.02
+"""Largest `Fingerprint.distance` at which two models count as one."""
+
+MAX_FROZEN_DISTANCE = 0.01
+"""Largest `Fingerprint.frozen_distance` at which two models count as one. Rounding to bfloat16 causes about 0.002."""
+
+MIN_TRAINED = 1e-4
+"""Lower bound on the distance trained, relative to the norm of the weights. It keeps rounding errors from counting."""
+
+
+@dataclass(frozen=True)
+class Fingerprint:
+    """Projections of everything that determines a model's output.
+
+    Attributes:
+        weights: `project_weights` of the averaged tensors.
+        frozen: `project_frozen` of the frozen parameters and the buffers.
+    """
+
+    weights: Projection
+    frozen: Projection
+
+    def distance(self, other: Fingerprint, origin: Projection) -> float:
+        """Return the L2 distance between the averaged tensors, relative to this model's distance from `origin`.
+
+        The norm of the weights would be the wrong yardstick, because fine-tuning may change them by only 1%.
+        """
+        apart = math.dist(self.weights, other.weights)
+        trained = max(math.dist(self.weights, origin), MIN_TRAINED * math.hypot(*self.weights), 1 / MAX_VALUE)
+        return apart / trained
+
+    def frozen_distance(self, other: Fingerprint) -> float:
+        """Return the root mean square of the relative differences between the tensors that are not averaged."""
+        return math.dist(self.frozen, other.frozen)
+
+    def matches(self, other: Fingerprint, origin: Projection) -> bool:
+        """Return whether both fingerprints belong to one model, which was trained from `origin`."""
+        return self.distance(other, origin) <= MAX_DISTANCE and self.frozen_distance(other) <= MAX_FROZEN_DISTANCE
+
+
+def parse_projection(values: Iterable[float]) -> Projection:
+    """Validate a projection from another peer.
+
+    Raises:
+        ProtocolError: If it has the wrong size or a value is out of range.
+    """
+    projection = tuple(values)
+    if len(projection) != SIZE or not all(abs(value) <= 2 * MAX_VALUE for value in projection):
+        raise ProtocolError("malformed", f"a fingerprint must consist of {SIZE} finite values")
+    return projection

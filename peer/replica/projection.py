@@ -1,0 +1,89 @@
+"""Computes the fingerprint of a model (see `peer.core.fingerprint`).
+
+The tensors are first summed into one vector with random signs, as in a count sketch, so that a fingerprint costs one
+pass over the model. The signs derive from the tensors' names, and the arithmetic runs on the CPU in float64, so the
+result is the same on all peers and devices.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterator, Mapping
+from functools import cache
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from peer.core.fingerprint import MAX_VALUE, SIZE, Projection
+from peer.core.state import State
+
+WIDTH = 4093
+"""Length of the vector into which the tensors are summed. A prime does not line up with the rows of a matrix."""
+
+CHUNK = 64 * WIDTH
+
+
+def find_frozen(state: State) -> dict[str, Tensor]:
+    """Return the tensors that determine the model's output, but are not averaged."""
+
+    def is_readable(tensor: Tensor) -> bool:
+        return not tensor.is_meta and type(tensor.detach()) is type(torch.empty(0, device=tensor.device))
+
+    tensors = {**state.fixed, **state.unshared, **state.buffers}
+    return {name: each for name, each in tensors.items() if is_readable(each) and "num_batches_tracked" not in name}
+
+
+def project_weights(tensors: Mapping[str, Tensor]) -> Projection:
+    """Return a projection that preserves the L2 distance between two sets of tensors."""
+    return _project(sum((_fold(name, tensor)[0] for name, tensor in tensors.items()), np.zeros(WIDTH)))
+
+
+def project_frozen(tensors: Mapping[str, Tensor]) -> Projection:
+    """Return a projection in which each tensor has the same weight, so that a large one does not hide a small one."""
+    total = np.zeros(WIDTH)
+    for name, tensor in tensors.items():
+        folded, norm = _fold(name, tensor)
+        if norm:
+            total += folded / norm
+            total[_offset(f"{name} norm")] += math.log(norm)
+    return _project(total / math.sqrt(max(1, len(tensors))))
+
+
+def _fold(name: str, tensor: Tensor) -> tuple[NDArray[np.float64], float]:
+    """Return the signed sum of the tensor's rows of `WIDTH` elements, and the tensor's L2 norm."""
+    folded = np.zeros(WIDTH)
+    squares = 0.0
+    for index, values in enumerate(_read_chunks(tensor)):
+        rows = np.pad(values, (0, -len(values) % WIDTH)).reshape(-1, WIDTH)
+        folded += np.einsum("r,rc->c", _signs(f"{name} {index}", len(rows)), rows)
+        squares += float(np.einsum("i,i", values, values))
+    return np.roll(folded, _offset(name)), math.sqrt(squares)
+
+
+def _read_chunks(tensor: Tensor) -> Iterator[NDArray[np.float64]]:
+    """Yield the elements on the CPU. Infinite values, which masks commonly contain, are replaced by finite ones."""
+    for chunk in tensor.detach().to_dense().reshape(-1).split(CHUNK):
+        values = chunk.to("cpu", copy=True)
+        values = torch.view_as_real(values).reshape(-1) if values.is_complex() else values
+        yield values.double().nan_to_num_(0.0).clamp_(-MAX_VALUE, MAX_VALUE).numpy()
+
+
+def _project(folded: NDArray[np.float64]) -> Projection:
+    values = np.einsum("sc,c->s", _matrix(), folded).clip(-MAX_VALUE, MAX_VALUE)
+    return tuple(values.astype(np.float32).tolist())  # as in a message
+
+
+@cache
+def _matrix() -> NDArray[np.float64]:
+    return _signs("", SIZE * WIDTH).reshape(SIZE, WIDTH) / math.sqrt(SIZE)
+
+
+def _signs(seed: str, count: int) -> NDArray[np.float64]:
+    return np.where(np.frombuffer(hashlib.shake_128(seed.encode()).digest(count), np.uint8) & 1, 1.0, -1.0)
+
+
+def _offset(seed: str) -> int:
+    return int.from_bytes(hashlib.shake_128(seed.encode()).digest(4)) % WIDTH

@@ -1,0 +1,46 @@
+"""What other threads may know about a replica."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from peer.core.fingerprint import Projection
+from peer.core.summary import WeightsStatus
+
+
+class ReplicaStatus(NamedTuple):
+    """An immutable snapshot of a replica. See `peer.core.state.State` and `RoundClock` for the other attributes.
+
+    Attributes:
+        weights: Whether the weights are newly initialized, trained or missing (see `StateSummary.weights`).
+        revision: Number of times the state has been replaced.
+        is_run_over: Whether the replica has completed the run.
+        has_loop_ended: Whether the training loop has announced that it takes no more steps.
+        is_final: Whether the final averaging is over, so that the weights no longer change.
+    """
+
+    weights: WeightsStatus
+    revision: int
+    generation: int
+    origin: Projection
+    round: int
+    rounds: int
+    expected_rounds: int
+    step: int
+    tokens: int
+    shard: int
+    step_s: float
+    round_s: float
+    is_stalled: bool
+    is_run_over: bool
+    has_loop_ended: bool
+    is_final: bool
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the replica takes no more steps, because the run or its training loop has ended."""
+        return self.is_run_over or self.has_loop_ended
+
+    def can_train(self, last_round: int) -> bool:
+        """Return whether there are steps to take before `last_round` is complete, and weights to take them with."""
+        return not self.is_done and self.round < last_round and self.weights != "missing"

@@ -1,0 +1,236 @@
+"""The end of a run: exchange until agreement is measured or until a deadline, make the weights final, and count votes.
+
+Peers learn of each other's models only through the fingerprints in their records. A peer that leaves keeps its
+fingerprint in its tombstone, so that nobody has to wait for the last peer to see it. `peer.swarm.verdict` makes the
+decisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from statistics import median_low
+
+from peer.averaging.averager import Averager
+from peer.core.liveness import is_fresh
+from peer.core.member import Member
+from peer.core.summary import StateSummary
+from peer.membership.member_list import MemberList
+from peer.replica.validator import Validator
+from peer.swarm.verdict import Outcome, Quorum, Verdict
+from peer.system import runtime
+from peer.system.progress import activity
+
+MIN_PATIENCE_S, MAX_PATIENCE_S = 30.0, 300.0
+"""Bounds on the wait for peers that have not finished, which is otherwise `max_lag` rounds."""
+
+SWEEPS = 24
+"""Number of sweeps for which the deadline leaves time. A sweep reduces the distance between peers by about a third."""
+
+MAX_TRANSFER_S = 3600.0
+"""Upper bound on the time for these sweeps, and on the wait for downloads of the final model."""
+
+MIN_INTERVAL_S, MAX_INTERVAL_S = 0.5, 10.0
+"""Bounds on the time between two measurements, which is otherwise a quarter of a round."""
+
+QUORUM_KEY = "peer.quorum"
+"""Key of the quorum in `State.extra`."""
+
+logger = logging.getLogger(__name__)
+
+
+class Ending:
+    """Keeps a peer's quorum, runs its final averaging, and gives its verdict.
+
+    Args:
+        members: The member list.
+        validator: Holds the replica, and checks that the final averaging has not harmed it.
+        averager: The averager, which must be running during `run`.
+        is_transferring: Function that returns whether this peer is sending or receiving a state.
+    """
+
+    def __init__(
+        self, members: MemberList, validator: Validator, averager: Averager, is_transferring: Callable[[], bool]
+    ) -> None:
+        self._members = members
+        self._validator = validator
+        self._replica = validator.replica
+        self._averager = averager
+        self._is_transferring = is_transferring
+        self._quorum = Quorum()
+        self._replica.state_hooks.append(lambda: {QUORUM_KEY: self._quorum.state_dict()})
+
+    @property
+    def verdict(self) -> Verdict:
+        """The verdict if this peer were to leave now."""
+        status = self._replica.status
+        if status.is_final and self._awaits_rollback:
+            detail = "the organizer has rolled the run back, but no peer has sent these weights; join again later"
+            return Verdict(Outcome.UNCONFIRMED, detail)
+        if status.is_final:
+            return self._quorum.judge(self._replica.summary, status.origin)
+        if status.is_done:
+            detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
+            outcome = Outcome.UNCONFIRMED if status.is_run_over else Outcome.UNFINISHED
+            return Verdict(outcome, f"{detail}others; to complete it, run the same command again")
+        return Verdict(Outcome.UNFINISHED, "this peer left before the end of the run")
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether other peers have confirmed this peer's model. Peers that appear later no longer change that."""
+        return bool(self._quorum.voters) and self.verdict.is_one_model
+
+    async def restore(self) -> None:
+        """Restore the quorum from the checkpoint that the replica has loaded, and with it any confirmation."""
+        self._quorum = Quorum.from_state_dict(self._replica.state.extra.get(QUORUM_KEY, {}))
+        await self.recognize_final_model()
+
+    def record_absence(self) -> None:
+        """Record that this peer begins to train, and has not seen what the others did before."""
+        self._quorum = self._quorum.after_absence()
+
+    def observe_members(self) -> None:
+        """Update the quorum from the member list."""
+        members = self._members
+        if not self.is_settled:
+            quorum = self._quorum.observe(members.records, members.now(), is_sample=not members.knows_all)
+            self._quorum = quorum.without(self._is_void)
+
+    async def recognize_final_model(self) -> None:
+        """Make the weights final if they are those of a finished run that the quorum has already confirmed."""
+        replica = self._replica
+        if replica.status.is_run_over and replica.status.weights == "trained" and not self._awaits_rollback:
+            await replica.queue.run(lambda _: replica.measure_fingerprint())
+            if replica.summary.fingerprint and self._quorum.judge(replica.summary, replica.status.origin).is_one_model:
+                await replica.queue.run(lambda _: replica.finalize())
+
+    async def run(self) -> None:
+        """Run the final averaging, and log the verdict.
+
+        Returns early, without final weights, if the run is extended or the weights are replaced or become non-finite.
+        """
+        replica = self._replica
+        with activity("running the final averaging"):
+            if not replica.status.is_final:
+                await self._average()
+            if replica.status.is_final:
+                await self._collect_votes()
+        if replica.status.is_final and self._quorum.voters:
+            verdict = self.verdict
+            logger.log(logging.INFO if verdict.is_one_model else logging.WARNING, "%s", verdict.detail)
+
+    async def _average(self) -> None:
+        """Let the averager work until the peers agree or the deadline has passed, and then make the weights final."""
+        replica = self._replica
+        validator = self._validator
+        revision = replica.status.revision
+
+        def is_current() -> bool:
+            status = replica.status
+            return status.is_done and status.revision == revision and status.weights != "missing"
+
+        def finalize(cancelled: Callable[[], bool]) -> None:
+            if is_current() and replica.check_finite():
+                if before is not None:
+                    validator.restore_if_better(before, cancelled)
+                replica.finalize()
+
+        await self._members.refresh()
+        before = None
+        if self._find_online():
+            self._announce()
+            before = await replica.queue.run(validator.remember_model)
+        if not replica.status.is_run_over:
+            self._averager.trust.forgive()
+        began_s = progress_s = runtime.monotonic()
+        first_round = swarm_round = replica.status.round
+        while is_current() and runtime.monotonic() < progress_s + self._patience_s:
+            self._averager.retry_partners()
+            await replica.queue.run(lambda _: replica.measure_fingerprint())
+            await self._compare_records()
+            if self._quorum.has_agreed(replica.summary, replica.status.origin) and not self._awaits_rollback:
+                break
+            max_round = first_round + replica.limits.max_round(runtime.monotonic() - began_s)
+            if (round := min(self._find_training_round(), max_round)) > swarm_round:
+                swarm_round = round
+                progress_s = runtime.monotonic()
+                await self._follow_round(round)
+            await asyncio.sleep(self._interval_s)
+        await replica.queue.run(finalize)
+
+    async def _collect_votes(self) -> None:
+        """Stay until the peers that are online hold this model too, or have stopped making progress toward it."""
+        replica = self._replica
+        began_s = active_s = runtime.monotonic()
+        while replica.status.is_final:
+            await self._compare_records()
+            now_s = runtime.monotonic()
+            if self._is_transferring():
+                active_s = min(now_s, began_s + MAX_TRANSFER_S)
+            if not any(map(self._is_pending, self._find_online())) or now_s >= active_s + MIN_PATIENCE_S:
+                return
+            await asyncio.sleep(self._interval_s)
+
+    async def _compare_records(self) -> None:
+        status = self._replica.status
+        await self._members.publish(status.round, status.shard, self._averager.claims)
+        await self._members.refresh()
+
+    async def _follow_round(self, round: int) -> None:
+        """Keep the round of a peer whose loop has ended close to that of the others, so that exchanges continue."""
+        replica = self._replica
+        if not replica.status.is_run_over:
+            await replica.queue.run(lambda _: replica.follow_round(round))
+            status = replica.status
+            logger.info("round %d of %d: waiting for the other peers to finish", status.round, status.expected_rounds)
+
+    def _announce(self) -> None:
+        if self._replica.status.is_run_over:
+            logger.info("all rounds are done; running the final averaging")
+        else:
+            logger.info(
+                "the loop ended; running the final averaging until the other peers have finished too. To leave "
+                "instead, press Ctrl-C, or call swarm.stop() after the loop"
+            )
+
+    @property
+    def _patience_s(self) -> float:
+        """The time from the swarm's last progress to the deadline."""
+        replica = self._replica
+        if not replica.run.exchange.per_round:
+            return 0.0
+        waiting_s = min(max(replica.limits.max_lag * replica.status.round_s, MIN_PATIENCE_S), MAX_PATIENCE_S)
+        averaging_s = min(SWEEPS * self._averager.allowed_sweep_s, MAX_TRANSFER_S)
+        return waiting_s + (averaging_s if self._find_online() else 0.0)
+
+    @property
+    def _interval_s(self) -> float:
+        return min(max(self._replica.status.round_s / 4, MIN_INTERVAL_S), MAX_INTERVAL_S)
+
+    @property
+    def _awaits_rollback(self) -> bool:
+        return self._members.amendment.generation > self._replica.status.generation
+
+    def _find_online(self) -> list[Member]:
+        return [each for each in self._members.live if is_fresh(each, self._members.now())]
+
+    def _find_training_round(self) -> int:
+        """Return the median round of the peers that are still training and are close enough for averaging, or 0."""
+        own = self._replica.status.round
+        training = [each.round for each in self._find_online() if not each.summary.is_done]
+        return median_low([round for round in training if self._replica.limits.are_near(own, round)] or [0])
+
+    def _is_pending(self, member: Member) -> bool:
+        """Return whether a peer still needs this peer's model, or this peer still needs its vote."""
+        other = member.summary
+        is_same = self._replica.summary.has_same_model(other, self._replica.status.origin)
+        return not (is_same and (other.is_final or self.verdict.is_one_model))
+
+    def _is_void(self, peer_id: str, summary: StateSummary) -> bool:
+        """Return whether a voter has been blocked, or has ended on a model that the run has since moved past."""
+        amendment = self._members.amendment
+        if self._members.check_access(peer_id) is not None:
+            return True
+        is_last = self._replica.status.is_done or self._replica.run.is_over(amendment, summary.round, summary.tokens)
+        return summary.is_final and (summary.generation < amendment.generation or not is_last)

@@ -1,0 +1,83 @@
+"""Structured concurrency for asyncio: no task outlives the block that started it, and no exception is dropped."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+@asynccontextmanager
+async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
+    """An `asyncio.TaskGroup` that raises its first exception instead of an `ExceptionGroup`."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            yield group
+    except BaseExceptionGroup as errors:
+        first, *others = errors.exceptions
+        for other in others:
+            first.add_note(f"A concurrent task raised {other!r}")
+        raise first from first.__cause__
+
+
+@asynccontextmanager
+async def background(*work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+    """Run coroutines for the duration of a block. If one of them fails, the block is cancelled and raises its error."""
+    async with task_group() as group:
+        tasks = [group.create_task(each) for each in work]
+        yield
+        for task in tasks:
+            task.cancel()
+
+
+async def run_until(event: asyncio.Event, work: Coroutine[Any, Any, T]) -> T | None:
+    """Return the result of `work`, or cancel it, await its cleanup and return None if `event` is set first."""
+    async with task_group() as group:
+        task = group.create_task(work)
+        waiting = group.create_task(event.wait())
+        task.add_done_callback(lambda _: waiting.cancel())
+        waiting.add_done_callback(lambda _: task.cancelling() or task.cancel())
+    return None if task.cancelled() else task.result()
+
+
+async def run_to_completion(work: Coroutine[Any, Any, T]) -> T:
+    """Await `work`. If the caller is cancelled, the cancellation takes effect only after `work` has completed."""
+    task = asyncio.create_task(work)
+    cancellation: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    result = task.result()
+    if cancellation is not None:
+        raise cancellation
+    return result
+
+
+class Notifier:
+    """Wakes the tasks that are waiting for a change. Unlike `asyncio.Condition`, it needs no lock."""
+
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+
+    def notify(self) -> None:
+        """Wake all waiting tasks."""
+        self._event.set()
+        self._event.clear()
+
+    async def wait(self, timeout_s: float | None = None) -> None:
+        """Wait for the next change, but at most `timeout_s` seconds."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._event.wait()
+
+    async def wait_for(self, predicate: Callable[[], object], timeout_s: float | None = None) -> None:
+        """Wait until `predicate` is true, but at most `timeout_s` seconds. It is checked after each change."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not predicate():
+                    await self._event.wait()
