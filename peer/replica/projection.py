@@ -65,7 +65,7 @@ def _fold(name: str, tensor: Tensor) -> tuple[NDArray[np.float64], float]:
 
 def _read_chunks(tensor: Tensor) -> Iterator[NDArray[np.float64]]:
     """Yield the elements on the CPU. Infinite values, which masks commonly contain, are replaced by finite ones."""
-    for chunk in tensor.detach().to_dense().reshape(-1).split(CHUNK):
+    for chunk in torch.split(tensor.detach().to_dense().reshape(-1), CHUNK):
         values = chunk.to("cpu", copy=True)
         values = torch.view_as_real(values).reshape(-1) if values.is_complex() else values
         yield values.double().nan_to_num_(0.0).clamp_(-MAX_VALUE, MAX_VALUE).numpy()

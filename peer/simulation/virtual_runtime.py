@@ -147,7 +147,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.seed = seed
         self.threads: dict[VirtualThread, None] = {}  # an ordered set
         self.errors: list[BaseException] = []
-        self.suspended: dict[Runtime, list[asyncio.Handle]] = {}
+        self.suspended: dict[Runtime | None, list[asyncio.Handle]] = {}
         self._now_s = 0.0
         self._selector = self
         numbers = itertools.count()
@@ -168,7 +168,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         context = copy_context() if context is None else context
         handle = asyncio.Handle(callback, args, self, context)
-        queue = self.suspended.get(context.get(runtime.CURRENT), self._ready) if self.suspended else self._ready  # type: ignore[arg-type]
+        queue: Any = self.suspended.get(context.get(runtime.CURRENT), self._ready)
         queue.append(handle)
         return handle
 
@@ -185,7 +185,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
         return asyncio.wrap_future((executor or process.executor("background")).submit(run), loop=self)
 
-    def resume(self, process: Runtime) -> None:
+    def resume(self, process: Runtime | None) -> None:
         """Run the callbacks of a process again."""
         self._ready.extend(self.suspended.pop(process, ()))
 
@@ -224,7 +224,7 @@ class VirtualThread(greenlet):
         self.loop.threads[self] = None
         self.wake()
 
-    def run(self) -> None:  # type: ignore[override]
+    def run(self) -> None:
         try:
             self._work()
         finally:
