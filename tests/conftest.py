@@ -1,4 +1,4 @@
-"""Global test configuration: one torch thread per process, and the number of Hypothesis examples.
+"""Global test configuration: one torch thread per process, the number of Hypothesis examples, and the virtual clock.
 
 Tests run in parallel on few cores, where extra threads only add contention. Hypothesis deadlines are disabled because
 any example may take a second on a busy machine.
@@ -6,6 +6,8 @@ any example may take a second on a busy machine.
 
 from __future__ import annotations
 
+import functools
+import inspect
 import logging
 import os
 import signal
@@ -17,6 +19,7 @@ import pytest
 import torch
 from hypothesis import settings
 
+from peer.simulation.virtual_runtime import run_virtual
 from tests.support.fake_huggingface_hub import fake_hub as fake_hub
 from tests.support.process_swarm import Processes, ProcessSwarm
 from tests.support.small_disk import small_disk as small_disk
@@ -44,6 +47,19 @@ def fresh_logger() -> Iterator[None]:
     logger.setLevel(logging.INFO)
     yield
     logger.handlers, logger.propagate = [], True
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, name: str, obj: object) -> None:
+    """Run the `async def` tests that are marked `virtual` under `run_virtual`, instead of pytest-asyncio.
+
+    Fixtures run outside of the virtual runtime, so the test itself creates everything that reads a clock or has a lock.
+    """
+    if not inspect.iscoroutinefunction(obj) or not collector.istestfunction(obj, name):
+        return
+    marks = [*collector.iter_markers(), *getattr(obj, "pytestmark", ())]
+    if any(mark.name == "virtual" for mark in marks):
+        setattr(collector.obj, name, functools.wraps(obj)(lambda *args, **kwargs: run_virtual(obj(*args, **kwargs))))
 
 
 LONGEST = (
