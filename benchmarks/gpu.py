@@ -58,7 +58,7 @@ from peer.storage.home import Home
 from peer.system import gpu_usage
 from peer.units import rate, size
 from tests.support.local_training import LocalPeer
-from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.memory_swarm import MemorySwarm, real_time_run
 
 T = TypeVar("T")
 COLUMNS = {"check": ("check", ""), "result": ("result", ""), "s": ("seconds", ".0f"), "details": ("details", "")}
@@ -184,7 +184,7 @@ def check_life(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
     process.
     """
     device = torch.device(settings["device"])
-    run = tiny_run(rounds=10**6)
+    run = real_time_run(rounds=10**6)
     if device.type != "cpu":
         run = replace(Manifest.preset(NANO), rounds=run.rounds, inner_steps=run.inner_steps, exchange=run.exchange)
     home = asyncio.run(live(MemorySwarm(folder, run), settings))
@@ -348,7 +348,7 @@ def check_yielding(device: str, folder: Path) -> dict[str, Any]:
     # Detached via a shell, since a child of this process would count as part of the daemon.
     started = [sys.executable, "-c", computing]
     shell = subprocess.run(["sh", "-c", '"$@" >&2 & echo $!', "sh", *started], stdout=subprocess.PIPE, check=True)
-    other, swarm = int(shell.stdout), MemorySwarm(folder, tiny_run(rounds=10**6))
+    other, swarm = int(shell.stdout), MemorySwarm(folder, real_time_run(rounds=10**6))
 
     async def wait_for_pause() -> None:
         swarm.join("tested", device=device, compile=False)

@@ -24,12 +24,8 @@ from peer.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
 from tests.support.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, acquaint, training, until
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
 from tests.support.shaped_network import ShapedNetwork, Uplink
-from tests.support.virtual_time import use_virtual_time
 
-
-@pytest.fixture(autouse=True)
-async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    use_virtual_time(monkeypatch)
+pytestmark = pytest.mark.virtual
 
 
 @asynccontextmanager

@@ -16,14 +16,10 @@ from peer.run import ExchangeConfig
 from peer.simulation.memory_network import MemoryHub
 from tests.support.exchange_peer import RUN, ExchangePeer, training, until
 from tests.support.faulty_stream import FaultyNetwork
-from tests.support.virtual_time import use_virtual_time
+
+pytestmark = pytest.mark.virtual
 
 HONEST = ("ben", "cat", "dan", "fay")
-
-
-@pytest.fixture(autouse=True)
-async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    use_virtual_time(monkeypatch)
 
 
 def peers(folder: Path, non_iid: bool = False) -> tuple[ExchangePeer, ExchangePeer, list[ExchangePeer]]:

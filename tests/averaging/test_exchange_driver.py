@@ -5,23 +5,25 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any
 
 import pytest
 import torch
 
 from peer.averaging.delta import SlicedModel
 from peer.averaging.exchange import LEAVING
-from peer.averaging.exchange_driver import FRAME_S, MIN_FRAME_BYTES, ExchangeDriver
+from peer.averaging.exchange_driver import FRAME_S, MAX_EXCHANGE_S, MIN_FRAME_BYTES, ExchangeDriver
 from peer.averaging.protocol import ExchangeProtocol, ExchangeState
 from peer.core.state import State
 from peer.net.base import Stream
 from peer.replica.weights_lock import WeightsLock
 from peer.replica.weights_view import WeightsView
 from peer.simulation.memory_network import MemoryHub
+from peer.simulation.virtual_runtime import VirtualProcess
+from peer.system import runtime
 from peer.wire.peer_pb2 import Ack, Frame, Message
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, no_fault, stuck
-from tests.support.virtual_time import use_virtual_time
+
+pytestmark = pytest.mark.virtual
 
 Shapes = dict[str, tuple[int, ...]]
 
@@ -34,11 +36,6 @@ LARGE: Shapes = {f"w{number}": (512, 512) for number in range(4)}
 DEADLINE_S = 100.0
 SLOWEST = 1.0
 """Rate in bit/s at which frames have the minimum size."""
-
-
-@pytest.fixture(autouse=True)
-async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    use_virtual_time(monkeypatch)
 
 
 # ------------------------------------------------------------------ connections
@@ -82,7 +79,8 @@ class Side:
         assert isinstance(stream, FaultyStream)
         self.network, self.stream, self.protocol = network, stream, protocol
         self.driver = ExchangeDriver(protocol, stream, WeightsView(self.state, WeightsLock()), **settings)
-        self.running = asyncio.create_task(self.driver.run())
+        self.process = VirtualProcess(network.peer_id)
+        self.running = self.process.start_task(self.driver.run())
 
     @property
     def ending(self) -> tuple[ExchangeState, str]:
@@ -199,19 +197,11 @@ async def test_responder_with_a_slow_upload_keeps_receiving() -> None:
         assert {side.ending for side in sides} == {(ExchangeState.APPLIED, "")}
 
 
-async def test_long_local_computation_does_not_trigger_the_idle_timeout(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_long_local_computation_does_not_trigger_the_idle_timeout() -> None:
     async with pair(responder_silence_s=1.0) as (initiator, responder):
-        run_at_once = asyncio.to_thread
-
-        async def run_slowly(function: Callable[..., Any], *arguments: Any) -> Any:
-            if function == responder.driver._compute:
-                await asyncio.sleep(4.0)
-            return await run_at_once(function, *arguments)
-
-        monkeypatch.setattr(asyncio, "to_thread", run_slowly)
+        responder.process.max_job_s = 20.0
         await end(initiator, responder)
+        assert runtime.monotonic() > 4.0
         assert initiator.ending == responder.ending == (ExchangeState.APPLIED, "")
 
 
@@ -237,10 +227,14 @@ async def test_messages_without_progress_do_not_reset_the_idle_timeout(replace: 
         assert 5 < len(responder.stream.received) < 15  # timed out after a second, while messages were still arriving
 
 
-async def test_exchange_has_a_maximum_duration(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.averaging.exchange_driver.MAX_EXCHANGE_S", 0.5)
-    async with pair(initiator_fault=slow(50e3), responder_fault=slow(50e3)) as (initiator, responder):
-        await end(initiator, responder)
+async def test_exchange_has_a_maximum_duration() -> None:
+    link = slow(8 * MIN_FRAME_BYTES / (MAX_EXCHANGE_S / 20))  # A leg of 41 frames takes twice as long as allowed.
+    async with pair(initiator_fault=link, responder_fault=link, idle_timeout_s=MAX_EXCHANGE_S) as (
+        initiator,
+        responder,
+    ):
+        await asyncio.gather(initiator.running, responder.running)
+        assert MAX_EXCHANGE_S <= runtime.monotonic() < 1.1 * MAX_EXCHANGE_S
         assert initiator.protocol.state is responder.protocol.state is ExchangeState.ABORTED
         assert "silent" in (initiator.ending[1], responder.ending[1])
 

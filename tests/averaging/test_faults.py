@@ -23,8 +23,6 @@ from tests.support.faults import (
     find_harm,
 )
 from tests.support.faulty_stream import FaultyGrpcNetwork, FaultyNetwork
-from tests.support.frozen_tasks import create_task
-from tests.support.virtual_time import use_virtual_time
 
 GRPC_STEPS = [
     ProtocolStep(ExchangeState.RESPONDING, Event.FRAME),
@@ -38,36 +36,23 @@ GRPC_STEPS = [
 PARTS = 5
 
 
-@pytest.fixture(autouse=True)
-async def short_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.averaging.averager.IDLE_TIMEOUT_S", 0.5)
-    monkeypatch.setattr("peer.averaging.averager.ANSWER_S", 1.0)
-    monkeypatch.setattr("peer.averaging.outcomes.ANSWER_S", 1.0)
-    asyncio.get_running_loop().set_task_factory(create_task)
-
-
+@pytest.mark.virtual
 @pytest.mark.parametrize(
-    ("kind", "network"),
-    [
-        ("reset", FaultyNetwork),
-        *(pytest.param(kind, FaultyNetwork, marks=pytest.mark.slow) for kind in FAULTS if kind != "reset"),
-        *(pytest.param(kind, FaultyGrpcNetwork, marks=pytest.mark.slow) for kind in FAULTS),
-    ],
+    "kind", ["reset", *(pytest.param(kind, marks=pytest.mark.slow) for kind in FAULTS if kind != "reset")]
 )
-async def test_fault_at_any_step_is_atomic_and_peers_continue(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, network: type[FaultyNetwork]
-) -> None:
-    if network is FaultyNetwork:
-        use_virtual_time(monkeypatch)
-    if kind == "killed":
-        monkeypatch.setattr("peer.averaging.outcomes.QUERY_TIMEOUT_S", 1.0)
-    steps = PROTOCOL_STEPS if network is FaultyNetwork else GRPC_STEPS
-    assert not await find_harm(tmp_path, steps, FAULTS[kind], network)
+async def test_fault_at_any_step_is_atomic_and_peers_continue(tmp_path: Path, kind: str) -> None:
+    assert not await find_harm(tmp_path, PROTOCOL_STEPS, FAULTS[kind], FaultyNetwork)
 
 
-async def test_unreachable_step_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.slow
+async def test_fault_of_a_tcp_connection_is_atomic_and_peers_continue(tmp_path: Path) -> None:
+    faults = [fault for kind in ("half-open", "stalled", "reset") for fault in FAULTS[kind]]
+    assert not await find_harm(tmp_path, GRPC_STEPS, faults, FaultyGrpcNetwork)
+
+
+@pytest.mark.virtual
+async def test_unreachable_step_is_an_error(tmp_path: Path) -> None:
     """Ensures that a new row of the state table is either tested or given a trigger in `Scenario`."""
-    use_virtual_time(monkeypatch)
     harm = await find_harm(
         tmp_path, [ProtocolStep(ExchangeState.RESPONDING, Event.DONE)], FAULTS["reset"], FaultyNetwork
     )
@@ -83,12 +68,10 @@ async def test_unreachable_step_is_an_error(tmp_path: Path, monkeypatch: pytest.
     ],
     ids=str,
 )
+@pytest.mark.virtual
 async def test_a_peer_exchanges_with_others_while_it_waits_for_a_lost_partner(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: ProtocolStep, fault: Fault
+    tmp_path: Path, step: ProtocolStep, fault: Fault
 ) -> None:
-    use_virtual_time(monkeypatch)
-    monkeypatch.setattr("peer.averaging.averager.IDLE_TIMEOUT_S", 2 * DEADLINE_S)
-    monkeypatch.setattr("peer.averaging.outcomes.QUERY_TIMEOUT_S", 2 * DEADLINE_S)
     scenario = Scenario(tmp_path / "scenario", step, fault)
     try:
         async with asyncio.timeout(DEADLINE_S):

@@ -14,7 +14,8 @@ from peer.averaging.pacing import BandwidthBudget
 from peer.simulation.memory_network import MemoryHub
 from tests.support.exchange_peer import RUN, ExchangePeer, training
 from tests.support.shaped_network import ShapedNetwork, Uplink
-from tests.support.virtual_time import use_virtual_time
+
+pytestmark = pytest.mark.virtual
 
 UNCOMPRESSED = replace(RUN, round_seconds=120.0, exchange=replace(RUN.exchange, codec="none"))
 LARGE: dict[str, tuple[int, ...]] = {"w": (2048, 2400)}
@@ -52,11 +53,6 @@ async def measure(folder: Path, *uplinks: Uplink, kind: type[ShapedNetwork] = Sh
         assert not [event for peer in peers for event in peer.events("skip") if event["outcome"] == "failed"]
     estimate = median(event["up_bits_per_s"] or 0.0 for event in peers[0].events("exchange"))
     return bits_per_s, estimate
-
-
-@pytest.fixture(autouse=True)
-async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    use_virtual_time(monkeypatch)
 
 
 @pytest.mark.parametrize(

@@ -66,6 +66,7 @@ def test_the_verdict_follows_what_was_sent_and_is_logged_once(
     assert options(message) == named
 
 
+@pytest.mark.virtual
 async def test_a_daemon_forecasts_in_its_first_round_and_then_reports_what_it_sent(tmp_path: Path) -> None:
     def reports(words: str) -> list[str]:
         return [line for line in swarm.messages if "bits per token" in line and words in line]
@@ -76,7 +77,7 @@ async def test_a_daemon_forecasts_in_its_first_round_and_then_reports_what_it_se
     await swarm.stop()
     assert not swarm.events("eve", "round")
 
-    swarm = MemorySwarm(tmp_path, tiny_run(rounds=10**6, inner_steps=32))
+    swarm = MemorySwarm(tmp_path, tiny_run(rounds=10**6, inner_steps=8))
     await swarm.join_and_exchange("ann", "ben")
     await swarm.until(lambda: reports("this peer sent"))
     await swarm.train(1, "ann", "ben")

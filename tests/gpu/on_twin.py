@@ -35,7 +35,7 @@ from peer.run import ExchangeConfig
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
-from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.memory_swarm import MemorySwarm, real_time_run
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD, COUNTS
 from tests.support.simulate_command import write_grid
@@ -43,7 +43,7 @@ from tests.support.simulate_command import write_grid
 GPU: Any = twin
 SEED = bytes(16)
 LOOKAHEAD = 0.25
-RUN = tiny_run(rounds=10_000, exchange=ExchangeConfig(per_round=0))
+RUN = real_time_run(rounds=10_000, exchange=ExchangeConfig(per_round=0))
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "vocab_size": 257}
 QWEN3 = SMALL | {"model_type": "qwen3", "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 8}
 
@@ -218,7 +218,7 @@ async def test_running_out_of_memory_in_exchanges_only_postpones_them(tmp_path: 
         if GPU.current_stream() is not training_stream:
             raise torch.OutOfMemoryError
 
-    run, training_stream = tiny_run(rounds=10**6), GPU.current_stream()
+    run, training_stream = real_time_run(rounds=10**6), GPU.current_stream()
     swarm = MemorySwarm(tmp_path, replace(run, exchange=replace(run.exchange, codec=codec)))
     CARD.before_op, CARD.free_bytes = allocate, 0  # so all state is offloaded, too
     swarm.join("ann")
@@ -280,7 +280,7 @@ async def test_a_16_bit_base_on_the_device_trains_with_a_float32_base_on_the_cpu
     model: Any = causal_lm.build_model(QWEN3, 0)
     model.save_pretrained(base := tmp_path / "base")
     swarm = MemorySwarm(
-        tmp_path, tiny_run(rounds=1000, config=QWEN3, lora=LoraConfig(rank=4, files=()).with_base(base))
+        tmp_path, real_time_run(rounds=1000, config=QWEN3, lora=LoraConfig(rank=4, files=()).with_base(base))
     )
     swarm.join("ann", init=base, dtype=dtype)
     await swarm.train(4, "ann")

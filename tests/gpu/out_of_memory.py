@@ -31,10 +31,10 @@ from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import Replica
 from peer.replica.validator import Validator
 from peer.replica.weights_view import WeightsView
-from peer.run import ExchangeConfig, Run
+from peer.run import Run
 from peer.statesync.state_manager import StateManager
 from peer.storage import checkpoint
-from tests.support.memory_swarm import MemorySwarm, saved_state, tiny_run
+from tests.support.memory_swarm import MemorySwarm, real_time_run, saved_state
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD
 from tests.support.tensors import Pair, normal
@@ -324,7 +324,7 @@ async def test_a_daemon_with_memory_only_for_its_inner_steps_trains_serves_and_s
     def is_beside_training(number: int) -> bool:
         return not any(map(GPU.is_called_from, ("accumulate", "clip_gradients", "_step_part", "_reset_scaler")))
 
-    swarm = MemorySwarm(tmp_path, tiny_run(rounds=10**6, inner_steps=2, exchange=ExchangeConfig(max_lag=1000)))
+    swarm = MemorySwarm(tmp_path, real_time_run(rounds=10**6, inner_steps=2))
     swarm.join("ann")
     await swarm.train(1, "ann")
     with failing(is_beside_training):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.memory_swarm import tiny_run
+from tests.support.memory_swarm import real_time_run
 from tests.support.process_swarm import DEADLINE_S, run_peer
 
 pytestmark = pytest.mark.slow
@@ -50,7 +50,7 @@ def test_running_out_of_memory_at_any_allocation_leaves_the_old_or_the_new_state
 
 
 def test_a_local_swarm_trains_and_is_evaluated_on_a_second_device(tmp_path: Path, device_log: Path) -> None:
-    (tmp_path / "run.toml").write_text(replace(tiny_run(), rounds=4).to_toml())
+    (tmp_path / "run.toml").write_text(replace(real_time_run(), rounds=4).to_toml())
     report = json.loads(run_peer("swarm", "--peers", "2", "--run", tmp_path / "run.toml", "--json").stdout)
     assert report["average"] < report["start"]
     assert device_log.read_text().count("computed") == 3  # two `peer join`, and the evaluation

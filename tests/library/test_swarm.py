@@ -15,14 +15,17 @@ from torch.testing import assert_close
 
 import peer
 from peer.monitoring.status import read_status
+from peer.run import ExchangeConfig
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.blocks import WEIGHT_BITS
 from peer.storage.home import Home
-from peer.swarm import activity
-from tests.support.memory_swarm import DEADLINE_S
+from tests.support.memory_swarm import VIRTUAL_DEADLINE_S
 from tests.support.small_cnn import batch_loss, small_cnn
 
-RUN = peer.Run("cnn", rounds=10_000, inner_steps=10)
+pytestmark = pytest.mark.virtual
+
+RUN = peer.Run("cnn", rounds=10_000, inner_steps=10, exchange=ExchangeConfig(per_round=4))
+STEP_S = 1.0
 
 
 class User:
@@ -43,6 +46,7 @@ class User:
         for _ in range(steps):
             self.opt.zero_grad()
             torch.autograd.backward(batch_loss(self.model, next(self.batches)))
+            await asyncio.sleep(STEP_S)
             await asyncio.to_thread(self.opt.step)
 
     def count(self, kind: str) -> int:
@@ -50,7 +54,7 @@ class User:
 
 
 async def test_joiner_gets_the_full_model_from_an_idle_peer(tmp_path: Path) -> None:
-    async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
+    async with asyncio.timeout(VIRTUAL_DEADLINE_S), AsyncExitStack() as stack:
         ann = await User().join(stack, hub := MemoryHub(), tmp_path / "ann", seed=1)
         await ann.train(20)
         ben = await User().join(stack, hub, tmp_path / "ben", seed=2)
@@ -60,17 +64,13 @@ async def test_joiner_gets_the_full_model_from_an_idle_peer(tmp_path: Path) -> N
         await ben.train(1)
 
 
-async def test_status_follows_a_training_loop_that_hangs_and_recovers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(activity, "CHECK_S", 0.01)
-    monkeypatch.setattr(activity, "STALL_S", 0.3)
+async def test_status_follows_a_training_loop_that_hangs_and_recovers(tmp_path: Path) -> None:
 
     async def train_until(state: str, *users: User) -> None:
         while read_status(Home(tmp_path / "ann")).state != state:
-            await asyncio.gather(asyncio.sleep(0.01), *(user.train(1) for user in users))
+            await asyncio.gather(asyncio.sleep(STEP_S), *(user.train(1) for user in users))
 
-    async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
+    async with asyncio.timeout(VIRTUAL_DEADLINE_S), AsyncExitStack() as stack:
         ann = await User().join(stack, hub := MemoryHub(), tmp_path / "ann", seed=1)
         await ann.train(20)
         await train_until("stalled")
@@ -80,19 +80,17 @@ async def test_status_follows_a_training_loop_that_hangs_and_recovers(
         await train_until("stalled", ben)
 
 
-@pytest.mark.parametrize(
-    ("lead", "measures"), [(0, False), (300, False), pytest.param(0, True, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("lead", "measures"), [(0, False), (100, False), (0, True)])
 async def test_peers_with_different_initial_weights_converge(tmp_path: Path, lead: int, measures: bool) -> None:
     (hub := MemoryHub()).partition(["ann"])
-    async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
+    async with asyncio.timeout(VIRTUAL_DEADLINE_S), AsyncExitStack() as stack:
         ann, ben = [
             await User().join(stack, hub, tmp_path / name, seed, measures) for seed, name in enumerate(["ann", "ben"])
         ]
         await asyncio.gather(ann.train(10 + lead), ben.train(10))
         hub.partition()
         while ann.count("exchange") < 5:
-            await asyncio.gather(ann.train(1), ben.train(1), asyncio.sleep(0.03))
+            await asyncio.gather(ann.train(1), ben.train(1))
     assert bool(ann.opt.progress.revision) != bool(ben.opt.progress.revision)
     assert not (lead and ann.opt.progress.revision)
     one, other = (torch.nn.utils.parameters_to_vector(each.model.parameters()) for each in (ann, ben))

@@ -71,6 +71,7 @@ def test_a_small_machine_is_refused_and_a_busy_one_is_warned(
     assert size(training_need(tiny(), CPU).total_bytes) in finding.detail
 
 
+@pytest.mark.virtual
 async def test_a_daemon_refuses_a_model_that_is_too_large_before_it_builds_or_downloads_it(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, HUGE)
     with pytest.raises(ConfigError, match=r"needs about .* GB of RAM.*smaller model"):
@@ -100,6 +101,7 @@ def test_a_new_run_is_refused_from_its_config_alone(rank: int | None, fake_hub: 
     assert 0 < fake_hub.sent_bytes < 100_000
 
 
+@pytest.mark.virtual
 async def test_the_plan_the_doctor_and_the_export_state_the_need(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

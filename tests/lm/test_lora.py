@@ -162,6 +162,7 @@ def test_a_changed_base_and_unsafe_file_names_are_refused() -> None:
             Manifest.parse(run.to_toml().replace("model.safetensors", name))
 
 
+@pytest.mark.virtual
 async def test_peers_share_only_adapters_and_a_download_of_the_base_resumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +210,7 @@ def test_edited_token_budget_overrides_the_epochs() -> None:
 
 
 @pytest.mark.parametrize(("planned", "override"), [(3, None), (9, 1)])
+@pytest.mark.virtual
 async def test_training_waits_for_all_peers_unless_overridden(planned: int, override: int | None) -> None:
     swarm = MemorySwarm(Path.cwd(), tiny_run(rounds=10**6, peers=planned))
     swarm.join("ann")

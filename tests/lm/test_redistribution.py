@@ -6,7 +6,6 @@ import asyncio
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace
-from datetime import date
 from pathlib import Path
 
 import pytest
@@ -28,13 +27,13 @@ from peer.storage.home import Home
 from peer.storage.traffic import MonthlyTraffic
 from peer.swarm.config import SwarmConfig
 from peer.swarm.download_limits import DownloadLimits
+from peer.system import runtime
 from peer.wire.peer_pb2 import Message, RunRequest
 from tests.support.fake_donor import start_client
 from tests.support.fake_huggingface_hub import FakeHub
 from tests.support.join_command import start
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.messages import collect_messages
-from tests.support.virtual_time import use_virtual_time
 
 ON_HUB = "hf:some/model"
 FOLDER = "hub/some/model"
@@ -128,10 +127,10 @@ def test_a_volunteer_without_the_hub_asks_peers_only_if_the_manifest_allows_it(
 
 
 @pytest.mark.parametrize(("quota", "used_bytes"), [("1GB", 1_000_000), ("250kB", 300_000)])
+@pytest.mark.virtual
 async def test_a_download_from_peers_counts_toward_the_quota_and_stops_at_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quota: str, used_bytes: int
+    tmp_path: Path, quota: str, used_bytes: int
 ) -> None:
-    use_virtual_time(monkeypatch)
     home, network = Home(tmp_path), await start_client(MemoryHub(), "client")
     limits = DownloadLimits(SwarmConfig.of({"quota": quota}), home)
 
@@ -143,10 +142,13 @@ async def test_a_download_from_peers_counts_toward_the_quota_and_stops_at_it(
 
     assert await run_metered(limits, network, download()) == (quota == "1GB")
     limits.flush()
-    assert MonthlyTraffic(home.traffic).used_bytes(date.today()) == network.transferred_bytes == used_bytes
+    assert (
+        MonthlyTraffic(home.traffic).used_bytes(runtime.local_time().date()) == network.transferred_bytes == used_bytes
+    )
 
 
 @pytest.mark.parametrize("serve_base", [False, True])
+@pytest.mark.virtual
 async def test_a_daemon_sends_the_base_only_if_the_manifest_allows_it(tmp_path: Path, serve_base: bool) -> None:
     new = Manifest.from_weights(Path(FOLDER), rank=4, serve_base=serve_base)
     swarm = MemorySwarm(tmp_path, run := replace(tiny_run(rounds=10**6), lora=new.lora))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -33,10 +32,12 @@ from peer.lm.swarm_weights import WeightsFetcher
 from peer.lm.verification import Verifier
 from peer.membership.member_list import MemberList
 from peer.simulation.memory_network import MemoryHub
+from peer.system import runtime
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import RUN, FakeDonor, Fault, die_after, initial_weights, stall, start_client
 from tests.support.messages import collect_messages
-from tests.support.virtual_time import use_virtual_time
+
+pytestmark = pytest.mark.virtual
 
 ORGANIZED = replace(RUN, organizer="00" * 32)
 TEXT = np.frombuffer(b"Call me Ishmael. Some years ago, ", np.uint8).astype(np.uint16)
@@ -321,21 +322,17 @@ async def send_nothing(donor: FakeDonor, message: Message) -> None:
 
 @pytest.mark.parametrize("peers", [2, 3])
 @pytest.mark.parametrize("kind", ["dies", "stalls", "trickles", "is silent"])
-async def test_a_failing_peer_does_not_hold_up_the_export(
-    kind: str, peers: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    use_virtual_time(monkeypatch)
+async def test_a_failing_peer_does_not_hold_up_the_export(kind: str, peers: int) -> None:
     hub = MemoryHub()
     eve, *_ = await serve(hub, eve=trained(), **{f"peer{seed}": honest(seed) for seed in range(peers)})
     eve.fault = {"dies": die_after(2), "stalls": stall, "trickles": trickle(19), "is silent": send_nothing}[kind]
-    began_s = time.monotonic()
+    began_s = runtime.monotonic()
     found = await fetch(hub, count=peers + 1)
-    assert time.monotonic() - began_s < 30  # virtual seconds
+    assert runtime.monotonic() - began_s < 30  # virtual seconds
     assert eve.served and found.agreeing == peers and not found.warnings
 
 
-async def test_a_slow_peer_is_awaited_if_it_is_the_only_one_but_not_forever(monkeypatch: pytest.MonkeyPatch) -> None:
-    use_virtual_time(monkeypatch)
+async def test_a_slow_peer_is_awaited_if_it_is_the_only_one_but_not_forever() -> None:
     hub = MemoryHub()
     (ann,) = await serve(hub, ann=trained())
     ann.fault = trickle(19)

@@ -14,15 +14,16 @@ from peer.core.member import Member
 from peer.errors import ProtocolError
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
-from peer.membership import amendment_store
-from peer.membership.amendment_store import ANSWER_TIMEOUT_S, AmendmentStore
+from peer.membership.amendment_store import ANSWER_TIMEOUT_S, COMPARE_S, AmendmentStore
 from peer.monitoring.status import read_status
 from peer.net.base import IncomingStream
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage.home import Home
 from peer.wire.peer_pb2 import AmendmentUpdate, Message
 from tests.support.fake_donor import start_client
-from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
+from tests.support.memory_swarm import MemorySwarm, tiny_run
+
+pytestmark = pytest.mark.virtual
 
 ORGANIZER, IMPOSTOR = Identity(bytes(32)), Identity(bytes([9]) * 32)
 ANN, BEN, CAT = (Identity(bytes([number]) * 32).peer_id for number in (1, 2, 3))
@@ -68,12 +69,6 @@ async def serve_list(hub: MemoryHub, name: str, run: Manifest, access: Amendment
     return network
 
 
-@pytest.fixture
-def frequent_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(amendment_store, "COMPARE_S", 0.05)
-
-
-@pytest.mark.usefixtures("frequent_refresh")
 async def test_a_blocked_peer_pauses_with_the_reason_until_it_is_invited_again(tmp_path: Path) -> None:
     run = organized_run(closed=False)
     swarm = MemorySwarm(tmp_path, run)
@@ -96,7 +91,6 @@ async def test_a_blocked_peer_pauses_with_the_reason_until_it_is_invited_again(t
     await swarm.stop()
 
 
-@pytest.mark.usefixtures("frequent_refresh")
 async def test_a_closed_run_accepts_a_peer_once_it_is_invited(tmp_path: Path) -> None:
     run = organized_run(closed=True)
     swarm = MemorySwarm(tmp_path, run)
@@ -188,7 +182,6 @@ async def test_a_malformed_answer_is_ignored(monkeypatch: pytest.MonkeyPatch) ->
     assert not await own.refresh(network)
 
 
-@pytest.mark.usefixtures("frequent_refresh")
 async def test_change_propagates_from_one_peer_to_all(tmp_path: Path) -> None:
     run, hub = organized_run(closed=False), MemoryHub()
     lists = [new_list(run, 1) for _ in range(20)]
@@ -199,9 +192,9 @@ async def test_change_propagates_from_one_peer_to_all(tmp_path: Path) -> None:
             network = await serve_list(hub, str(number), run, access)
             tasks.append(group.create_task(access.follow(network, tuple, partial(told.append, access))))
         lists[0].sign(Amendment(2, AccessRules(frozenset({BEN}))), ORGANIZER)
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(5 * COMPARE_S):
             while {access.current.version for access in told} != {2} or len({*map(id, told)}) < len(lists):
-                await asyncio.sleep(0)
+                await asyncio.sleep(1)
         for task in tasks:
             task.cancel()
 

@@ -73,6 +73,7 @@ def test_a_script_organizes_its_run_unless_it_declines(organize: bool) -> None:
     assert is_organizer(Home("ann"), run) == (open_run("ben").run_id != run.run_id) == organize
 
 
+@pytest.mark.virtual
 async def test_the_second_organizer_of_a_definition_is_told_about_the_first(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=100))
     first = create_run(swarm.run, tmp_path / "ann")

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from peer.core import liveness
-from peer.core.liveness import LIFE_S
+from peer.core.liveness import LIFE_S, SHORTEST_INTERVAL_S
 from peer.core.member import Claims, Member
 from peer.membership import member_list
 from peer.membership.member_list import MemberList, PeerList
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.system import runtime
 from tests.support.fake_donor import refuse_calls, start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run
+
+pytestmark = pytest.mark.virtual
 
 CLAIMS = Claims(2.5, 5000.0, 2e7, ("cal", "dan"))
 RUN = tiny_run()
@@ -39,13 +40,8 @@ class CountingNetwork(MemoryNetwork):
         return await super().members(run_id, everyone)
 
 
-async def test_claims_are_published_with_the_record_without_extra_publications(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(member_list, "TICK_S", 0.001)
-    monkeypatch.setattr(liveness, "LONGEST_INTERVAL_S", 0.02)
-    monkeypatch.setattr(liveness, "SHORTEST_INTERVAL_S", 0.02)
-    hub = MemoryHub(now=lambda: 1000.0)
+async def test_claims_are_published_with_the_record_without_extra_publications() -> None:
+    hub = MemoryHub()
     network = CountingNetwork(hub, "ann")
     await network.start(refuse_calls)
     published = list[Claims]()
@@ -55,19 +51,17 @@ async def test_claims_are_published_with_the_record_without_extra_publications(
         return published[-1]
 
     running = asyncio.create_task(MemberList(network, RUN).run(lambda: (7, 1), claims))
-    async with asyncio.timeout(60):
-        while network.read < 100:
-            await asyncio.sleep(0)
+    await asyncio.sleep(100)
     running.cancel()
     await asyncio.wait({running})
-    # Without other peers it reads records at each of the 20 ticks between two publications.
-    assert network.published == len(published) <= network.read // 21 + 1
+    # Without other peers it reads records at every tick, but publishes only once per interval.
+    assert network.published == len(published) <= 100 / SHORTEST_INTERVAL_S + 1 < network.read / 3
     assert hub.records[RUN.run_id, "ann"].claims == published[-1]
 
 
 async def test_file_lists_live_peers_in_local_clock_time(tmp_path: Path) -> None:
     behind_s, file = 3600.0, tmp_path / "swarm.json"
-    hub = MemoryHub(now=lambda: time.time() - behind_s)
+    hub = MemoryHub(now=lambda: runtime.time() - behind_s)
     ann = MemberList(await start_client(hub, "ann"), RUN, file=file)
     ben, cat = await start_client(hub, "ben"), await start_client(hub, "cat")
     record = replace(BEN, expires_s=hub.now() + LIFE_S)
@@ -77,7 +71,7 @@ async def test_file_lists_live_peers_in_local_clock_time(tmp_path: Path) -> None
     await ann.refresh()
     await ann._write_file()
     found = member_list.read(file)
-    assert found is not None and found.count == 1 and abs(found.time_s - time.time()) < 60
+    assert found is not None and found.count == 1 and abs(found.time_s - runtime.time()) < 60
     assert [replace(member, expires_s=0) for member in found.peers] == [replace(record, expires_s=0)]
     assert abs(found.peers[0].expires_s - record.expires_s - behind_s) < 1
 

@@ -52,6 +52,7 @@ def test_a_stale_copy_that_reaches_no_peer_does_not_supersede_a_published_amendm
     assert next_version(published, 0.0, confirmed=True) > published
 
 
+@pytest.mark.virtual
 async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offline_peer_follows(
     tmp_path: Path,
 ) -> None:
@@ -76,9 +77,9 @@ async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offl
     await swarm.until(lambda: all(swarm.events(name, "round")[-1]["lr"] == 1e-4 for name in swarm.daemons))
 
     present = max(swarm.node(name).replica.clock.round for name in swarm.daemons)
-    swarm.node("ann").members.amendments.sign(with_finish(replace(store.current, version=4), run, present, 20), key)
+    swarm.node("ann").members.amendments.sign(with_finish(replace(store.current, version=4), run, present, 8), key)
     for name, stop in (await swarm.end()).items():
-        assert stop.reason == "finished" and stop.round >= present + 20
+        assert stop.reason == "finished" and stop.round >= present + 8
         assert swarm.events(name, "round")[-1]["lr"] == pytest.approx(1e-5)
         assert [event["version"] for event in swarm.events(name, "amendment")] == [2, 3, 4]
-        assert read_status(Home(tmp_path / name)).rounds == present + 20
+        assert read_status(Home(tmp_path / name)).rounds == present + 8

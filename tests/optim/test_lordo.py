@@ -293,6 +293,7 @@ def test_new_bases_come_from_the_local_update_without_deltas() -> None:
 # ---------------------------------------------------------------- in a swarm
 
 
+@pytest.mark.virtual
 async def test_a_joiner_builds_its_own_low_rank_state(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, low_rank(tiny_run(rounds=4000), rank=4))
     swarm.join("ann")

@@ -22,7 +22,8 @@ from tests.statesync.test_sync import change_a_shape
 from tests.support.fake_donor import RUN, FakeDonor, initial_weights, refuse_calls, start_donors
 from tests.support.joiner import Joiner
 from tests.support.memory_swarm import MemorySwarm
-from tests.support.virtual_time import use_virtual_time
+
+pytestmark = pytest.mark.virtual
 
 FRESH = StateSummary(weights="initial", validation=Validation(5.5, 0, "run"))
 
@@ -123,8 +124,7 @@ async def test_a_daemon_trains_despite_a_lone_stranger(tmp_path: Path, round: in
     assert swarm.events("ann", "state-decision")[0]["reason"] == reason
 
 
-async def test_a_stranger_cannot_chase_a_peer_between_shards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.swarm.active_period.TICK_S", 0.01)
+async def test_a_stranger_cannot_chase_a_peer_between_shards(tmp_path: Path) -> None:
     swarm, shards = MemorySwarm(tmp_path, replace(RUN, rounds=10**5)), []
     swarm.join("ben")
     await swarm.train(1, "ben")
@@ -142,10 +142,7 @@ async def test_a_stranger_cannot_chase_a_peer_between_shards(tmp_path: Path, mon
 # ---------------------------------------------------------------- stalling
 
 
-async def test_a_minority_cannot_keep_a_trained_peer_from_starting_or_following(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    use_virtual_time(monkeypatch)
+async def test_a_minority_cannot_keep_a_trained_peer_from_starting_or_following(tmp_path: Path) -> None:
     hub = MemoryHub()
     eve, *honest = await start_donors(hub, eve=50, ann=50, ben=50)
     eve.state.validation = Validation(0.1, 50, "shared")
@@ -165,11 +162,10 @@ async def test_a_minority_cannot_keep_a_trained_peer_from_starting_or_following(
     assert await peer.sync.fetch() is not None
 
 
-async def test_a_lone_busy_donor_is_not_awaited_for_long(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lone_busy_donor_is_not_awaited_for_long(tmp_path: Path) -> None:
     async def claim_to_be_busy(donor: FakeDonor, message: Message) -> None:
         message.abort.reason = "busy"
 
-    use_virtual_time(monkeypatch)
     hub = MemoryHub()
     (eve,) = await start_donors(hub, eve=50)
     eve.fault = claim_to_be_busy

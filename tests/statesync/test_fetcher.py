@@ -8,7 +8,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path
@@ -25,6 +24,7 @@ from peer.simulation.memory_network import MemoryHub
 from peer.statesync.download import OVERDUE_S
 from peer.statesync.fetcher import MAX_GAP_LAGS
 from peer.statesync.server import MAX_READERS
+from peer.system import runtime
 from peer.wire.peer_pb2 import Message
 from tests.support.fake_donor import (
     LAG,
@@ -40,7 +40,8 @@ from tests.support.fake_donor import (
 from tests.support.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner
 from tests.support.messages import collect_messages
 from tests.support.small_disk import SmallDisk, limit_file_size
-from tests.support.virtual_time import use_virtual_time
+
+pytestmark = pytest.mark.virtual
 
 KEPT = 11
 """Number of blocks that have arrived when a download is interrupted."""
@@ -49,10 +50,9 @@ ORGANIZED = replace(RUN, organizer="00" * 32)
 
 
 @pytest.fixture
-async def hub(monkeypatch: pytest.MonkeyPatch) -> MemoryHub:
-    """A hub on a virtual clock without threads, on which all events happen in the same order each time."""
+def hub(monkeypatch: pytest.MonkeyPatch) -> MemoryHub:
+    """A hub on which the tiny model has 16 blocks."""
     monkeypatch.setattr("peer.statesync.blocks.BLOCK_ELEMENTS", BLOCK_ELEMENTS)
-    use_virtual_time(monkeypatch)
     return MemoryHub()
 
 
@@ -105,9 +105,9 @@ async def test_three_donors_are_two_and_a_half_times_as_fast_as_one(hub: MemoryH
 async def test_a_slow_donor_does_not_hold_up_the_others(hub: MemoryHub, tmp_path: Path) -> None:
     donors = await start_trained(hub, eve=12, ann=11, ben=11)
     donors[0].fault = uplink(19.0)  # just within the timeout of each message
-    began_s = time.monotonic()
+    began_s = runtime.monotonic()
     found = await Joiner(hub, tmp_path).fetch()
-    assert time.monotonic() - began_s < OVERDUE_S + 4  # in virtual time
+    assert runtime.monotonic() - began_s < OVERDUE_S + 4  # in virtual time
     assert blocks_by_donor(found.state, *donors).keys() == {"ann", "ben"}
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,26 +17,21 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import tokenizer
 from peer.net.base import IncomingStream, Serve
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
-from peer.statesync import run_config
-from peer.statesync.run_config import RunConfigServer, fetch_run_config, parse_run_config
-from peer.system import toml
+from peer.statesync.run_config import MAX_READERS, RunConfigServer, fetch_run_config, parse_run_config
+from peer.system import runtime, toml
 from peer.wire.peer_pb2 import Fragment, Message
 from tests.support.fake_donor import refuse_calls, start_client
-from tests.support.virtual_time import use_virtual_time
+
+pytestmark = pytest.mark.virtual
 
 PRESET = Manifest.preset("gpt-nano")
 ORGANIZER = Identity(bytes(32))
 
 
-@pytest.fixture(autouse=True)
-async def virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    use_virtual_time(monkeypatch)
-
-
 async def start_peer(hub: MemoryHub, name: str, run_id: str, serve: Serve) -> None:
     network = MemoryNetwork(hub, name)
     await network.start(serve)
-    assert await network.publish(Member(run_id, name, network.addresses, 0, 0, time.time() + 60))
+    assert await network.publish(Member(run_id, name, network.addresses, 0, 0, runtime.time() + 60))
 
 
 def serve_with(server: RunConfigServer) -> Serve:
@@ -118,13 +112,12 @@ async def test_a_run_without_its_organizers_signature_is_refused(tmp_path: Path)
     assert await fetch(hub, signed.run_id, tmp_path) == signed
 
 
-async def test_many_streams_of_one_reader_count_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_config, "MAX_READERS", 2)
+async def test_many_streams_of_one_reader_count_once(tmp_path: Path) -> None:
     hub, server = MemoryHub(), RunConfigServer(PRESET)
     await start_peer(hub, "ann", PRESET.run_id, serve_with(server))
-    server._readers += ["eve"] * 8
+    server._readers += ["eve"] * MAX_READERS
     assert await fetch(hub, PRESET.run_id, tmp_path) == PRESET
-    server._readers += ["ben"]
+    server._readers += [f"ben{number}" for number in range(MAX_READERS - 1)]
     with pytest.raises(Unreachable, match="busy serving the run's definition"):
         await fetch(hub, PRESET.run_id, tmp_path, search_s=0.1)
 

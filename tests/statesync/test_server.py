@@ -19,26 +19,30 @@ from peer.net.base import Stream
 from peer.simulation.memory_network import MemoryHub
 from peer.statesync.blocks import BlockLayout
 from peer.statesync.download import MAX_TRIES, Download, Progress
-from peer.statesync.server import SNAPSHOT_BYTES_PER_S, StateServer
+from peer.statesync.server import MAX_READERS, SNAPSHOT_BYTES_PER_S, StateServer
 from peer.statesync.state_file import StateFile
 from peer.statesync.transfer import SLOW_TIMEOUT_S
 from peer.wire.peer_pb2 import BlockRequest, Message, StateRequest
 from tests.support.fake_donor import RUN, FakeDonor, start_client, start_donors
 from tests.support.small_disk import limit_file_size
-from tests.support.virtual_time import use_virtual_time
+
+pytestmark = pytest.mark.virtual
 
 BLOCK_ELEMENTS = 512
 ANN = Member(RUN.run_id, "ann", ("ann:1",), 10, 0, 0.0)
 
 
-@pytest.fixture
-async def ann(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeDonor:
-    """A donor of 16 blocks on a virtual clock."""
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Divide the tiny model into 16 blocks."""
     monkeypatch.setattr("peer.statesync.blocks.BLOCK_ELEMENTS", BLOCK_ELEMENTS)
-    use_virtual_time(monkeypatch)
+
+
+async def start_donor(folder: Path) -> FakeDonor:
+    """Start Ann, whose snapshots are in a subfolder."""
     (donor,) = await start_donors(MemoryHub(), ann=10)
-    (tmp_path / "ann").mkdir()
-    donor.server = StateServer(donor.replica, donor.members, tmp_path / "ann")
+    (folder / "ann").mkdir()
+    donor.server = StateServer(donor.replica, donor.members, folder / "ann")
     return donor
 
 
@@ -80,7 +84,8 @@ def disconnect(hub: MemoryHub) -> None:
 
 
 @pytest.mark.parametrize("is_exact", [False, True])
-async def test_the_weights_lock_is_held_for_one_block_at_a_time(ann: FakeDonor, tmp_path: Path, is_exact: bool) -> None:
+async def test_the_weights_lock_is_held_for_one_block_at_a_time(tmp_path: Path, is_exact: bool) -> None:
+    ann = await start_donor(tmp_path)
     for_read, copied = ann.replica.lock.for_read, list[int]()
 
     @contextmanager
@@ -97,28 +102,33 @@ async def test_the_weights_lock_is_held_for_one_block_at_a_time(ann: FakeDonor, 
     assert not list((tmp_path / "ann").iterdir())
 
 
-async def test_a_joiner_with_many_streams_counts_once(ann: FakeDonor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.statesync.server.MAX_READERS", 2)
-    answers = [(await request_state(ann, name))[1] for name in ("eve", "eve", "eve", "ben", "cat")]
-    assert [answer.abort.reason for answer in answers] == ["", "", "", "", "busy"]
+async def test_a_joiner_with_many_streams_counts_once(tmp_path: Path) -> None:
+    ann = await start_donor(tmp_path)
+    names = ["eve"] * MAX_READERS + [f"ben{number}" for number in range(MAX_READERS)]
+    answers = [(await request_state(ann, name))[1] for name in names]
+    assert [answer.abort.reason for answer in answers] == [""] * (len(names) - 1) + ["busy"]
 
 
 @pytest.mark.parametrize("message", [Message(block_request=BlockRequest(index=16)), Message()])
-async def test_an_invalid_request_for_a_block_is_refused(ann: FakeDonor, message: Message) -> None:
+async def test_an_invalid_request_for_a_block_is_refused(tmp_path: Path, message: Message) -> None:
+    ann = await start_donor(tmp_path)
     stream, _ = await request_state(ann, "eve")
     await stream.send(message, 5)
     answer = await stream.receive(5)
     assert answer is not None and answer.abort.reason == "malformed"
 
 
-async def test_blocks_of_a_replaced_state_are_not_sent_under_the_old_header(ann: FakeDonor) -> None:
+async def test_blocks_of_a_replaced_state_are_not_sent_under_the_old_header(tmp_path: Path) -> None:
+    ann = await start_donor(tmp_path)
     stream, _ = await request_state(ann, "ben")
     ann.replica.catch_up(replace(ann.state, generation=7))
     await stream.send(Message(block_request=BlockRequest(index=0)), 5)
     assert await stream.receive(5) is None
 
 
-async def test_a_long_download_outlasts_an_outage(ann: FakeDonor, tmp_path: Path) -> None:
+async def test_a_long_download_outlasts_an_outage(tmp_path: Path) -> None:
+    ann = await start_donor(tmp_path)
+
     async def be_slow_and_then_offline(donor: FakeDonor, message: Message) -> None:
         if donor.served == 1:
             await asyncio.sleep(10)
@@ -137,9 +147,8 @@ async def test_a_long_download_outlasts_an_outage(ann: FakeDonor, tmp_path: Path
 # ---------------------------------------------------------------- exact copies
 
 
-async def test_an_exact_copy_is_one_state_even_if_the_donor_trains_and_the_connection_breaks(
-    ann: FakeDonor, tmp_path: Path
-) -> None:
+async def test_an_exact_copy_is_one_state_even_if_the_donor_trains_and_the_connection_breaks(tmp_path: Path) -> None:
+    ann = await start_donor(tmp_path)
     expected, fragments = copy_weights(ann), list[int]()
 
     def train_and_cut(donor: Member, done_bytes: int) -> None:
@@ -153,7 +162,9 @@ async def test_an_exact_copy_is_one_state_even_if_the_donor_trains_and_the_conne
     assert (ann.served, len(fragments)) == (2, 16)
 
 
-async def test_blocks_of_two_snapshots_are_never_mixed(ann: FakeDonor, tmp_path: Path) -> None:
+async def test_blocks_of_two_snapshots_are_never_mixed(tmp_path: Path) -> None:
+    ann = await start_donor(tmp_path)
+
     def restart_the_donor(donor: Member, done_bytes: int) -> None:
         if ann.served == 1 and done_bytes > 10_000:
             train(ann)
@@ -164,7 +175,8 @@ async def test_blocks_of_two_snapshots_are_never_mixed(ann: FakeDonor, tmp_path:
     assert are_equal(state.weights, ann.state.weights)
 
 
-async def test_readers_cannot_make_a_donor_write_snapshots_faster_than_its_limit(ann: FakeDonor) -> None:
+async def test_readers_cannot_make_a_donor_write_snapshots_faster_than_its_limit(tmp_path: Path) -> None:
+    ann = await start_donor(tmp_path)
     interval_s = BlockLayout.of(ann.state, is_exact=True).size_bytes / SNAPSHOT_BYTES_PER_S
     ids = set[int]()
     for number in range(20):
@@ -175,9 +187,8 @@ async def test_readers_cannot_make_a_donor_write_snapshots_faster_than_its_limit
     assert len(ids) == 4
 
 
-async def test_a_reader_that_holds_the_snapshot_cannot_keep_others_from_a_recent_state(
-    ann: FakeDonor, tmp_path: Path
-) -> None:
+async def test_a_reader_that_holds_the_snapshot_cannot_keep_others_from_a_recent_state(tmp_path: Path) -> None:
+    ann = await start_donor(tmp_path)
     await request_state(ann, "eve", exact=True)
     held = ann.server.snapshot
     await asyncio.sleep(10)
@@ -186,7 +197,8 @@ async def test_a_reader_that_holds_the_snapshot_cannot_keep_others_from_a_recent
     assert ann.server.snapshot is held
 
 
-async def test_an_unused_snapshot_is_freed(ann: FakeDonor, tmp_path: Path) -> None:
+async def test_an_unused_snapshot_is_freed(tmp_path: Path) -> None:
+    ann = await start_donor(tmp_path)
     await download(ann, tmp_path / "state", True)
     for pause_s, is_kept in ((1.0, True), (SLOW_TIMEOUT_S, False)):
         await asyncio.sleep(pause_s)
@@ -195,7 +207,8 @@ async def test_an_unused_snapshot_is_freed(ann: FakeDonor, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("why", ["final weights", "full disk"])
-async def test_an_exact_copy_needs_no_snapshot(ann: FakeDonor, tmp_path: Path, why: str) -> None:
+async def test_an_exact_copy_needs_no_snapshot(tmp_path: Path, why: str) -> None:
+    ann = await start_donor(tmp_path)
     if why == "final weights":
         ann.replica.finalize()
     else:

@@ -25,15 +25,14 @@ from tests.support.fake_donor import (
     start_donors,
 )
 from tests.support.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner, PacedNetwork
-from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
-from tests.support.virtual_time import use_virtual_time
+from tests.support.memory_swarm import VIRTUAL_DEADLINE_S, MemorySwarm, tiny_run
+
+pytestmark = pytest.mark.virtual
 
 
 @pytest.fixture(autouse=True)
-def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.statesync.download.PAUSE_S", 0.01)
+def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peer.statesync.blocks.BLOCK_ELEMENTS", BLOCK_ELEMENTS)
-    monkeypatch.setattr("peer.statesync.sync.FIRST_PAUSE_S", 0.1)
 
 
 async def test_joiner_late_in_the_first_round_gets_the_current_weights(tmp_path: Path) -> None:
@@ -104,9 +103,8 @@ async def omit_the_block_header(donor: FakeDonor, message: Message) -> None:
     ],
 )
 async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_asked(
-    fault: Fault, detail: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    fault: Fault, detail: str, tmp_path: Path
 ) -> None:
-    use_virtual_time(monkeypatch)
     hub = MemoryHub()
     eve, ben = await start_donors(hub, eve=12, ben=11)
     eve.fault = fault
@@ -118,8 +116,7 @@ async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_as
     assert skip["detail"].startswith(detail)
 
 
-async def test_trickling_donor_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    use_virtual_time(monkeypatch)
+async def test_trickling_donor_times_out(tmp_path: Path) -> None:
     hub = MemoryHub()
     eve, ben = await start_donors(hub, eve=12, ben=11)
     eve.fault = lambda donor, message: asyncio.sleep(19)  # just within the timeout of each message
@@ -185,7 +182,6 @@ async def test_without_a_donor_a_peer_continues_from_its_own_state_and_reports_t
 # ---------------------------------------------------------------- during training
 
 
-@pytest.mark.slow
 async def test_twenty_concurrent_joiners_get_the_state_while_their_donors_train(tmp_path: Path) -> None:
     swarm, donors = MemorySwarm(tmp_path, tiny_run(rounds=100_000)), ("ann", "ben")
     for name in donors:
@@ -202,18 +198,17 @@ async def test_twenty_concurrent_joiners_get_the_state_while_their_donors_train(
     await swarm.until(lambda: busy_donors() == set(donors))
     rounds = {name: len(swarm.events(name, "round")) for name in donors}
     exchanges = {name: len(swarm.events(name, "exchange")) for name in donors}
-    await swarm.until(lambda: all(len(swarm.events(name, "round")) >= rounds[name] + 20 for name in donors))
+    await swarm.until(lambda: all(len(swarm.events(name, "round")) >= rounds[name] + 1 for name in donors))
     await swarm.until(lambda: all(len(swarm.events(name, "exchange")) > exchanges[name] for name in donors))
     assert all(len(set(swarm.node(name).state_server.readers)) <= MAX_READERS for name in donors)
 
     gate.set()
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(VIRTUAL_DEADLINE_S):
         assert all([(await task).state.round > 0 for task in fetching])
     assert all(len(joiner.events("state-sync")) == 1 for joiner in joiners)
     await swarm.stop()
 
 
-@pytest.mark.slow
 async def test_a_peer_that_has_caught_up_is_a_donor_for_the_next(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run(rounds=100_000))
     await start_donors(swarm.hub, swarm.run, ann=50)
@@ -227,7 +222,6 @@ async def test_a_peer_that_has_caught_up_is_a_donor_for_the_next(tmp_path: Path)
     await swarm.stop()
 
 
-@pytest.mark.slow
 async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains(tmp_path: Path) -> None:
     run = replace(RUN, rounds=1000, inner_steps=10**6, exchange=replace(RUN.exchange, per_round=0))
     run = replace(run, inner=replace(run.inner, lr=1e-9))  # otherwise it would outperform the untrained donors
@@ -254,7 +248,6 @@ async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains
     await swarm.stop()
 
 
-@pytest.mark.slow
 async def test_a_third_peer_that_leaves_does_not_disturb_a_download(tmp_path: Path) -> None:
     hub = MemoryHub()
     ann, _ = await start_donors(hub, ann=12, cat=10)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -27,6 +26,7 @@ from peer.run import Run
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync import blocks
 from peer.statesync.server import StateServer
+from peer.system import runtime
 from peer.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
@@ -75,7 +75,7 @@ class FakeDonor:
 
     async def publish(self, round: int, age_s: float = 0.0, tokens_per_s: float | None = None, **claims: Any) -> None:
         """Publish a record for the given round, backdated by `age_s`."""
-        expires_s = time.time() + LIFE_S - age_s
+        expires_s = runtime.time() + LIFE_S - age_s
         member = Member(
             self.run.run_id, self.name, self.network.addresses, round, 0, expires_s, Claims(None, tokens_per_s)
         )

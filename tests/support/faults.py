@@ -10,9 +10,11 @@ from typing import Any
 
 import torch
 
+from peer.averaging.averager import IDLE_TIMEOUT_S
 from peer.averaging.exchange import Exchange
 from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, ExchangeState
 from peer.simulation.memory_network import MemoryHub
+from peer.simulation.virtual_runtime import VirtualProcess
 from peer.wire.peer_pb2 import Message, Outcome
 from tests.support.exchange_peer import ExchangePeer, acquaint
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
@@ -21,10 +23,9 @@ SHAPES: dict[str, tuple[int, ...]] = {"w": (256, 128), **{f"v{number}": (96, 128
 """A model with several slices, each of which takes several frames, so that both sides send acknowledgments."""
 
 STEP_S = 0.05
-FROZEN_S = 3.0
-"""Longer than the idle timeout used in these tests."""
+FROZEN_S = 3 * IDLE_TIMEOUT_S
 
-DEADLINE_S = 90.0
+DEADLINE_S = 180.0
 ATTEMPTS = 3
 """On a very busy machine, an exchange over gRPC may fail before it reaches the step."""
 
@@ -74,7 +75,8 @@ FAULTS = {
 class Scenario:
     """Ann offers Ben an exchange, and a fault is injected at one of its steps. Cat stays available.
 
-    `exchanges` has one entry per peer, `survivors` excludes killed peers, and `frozen` is the suspended peer.
+    `exchanges` has one entry per peer, `survivors` excludes killed peers, and `frozen` is the suspended peer. Peers can
+    be killed or frozen only on the virtual clock, on which gRPC is not available.
     """
 
     def __init__(
@@ -92,11 +94,12 @@ class Scenario:
         self.frozen: str | None = None
         self._step, self._fault = step, fault
         self._tasks: list[asyncio.Task[None]] = []
+        self._processes = {name: VirtualProcess(name) for name in self.peers} if network is FaultyNetwork else {}
 
     async def start(self) -> None:
         """Start all peers, and return once the fault has been injected."""
         for name, peer in self.peers.items():
-            await peer.network.start(peer.serve)
+            await self._run(name, peer.network.start(peer.serve))
             await peer.members.publish(0, 0)
             self._run(name, peer.replica.serve_queue(STEP_S))
             self._run(name, peer.renew_records())  # After a failed offer, a peer waits for a newer record.
@@ -125,7 +128,7 @@ class Scenario:
             await asyncio.sleep(FROZEN_S)
             while self.peers[_other(self.frozen)].averager._deltas.pending:
                 await asyncio.sleep(STEP_S)
-            self.peers[self.frozen].network.freezer.thaw()
+            self._processes[self.frozen].resume()
         while any(self._is_busy(name) for name in self.survivors):
             await asyncio.sleep(STEP_S)
 
@@ -140,8 +143,8 @@ class Scenario:
         """Stop all peers."""
         for task in self._tasks:
             task.cancel()
-        for peer in self.peers.values():
-            peer.network.freezer.thaw()
+        for process in self._processes.values():
+            process.resume()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await asyncio.gather(*(peer.network.close() for peer in self.peers.values()))
 
@@ -162,7 +165,8 @@ class Scenario:
         return not self.peers[name].is_idle
 
     def _run(self, name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        self._tasks.append(task := asyncio.create_task(self.peers[name].network.freezer.run(work)))
+        task = self._processes[name].start_task(work) if self._processes else asyncio.create_task(work)
+        self._tasks.append(task)
         return task
 
     # ------------------------------------------------------------------ reaching the step
@@ -207,11 +211,11 @@ class Scenario:
         network = self.peers[victim].network
         match self._fault.kind:
             case "killed":
-                network.freezer.freeze()
+                self._processes[victim].suspend()
                 network.vanish()
                 self.survivors.remove(victim)
             case "frozen":
-                network.freezer.freeze()
+                self._processes[victim].suspend()
                 self.frozen = victim
             case "half-open":
                 self._silence(victim)

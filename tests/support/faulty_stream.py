@@ -13,7 +13,6 @@ from peer.net.grpc_transport import GrpcTransport
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
-from tests.support.frozen_tasks import Freezer
 from tests.support.tcp_proxy import TcpProxy
 
 MessageFault = Callable[["FaultyStream", Message, bool], Awaitable[Message | None]]
@@ -74,15 +73,15 @@ class FaultyStream(ForwardingStream):
 
 
 class FaultyNetwork(MemoryNetwork):
-    """A peer's in-memory network. `fault` applies to all streams; `freezer` controls the tasks that serve them."""
+    """A peer's in-memory network. `fault` applies to all streams."""
 
     def __init__(self, hub: MemoryHub, peer_id: str, fault: MessageFault = no_fault) -> None:
         super().__init__(hub, peer_id)
-        self.fault, self.freezer = fault, Freezer()
+        self.fault = fault
         self._streams: list[FaultyStream] = []
 
     async def start(self, serve: Serve) -> None:
-        await super().start(lambda stream: self.freezer.run(serve(self._faulty(stream))))
+        await super().start(lambda stream: serve(self._faulty(stream)))
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
         return self._faulty(await super().dial(address, timeout_s))
@@ -118,7 +117,7 @@ class FaultyGrpcNetwork(FaultyNetwork):
 
     async def start(self, serve: Serve) -> None:
         await super().start(serve)
-        await self._rpc.start(lambda stream: self.freezer.run(serve(self._faulty(stream))))
+        await self._rpc.start(lambda stream: serve(self._faulty(stream)))
         self.proxy = TcpProxy(self._rpc.port)
         self._port = await self.proxy.open()
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import deque
 from dataclasses import dataclass
 
 from peer.net.base import Stream
 from peer.net.limits import RateLimits
 from peer.simulation.memory_network import MemoryHub
+from peer.system import runtime
 from peer.wire.peer_pb2 import Message
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 
@@ -76,16 +76,16 @@ class _ShapedStream(FaultyStream):
         while self._in_flight and sum(size for _, size in self._in_flight) + size_bytes > self._window_bytes:
             acked_s, acked_bytes = self._in_flight.popleft()
             self._window_bytes += acked_bytes
-            await asyncio.sleep(acked_s - time.monotonic())
+            await asyncio.sleep(acked_s - runtime.monotonic())
         await self._network.transmit(size_bytes)
-        self._in_flight.append((time.monotonic() + self._round_trip_s, size_bytes))
+        self._in_flight.append((runtime.monotonic() + self._round_trip_s, size_bytes))
         self._sent_bytes += size_bytes
-        arrival_s = time.monotonic() + self._network.uplink.delay_s
+        arrival_s = runtime.monotonic() + self._network.uplink.delay_s
         await self._stream.send(Message(abort={"detail": repr(arrival_s)}), timeout_s)
         await self._stream.send(message, timeout_s)
 
     async def receive(self, timeout_s: float) -> Message | None:
         if (header := await self._stream.receive(timeout_s)) is None:
             return None
-        await asyncio.sleep(float(header.abort.detail) - time.monotonic())
+        await asyncio.sleep(float(header.abort.detail) - runtime.monotonic())
         return await self._stream.receive(timeout_s)

@@ -19,6 +19,8 @@ from peer.lm.models import causal_lm, tokenizer
 from tests.support.architectures import ARCHITECTURES
 from tests.support.memory_swarm import MemorySwarm, saved_state, tiny_run
 
+pytestmark = pytest.mark.virtual
+
 WITH_ALL_OPTIMIZERS = ("llama", "mixtral", "roformer")
 
 FIXED = {
@@ -72,8 +74,7 @@ def stop_learning(swarm: MemorySwarm) -> None:
     + [(kind, inner) for kind in WITH_ALL_OPTIMIZERS for inner in ("lordo", "muon")],
 )
 async def test_two_peers_train_converge_resume_and_export(kind: str, inner: str, tmp_path: Path) -> None:
-    # timed rounds, so that the exchanges per round do not depend on machine speed
-    swarm = MemorySwarm(tmp_path, run_with(kind, inner, rounds=1000, inner_steps=None, round_seconds=0.2))
+    swarm = MemorySwarm(tmp_path, run_with(kind, inner, rounds=1000))
     await swarm.join("ann", rounds=2)
     before = saved_state(swarm, "ann")
     for name in ("ann", "ben"):
@@ -90,7 +91,7 @@ async def test_two_peers_train_converge_resume_and_export(kind: str, inner: str,
     assert_same_logits_when_exported(after, swarm.run, tmp_path / "out")
 
 
-@pytest.mark.parametrize("kind", [pytest.param("deepseek_v3", marks=pytest.mark.slow), "roformer"])
+@pytest.mark.parametrize("kind", FIXED)
 async def test_frozen_tensors_are_saved_and_sent_to_joiners_but_not_trained_or_exchanged(
     kind: str, tmp_path: Path
 ) -> None:

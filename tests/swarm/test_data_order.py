@@ -27,9 +27,9 @@ from peer.lm.models import tokenizer
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from tests.support.memory_swarm import DEADLINE_S, tiny_run
+from tests.support.memory_swarm import DEADLINE_S, real_time_run
 
-RUN = tiny_run(rounds=100_000)
+RUN = real_time_run(rounds=100_000)
 RUN = replace(RUN, shards=1)
 RESTARTS = 6
 

@@ -17,6 +17,8 @@ from peer.storage.home import Home
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.small_disk import SmallDisk
 
+pytestmark = pytest.mark.virtual
+
 RUN = tiny_run(rounds=100_000)
 
 
@@ -52,7 +54,6 @@ async def test_full_disk_suspends_checkpoints_but_not_training(
     assert not [path for path in home.path.rglob("*") if ".new" in path.name]
 
 
-@pytest.mark.slow
 async def test_a_peer_that_leaves_while_the_disk_is_full_reports_that_nothing_was_saved(small_disk: SmallDisk) -> None:
     swarm = MemorySwarm(small_disk.path, RUN)
     await swarm.join("ann", rounds=1)
@@ -67,7 +68,6 @@ async def test_a_peer_that_leaves_while_the_disk_is_full_reports_that_nothing_wa
     assert checkpoint.load(small_disk.path / "ann", RUN.run_id) is None
 
 
-@pytest.mark.slow
 async def test_a_peer_that_could_not_save_at_a_pause_tries_again_when_it_exits(small_disk: SmallDisk) -> None:
     swarm, home = MemorySwarm(small_disk.path, RUN), Home(small_disk.path / "ann")
     await swarm.join("ann", rounds=1)
@@ -82,7 +82,6 @@ async def test_a_peer_that_could_not_save_at_a_pause_tries_again_when_it_exits(s
     assert stop.saved and saved_round(home) == stop.round
 
 
-@pytest.mark.slow
 async def test_a_home_that_becomes_read_only_stops_checkpoints_not_training(small_disk: SmallDisk) -> None:
     swarm, home = MemorySwarm(small_disk.path, RUN), Home(small_disk.path / "ann")
     swarm.join("ann")
@@ -99,7 +98,6 @@ async def test_a_home_that_becomes_read_only_stops_checkpoints_not_training(smal
     assert [event["on"] for event in swarm.events("ann", "alarm")] == [True, False]
 
 
-@pytest.mark.slow
 async def test_peer_exits_without_recreating_its_removed_home(tmp_path: Path) -> None:
     swarm, home = MemorySwarm(tmp_path, RUN), Home(tmp_path / "ann")
     life = swarm.join("ann")

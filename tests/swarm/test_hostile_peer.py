@@ -17,7 +17,7 @@ from peer.net.grpc_transport import GrpcTransport, OutboundStream
 from peer.net.limits import MAX_STREAMS_PER_PEER
 from peer.wire.peer_pb2 import Message, Offer, StateRequest
 from tests.support.grpc_network import GrpcNetwork
-from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
+from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, real_time_run, tiny_run
 
 ANN, BEN, EVE = (Identity(name.ljust(32)) for name in (b"ann", b"ben", b"eve"))
 
@@ -25,7 +25,7 @@ ANN, BEN, EVE = (Identity(name.ljust(32)) for name in (b"ann", b"ben", b"eve"))
 @pytest.fixture
 async def swarm(tmp_path: Path) -> AsyncIterator[MemorySwarm]:
     """Provide Ann, a training daemon."""
-    swarm = MemorySwarm(tmp_path, tiny_run(rounds=100_000))
+    swarm = MemorySwarm(tmp_path, real_time_run(rounds=100_000))
     swarm.join(ANN.peer_id, network=GrpcNetwork(swarm.hub, ANN))
     await swarm.train(1, ANN.peer_id)
     yield swarm
@@ -116,7 +116,7 @@ async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchang
 
 
 @pytest.mark.slow
-@pytest.mark.serial  # The influence is lost within a few steps, but a report can take hundreds.
+@pytest.mark.virtual
 async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_that_blocks_it(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000)
     swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=3e-3)).sign(ANN))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -17,10 +18,11 @@ from peer.lm.manifest import Manifest
 from peer.lm.model_folder import write_hf_folder
 from peer.lm.models import causal_lm, configs, tokenizer
 from peer.simulation.config import experiment
-from peer.statesync import sync
 from tests.support.architectures import ARCHITECTURES
 from tests.support.memory_swarm import MemorySwarm, saved_state, tiny_run
 from tests.support.process_swarm import Processes, run_peer
+
+pytestmark = pytest.mark.virtual
 
 
 def write_folder(path: Path, kind: str = "roformer", seed: int = 7) -> Path:
@@ -87,25 +89,18 @@ async def test_peer_without_the_folder_downloads_the_full_model_even_in_round_0(
     assert all(torch.equal(state.fixed[name], tensor) for name, tensor in causal_lm.fixed_tensors(model).items())
 
 
-@pytest.mark.slow
-async def test_a_peer_without_the_folder_searches_until_another_one_trains(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sync, "SEARCH_PAUSE_S", 0.05)
-    monkeypatch.setattr(sync, "SEARCHES", 10**6)
+async def test_a_peer_without_the_folder_searches_until_another_one_trains(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder", "llama")
     swarm = MemorySwarm(tmp_path / "swarm", run_from(folder))
     swarm.join("ben")
+    await asyncio.sleep(10)
     swarm.join("ann", init=folder)
     await swarm.train(1, "ben")
     assert swarm.events("ben", "start")[0]["how"] == "caught-up"
     assert (await swarm.stop())["ben"].reason == "signal"
 
 
-async def test_missing_folder_without_other_peers_is_an_actionable_error(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sync, "SEARCHES", 1)
+async def test_missing_folder_without_other_peers_is_an_actionable_error(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path / "swarm", run_from(write_folder(tmp_path / "folder", "llama")))
     with pytest.raises(ConfigError, match=r"known peers: 0.* --init"):
         await swarm.join("ben")
@@ -113,7 +108,6 @@ async def test_missing_folder_without_other_peers_is_an_actionable_error(
     assert not (tmp_path / "swarm" / "ben" / "checkpoints").exists()
 
 
-@pytest.mark.slow
 async def test_folder_with_different_weights_is_refused(tmp_path: Path) -> None:
     run = run_from(write_folder(tmp_path / "folder", "llama"))
     other = write_folder(tmp_path / "other", "llama", seed=8)
@@ -122,9 +116,7 @@ async def test_folder_with_different_weights_is_refused(tmp_path: Path) -> None:
         await swarm.join("ann", init=other)
 
 
-@pytest.mark.slow
-async def test_frozen_values_that_a_donor_changed_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sync, "SEARCHES", 1)
+async def test_frozen_values_that_a_donor_changed_are_refused(tmp_path: Path) -> None:
     folder = write_folder(tmp_path / "folder")
     swarm = MemorySwarm(tmp_path / "swarm", run_from(folder))
     swarm.join("ann", init=folder)

@@ -22,7 +22,7 @@ from peer.system.cpu import release_freed_memory
 from peer.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.grpc_network import GrpcNetwork
-from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.memory_swarm import MemorySwarm, real_time_run
 
 EXCHANGES = 160
 LEAKS = {"descriptors": 1, "threads": 1, "tasks": 1, "tensors": 4, "objects": 10, "memory_bytes": 512_000, "files": 1}
@@ -81,7 +81,7 @@ class BreakingNetwork(GrpcNetwork):
 
 @pytest.mark.slow
 async def test_completed_and_failed_exchanges_leak_no_resources(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, tiny_run(rounds=100_000))
+    swarm = MemorySwarm(tmp_path, real_time_run(rounds=100_000))
     ann, ben = (Identity(name.ljust(32)) for name in (b"ann", b"ben"))
     for identity in (ann, ben):
         swarm.join(identity.peer_id, network=BreakingNetwork(swarm.hub, identity))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,12 +16,15 @@ from peer.core.version import PROTOCOL
 from peer.monitoring.status import fold
 from peer.net.base import IncomingStream
 from peer.optim.outer import OuterConfig
+from peer.simulation.memory_network import Connection
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from peer.system import runtime
 from peer.wire.peer_pb2 import BlockRequest, Message, Offer, StateRequest
 from tests.support.fake_donor import start_client
-from tests.support.memory_swarm import MemorySwarm, tiny_run
-from tests.support.waiting import wait_until
+from tests.support.memory_swarm import STEP_S, MemorySwarm, saved_state, tiny_run
+
+pytestmark = pytest.mark.virtual
 
 
 @pytest.fixture
@@ -62,9 +64,8 @@ async def test_a_daemon_measures_the_benefit_of_its_partner(swarm: MemorySwarm) 
     await swarm.stop()
 
 
-@pytest.mark.slow
 async def test_exchanges_continue_after_the_last_round(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, replace(tiny_run(rounds=2), inner_steps=None, round_seconds=2.0))
+    swarm = MemorySwarm(tmp_path, replace(tiny_run(rounds=2), inner_steps=None, round_seconds=10.0))
     for name in ("ann", "ben"):
         swarm.join(name)
     ends = await swarm.end()
@@ -75,9 +76,8 @@ async def test_exchanges_continue_after_the_last_round(tmp_path: Path) -> None:
         assert "exchange" in kinds[kinds.index("round", kinds.index("round") + 1) :]
 
 
-@pytest.mark.slow
 async def test_the_first_peer_to_finish_waits_for_the_others(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, tiny_run(rounds=12, peers=2, inner_steps=None, round_seconds=1.0))
+    swarm = MemorySwarm(tmp_path, tiny_run(rounds=12, peers=2, inner_steps=None, round_seconds=10.0))
     await swarm.join_and_exchange("ann", "ben")
     await swarm.train(3, "ann", "ben")
     await swarm.between_steps("ann", lambda state: swarm.node("ann").replica.set_round(11, state.tokens))
@@ -133,10 +133,10 @@ async def test_a_joiner_continues_with_the_donors_weights_momentum_and_round(swa
 # ---------------------------------------------------------------- leaving
 
 
-@pytest.mark.slow
 async def test_an_open_exchange_is_finished_or_abandoned_when_a_peer_leaves(swarm: MemorySwarm) -> None:
     await swarm.join_and_exchange("ann", "ben")
     averager = swarm.node("ann").averager
+    swarm.networks["ann"].connection = Connection(latency_s=0.2)
     await swarm.until(lambda: averager._open)
     exchanges = list(averager._open)
     swarm.daemons["ann"].stop()
@@ -150,56 +150,41 @@ async def test_an_open_exchange_is_finished_or_abandoned_when_a_peer_leaves(swar
 async def test_peer_that_leaves_during_a_checkpoint_saves_again_afterwards(
     swarm: MemorySwarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save, saving, overlaps = checkpoint.write, threading.Semaphore(), []
+    write, saving, overlaps = checkpoint.write, threading.Semaphore(), []
 
-    def slow(*arguments: Any) -> Any:
+    def write_to_a_slow_disk(*arguments: Any) -> Any:
         overlaps.append(not saving.acquire(blocking=False))
-        time.sleep(0.3)
+        runtime.sleep(3 * STEP_S)
         try:
-            return save(*arguments)
+            return write(*arguments)
         finally:
             saving.release()
 
-    monkeypatch.setattr(checkpoint, "write", slow)
+    monkeypatch.setattr(checkpoint, "write", write_to_a_slow_disk)
     swarm.join("ann")
     await swarm.until(lambda: overlaps)
+    await asyncio.sleep(1.5 * STEP_S)
     (stop,) = (await swarm.stop()).values()
     assert len(overlaps) >= 2
     assert not any(overlaps)
-    saved = checkpoint.load(swarm.folder / "ann", swarm.run.run_id)
-    assert saved is not None
-    assert saved.state.round == stop.round
+    assert saved_state(swarm, "ann").round == stop.round
 
 
-@pytest.mark.slow
-async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peer.statesync.server.FRAGMENT_BYTES", 1024)
+async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm) -> None:
+    swarm.run = replace(swarm.run, config=swarm.run.config | {"n_inner": 4096})  # A block has several fragments.
     swarm.join("ann")
     await swarm.train(1, "ann")
-    donor, sent = swarm.node("ann").state_server, []
-
-    class JoinerStream:
-        """Makes the donor leave after the third chunk."""
-
-        peer_id = "eve"
-        is_relayed = False
-        sent_bytes = received_bytes = 0
-
-        async def send(self, message: Message, timeout_s: float) -> None:
-            sent.append(message.WhichOneof("body"))
-            if sent.count("fragment") == 3:
-                swarm.daemons["ann"].stop()
-                await swarm.until(lambda: donor._closed)
-
-        async def receive(self, timeout_s: float) -> Message | None:
-            return Message(block_request=BlockRequest(index=0))
-
-        async def close(self) -> None:
-            pass
-
-    request = StateRequest(protocol=PROTOCOL, run_id=swarm.run.run_id)
-    await donor.serve(JoinerStream(), request)
-    assert sent == ["state_header", "block_header", *["fragment"] * 3, "abort"]
+    swarm.networks["ann"].connection = Connection(up_bits_per_s=1e6)
+    stream = await (await start_client(swarm.hub, "eve")).dial("ann:1", 5)
+    await stream.send(Message(state_request=StateRequest(protocol=PROTOCOL, run_id=swarm.run.run_id)), 5)
+    await stream.send(Message(block_request=BlockRequest(index=0)), 5)
+    received = []
+    while (message := await stream.receive(60)) is not None and not message.HasField("abort"):
+        received.append(message.WhichOneof("body"))
+        if message.HasField("fragment"):
+            swarm.daemons["ann"].stop()
+    assert received[:3] == ["state_header", "block_header", "fragment"]
+    assert message is not None and message.abort.reason == "stopping"
     await swarm.stop()
 
 
@@ -207,8 +192,7 @@ async def test_leaving_donor_aborts_a_download(swarm: MemorySwarm, monkeypatch: 
 
 
 async def test_paused_peer_saves_leaves_and_catches_up_on_resume(tmp_path: Path) -> None:
-    run = tiny_run(rounds=100_000, inner_steps=None, round_seconds=0.1)
-    run = replace(run, exchange=replace(run.exchange, max_lag=20))
+    run = tiny_run(rounds=100_000, inner_steps=None, round_seconds=8.0)
     swarm, home = MemorySwarm(tmp_path, run), Home(tmp_path / "ann")
     await swarm.join_and_exchange("ann", "ben")
     home.pause()
@@ -233,7 +217,6 @@ async def test_paused_peer_saves_leaves_and_catches_up_on_resume(tmp_path: Path)
     await swarm.stop()
 
 
-@pytest.mark.slow
 async def test_pause_aborts_the_initial_download_which_restarts_on_resume(swarm: MemorySwarm) -> None:
     swarm.join("ann")
     await swarm.train(1, "ann")
@@ -268,7 +251,7 @@ async def test_pause_abandons_the_current_step(swarm: MemorySwarm) -> None:
         if not steps:
             steps.append(replica.state.step)
             home.pause()
-            wait_until(lambda: not replica.is_active)
+            runtime.sleep(10.0)  # The pause is noticed within seconds.
 
     def prepare(state: State) -> None:
         trainer = swarm.daemons["ann"].trainer
@@ -293,7 +276,6 @@ async def test_a_peer_that_is_started_while_paused_waits_and_can_be_stopped(swar
     assert stop.reason == "signal"
 
 
-@pytest.mark.slow
 async def test_an_offer_to_a_paused_peer_is_refused_with_that_reason(swarm: MemorySwarm) -> None:
     swarm.join("ann")
     await swarm.train(1, "ann")

@@ -6,7 +6,7 @@ import math
 import random
 import shutil
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -28,20 +28,15 @@ from tests.support.fake_donor import FakeDonor
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.process_swarm import PEER, ProcessSwarm
 
+pytestmark = pytest.mark.virtual
+
 RUN = tiny_run(rounds=5000, schedule=ScheduleConfig("constant", 0.0, 0.0, 1.0))
-RUN = replace(RUN, inner=replace(RUN.inner, lr=0.01), exchange=replace(RUN.exchange, max_lag=4))
+RUN = replace(RUN, inner=replace(RUN.inner, lr=0.01))
 
 
 @pytest.fixture
-async def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemorySwarm]:
-    """A swarm with millisecond rounds that validates after every round."""
-    monkeypatch.setattr("peer.replica.validator.VALIDATION_SHARE", math.inf)
-    monkeypatch.setattr("peer.swarm.active_period.TICK_S", 0.1)
-    monkeypatch.setattr("peer.swarm.watchdog.TICK_S", 0.1)
-    monkeypatch.setattr("peer.membership.amendment_store.COMPARE_S", 0.5)
-    swarm = MemorySwarm(tmp_path, RUN)
-    yield swarm
-    await swarm.stop()
+def swarm(tmp_path: Path) -> MemorySwarm:
+    return MemorySwarm(tmp_path, RUN)
 
 
 def losses(swarm: MemorySwarm, name: str) -> list[float]:
@@ -104,7 +99,7 @@ async def test_harmful_momentum_is_not_adopted_with_good_weights(swarm: MemorySw
 
 
 async def test_an_edited_round_moves_neither_its_own_peer_nor_the_others(swarm: MemorySwarm) -> None:
-    swarm.run = replace(RUN, inner_steps=None, round_seconds=0.2)
+    swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
     await swarm.join("ann", rounds=3)
     edited = replace(saved_state(swarm, "ann"), round=4965)
     checkpoint.save(swarm.folder / "ben", edited, swarm.run.run_id)

@@ -27,10 +27,10 @@ from peer.lm.models import causal_lm
 from peer.membership.organizer import organizer_key
 from peer.storage.home import Home
 from tests.support.join_command import start
-from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
+from tests.support.memory_swarm import CORPUS, MemorySwarm, real_time_run
 from tests.support.process_swarm import Processes, run_peer
 
-RUN = tiny_run(rounds=100_000).with_corpus(["moby-dick"])
+RUN = real_time_run(rounds=100_000).with_corpus(["moby-dick"])
 CODE = "x = x + 1\n" * 2000
 LOCAL = ("--device", "cpu", "--no-lan")
 
@@ -54,6 +54,7 @@ def printed_options(message: object) -> str:
     return str(message).rpartition("peer join ")[2]
 
 
+@pytest.mark.virtual
 async def test_runs_on_different_data_stay_apart_and_a_restart_keeps_the_data(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     start("ann", "--run t.toml --data code.txt")

@@ -175,6 +175,7 @@ def test_a_run_with_a_budget_can_be_extended_and_finished_early() -> None:
     assert run.is_over(early, 14, 0)
 
 
+@pytest.mark.virtual
 async def test_peer_resumes_its_token_count_and_ignores_false_claims(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run().with_length(40 * 128, None, None))
     await swarm.join("ann", rounds=5)
@@ -189,9 +190,9 @@ async def test_peer_resumes_its_token_count_and_ignores_false_claims(tmp_path: P
     assert rounds[-1]["epoch"] == pytest.approx(40 * 128 / (0.95 * CORPUS.stat().st_size), rel=0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.virtual
 async def test_every_peer_including_a_late_joiner_counts_all_tokens(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, tiny_run(inner_steps=None, round_seconds=2.0).with_length(10**8, None, None))
+    swarm = MemorySwarm(tmp_path, tiny_run(inner_steps=None, round_seconds=8.0).with_length(10**8, None, None))
     await swarm.join_and_exchange("ann", "ben")
     await swarm.train(6, "ann", "ben")
     swarm.join("cat")

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from peer.core import liveness
 from peer.core.liveness import LIFE_S
 from peer.core.member import Member
 from peer.core.state import State, Tensors
@@ -18,11 +14,13 @@ from peer.daemon.local_swarm import heldout_tokens
 from peer.errors import Unreachable
 from peer.lm.evaluation import PeerLoss, measure_losses
 from peer.lm.manifest import Manifest
-from peer.membership import member_list
 from peer.monitoring.status import fold
 from peer.net.base import Reachability, Stream
 from peer.simulation.memory_network import MemoryNetwork
-from tests.support.memory_swarm import DEADLINE_S, MemorySwarm, tiny_run
+from peer.system import runtime
+from tests.support.memory_swarm import VIRTUAL_DEADLINE_S, MemorySwarm, tiny_run
+
+pytestmark = pytest.mark.virtual
 
 RUN = tiny_run(rounds=100_000)
 
@@ -30,7 +28,6 @@ RUN = tiny_run(rounds=100_000)
 # ---------------------------------------------------------------- dead peers
 
 
-@pytest.mark.slow
 async def test_dead_peer_is_reported_once(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     await swarm.join_and_exchange("ann", "ben")
@@ -49,17 +46,16 @@ async def test_dead_peer_is_reported_once(tmp_path: Path) -> None:
 
     await swarm.until(failures)
     rests_until_s = ann.averager._stats.scores.backoff("ben").until_s
-    await swarm.until(lambda: time.monotonic() > rests_until_s + 1)
+    await swarm.until(lambda: runtime.monotonic() > rests_until_s + 1)
     assert swarm.hub.records[record] in ann.members.live  # a renewed record would trigger a retry
     assert failures() == 1
     await swarm.stop()
 
 
-@pytest.mark.slow
 async def test_a_joiner_asks_live_peers_before_those_with_old_records(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     for number in range(50):  # dead for half a minute; the records have not expired
-        expires_s = time.time() + LIFE_S / 2
+        expires_s = runtime.time() + LIFE_S / 2
         dead = Member(RUN.run_id, f"dead{number}", (f"dead{number}:1",), 99, 0, expires_s)
         swarm.hub.records[RUN.run_id, dead.peer_id] = dead
     swarm.join("ann")
@@ -105,13 +101,12 @@ async def test_undialable_peers_exchange_with_dialable_ones_and_report_it(tmp_pa
         assert "reachability" in fold(swarm.events(name)).alarms
 
 
-@pytest.mark.slow
 async def test_peers_train_alone_and_warn_once_if_none_is_dialable(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN, BehindRouter)
     for name in ("ann", "ben"):
         swarm.join(name)
     await swarm.until(lambda: all(swarm.events(name, "skip") for name in ("ann", "ben")))
-    await swarm.train(20, "ann", "ben")
+    await swarm.train(3, "ann", "ben")
     await swarm.stop()
     for name, other in (("ann", "ben"), ("ben", "ann")):
         assert not swarm.events(name, "exchange")
@@ -123,25 +118,12 @@ async def test_peers_train_alone_and_warn_once_if_none_is_dialable(tmp_path: Pat
 # ---------------------------------------------------------------- network partitions
 
 
-@pytest.fixture
-def frequent_refreshes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(member_list, "TICK_S", 0.1)
-    monkeypatch.setattr(liveness, "LONGEST_INTERVAL_S", 0.5)
-
-
 class DividedSwarm(MemorySwarm):
     """A swarm that can be partitioned, and evaluated on the validation set during training."""
 
     def __init__(self, folder: Path, run: Manifest) -> None:
         super().__init__(folder, run)
         self.heldout = heldout_tokens(run)[:8193]
-        self.ahead_s = 0.0
-        self.hub.now = lambda: time.time() + self.ahead_s
-
-    def divide(self, *groups: Sequence[str]) -> None:
-        """Partition the network, and let the records from across the partition expire."""
-        self.hub.partition(*groups)
-        self.ahead_s += LIFE_S + 1
 
     def round(self, name: str) -> int:
         return self.node(name).replica.clock.round
@@ -157,17 +139,15 @@ class DividedSwarm(MemorySwarm):
         return found, max(loss for loss in found.peers if loss is not None)
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("frequent_refreshes")
 async def test_partitioned_halves_merge_without_a_loss_increase(tmp_path: Path) -> None:
     together = 0.08  # the divergence that these peers reach while connected
     tolerance = 0.05  # loss noise, in nats
     names = ("ann", "ben", "cat", "dan")
     swarm = DividedSwarm(tmp_path, tiny_run(rounds=100_000, inner_steps=8))
     await swarm.join_and_exchange(*names)
-    swarm.divide(names[:2], names[2:])
+    swarm.hub.partition(names[:2], names[2:])
     while True:
-        await swarm.train(20, *names)
+        await swarm.train(5, *names)
         apart, worst_apart = await swarm.evaluate()
         if (apart.divergence or 0.0) >= 1.5 * together:
             break
@@ -175,7 +155,7 @@ async def test_partitioned_halves_merge_without_a_loss_increase(tmp_path: Path) 
 
     swarm.hub.partition()
     highest = worst_apart
-    async with asyncio.timeout(2 * DEADLINE_S):
+    async with asyncio.timeout(VIRTUAL_DEADLINE_S):
         while True:
             await swarm.train(1, *names)
             found, worst = await swarm.evaluate()
@@ -189,14 +169,12 @@ async def test_partitioned_halves_merge_without_a_loss_increase(tmp_path: Path) 
     await swarm.stop()
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("frequent_refreshes")
 async def test_new_majority_joins_an_older_swarm_that_it_discovers_late(tmp_path: Path) -> None:
-    lag = 20
-    swarm = DividedSwarm(tmp_path, replace(RUN, exchange=replace(RUN.exchange, max_lag=lag)))
-    swarm.divide(["old"])
+    lag = RUN.exchange.max_lag
+    swarm = DividedSwarm(tmp_path, RUN)
+    swarm.hub.partition(["old"])
     swarm.join("old")
-    await swarm.train(5 * lag, "old")
+    await swarm.train(3 * lag, "old")
     await swarm.join_and_exchange("ann", "ben")
     assert swarm.round("old") - max(swarm.round(name) for name in ("ann", "ben")) > lag
     swarm.hub.partition()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,11 +15,13 @@ from peer.core.version import PROTOCOL, UPGRADE, Version
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
 from peer.statesync.run_config import RunConfigServer, fetch_run_config
+from peer.system import runtime
 from tests.statesync.test_run_config import serve_with, start_peer
 from tests.support.fake_donor import start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run
 from tests.support.process_swarm import ProcessSwarm, run_peer
-from tests.support.virtual_time import use_virtual_time
+
+pytestmark = pytest.mark.virtual
 
 RUN = tiny_run(rounds=100_000)
 OLDER, NEWER = Version(PROTOCOL - 1, "0.0.7"), Version(PROTOCOL + 1, "77.0")
@@ -33,7 +34,7 @@ def memory(tmp_path: Path) -> MemorySwarm:
 
 
 def announce(swarm: MemorySwarm, name: str, version: Version) -> None:
-    record = Member(swarm.run.run_id, name, (f"{name}:1",), 0, 0, time.time() + 70, version=version)
+    record = Member(swarm.run.run_id, name, (f"{name}:1",), 0, 0, runtime.time() + 70, version=version)
     swarm.hub.records[record.run_id, name] = record
 
 
@@ -53,9 +54,8 @@ async def test_a_lone_record_of_another_version_only_warns(memory: MemorySwarm, 
 
 @both_directions
 async def test_a_join_link_waits_for_a_compatible_peer_and_then_names_both_versions(
-    memory: MemorySwarm, other: Version, side: str, monkeypatch: pytest.MonkeyPatch
+    memory: MemorySwarm, other: Version, side: str
 ) -> None:
-    use_virtual_time(monkeypatch)
     announce(memory, "eve", other)
     fetch = partial(fetch_run_config, await start_client(memory.hub, "new"), RUN.run_id, Manifest, memory.folder)
     with pytest.raises(ConfigError) as caught:
