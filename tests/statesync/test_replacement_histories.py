@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median_low
 
 import pytest
-from hypothesis import ExchangeState, HealthCheck, settings
+from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
@@ -267,7 +267,7 @@ def run_histories(machine: type[Histories], count: int, derandomize: bool = True
         max_examples=count,
         stateful_step_count=15,
         derandomize=derandomize,
-        phases=list(ExchangeState) if machine is Histories else [ExchangeState.generate],
+        phases=list(Phase) if machine is Histories else [Phase.generate],
         report_multiple_bugs=False,
         suppress_health_check=list(HealthCheck),
     )

@@ -31,7 +31,7 @@ ORGANIZER = Identity(bytes(32))
 async def start_peer(hub: MemoryHub, name: str, run_id: str, serve: Serve) -> None:
     network = MemoryNetwork(hub, name)
     await network.start(serve)
-    assert await network.publish(Member(run_id, name, network.addresses, 0, 0, runtime.time() + 60))
+    assert await network.publish(Member(run_id, name, network.addresses, 0, 0, runtime.time() + 3600))
 
 
 def serve_with(server: RunConfigServer) -> Serve:

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.nn.utils import parameters_to_vector
 
-from peer.core.liveness import LIFE_S
+from peer.core.liveness import LIFE_S, LONGEST_INTERVAL_S
 from peer.core.member import Claims, Member
 from peer.core.state import State, Tensors
 from peer.lm.models import causal_lm
@@ -69,9 +69,10 @@ class FakeDonor:
         self.server = StateServer(self.replica, self.members, Path(tempfile.gettempdir()))
 
     async def start(self) -> None:
-        """Accept requests, and publish a record."""
+        """Accept requests, and publish a record that is renewed until the donor is killed."""
         await self.network.start(self.serve)
         await self.publish(self.state.round)
+        self._renewing = asyncio.create_task(self._renew_record())
 
     async def publish(self, round: int, age_s: float = 0.0, tokens_per_s: float | None = None, **claims: Any) -> None:
         """Publish a record for the given round, backdated by `age_s`."""
@@ -93,6 +94,12 @@ class FakeDonor:
         self.served += 1
         with suppress(EndOfStream):
             await self.server.serve(_FaultyStream(self, stream), message.state_request)
+
+    async def _renew_record(self) -> None:
+        while self.hub.up.get(self.name) is self.network:
+            await asyncio.sleep(LONGEST_INTERVAL_S)
+            if record := self.hub.records.get((self.run.run_id, self.name)):
+                await self.network.publish(replace(record, expires_s=runtime.time() + LIFE_S))
 
 
 class _FaultyStream(ForwardingStream):

@@ -34,9 +34,9 @@ PAIR = ("ann", "ben")
 
 @dataclass(frozen=True)
 class ProtocolStep:
-    """A phase of an exchange and the event that is about to occur in it."""
+    """A state of an exchange and the event that is about to occur in it."""
 
-    phase: ExchangeState
+    state: ExchangeState
     event: Event
 
     def __str__(self) -> str:

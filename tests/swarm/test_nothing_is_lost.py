@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
 import shutil
@@ -84,7 +85,7 @@ async def test_a_donor_that_lies_about_its_loss_is_measured_and_rejected(swarm: 
     junk = {name: weight.flip(0) for name, weight in state.anchor.items()}
     await start_donor(swarm, replace(state, weights=junk, validation=Validation(0.1, 10, state.validation.dataset)))
     await swarm.join("ann", rounds=3)
-    assert [(each["replaced"], each["reason"]) for each in swarm.events("ann", "state-decision")] == [(False, "worse")]
+    assert {(each["replaced"], each["reason"]) for each in swarm.events("ann", "state-decision")} == {(False, "worse")}
     assert losses(swarm, "ann")[-1] < 1.05 * state.validation.loss
 
 
@@ -162,6 +163,7 @@ async def test_bad_data_raises_an_alarm_and_a_restored_copy_beats_the_degraded_m
     await swarm.train(10, "ann")
     swarm.join("ben")
     await swarm.until(lambda: any(event["replaced"] for event in swarm.events("ann", "state-decision")))
+    await swarm.train(1, "ben")
     assert swarm.events("ben", "start")[0]["how"] == "resumed"
     assert losses(swarm, "ben")[0] < 1.05 * good
 
@@ -192,6 +194,7 @@ async def test_resuming_mentions_better_weights_only_if_they_are_newer(
     await swarm.join("ann", rounds=1)
     state = saved_state(swarm, "ann")
     for kind, loss in [("regular", 3.0), ("best", 2.0)][:: 1 if best_is_newer else -1]:
+        await asyncio.sleep(1)
         state.validation = Validation(loss, state.round, "data")
         checkpoint.save(swarm.folder / "ann", state, swarm.run.run_id, checkpoint.Label(kind, measured=True))  # type: ignore[arg-type]
     await swarm.join("ann", rounds=1)

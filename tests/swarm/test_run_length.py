@@ -178,6 +178,7 @@ def test_a_run_with_a_budget_can_be_extended_and_finished_early() -> None:
 @pytest.mark.virtual
 async def test_peer_resumes_its_token_count_and_ignores_false_claims(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run().with_length(40 * 128, None, None))
+    swarm.step_s["ann"] = 0.5  # The run ends before the liar's record expires.
     await swarm.join("ann", rounds=5)
     network = MemoryNetwork(swarm.hub, "liar")
     await network.start(lambda _: asyncio.sleep(0))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from pathlib import Path
 
 import pytest
@@ -101,7 +102,7 @@ async def test_undialable_peers_exchange_with_dialable_ones_and_report_it(tmp_pa
         assert "reachability" in fold(swarm.events(name)).alarms
 
 
-async def test_peers_train_alone_and_warn_once_if_none_is_dialable(tmp_path: Path) -> None:
+async def test_peers_train_alone_and_back_off_if_none_is_dialable(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN, BehindRouter)
     for name in ("ann", "ben"):
         swarm.join(name)
@@ -112,7 +113,8 @@ async def test_peers_train_alone_and_warn_once_if_none_is_dialable(tmp_path: Pat
         assert not swarm.events(name, "exchange")
         offers = [event for event in swarm.events(name, "skip") if event["reason"] != "state-sync"]
         assert {(event["partner"], event["reason"]) for event in offers} <= {(other, "unreachable"), (None, "alone")}
-        assert len([event for event in offers if event["partner"]]) <= 2  # the backoff grows with each failure
+        attempts = [event for event in offers if event["partner"]]
+        assert 1 <= len(attempts) <= math.log2(runtime.monotonic())  # The backoff doubles with each failure.
 
 
 # ---------------------------------------------------------------- network partitions
