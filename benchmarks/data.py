@@ -134,12 +134,13 @@ def train(source: str, folder: Path, seconds: float, model: str) -> dict[str, fl
     info = TaskInfo()
     peer = LocalPeer(run, Trainer(run, gradients, reader, info=info)).train(2)
     first, first_wait_s = peer.rounds.pop(), info.data_wait_s
-    while (later_s := sum(stats.seconds for stats in peer.rounds)) < seconds:
+    while (later_s := sum(each["seconds"] for each in peer.rounds)) < seconds:
         peer.train(2)
+    peer.close()
     return {
-        "step_ms": 1000 * later_s / sum(stats.steps for stats in peer.rounds),
+        "step_ms": 1000 * later_s / sum(each["steps"] for each in peer.rounds),
         "waiting_share": (info.data_wait_s - first_wait_s) / later_s,
-        "first_waiting_share": first_wait_s / first.seconds,
+        "first_waiting_share": first_wait_s / first["seconds"],
     }
 
 

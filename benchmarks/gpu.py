@@ -235,6 +235,7 @@ def beside_training(
         checking = pool.submit(check, peer.replica)
         while not checking.done():
             peer.train()
+    peer.close()
     peer.trainer.close()
     return checking.result()
 
@@ -374,16 +375,19 @@ def measure_training(model: str, backend: Backend, folder: Path) -> dict[str, An
     trainer, _ = set_up_training(Config(home=folder, device=str(device)), run, Home(folder), TaskInfo())
     peer = LocalPeer(replace(run, inner_steps=10**6, round_seconds=None), trainer)
     ours = run.tokens_per_step / seconds_per_call(peer.train, device)
-    peer.end_round()
+    peer.replica.end_round()
+    tensors = tensors_of(replace(peer.state, inner=peer.replica.inner_state))
+    offloaded_bytes = sum(each.nbytes for each in tensors if each.device.type != device.type)
     found: dict[str, Any] = {
         "tokens_per_s": ours,
         "mfu": ours * flops_per_token(run) / matrix_flops(backend),
         "peak_bytes": torch.cuda.max_memory_allocated(device) if on_cuda else None,
-        "main_memory_bytes": sum(each.nbytes for each in tensors_of(peer.capture()) if each.device.type != device.type),
+        "main_memory_bytes": offloaded_bytes,
     }
+    peer.close()
     trainer.close()
     micro_batch = trainer.gradients.micro_batch
-    del trainer, peer
+    del trainer, peer, tensors
     gc.collect()
     details = f"{ours:,.0f} tokens/s, MFU {found['mfu']:.0%}"
     try:

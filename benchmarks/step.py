@@ -188,11 +188,13 @@ def time_steps(run: Manifest, pairs: int, folder: Path) -> dict[str, Any]:
 
     run = replace(run, shards=1, data=replace(run.data, corpus=("moby-dick",)))
     trainer, _ = set_up_training(Config(home=folder, device="cpu"), run, Home(folder), TaskInfo())
-    step = LocalPeer(replace(run, inner_steps=10**6, round_seconds=None), trainer).train
+    peer = LocalPeer(replace(run, inner_steps=10**6, round_seconds=None), trainer)
+    step = peer.train
     trainer.gradients.micro_batch = run.data.batch
     plain = plain_step(run, trainer.gradients.backend, run.data.batch)
     peaks = {"plain_gb": peak_gb(plain), "gb": peak_gb(step)}  # doubles as the warm-up
     times = alternate(lambda: cpu_s(plain), lambda: cpu_s(step), pairs)
+    peer.close()
     trainer.close()
     return {"method": "run, fp32", **peaks, **ratio_with_spread(times)}
 

@@ -21,6 +21,7 @@ from hypothesis import settings
 
 from peer.simulation.virtual_runtime import run_virtual
 from tests.support.fake_huggingface_hub import fake_hub as fake_hub
+from tests.support.local_training import close_local_peers
 from tests.support.process_swarm import Processes, ProcessSwarm
 from tests.support.small_disk import small_disk as small_disk
 
@@ -47,6 +48,13 @@ def fresh_logger() -> Iterator[None]:
     logger.setLevel(logging.INFO)
     yield
     logger.handlers, logger.propagate = [], True
+
+
+@pytest.fixture(autouse=True)
+def local_peers() -> Iterator[None]:
+    """Close the `LocalPeer` objects that a test has created."""
+    yield
+    close_local_peers()
 
 
 @pytest.hookimpl(tryfirst=True)

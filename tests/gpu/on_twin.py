@@ -56,7 +56,9 @@ def fresh_device(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     vars(CARD).update(before)
 
 
-def trainer(optimizer: str, device: str = "auto", dtype: str = "auto", offloaded: bool = False) -> LocalPeer:
+def trainer(
+    optimizer: str, device: str = "auto", dtype: str = "auto", offloaded: bool = False, saved: State | None = None
+) -> LocalPeer:
     """Return a trainer for a tiny GPT-2 with AdamW, or for a tiny Qwen3 with the gpt-125m settings."""
     run = tiny()
     if optimizer != "adamw":
@@ -65,7 +67,7 @@ def trainer(optimizer: str, device: str = "auto", dtype: str = "auto", offloaded
     parts = ("anchor",) if optimizer == "lordo" else ("anchor", "inner")
     placement = Placement(dict.fromkeys(parts if offloaded else (), tuple(causal_lm.trained_parameters(model))))
     gradients = GradientAccumulator(model, choose_backend(device, dtype, False), run.data.batch, 16)
-    return LocalPeer(run, Trainer(run, gradients, sequences(run), placement))
+    return LocalPeer(run, Trainer(run, gradients, sequences(run), placement), saved)
 
 
 def saved_state(swarm: MemorySwarm, peer: str, name: str) -> State:
@@ -181,12 +183,11 @@ def test_unsupported_gpu_is_skipped_and_the_right_build_is_suggested() -> None:
 @pytest.mark.parametrize("optimizer", ["adamw", "lordo", "muon"])
 @pytest.mark.parametrize(("dtype", "offloaded"), [("fp32", True), ("bf16", False), ("fp16", True)])
 def test_training_resumes_on_the_device_and_matches_cpu_losses(optimizer: str, dtype: str, offloaded: bool) -> None:
-    here, there = trainer(optimizer, "cpu"), trainer(optimizer, "twin", dtype, offloaded)
-    here.train(3)
-    there.load(here.capture())
+    here = trainer(optimizer, "cpu").train(3)
+    there = trainer(optimizer, "twin", dtype, offloaded, saved=trainer(optimizer, "cpu").train(3).leave())
     for peer in (here, there):
         peer.train(6)
-    assert there.rounds[-1].loss == pytest.approx(here.rounds[-1].loss, rel=1e-3 if dtype == "fp32" else 1e-2)
+    assert there.rounds[-1]["loss"] == pytest.approx(here.rounds[-1]["loss"], rel=1e-3 if dtype == "fp32" else 1e-2)
 
 
 @pytest.mark.slow

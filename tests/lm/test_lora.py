@@ -103,7 +103,7 @@ def test_single_peer_matches_a_plain_peft_loop(
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
-        assert peer.train().rounds[-1].loss == pytest.approx(loss.item(), rel=tolerance)
+        assert peer.train().rounds[-1]["loss"] == pytest.approx(loss.item(), rel=tolerance)
 
 
 @pytest.mark.parametrize("in_4bit", [False, True], ids=["lora", "qlora"])
@@ -113,7 +113,7 @@ def test_exported_adapters_and_merged_models_have_the_trained_logits(kind: str, 
     peer = local_peer(run).train(3)
     home.create()
     run.store(home)
-    checkpoint.save(home.path, peer.capture(), run.run_id)
+    checkpoint.save(home.path, peer.leave(), run.run_id)
     invoke("export adapter --home home")
     invoke("export merged --merge --home home")
     models: list[Any] = [peft.PeftModel.from_pretrained(load_base(in_4bit), "adapter").train()]

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.profiler import ProfilerActivity, profile
 
-from peer.core.state import shapes_of
+from peer.core.state import State, shapes_of
 from peer.lm import placement
 from peer.lm.models import causal_lm
 from peer.lm.models.configs import resolve_config
@@ -62,12 +62,12 @@ def test_offloading_gives_bitwise_identical_weights(optimizer: Any, monkeypatch:
     monkeypatch.setattr(placement, "PART", 1000)  # several chunks, even for such a small model
     names = [name for name, shape in shapes_of(here.state.weights).items() if not is_hidden_matrix(name, shape)]
     moved = names if optimizer == "lordo" else list(here.state.weights)
-    there = LocalPeer(
-        run, Trainer(run, gradients(run), sequences(run), placement=Placement(dict.fromkeys(SIZES, moved)))
-    )
-    there.train(3)
-    resumed = LocalPeer(run, Trainer(run, gradients(run), sequences(run), placement=Placement({"inner": moved[::2]})))
-    resumed.load(there.capture())
+
+    def start(offloaded: dict[str, list[str]], saved: State | None = None) -> LocalPeer:
+        return LocalPeer(run, Trainer(run, gradients(run), sequences(run), Placement(offloaded)), saved)
+
+    there = start(dict.fromkeys(SIZES, moved)).train(3)
+    resumed = start({"inner": moved[::2]}, start(dict.fromkeys(SIZES, moved)).train(3).leave())
     for other in (there, resumed):
         other.train(4)
         assert_equal(here.state.weights, other.state.weights)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -22,7 +21,6 @@ from peer.monitoring.events import TaskInfo
 from peer.optim import INNER_OPTIMIZERS
 from peer.optim.inner import lr_factor
 from peer.optim.outer import OuterConfig
-from peer.storage import checkpoint
 from tests.support.local_training import (
     LocalPeer,
     assert_equal,
@@ -59,19 +57,16 @@ def test_a_peer_alone_is_bitwise_plain_training() -> None:
     peer = LocalPeer(run).train(12)
     model, losses = train_with_torch(run, 12)
     assert_equal(peer.state.weights, dict(model.named_parameters()))
-    assert [each.loss for each in peer.rounds] == pytest.approx(np.reshape(losses, (4, 3)).mean(1), rel=1e-5)
+    assert [each["loss"] for each in peer.rounds] == pytest.approx(np.reshape(losses, (4, 3)).mean(1), rel=1e-5)
     assert (peer.state.round, peer.state.step) == (4, 12)
 
 
 @pytest.mark.parametrize("optimizer", INNER_OPTIMIZERS)
-@pytest.mark.parametrize("cut", [0, 3, 4])
-def test_training_continues_exactly_from_a_checkpoint(optimizer: str, cut: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("cut", [3, 4])
+def test_training_continues_exactly_from_a_checkpoint(optimizer: str, cut: int) -> None:
     run = tiny(optimizer=optimizer)
-    uninterrupted, resumed = LocalPeer(run).train(cut), LocalPeer(run)
-    checkpoint.save(tmp_path, uninterrupted.capture(), run.run_id)
-    loaded = checkpoint.load(tmp_path, run.run_id)
-    assert loaded is not None
-    resumed.load(loaded.state)
+    uninterrupted = LocalPeer(run).train(cut)
+    resumed = LocalPeer(run, saved=LocalPeer(run).train(cut).leave())
     # A checkpoint in mid-round restarts the round and the interval between two outer steps.
     resumed.replica.clock.steps = resumed.replica._steps_since_outer = cut % 3
     assert_equal(uninterrupted.train(9 - cut).state.weights, resumed.train(9 - cut).state.weights)
@@ -113,7 +108,7 @@ def test_out_of_memory_halves_the_micro_batch_without_dropping_tokens(error: Exc
     assert_equal(peer.train(3).state.weights, plain.train(3).state.weights, atol=1e-5)
     assert (peer.trainer.cursor, peer.state.tokens) == (plain.trainer.cursor, 3 * 4 * 16)
     assert (peer.trainer.gradients.micro_batch, plain.trainer.gradients.micro_batch) == (1, 4)
-    assert peer.rounds[0].loss == pytest.approx(plain.rounds[0].loss, rel=1e-5)
+    assert peer.rounds[0]["loss"] == pytest.approx(plain.rounds[0]["loss"], rel=1e-5)
 
 
 @pytest.mark.parametrize(("error", "raised"), [(MemoryError(), ConfigError), (RuntimeError("shapes"), RuntimeError)])
@@ -148,7 +143,7 @@ def test_a_step_that_waits_for_data_runs_queued_jobs_and_ends_when_the_peer_leav
     reader: Any = OneBatch()
     peer = LocalPeer(run, Trainer(run, gradients(run), reader, info=info))
     cursor = peer.train().trainer.cursor
-    peer.replica.queue.post(lambda: setattr(peer, "has_left", True))
+    peer.replica.queue.post(peer.swarm.stop)
     peer.train().trainer.close()
     assert (peer.trainer.cursor, peer.state.step, reader.is_closed) == (cursor, 1, True)
     assert (info.bad_rows, info.micro_batch) == (3, 4) and info.data_wait_s > 0

@@ -135,8 +135,8 @@ def test_a_new_optimizer_needs_one_module_and_one_registration(tmp_path: Path, m
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(INNER_OPTIMIZERS, "sgd", "my_sgd:build")
     run = Manifest.parse(tiny(optimizer="sgd").to_toml())
-    first, resumed = LocalPeer(run).train(3), LocalPeer(run)
-    resumed.load(first.capture())
+    first = LocalPeer(run).train(3)
+    resumed = LocalPeer(run, saved=LocalPeer(run).train(3).leave())
     assert_equal(first.train(2).state.weights, resumed.train(2).state.weights)
     assert list(resumed.replica.inner_state) == ["momentum_buffer"]
     assert state_sizes(run.inner, {"w": (5,)})["inner"] == {"w": 20}

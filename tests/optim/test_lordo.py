@@ -281,7 +281,7 @@ def test_new_bases_come_from_the_local_update_without_deltas() -> None:
     peer.replica.add_delta(delta_of_ones(start), 0.5)
     before = {name: basis.clone() for name, basis in peer.replica.inner_state["basis"].items()}
     momentum = peer.replica.inner_state["exp_avg"][ATTENTION].clone()
-    peer.end_round()
+    peer.replica.end_round()
     for name, old in before.items():
         new = peer.replica.inner_state["basis"][name]
         assert span_distance(new, next_basis(as_wide(updates[name]), old)) < 0.1

@@ -1,11 +1,11 @@
-"""A language model that trains without a network or a disk, through the real `Trainer` and `peer.Optimizer`."""
+"""A language model that trains alone, through the real `Trainer`, `peer.Optimizer` and `peer.Swarm`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from types import SimpleNamespace
-from typing import Any, cast
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,7 +13,6 @@ from torch import nn
 
 from peer import Optimizer, Swarm
 from peer.averaging.delta import Delta, SlicedModel
-from peer.averaging.pacing import BandwidthBudget, Pacer
 from peer.core.state import State, Tensors, shapes_of
 from peer.lm.data.loader import Mixture, single_source
 from peer.lm.data.sampler import Sequences
@@ -22,10 +21,10 @@ from peer.lm.gradient_accumulation import GradientAccumulator
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.trainer import Trainer
-from peer.monitoring.events import TaskInfo
+from peer.monitoring.events import EventRecord
 from peer.optim.outer import OuterConfig
-from peer.replica.replica import RoundStats
-from peer.replica.validator import Validator
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.storage import checkpoint
 
 TINY = {"n_layer": 1, "n_embd": 16, "n_head": 2, "n_positions": 16}
 
@@ -49,46 +48,68 @@ def gradients(run: Manifest, dtype: torch.dtype = torch.float32, compiled: bool 
 
 
 class LocalPeer:
-    """Stands in for the swarm of a trainer, which by default trains on random tokens."""
+    """The only peer of a swarm, which takes steps on request. By default, it trains on random tokens.
 
-    has_left, end = False, None
+    Args:
+        run: The run.
+        trainer: The trainer.
+        saved: A checkpoint to resume from.
 
-    def __init__(self, run: Manifest, trainer: Trainer | None = None) -> None:
+    Attributes:
+        rounds: The events of the completed rounds.
+    """
+
+    def __init__(self, run: Manifest, trainer: Trainer | None = None, saved: State | None = None) -> None:
         self.trainer = trainer = trainer or Trainer(run, gradients(run), sequences(run))
-        self.context = SimpleNamespace(events=SimpleNamespace(write=lambda event: None))
-        self.rounds: list[RoundStats] = []
-        self.averager = SimpleNamespace(pacer=Pacer(BandwidthBudget(), slice_bytes=1, now_s=0))
-        self.manager = SimpleNamespace(prepare_save=lambda: None)
-        parts = SimpleNamespace(run=run, info=TaskInfo(), node=self, home=None, is_run_over=False, open=lambda: swarm)
-        swarm: Swarm = cast(Swarm, parts)
+        self.rounds: list[EventRecord] = []
+        self._home = TemporaryDirectory()
+        if saved is not None:
+            checkpoint.save(Path(self._home.name), saved, run.run_id)
+        network = MemoryNetwork(MemoryHub(), "ann")
+        self.swarm = Swarm(run, self._home.name, organize=False, network=network, on_event=self._record)
+        _OPEN.append(self)
         self.optimizer = Optimizer(
-            swarm, trainer.model, trainer.inner, offload=trainer.offload, share_frozen=not run.lora
+            self.swarm, trainer.model, trainer.inner, offload=trainer.offload, share_frozen=not run.lora
         )
         self.optimizer.register_state("data", trainer)
+        assert self.swarm.node.components is not None
+        self.replica = self.swarm.node.components.replica
+        self.state = self.replica.state
+        self.state.shard = 0  # where a new `Cursor` starts
 
     def train(self, steps: int = 1) -> LocalPeer:
         for _ in range(steps):
             self.trainer.step(self.optimizer)
         return self
 
-    def load(self, state: State) -> None:
-        """Resume from a result of `capture`."""
-        self.replica.load_state(state)
-        self.trainer.load_state_dict(state.extra["data"])
-
     def copy_weights(self) -> Tensors:
         return {name: weight.detach().to("cpu", copy=True) for name, weight in self.state.weights.items()}
 
-    def attach(self, validator: Validator, capture: Callable[[], State]) -> LocalPeer:
-        self.replica, self.state, self.capture = validator.replica, validator.replica.state, capture
-        self.replica.is_active = True
-        return self
+    def leave(self) -> State:
+        """Leave the swarm, and return the checkpoint that the peer has saved."""
+        self.swarm.close()
+        loaded = checkpoint.load(self.swarm.home, self.swarm.run.run_id)
+        assert loaded is not None
+        return loaded.state
 
-    def wait_for_turn(self, components: LocalPeer) -> None:
-        self.replica.queue.serve()
+    def close(self) -> None:
+        """Leave the swarm, and delete the home."""
+        _OPEN.remove(self)
+        with self._home:
+            self.swarm.close()
 
-    def end_round(self) -> None:
-        self.rounds.append(self.replica.end_round())
+    def _record(self, event: EventRecord) -> None:
+        if event["event"] == "round":
+            self.rounds.append(event)
+
+
+_OPEN: list[LocalPeer] = []
+
+
+def close_local_peers() -> None:
+    """Close every `LocalPeer` that is still open."""
+    while _OPEN:
+        _OPEN[-1].close()
 
 
 def assert_equal(ours: Any, theirs: Any, atol: float = 0.0) -> None:
