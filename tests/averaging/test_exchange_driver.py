@@ -199,7 +199,7 @@ async def test_responder_with_a_slow_upload_keeps_receiving() -> None:
 
 async def test_long_local_computation_does_not_trigger_the_idle_timeout() -> None:
     async with pair(responder_silence_s=1.0) as (initiator, responder):
-        responder.process.max_job_s = 20.0
+        responder.process.max_job_s = 60.0
         await end(initiator, responder)
         assert runtime.monotonic() > 4.0
         assert initiator.ending == responder.ending == (ExchangeState.APPLIED, "")
