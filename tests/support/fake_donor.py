@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -17,7 +16,7 @@ from typing import Any
 import torch
 from torch.nn.utils import parameters_to_vector
 
-from peer.core.liveness import LIFE_S
+from peer.core.liveness import LIFE_S, LONGEST_INTERVAL_S
 from peer.core.member import Claims, Member
 from peer.core.state import State, Tensors
 from peer.lm.models import causal_lm
@@ -27,6 +26,7 @@ from peer.run import Run
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync import blocks
 from peer.statesync.server import StateServer
+from peer.system import runtime
 from peer.wire.peer_pb2 import Message
 from tests.support.forwarding_stream import ForwardingStream
 from tests.support.manual_replica import ManualReplica
@@ -69,13 +69,14 @@ class FakeDonor:
         self.server = StateServer(self.replica, self.members, Path(tempfile.gettempdir()))
 
     async def start(self) -> None:
-        """Accept requests, and publish a record."""
+        """Accept requests, and publish a record that is renewed until the donor is killed."""
         await self.network.start(self.serve)
         await self.publish(self.state.round)
+        self._renewing = asyncio.create_task(self._renew_record())
 
     async def publish(self, round: int, age_s: float = 0.0, tokens_per_s: float | None = None, **claims: Any) -> None:
         """Publish a record for the given round, backdated by `age_s`."""
-        expires_s = time.time() + LIFE_S - age_s
+        expires_s = runtime.time() + LIFE_S - age_s
         member = Member(
             self.run.run_id, self.name, self.network.addresses, round, 0, expires_s, Claims(None, tokens_per_s)
         )
@@ -93,6 +94,12 @@ class FakeDonor:
         self.served += 1
         with suppress(EndOfStream):
             await self.server.serve(_FaultyStream(self, stream), message.state_request)
+
+    async def _renew_record(self) -> None:
+        while self.hub.up.get(self.name) is self.network:
+            await asyncio.sleep(LONGEST_INTERVAL_S)
+            if record := self.hub.records.get((self.run.run_id, self.name)):
+                await self.network.publish(replace(record, expires_s=runtime.time() + LIFE_S))
 
 
 class _FaultyStream(ForwardingStream):
