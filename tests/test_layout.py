@@ -132,12 +132,10 @@ LANGUAGE_MODEL_LIBRARIES = {"transformers", "datasets", "tokenizers", "huggingfa
 MACHINERY = (
     *(
         "peer.swarm.node",
-        "peer.swarm.active_period",
         "peer.swarm.availability",
         "peer.swarm.components",
         "peer.swarm.gate",
-        "peer.swarm.joining",
-        "peer.swarm.life_cycle",
+        "peer.swarm.ending",
         "peer.swarm.request_server",
         "peer.optim.outer",
         "peer.net.network",
@@ -168,6 +166,17 @@ def test_peer_join_and_the_examples_train_through_the_public_api() -> None:
 @pytest.mark.parametrize(("package", "other"), [("replica", "net"), ("statesync", "averaging")])
 def test_a_package_is_independent_of_a_lower_one(package: str, other: str) -> None:
     assert other not in {layer(name) for path in (ROOT / "peer" / package).glob("*.py") for name in imports(path)}
+
+
+def test_nothing_assigns_to_a_replica_from_outside() -> None:
+    assigned = [
+        f"{module(path)}: {ast.unparse(node)}"
+        for path in SOURCES
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if re.search(r"replica\.", ast.unparse(node))
+    ]
+    assert assigned == []
 
 
 def is_within(name: str, modules: Iterable[str]) -> bool:

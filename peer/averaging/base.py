@@ -73,7 +73,7 @@ These exchanges also run one at a time, because a relay accepts only two connect
 MIN_EXCHANGE_S = 0.1
 """A peer takes part in at most one exchange per this many seconds, because each has a fixed cost in CPU time."""
 
-FINAL_EXCHANGE_S = 0.25
+FINAL_EXCHANGE_S = 0.5
 """Replaces a longer time between exchanges during the final averaging."""
 
 FIRST_ROUND_S = 10.0

@@ -23,7 +23,7 @@ from peer.core.state import State
 WIDTH = 4093
 """Length of the vector into which the tensors are summed. A prime does not line up with the rows of a matrix."""
 
-CHUNK = 64 * WIDTH
+CHUNK = SIZE * WIDTH
 
 
 def find_frozen(state: State) -> dict[str, Tensor]:
@@ -58,7 +58,7 @@ def _fold(name: str, tensor: Tensor) -> tuple[NDArray[np.float64], float]:
     squares = 0.0
     for index, values in enumerate(_read_chunks(tensor)):
         rows = np.pad(values, (0, -len(values) % WIDTH)).reshape(-1, WIDTH)
-        folded += np.einsum("r,rc->c", _signs(f"{name} {index}", len(rows)), rows)
+        folded += np.einsum("r,rc,rc->c", _signs(f"{name} {index}", len(rows)), _sign_matrix("fold")[: len(rows)], rows)
         squares += float(np.einsum("i,i", values, values))
     return np.roll(folded, _offset(name)), math.sqrt(squares)
 
@@ -72,13 +72,13 @@ def _read_chunks(tensor: Tensor) -> Iterator[NDArray[np.float64]]:
 
 
 def _project(folded: NDArray[np.float64]) -> Projection:
-    values = np.einsum("sc,c->s", _matrix(), folded).clip(-MAX_VALUE, MAX_VALUE)
+    values = (np.einsum("sc,c->s", _sign_matrix("project"), folded) / math.sqrt(SIZE)).clip(-MAX_VALUE, MAX_VALUE)
     return tuple(values.astype(np.float32).tolist())  # as in a message
 
 
 @cache
-def _matrix() -> NDArray[np.float64]:
-    return _signs("", SIZE * WIDTH).reshape(SIZE, WIDTH) / math.sqrt(SIZE)
+def _sign_matrix(seed: str) -> NDArray[np.float64]:
+    return _signs(seed, SIZE * WIDTH).reshape(SIZE, WIDTH)
 
 
 def _signs(seed: str, count: int) -> NDArray[np.float64]:

@@ -1,138 +1,273 @@
-"""However a script pauses or ends its loop, the run ends on one model, or every peer says that it did not."""
+"""However a script pauses or ends its loop, the run ends on one model, or the peers say that it did not."""
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
 import sys
-import threading
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.testing import assert_close
 
 import peer
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+from peer.statesync.blocks import BlockLayout
+from peer.statesync.download import Download
+from peer.statesync.state_file import StateFile
 from peer.storage import checkpoint
-from peer.swarm import final_averaging
-from peer.swarm.verdict import Evidence, judge
-from peer.system.runtime import run_in_thread
-from tests.support.memory_swarm import DEADLINE_S
+from peer.swarm.swarm import EXIT_TIMEOUT_S
+from peer.system import runtime
 from tests.support.messages import collect_messages
+from tests.support.script import Script, flatten
 from tests.support.small_cnn import batch_loss, small_cnn
 
-RUN = peer.Run("ending", rounds=16, round_seconds=0.5)
+pytestmark = pytest.mark.virtual
+
+RUN = peer.Run("ending", rounds=16, round_seconds=5, exchange=peer.ExchangeConfig(per_round=4))
+NON_IID = replace(RUN, exchange=replace(RUN.exchange, non_iid=True))
 
 
-class Script:
-    """A training script in a thread of its own. It stops before each step for as long as `may_step` returns False."""
+def start(folder: Path, names: str, run: peer.Run = RUN, **settings: Any) -> tuple[MemoryHub, list[Script]]:
+    hub = MemoryHub()
+    return hub, [Script(hub, folder / name, run, **settings) for name in names.split()]
 
-    def __init__(self, hub: MemoryHub, home: Path, run: peer.Run, steps: int = 10**9, **options: Any) -> None:
-        self.records = list[Any]()
-        self.seed = sum(home.name.encode())
-        self.model = small_cnn(self.seed).to(memory_format=options.get("memory_format", torch.contiguous_format))  # type: ignore[call-overload]
-        self.may_step: Callable[[], bool] = options.get("may_step", lambda: True)
-        self.steps = steps
-        self.taken = 0
-        self._cancelled = threading.Event()
-        network = MemoryNetwork(hub, home.name)
-        self.swarm = peer.Swarm(run, home, organize=False, network=network, on_event=self.records.append)
-        self.result = asyncio.create_task(self._run())
 
-    async def _run(self) -> bool:
-        async with asyncio.timeout(DEADLINE_S), self.swarm:
-            try:
-                return await run_in_thread("training", self._train)
-            finally:
-                self._cancelled.set()
+async def results(*scripts: Script) -> list[bool]:
+    return list(await asyncio.gather(*(each.result for each in scripts)))
 
-    def _train(self) -> bool:
-        opt = peer.Optimizer(self.swarm, self.model, torch.optim.AdamW(self.model.parameters(), lr=0.003))
-        while self.taken < self.steps and not opt.finished:
-            if not self._cancelled.wait(0.01) and self.may_step():
-                torch.autograd.backward(batch_loss(self.model, 10**6 * self.seed + self.taken))
-                opt.step()
-                opt.zero_grad()
-                self.taken += 1
-        return opt.finish()
 
-    @property
-    def round(self) -> int:
-        return int(max((each["round"] for each in self.records[:] if each["event"] == "round"), default=0))
-
-    @property
-    def weights(self) -> Tensor:
-        return torch.cat([each.detach().flatten() for each in self.model.parameters()])
-
-    async def reach(self, round: int) -> None:
-        while self.round < round and not self.result.done():
-            await asyncio.sleep(0.02)
+def distance(one: Script, other: Script, initial: nn.Module | None = None) -> float:
+    """Return the distance between two models, relative to the distance trained."""
+    return float((one.weights - other.weights).norm() / (one.weights - flatten(initial or small_cnn())).norm())
 
 
 async def assert_one_model(*scripts: Script) -> None:
-    assert all(await asyncio.gather(*(each.result for each in scripts)))
-    for other in scripts[1:]:
-        assert (other.weights - scripts[0].weights).norm() < 0.01 * scripts[0].weights.norm()
+    assert all(await results(*scripts))
+    assert all(distance(scripts[0], other) < 0.05 for other in scripts[1:])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("steps", "until_round"), [(0, 9), (0, 16), (40, 11), (40, 16)])
-async def test_a_peer_that_pauses_ends_on_the_model_of_the_swarm(tmp_path: Path, steps: int, until_round: int) -> None:
+def ignore_deltas(script: Script) -> None:
+    assert script.swarm.node.components is not None
+    script.swarm.node.components.averager.trust.influence = lambda partner: 0.0  # type: ignore[method-assign]
+
+
+# ---------------------------------------------------------------- pauses
+
+
+@pytest.mark.parametrize(("steps", "until_round"), [(0, 9), (0, 16), (20, 11), (20, 16)])
+async def test_a_script_that_stalls_ends_on_the_model_of_the_swarm(
+    tmp_path: Path, steps: int, until_round: int
+) -> None:
     messages = collect_messages()
-    ann = Script(hub := MemoryHub(), tmp_path / "ann", RUN)
-    await ann.reach(1)
-    ben: Script = Script(hub, tmp_path / "ben", RUN, may_step=lambda: ben.taken < steps or ann.round >= until_round)
+    hub, (ann, ben) = start(tmp_path, "ann ben")
+    ben.may_step = lambda: ben.steps < steps or ann.round >= until_round
     await assert_one_model(ann, ben)
     assert not [each for each in messages if "too slow" in each]
     await assert_one_model(Script(hub, tmp_path / "ann", RUN), ben)  # after a restart
 
 
-@pytest.mark.slow
-async def test_a_peer_that_pauses_until_the_others_are_gone_has_downloaded_their_model(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(final_averaging, "MIN_STRAGGLER_S", 10.0)
-    ann = Script(hub := MemoryHub(), tmp_path / "ann", RUN)
-    await ann.reach(1)
-    ben = Script(hub, tmp_path / "ben", RUN, may_step=ann.result.done)
-    assert not await ann.result  # Ann cannot know what Ben is going to do.
-    assert await ben.result
+async def test_a_script_that_stalls_until_the_others_are_gone_has_downloaded_their_model(tmp_path: Path) -> None:
+    _, (ann, ben) = start(tmp_path, "ann ben")
+    ben.may_step = ann.result.done
+    assert await results(ann, ben) == [False, True]  # Ann cannot know what Ben is going to do.
     assert_close(ben.weights, ann.weights)
 
 
-@pytest.mark.slow
-async def test_peers_that_miss_each_other_at_the_end_both_say_so(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(final_averaging, "MIN_STRAGGLER_S", 1.0)
-    messages = collect_messages()
+async def test_peers_that_miss_each_other_at_the_end_say_so_until_they_meet_again(tmp_path: Path) -> None:
     run = replace(RUN, rounds=5)  # Ben is never far enough behind to download a model.
-    ann = Script(hub := MemoryHub(), tmp_path / "ann", run)
+    hub, (ann, ben) = start(tmp_path, "ann ben", run)
+    await ben.reach(2)
+    ben.process.suspend()
+    assert not await ann.result
+    ben.process.resume()
+    assert not await ben.result
+    assert not await Script(hub, tmp_path / "ben", run).result
+    await assert_one_model(Script(hub, tmp_path / "ann", run), Script(hub, tmp_path / "ben", run))
+
+
+@pytest.mark.parametrize("run", [RUN, NON_IID], ids=["iid", "non-iid"])
+@pytest.mark.parametrize("paused_round", [3, 14])
+async def test_a_peer_that_is_paused_over_the_end_takes_the_served_model(
+    tmp_path: Path, run: peer.Run, paused_round: int
+) -> None:
+    hub, (ann, ben) = start(tmp_path, "ann ben", run, serve=True)
+    cat = Script(hub, tmp_path / "cat", run)
+    for script in (ann, ben, cat):
+        script.options["eval_fn"] = lambda script=script: batch_loss(script.model, script.seed if run is NON_IID else 0)
+    await cat.reach(paused_round)
+    cat.home.pause()
+    await ann.until(lambda: ann.phase == ben.phase == "serving")
+    cat.home.resume()
+    await cat.result
+    ann.swarm.stop()
+    ben.swarm.stop()
+    await assert_one_model(ann, ben, cat)
+
+
+async def test_peers_that_are_paused_until_the_others_are_gone_do_not_confirm_each_other(tmp_path: Path) -> None:
+    _, (*day, dan, eve) = start(tmp_path, "ann ben cat dan eve")
+    await eve.reach(12)
+    for script in (dan, eve):
+        script.home.pause()
+    await assert_one_model(*day)
+    await asyncio.sleep(100)
+    for script in (dan, eve):
+        script.home.resume()
+    assert await results(dan, eve) == [False, False]
+
+
+# ---------------------------------------------------------------- peers that come and go
+
+
+async def test_a_late_joiner_is_not_given_the_snapshot_of_an_earlier_export(tmp_path: Path) -> None:
+    """The model is large enough for its snapshot to be kept until the run ends."""
+    run = replace(RUN, rounds=8, round_seconds=1.0)
+    hub, (ann, ben) = start(tmp_path, "ann ben", run)
+    ben.may_step = lambda: ann.phase != "finishing" or cat.result.done()  # Ann keeps waiting for Ben.
+
+    def add_frozen_tensor(script: Script) -> None:
+        script.model.register_parameter("table", nn.Parameter(torch.zeros(4_000_000), requires_grad=False))
+
+    add_frozen_tensor(ann)
+    add_frozen_tensor(ben)
     await ann.reach(1)
-    ben: Script = Script(hub, tmp_path / "ben", run, may_step=lambda: ben.taken < 5 or ann.result.done())
-    assert not any(await asyncio.gather(ann.result, ben.result))
-    assert sum("on one model" in each for each in messages) == 2
-    assert not await Script(hub, tmp_path / "ben", run).result  # A restart does not forget it.
+    components = ann.swarm.node.components
+    assert components is not None
+    await (exporter := MemoryNetwork(hub, "exporter")).start(lambda stream: asyncio.sleep(0))
+    file = StateFile(tmp_path / "export", BlockLayout.of(components.replica.state, is_exact=True))
+    await Download(exporter, run, file, lambda donor, size: None).fetch_from(hub.records[run.run_id, "ann"])
+    await ann.until(lambda: ann.phase == "finishing")
+    await ben.crash()
+    assert components.state_server.snapshot is not None
+    cat = Script(hub, tmp_path / "cat", run)
+    add_frozen_tensor(cat)
+    await cat.until(lambda: cat.events("state-decision"))
+    assert_close(cat.weights, ann.weights)
+    await results(ann, cat)
 
 
-@pytest.mark.slow
+async def test_a_peer_whose_partner_has_said_goodbye_ends_with_the_model_of_the_run(tmp_path: Path) -> None:
+    hub, (ann, ben) = start(tmp_path, "ann ben")
+    await ben.reach(5)
+    assert not await ben.stop()
+    assert await ann.result
+    assert (ann.verdict, ben.verdict) == ("one-model", "unfinished")
+    assert await Script(hub, tmp_path / "ann", RUN).result
+    await asyncio.sleep(100)
+    assert not await Script(hub, tmp_path / "ben", RUN).result  # Ben trains a second model, and knows it.
+
+
+async def test_peers_that_crash_one_after_another_are_forgotten(tmp_path: Path) -> None:
+    _, (ann, ben, *others) = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=36))
+    for script, round in zip(others, (2, 18), strict=True):
+        await script.reach(round)
+        await script.crash()
+    await assert_one_model(ann, ben)
+
+
+@pytest.mark.parametrize(("cut_off", "expected"), [("dan", [True, True, True, False]), ("cat dan", [False] * 4)])
+async def test_only_the_majority_of_a_partition_succeeds(tmp_path: Path, cut_off: str, expected: list[bool]) -> None:
+    hub, scripts = start(tmp_path, "ann ben cat dan", replace(RUN, rounds=24))
+    await scripts[0].reach(3)
+    hub.partition(cut_off.split())
+    assert await results(*scripts) == expected
+    assert scripts[-1].verdict == "unconfirmed"
+
+
 async def test_loops_of_different_lengths_and_memory_formats_end_on_one_model(tmp_path: Path) -> None:
     run = replace(RUN, rounds=10_000)
-    ann: Script = Script(hub := MemoryHub(), tmp_path / "ann", run)
-    await ann.reach(1)
-    ben = Script(hub, tmp_path / "ben", run, steps=30, memory_format=torch.channels_last)
-    while ben.taken < 30 and not ben.result.done():
-        await asyncio.sleep(0.02)
-    await ann.reach(ann.round + 2 * run.exchange.max_lag)
+    _, (ann, ben) = start(tmp_path, "ann ben", run)
+    ben.model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    ben.max_steps = 15
+    await ann.reach(3 + 4 * run.exchange.max_lag)
     assert not ben.result.done()
-    ann.steps = 0
+    ann.max_steps = 0
     await assert_one_model(ann, ben)
-    assert sum(each["event"] == "state-decision" for each in ben.records) == 1  # Ben has followed by averaging.
+    assert not ben.events("state-decision")  # Ben has followed by averaging.
+
+
+# ---------------------------------------------------------------- what counts as one model
+
+
+@pytest.mark.parametrize("share_frozen", [True, False])
+async def test_models_with_different_frozen_parameters_are_not_one_model(tmp_path: Path, share_frozen: bool) -> None:
+    messages = collect_messages()
+    _, (ann, ben) = start(tmp_path, "ann ben", replace(RUN, rounds=4))
+    ann.options = ben.options = {"share_frozen": share_frozen}
+    await ben.reach(1)
+    ben.model.get_parameter("4.bias").add_(0.05)
+    assert await results(ann, ben) == [False, False]
+    assert sum("frozen parameters" in each for each in messages) == 2
+
+
+async def test_fine_tunes_that_stay_apart_are_not_one_model_however_little_they_have_moved(tmp_path: Path) -> None:
+    _, scripts = start(tmp_path, "ann ben cat", replace(RUN, rounds=4))
+    for script in scripts:
+        script.model[1].eval()  # type: ignore[index]
+        script.lr = 1e-4
+    await scripts[0].until(lambda: all(each.events("start") for each in scripts))
+    for script in scripts:
+        ignore_deltas(script)
+    assert not any(await results(*scripts))
+    assert (scripts[0].weights - scripts[1].weights).norm() < 0.01 * scripts[0].weights.norm()
+
+
+async def test_models_that_start_from_zero_exchange_before_their_first_step(tmp_path: Path) -> None:
+    _, (ann, ben) = start(tmp_path, "ann ben", replace(RUN, rounds=3, round_seconds=30, exchange=peer.ExchangeConfig()))
+    for script in (ann, ben):
+        script.model = nn.Linear(8, 8)
+        script.loss_of = lambda model, step: (model(x := torch.randn(4, 8)) - x).square().mean()
+        for weight in script.model.parameters():
+            nn.init.zeros_(weight)
+    ann.polls = ben.polls = True
+    ann.may_step = lambda: runtime.monotonic() > 15
+    ben.may_step = lambda: runtime.monotonic() > 8
+    assert all(await results(ann, ben))
+    assert not [each for script in (ann, ben) for each in script.events("skip") if each["outcome"] == "failed"]
+
+
+async def test_a_peer_keeps_its_weights_if_a_partner_turns_hostile_in_the_final_averaging(tmp_path: Path) -> None:
+    messages = collect_messages()
+    _, (ann, eve) = start(tmp_path, "ann eve")
+    ann.options["eval_fn"] = lambda: batch_loss(ann.model, 0)
+    eve.may_step = lambda: ann.round < RUN.rounds - 1 or ann.phase == "finishing"
+    await ann.until(lambda: ann.phase == "finishing")
+    ignore_deltas(eve)
+    eve.model.get_parameter("4.weight").detach().neg_()
+    await results(ann, eve)
+    assert any("keeps its own weights" in each for each in messages)
+    assert ann.events("validation")[-1]["loss"] < 0.5  # Guessing has a loss of 0.69.
+    loaded = checkpoint.load(ann.home.path, RUN.run_id)
+    assert loaded is not None
+    assert_close(loaded.state.weights, {name: ann.model.state_dict()[name] for name in loaded.state.weights})
+
+
+# ---------------------------------------------------------------- the end of a script
+
+
+async def test_a_script_that_exits_without_finishing_does_not_wait_for_the_run(tmp_path: Path) -> None:
+    hub, (ann,) = start(tmp_path, "ann", replace(RUN, rounds=1000))
+
+    def train_and_exit() -> float:
+        model = small_cnn()
+        swarm = peer.Swarm(ann.swarm.run, tmp_path / "ben", organize=False, network=MemoryNetwork(hub, "ben"))
+        opt = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))
+        for _ in range(10):
+            runtime.sleep(1)
+            opt.step()
+        began_s = runtime.monotonic()
+        swarm._leave_at_exit()
+        assert swarm.end is not None and swarm.end.verdict == "unfinished"
+        return runtime.monotonic() - began_s
+
+    await ann.reach(1)
+    assert await runtime.run_in_thread("ben", train_and_exit) <= EXIT_TIMEOUT_S + 2
+    await ann.stop()
 
 
 def test_steps_after_the_end_of_the_run_do_not_change_the_model(tmp_path: Path) -> None:
@@ -169,7 +304,7 @@ for x in torch.utils.data.DataLoader(torch.ones(3, 2), num_workers=1):
 def test_a_flat_script_saves_its_progress_when_it_exits(tmp_path: Path, ending: str, status: int) -> None:
     command = [sys.executable, "-c", FLAT_SCRIPT + ending, str(tmp_path)]
     root = Path(__file__).parents[2]
-    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=180, check=False)
     assert (done.returncode, done.stderr.count("Traceback")) == (status, status), done.stderr
     assert checkpoint.select(tmp_path, "latest").step == 3
 
@@ -185,23 +320,3 @@ def test_a_failed_constructor_releases_the_home(tmp_path: Path) -> None:
     with pytest.raises(peer.PeerError, match="another model"):
         train(nn.Linear(3, 3))
     train(nn.Linear(2, 2))
-
-
-@pytest.mark.parametrize(
-    ("evidence", "is_one_model"),
-    [
-        (Evidence([("eve", 0.3), ("ben", 0.001), ("cat", 0.001)], finished=3), True),
-        (Evidence([("ben", each) for each in (0.16, 0.0003, 0.001, 0.0001)], finished=1), False),  # unchanged slices
-        (Evidence([("cat", 0.001)], finished=0), True),  # The partner has left first.
-        (Evidence([("cat", 0.001)], finished=5, unfinished=["ben"]), True),
-        (Evidence(is_downloaded=True), True),
-        (Evidence(had_partners=False), True),
-        (Evidence([("cat", 0.07)], finished=1), False),
-        (Evidence([("cat", 0.001)], unfinished=["ben"]), False),
-        (Evidence([("cat", 0.001)], finished=1, is_restored=True), False),
-        (Evidence(finished=1, had_partners=False), False),
-        (Evidence(), False),
-    ],
-)
-def test_one_model_is_reported_only_with_evidence(evidence: Evidence, is_one_model: bool) -> None:
-    assert judge(evidence).is_one_model == is_one_model

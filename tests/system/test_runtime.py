@@ -1,0 +1,123 @@
+"""Virtual threads behave like real ones, and the library takes time, randomness and threads only from its runtime."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import re
+from pathlib import Path
+
+import pytest
+import torch
+
+from peer.simulation.virtual_runtime import Deadlock, VirtualProcess, run_virtual
+from peer.system import runtime
+
+ROOT = Path(__file__).parents[2]
+SIMULATED = [
+    *(
+        path
+        for name in ("averaging", "membership", "replica", "statesync", "swarm")
+        for path in ROOT.glob(f"peer/{name}/*.py")
+    ),
+    ROOT / "peer/optimizer.py",
+]
+SYSTEM_CALL = re.compile(r"(time|secrets)\.\w+|os\.urandom|datetime\.now|date\.today|(threading\.)?(Thread|Condition)")
+
+
+async def hand_over_items() -> list[int]:
+    changed = runtime.current().condition()
+    slot: list[int] = []
+
+    def produce() -> None:
+        for item in range(20):
+            with changed:
+                changed.wait_for(lambda: not slot)
+                slot.append(item)
+                changed.notify_all()
+
+    def take() -> int:
+        with changed, changed:  # The lock is reentrant.
+            changed.wait_for(lambda: slot)
+            changed.notify_all()
+            return slot.pop()
+
+    threads = [
+        runtime.run_in_thread("producer", produce),
+        runtime.run_in_thread("consumer", lambda: [take() for _ in range(20)]),
+    ]
+    await asyncio.gather(*threads)
+    return threads[1].result() or []
+
+
+def test_the_same_threads_work_on_both_runtimes() -> None:
+    assert asyncio.run(hand_over_items()) == run_virtual(hand_over_items()) == list(range(20))
+
+
+@pytest.mark.virtual
+async def test_a_lock_excludes_other_threads_while_its_owner_sleeps() -> None:
+    lock = runtime.current().condition()
+
+    def hold() -> float:
+        with lock:
+            runtime.sleep(10)
+            return runtime.monotonic()
+
+    assert await asyncio.gather(asyncio.to_thread(hold), asyncio.to_thread(hold)) == [10, 20]
+
+
+@pytest.mark.virtual
+async def test_each_thread_has_its_own_gradient_mode() -> None:
+    def read_mode(is_enabled: bool) -> bool:
+        with torch.set_grad_enabled(is_enabled):
+            runtime.sleep(1)
+            return torch.is_grad_enabled()
+
+    assert await asyncio.gather(*(asyncio.to_thread(read_mode, each) for each in (False, True))) == [False, True]
+    assert torch.is_grad_enabled()
+
+
+@pytest.mark.virtual
+async def test_a_suspended_process_runs_neither_tasks_nor_threads() -> None:
+    process = VirtualProcess("ann")
+    work = [process.start_task(asyncio.sleep(2)), process.start_thread(lambda: runtime.sleep(2))]
+    await asyncio.sleep(1)
+    process.suspend()
+    await asyncio.sleep(100)
+    assert not any(each.done() for each in work)
+    process.resume()
+    await asyncio.gather(*work)
+    assert runtime.monotonic() == 101
+
+
+def test_randomness_depends_only_on_the_seed_and_the_name() -> None:
+    async def draw(name: str) -> float:
+        return await VirtualProcess(name).start_thread(lambda: runtime.rng().random())
+
+    first, again, *others = (run_virtual(draw(name), seed) for name, seed in [("a", 1), ("a", 1), ("a", 2), ("b", 1)])
+    assert first == again and first not in others
+
+
+def test_a_deadlock_is_reported() -> None:
+    with pytest.raises(Deadlock):
+        run_virtual(asyncio.Event().wait())
+
+
+def test_an_exception_that_nobody_receives_fails_the_simulation() -> None:
+    async def main() -> None:
+        asyncio.get_running_loop().call_soon(lambda: 1 / 0)
+        await asyncio.sleep(1)
+
+    with pytest.raises(ZeroDivisionError):
+        run_virtual(main())
+
+
+def test_the_simulated_packages_use_neither_clock_nor_randomness_nor_threads_of_the_system() -> None:
+    found = [
+        f"{path.name}: {ast.unparse(node)}"
+        for path in SIMULATED
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call)
+        if SYSTEM_CALL.fullmatch(ast.unparse(node.func)) or ast.unparse(node) == "random.Random()"
+    ]
+    assert len(SIMULATED) > 40 and not found
