@@ -281,14 +281,14 @@ async def test_a_network_error_ends_the_peer_in_any_phase(tmp_path: Path, phase:
 async def test_a_peer_says_why_its_exchanges_fail_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, is_unexpected: bool
 ) -> None:
-    rfft = torch.fft.rfft
+    fft = torch.fft.fft
 
     def fail_on_ann(*arguments: Any, **options: Any) -> Any:
         if runtime.current() is ann.process and ann.round < 8:
             raise error
-        return rfft(*arguments, **options)
+        return fft(*arguments, **options)
 
-    monkeypatch.setattr(torch.fft, "rfft", fail_on_ann)
+    monkeypatch.setattr(torch.fft, "fft", fail_on_ann)
     hub = MemoryHub()
     ann, ben = (Script(hub, tmp_path / name, LONG_RUN) for name in ("ann", "ben"))
     for script in (ann, ben):
