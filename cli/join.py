@@ -173,6 +173,7 @@ def describe(record: EventRecord) -> str | None:
             return f"downloaded the state of round {record['round']} from {donors} in {record['seconds']:.1f} s"
         case "stop" if record["reason"] != "error":  # Errors are printed separately when the command exits.
             why = "on request" if record["reason"] == "signal" else record["reason"]
+            why += ", without a confirmed model" if record.get("verdict") == "unconfirmed" else ""
             return f"stopped ({why}): {record['detail']}"
     return None
 

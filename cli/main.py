@@ -145,9 +145,9 @@ class MessageHandler(logging.Handler):
         self._write = write
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Print one message."""
+        """Print one message, and its traceback if it has one."""
         heartbeat.record_output()
-        self._write(record.getMessage())
+        self._write(self.format(record))
 
 
 def print_messages(write: Callable[[str], None]) -> None:

@@ -15,7 +15,8 @@ Generated from `--help` by `make docs`.
 
 The exit status is 0 on success or after Ctrl-C, 1 for an invalid setting or another error that the user can fix, 2 for
 a usage error such as an unknown option, 70 for an internal error, and 75 for a temporary failure such as a network
-outage. The status is 130 if startup or a simulation is interrupted.
+outage. The status is 130 if startup or a simulation is interrupted. `peer join` also exits with 1 if the run has
+ended, but its model [was not confirmed](concepts.md#verdicts) to be the swarm's.
 """
 
 

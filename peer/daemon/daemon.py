@@ -105,7 +105,7 @@ class Daemon:
                     training.result()
             if self._workers is not None and self._workers.faults:  # A worker process can also fail between steps.
                 raise Unreachable(self._workers.faults[0])
-        if swarm.is_run_over:
+        if swarm.is_one_model:
             self._explain_end_of_run()
         assert swarm.end is not None
         return swarm.end

@@ -41,6 +41,11 @@ AVERAGING_STATES = ("training", "finishing")
 OFFLINE_STATES = ("stopped", "finished", "unresponsive", "paused")
 """The states in which the peer is not in contact with other peers."""
 
+UNCONFIRMED = (
+    "the run is over, but this peer's model was not confirmed to be the swarm's. Start the peer again while others are "
+    "online"
+)
+
 
 @dataclass(frozen=True)
 class Incident:
@@ -263,6 +268,8 @@ def update(status: Status, record: EventRecord) -> Status:
             _set_activity(status, "training", status.peers, record["time"])
         case "stop" if not record.get("saved", True):
             status.stopped = _incident({**record, "reason": "error", "detail": f"it stopped {record['detail']}"})
+        case "stop" if record.get("verdict") == "unconfirmed" and record["reason"] != "error":
+            status.stopped = _incident({**record, "reason": "error", "detail": UNCONFIRMED})
         case "stop":
             status.stopped = _incident(record)
     status.last_event = record["time"]
