@@ -77,7 +77,7 @@ PURE_MODULES = [
 
 PURE_MAY_IMPORT = {
     *PURE_MODULES,
-    *("peer.errors", "peer.units", "peer.wire", "torch", "numpy", "pydantic", "__future__"),
+    *("peer.errors", "peer.units", "peer.wire", "torch", "numpy", "cachetools", "pydantic", "__future__"),
     *("base64", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "hashlib", "heapq"),
     *("itertools", "math", "re", "statistics", "struct", "typing", "warnings", "zlib", "peer.__version__"),
 }

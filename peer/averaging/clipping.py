@@ -14,6 +14,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from statistics import median_low
 
+from cachetools import FIFOCache
+
 MAX_PARTNERS = 9
 """Number of recent partners that determine the radius. Only the latest delta from each partner counts."""
 
@@ -32,7 +34,8 @@ class DeltaClipper:
     """Tracks the radius of each tensor."""
 
     def __init__(self) -> None:
-        self._recent: dict[str, dict[str, float]] = defaultdict(dict)  # tensor name → partner → RMS, oldest first
+        # tensor name → partner → RMS
+        self._recent = defaultdict[str, FIFOCache[str, float]](lambda: FIFOCache(MAX_PARTNERS))
         self._peak_lr = 0.0
 
     def clip(self, rms: Mapping[str, float], model_rms: float) -> dict[str, float]:
@@ -49,11 +52,8 @@ class DeltaClipper:
         """Record the RMS of each tensor of a delta, limited to the radius. A delta thus at most doubles a radius."""
         for name, value in rms.items():
             limited = min(value, self._radius(name, model_rms))
-            recent = self._recent[name]
-            recent.pop(partner, None)
-            recent[partner] = limited
-            if len(recent) > MAX_PARTNERS:
-                del recent[next(iter(recent))]
+            self._recent[name].pop(partner, None)  # so that `follow_lr` visits the partners from oldest to newest
+            self._recent[name][partner] = limited
 
     def follow_lr(self, lr: float) -> None:
         """Scale up the recorded distances if the learning rate has reached a new maximum, as during the warm-up."""

@@ -14,6 +14,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from cachetools import FIFOCache
+
 from peer.core.member import Member
 from peer.errors import Refusal
 
@@ -81,25 +83,21 @@ class PeerScores:
         self._backoffs: dict[str, Backoff] = {}
         self._exchanges = 0
         self._last_new_partner = 0
-        self._last_exchanges: dict[str, int] = {}
-        self._relayed: dict[str, None] = {}  # an ordered set
+        self._last_exchanges = FIFOCache[str, int](capacity)
+        self._relayed = FIFOCache[str, None](capacity)
 
     def record_exchange(self, peer_id: str) -> None:
         """Record a completed exchange."""
         self._exchanges += 1
-        if self._last_exchanges.pop(peer_id, None) is None:
+        if peer_id not in self._last_exchanges:
             self._last_new_partner = self._exchanges
         self._last_exchanges[peer_id] = self._exchanges
-        if len(self._last_exchanges) > self._capacity:
-            del self._last_exchanges[next(iter(self._last_exchanges))]
 
     def record_route(self, peer_id: str, is_relayed: bool) -> None:
         """Record whether the most recent connection to a peer required a relay."""
         self._relayed.pop(peer_id, None)
         if is_relayed:
             self._relayed[peer_id] = None
-        if len(self._relayed) > self._capacity:
-            del self._relayed[next(iter(self._relayed))]
 
     def is_relayed(self, peer_id: str) -> bool:
         """Return whether the most recent connection to a peer required a relay."""

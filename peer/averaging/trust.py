@@ -35,6 +35,7 @@ from statistics import median_high, median_low
 from typing import NamedTuple
 
 import numpy as np
+from cachetools import FIFOCache
 from numpy.typing import NDArray
 
 from peer.averaging.slices import Piece
@@ -186,7 +187,7 @@ class PartnerTrust:
     """The records of the `MAX_RECORDS` most recent partners."""
 
     def __init__(self) -> None:
-        self._records: dict[str, PartnerScore] = {}  # least recently used first
+        self._records = FIFOCache[str, PartnerScore](MAX_RECORDS)
         self._newcomers = PartnerScore()
         self._recent: deque[str] = deque(maxlen=RECENT_DELTAS)
         self._threshold = 0.0
@@ -244,8 +245,8 @@ class PartnerTrust:
         """
         self._newcomers = PartnerScore()
         for partner, record in self._records.items():
-            if not record.is_reported:
-                self._records[partner] = PartnerScore(applied_sweeps=record.applied_sweeps)
+            forgiven = PartnerScore(applied_sweeps=record.applied_sweeps)
+            self._records[partner] = record if record.is_reported else forgiven  # keeps the order of eviction
 
     def _score(self, record: PartnerScore) -> float:
         excess = record.persistence - self._usual_persistence - MAX_PERSISTENCE
@@ -271,8 +272,6 @@ class PartnerTrust:
     def _use_record(self, partner: str) -> PartnerScore:
         record = self._records.pop(partner, None) or self._new_record()
         self._records[partner] = record
-        if len(self._records) > MAX_RECORDS:
-            del self._records[next(iter(self._records))]
         return record
 
     def _new_record(self) -> PartnerScore:

@@ -21,9 +21,10 @@ import os
 import random
 import socket
 import struct
-import time
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Literal
+
+from cachetools import TTLCache
 
 from peer.errors import Unreachable, printable
 from peer.identity import peer_id_of
@@ -309,7 +310,7 @@ class NatTraversal:
         self._transport, self._relay = transport, relay
         self._tasks: set[asyncio.Task[None]] = set()
         self._answers = asyncio.Semaphore(MAX_ANSWERS)
-        self._relay_only: dict[str, float] = {}
+        self._relay_only = TTLCache[str, None](REMEMBERED_PEERS, RELAY_ONLY_S)
 
     async def dial(self, address: str, timeout_s: float) -> OutboundStream:
         """Open a stream to a direct ("KEY@host:port") or relayed ("KEY@host:port/RELAY KEY") address.
@@ -392,12 +393,10 @@ class NatTraversal:
                 return pipe, "reversed"
             seen = await connection.connect(token)
             connection.check(seen)
-            if time.monotonic() >= self._relay_only.get(peer_id, 0.0):
+            if peer_id not in self._relay_only:
                 if (punched := await HolePunch(seen, connection.port, token, True).run()) is not None:
                     return punched, "punched"
-                self._relay_only[peer_id] = time.monotonic() + RELAY_ONLY_S
-                if len(self._relay_only) > REMEMBERED_PEERS:
-                    del self._relay_only[next(iter(self._relay_only))]
+                self._relay_only[peer_id] = None
             keep = True
             return connection, "relayed"
         except PIPE_ERRORS as error:

@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from cachetools import FIFOCache
+
 from peer.core.member import Member
 from peer.core.state import State
 from peer.core.summary import check_partner
@@ -90,7 +92,7 @@ class StateFetcher:
         self.can_mix = True
         self.busy_donors = 0
         self.downloaded: float | None = None
-        self.mismatches: dict[str, str] = {}
+        self.mismatches = FIFOCache[str, str](MAX_MISMATCHES)
 
     @property
     def donor(self) -> str | None:
@@ -241,7 +243,6 @@ class StateFetcher:
             self.busy_donors += error.reason == "busy"
             if error.reason == "shapes":
                 self.mismatches[donor.peer_id] = error.detail
-                self.mismatches = dict(list(self.mismatches.items())[-MAX_MISMATCHES:])
                 logger.warning("cannot train with peer %s: %s", donor.peer_id[:8], error.detail)
             if error.reason in _INVALID_STATE:
                 self._manager.policy.reject(donor.peer_id, runtime.monotonic())
