@@ -1,22 +1,32 @@
-"""Utilities for writing, rotating and reading the event log, which is a JSON Lines file."""
+"""Utilities for writing, rotating and reading the event log, which is a JSON Lines file.
+
+Most events describe a single exchange. These are removed from the older files, so that the remaining events, such as
+rounds and alarms, are kept for months.
+"""
 
 from __future__ import annotations
 
 import errno
 import json
 import os
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import BinaryIO
 
-from peer.monitoring.events import Alarm, Amended, Event, Start, record
+from peer.monitoring.events import Alarm, Amended, Event, ExchangeDone, Skip, Start, record
 from peer.monitoring.events import EventRecord as EventRecord
 from peer.system import runtime
 
 LIMIT_BYTES = 8 << 20
-KEPT_FILES = 3
+KEPT_FILES = 7
+COMPLETE_FILES = 3
+"""Number of files, including the current one, that contain all events. The older ones form the archive."""
+
+_PER_EXCHANGE = re.compile(f'"event": "({ExchangeDone.kind}|{Skip.kind})"'.encode())
 
 
 class EventLog:
@@ -89,15 +99,22 @@ class EventLog:
 
     def _open(self) -> int:
         if self._file is None:
-            self._file = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._file = _open_to_append(self._path)
         return self._file
 
     def _rotate(self) -> None:
         self._close_file()
         names = log_files(self._path)
-        for older, newer in reversed(list(zip(names[1:], names[:-1], strict=True))):
-            if newer.exists():
-                newer.replace(older)
+        complete, archive = names[:COMPLETE_FILES], names[COMPLETE_FILES:]
+        kept = b""
+        with suppress(FileNotFoundError), complete[-1].open("rb") as oldest:
+            kept = b"".join(line for line in oldest if not _PER_EXCHANGE.search(line))
+        _shift_files(complete)  # This comes first, because it frees space on a full disk.
+        if archive[0].exists() and archive[0].stat().st_size + len(kept) > self._limit_bytes:
+            _shift_files(archive)
+        if kept:
+            with open(_open_to_append(archive[0]), "ab") as file:
+                file.write(kept)
 
     def _close_file(self) -> None:
         if self._file is not None:
@@ -132,6 +149,9 @@ class Tail:
                     if self._is_current(file):
                         file.seek(self._offset)
                         break
+            else:
+                if self._has_read:  # This reader has fallen behind, and has already seen a part of the archive.
+                    unread = dict(islice(unread.items(), COMPLETE_FILES))
             for inode, file in reversed(unread.items()):
                 while (line := file.readline()).endswith(b"\n"):  # An incomplete line is read again on the next call.
                     self._inode, self._offset, self._line = inode, file.tell(), line
@@ -154,6 +174,17 @@ def read(path: Path) -> Iterator[EventRecord]:
 def log_files(path: Path) -> list[Path]:
     """Return the paths of the current log file and its rotated files, newest first."""
     return [path, *(path.with_name(f"{path.name}.{number}") for number in range(1, KEPT_FILES + 1))]
+
+
+def _open_to_append(path: Path) -> int:
+    return os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+
+
+def _shift_files(names: list[Path]) -> None:
+    """Give each file the next name in the list, which overwrites the last file."""
+    for older, newer in pairwise(reversed(names)):
+        if newer.exists():
+            newer.replace(older)
 
 
 def _line(entry: EventRecord) -> bytes:

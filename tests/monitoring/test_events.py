@@ -11,7 +11,7 @@ import tempfile
 import threading
 import typing
 from collections.abc import Iterable
-from dataclasses import fields
+from dataclasses import fields, replace
 from itertools import islice
 from pathlib import Path
 
@@ -19,9 +19,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from peer.lm.manifest import Manifest
 from peer.monitoring import event_log, events
-from peer.monitoring.event_log import EventLog, Tail, log_files
+from peer.monitoring.event_log import COMPLETE_FILES, KEPT_FILES, LIMIT_BYTES, EventLog, Tail, log_files
 from peer.monitoring.events import Event, EventRecord
+from peer.storage.home import Home
+from peer.web.dashboard import HomeReader
+from tests.support.sample_events import ALARM, BUSY, EXCHANGE, ROUND, VALIDATED, daemon
 from tests.support.small_disk import limit_file_size
 
 DOCS = Path(__file__).parents[2] / "docs" / "events.md"
@@ -96,7 +100,7 @@ def test_non_finite_number_is_written_as_null(path: Path) -> None:
 # ---------------------------------------------------------------- rotation
 
 
-def test_a_full_file_is_rotated_and_three_are_kept(path: Path) -> None:
+def test_a_full_file_is_rotated_and_a_bounded_number_is_kept(path: Path) -> None:
     log = EventLog(path, limit_bytes=1000)
     for number in range(100):
         log.write(checkpoint(number))
@@ -106,7 +110,7 @@ def test_a_full_file_is_rotated_and_three_are_kept(path: Path) -> None:
     kept = rounds(event_log.read(path))
     assert kept == list(range(kept[0], 100))
     per_file = path.with_name("events.jsonl.1").read_bytes().count(b"\n")
-    assert len(kept) > 3 * per_file
+    assert KEPT_FILES * per_file <= len(kept) < 100
 
 
 def test_after_a_rotation_each_file_begins_with_the_last_start_and_readers_see_it_once(path: Path) -> None:
@@ -134,6 +138,51 @@ def test_a_start_that_itself_causes_a_rotation_is_not_written_twice(path: Path) 
     log.close()
     assert path.read_bytes().count(b"\n") == 1
     assert len(list(event_log.read(path))) == 2
+
+
+def realistic(event: Event) -> Event:
+    """Return an event whose numbers and peer ids are as long as those of a real run."""
+    values = {name: math.pi / 1000 for name, value in vars(event).items() if isinstance(value, float)}
+    return replace(event, **values, **({"partner": "k" * 52} if hasattr(event, "partner") else {}))
+
+
+@pytest.mark.slow
+def test_a_restarted_dashboard_shows_a_whole_week_of_gpt_125m(tmp_path: Path) -> None:
+    run = Manifest.preset("gpt-125m")
+    assert run.round_seconds is not None
+    week = int(7 * 86_400 / run.round_seconds)
+    home = Home(tmp_path)
+    exchange, declined = realistic(EXCHANGE), realistic(BUSY)
+    with daemon(home, replace(START, round=0), ALARM) as log:
+        for number in range(1, week + 1):
+            for event in [exchange] * run.exchange.per_round + [declined] * 8:
+                log.write(event)
+            log.write(realistic(replace(ROUND, round=number)))
+            if number % 10 == 0:
+                log.write(realistic(replace(VALIDATED, round=number)))
+                log.write(checkpoint(number))
+    assert [each["round"] for each in event_log.read(home.events) if each["event"] == "round"] == [*range(1, week + 1)]
+    reader = HomeReader(home)
+    assert reader.read().alarms == {ALARM.what: ALARM.detail}
+    for curve in (reader.loss, reader.validation):
+        assert curve.points[0][1] <= 10 and curve.points[-1][1] == week
+
+    archive = [file for file in log_files(home.events)[COMPLETE_FILES:] if file.exists()]
+    archived = b"".join(file.read_bytes() for file in archive)
+    bytes_per_day = len(archived) / archived.count(b'"event": "round"') * week / 7
+    assert (KEPT_FILES - COMPLETE_FILES) * LIMIT_BYTES / bytes_per_day > 60
+
+
+def test_archive_keeps_all_events_except_those_of_single_exchanges(path: Path) -> None:
+    log = EventLog(path, limit_bytes=2000)
+    for number in range(30):
+        for event in (checkpoint(number), EXCHANGE, SKIP):
+            log.write(event)
+    log.close()
+    assert rounds(event_log.read(path)) == list(range(30))
+    archive = log_files(path)[COMPLETE_FILES]
+    assert {json.loads(line)["event"] for line in archive.read_text().splitlines()} == {"checkpoint"}
+    assert archive.stat().st_mode == path.stat().st_mode
 
 
 # ---------------------------------------------------------------- disks and kills
@@ -214,7 +263,7 @@ def test_concurrent_threads_write_whole_lines_in_echo_order(path: Path) -> None:
 
 @given(batches=st.lists(st.integers(0, 12), max_size=30))
 def test_a_tail_sees_every_event_once_through_rotations(batches: list[int]) -> None:
-    # A file holds at least 10 events and a batch at most 12, so at most 3 files rotate between two reads.
+    # A file holds at least 10 events and a batch at most 12, so at most 2 files rotate between two reads.
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "events.jsonl"
         log, tail, count = EventLog(path, limit_bytes=1200), Tail(path), 0
@@ -226,13 +275,15 @@ def test_a_tail_sees_every_event_once_through_rotations(batches: list[int]) -> N
         log.close()
 
 
-def test_tail_that_missed_whole_files_continues_with_the_remaining_ones(path: Path) -> None:
+@pytest.mark.parametrize("count", [40, 100])
+def test_tail_that_missed_whole_files_continues_without_repeating_events(path: Path, count: int) -> None:
     log, tail = EventLog(path, limit_bytes=1000), Tail(path)
     log.write(checkpoint(0))
     assert rounds(tail.new()) == [0]
-    for number in range(1, 100):
+    for number in range(1, count):
         log.write(checkpoint(number))
-    assert rounds(tail.new()) == rounds(event_log.read(path))
+    complete = sum(file.read_bytes().count(b"\n") for file in log_files(path)[:COMPLETE_FILES])
+    assert rounds(tail.new()) == list(range(count - complete, count))
     log.close()
 
 
