@@ -27,6 +27,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
     os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
 os.environ["HF_HUB_OFFLINE"] = "1"
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise each of them compiles peerloom again
 for number in (signal.SIGHUP, signal.SIGINT):  # ignored under nohup and in background jobs
     if signal.getsignal(number) == signal.SIG_IGN:
         # Unlike SIG_IGN, subprocesses do not inherit a handler.

@@ -15,8 +15,9 @@ from benchmarks import gpu, soak
 from benchmarks.harness import Report, alternate, ratio_with_spread
 from peer.simulation.config import Grid
 from peer.simulation.network_model import Links
-from tests.support import browser
+from tests.support import browser, fork_server
 from tests.support.markdown import rows
+from tests.support.process_swarm import DEADLINE_S
 
 ROOT = Path(__file__).parents[1]
 COMMANDS = (
@@ -46,7 +47,9 @@ COMMANDS = (
 
 def run(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(ROOT / "benchmarks" / f"{name}.py"), *arguments]
-    return subprocess.run(command, cwd="/", capture_output=True, text=True, check=False)
+    if name == "state":  # It measures resident memory, which a forked process shares with its parent.
+        return subprocess.run(command, cwd="/", capture_output=True, text=True, check=False)
+    return fork_server.run(command, 2 * DEADLINE_S, cwd=Path("/"))
 
 
 def test_a_report_is_a_table_or_json_with_the_same_rows() -> None:

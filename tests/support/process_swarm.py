@@ -6,28 +6,28 @@ import json
 import re
 import signal
 import subprocess
-import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import psutil
 
 from peer.lm.manifest import Manifest
 from peer.monitoring import event_log
 from peer.monitoring.events import EventRecord
+from tests.support import fork_server
+from tests.support.fork_server import PEER as PEER
+from tests.support.fork_server import Process
 from tests.support.reaper import Reaper
 
-PEER = Path(sys.executable).with_name("peer")
 DEADLINE_S = 600.0
 """Timeout for every condition; generous because of busy machines."""
 
 
 def run_peer(*arguments: str | Path, status: int = 0) -> subprocess.CompletedProcess[str]:
     """Run a `peer` command to completion and assert its exit status."""
-    done = subprocess.run([PEER, *arguments], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    done = fork_server.run([PEER, *arguments], DEADLINE_S)
     assert done.returncode == status, done.stdout + done.stderr
     return done
 
@@ -41,20 +41,20 @@ class Processes:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.command: list[str | Path] = [PEER]
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, Process] = {}
         self._reaper = Reaper()
 
-    def start(self, name: str, *arguments: str | Path) -> subprocess.Popen[bytes]:
+    def start(self, name: str, *arguments: str | Path) -> Process:
         """Run `peer ARGUMENTS` in its own process group."""
         with self._log(name).open("ab") as log:
             command = [*self.command, *arguments]
-            self.processes[name] = self.popen(name, command, stdout=log, stderr=log, process_group=0)
+            self.processes[name] = fork_server.start(command, log, log, network=self.network(name))
         self._watch_running()
         return self.processes[name]
 
-    def popen(self, name: str, command: Sequence[str | Path], **options: Any) -> subprocess.Popen[bytes]:
-        """Start the named process on this machine's network."""
-        return subprocess.Popen(command, **options)
+    def network(self, name: str) -> str | None:
+        """Return the path of the named process's network namespace, or None for this machine's network."""
+        return None
 
     def log(self, name: str) -> str:
         """Return a process's output so far."""
@@ -121,7 +121,7 @@ class ProcessSwarm(Processes):
         self.until(lambda: "--bootstrap" in self.log("bootstrap"))
         self.bootstrap = re.findall(r"--bootstrap (\S+)", self.log("bootstrap"))[0]
 
-    def join(self, name: str, *arguments: str) -> subprocess.Popen[bytes]:
+    def join(self, name: str, *arguments: str) -> Process:
         """Start or restart a daemon."""
         where = ("--run", self.run, "--bootstrap", self.bootstrap, "--home", self.folder / name)
         return self.start(name, "join", *where, "--device", "cpu", *arguments)

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support import fork_server
+from tests.support.fork_server import PEER, Process
 from tests.support.reaper import Reaper
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"peerloom:\w+…?")
 FILE = re.compile(r"# ([\w./-]+\.\w+)\n")
+SHELL_SYNTAX = re.compile(r"[|&;<>$~*?#`]")
+PROGRAMS: dict[str, str | Path] = {"peer": PEER, "python": sys.executable}
 DEADLINE_S = 240.0
 
 
@@ -48,7 +52,7 @@ class Shell:
         self.folder = folder
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self.environment = {**os.environ, "OMP_NUM_THREADS": "1", "PATH": path}
-        self.peers: dict[str, subprocess.Popen[bytes]] = {}
+        self.peers: dict[str, Process] = {}
         self._reaper = Reaper()
 
     def run(self, step: Step) -> str:
@@ -62,15 +66,7 @@ class Shell:
             return ""
         if step.command.startswith("peer join"):
             return self._join(step.command)
-        ended = subprocess.run(
-            ["bash", "-c", self._with_link(step.command)],
-            cwd=self.folder,
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-            check=False,
-        )
+        ended = fork_server.run(self._parse(step.command), DEADLINE_S, cwd=self.folder, env=self.environment)
         assert ended.returncode == 0, f"$ {step.command}\n{ended.stdout}{ended.stderr}"
         return ended.stdout
 
@@ -101,21 +97,19 @@ class Shell:
         name = command.split("--home ")[1].split()[0]
         alone = not LINK.search(command)
         with self._path(name).open("wb") as log:
-            self.peers[name] = subprocess.Popen(
-                ["bash", "-c", f"exec {self._with_link(command)} --no-lan"],
-                cwd=self.folder,
-                env=self.environment,
-                stdout=log,
-                stderr=log,
-                process_group=0,
-            )
+            words = self._parse(f"{command} --no-lan")
+            self.peers[name] = fork_server.start(words, log, log, cwd=self.folder, env=self.environment)
         self._reaper.watch(peer.pid for peer in self.peers.values() if peer.returncode is None)
         done = re.compile(r"round \d+: loss .*" if alone else r"round \d+: loss .*, [1-9]\d* exchange")
         return self.until(name, lambda log: bool(done.search(log)) or "stopped" in log)
 
-    def _with_link(self, command: str) -> str:
-        """Replace the page's join link with the one printed by the peer "ann"."""
-        return LINK.sub(lambda _: LINK.findall(self._log("ann"))[0], command)
+    def _parse(self, command: str) -> list[str | Path]:
+        """Return a command's words, with the join link of the peer "ann". Bash is used only where it is needed."""
+        command = LINK.sub(lambda _: LINK.findall(self._log("ann"))[0], command)
+        program, *arguments = shlex.split(command)
+        if program in PROGRAMS and not SHELL_SYNTAX.search(command):
+            return [PROGRAMS[program], *arguments]
+        return ["bash", "-c", command]
 
     def _path(self, name: str) -> Path:
         return self.folder / f"{name}.log"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -11,7 +10,8 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 
 from peer.cli.main import group
-from tests.support.process_swarm import PEER
+from tests.support import fork_server
+from tests.support.fork_server import PEER, Process
 
 DEADLINE_S = 900.0
 
@@ -30,14 +30,13 @@ def simulate(folder: Path, *arguments: str) -> Result:
         os.chdir(before)
 
 
-def start(folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
+def start(folder: Path, *arguments: str) -> Process:
     """Start the command as a subprocess, with stdout and stderr redirected to files."""
     with (folder / "out.txt").open("wb") as out, (folder / "err.txt").open("wb") as err:
-        environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-        return subprocess.Popen([PEER, "simulate", *arguments], cwd=folder, env=environment, stdout=out, stderr=err)
+        return fork_server.start([PEER, "simulate", *arguments], out, err, cwd=folder)
 
 
-def until(condition: Callable[[], bool], process: subprocess.Popen[bytes] | None = None) -> None:
+def until(condition: Callable[[], bool], process: Process | None = None) -> None:
     """Wait for a condition; fail if the process exits first."""
     end = time.monotonic() + DEADLINE_S
     while not condition():

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -45,8 +43,8 @@ class HostedSwarm(ProcessSwarm):
         exchange = replace(self.manifest.exchange, codec="none")
         self.run.write_text(replace(self.manifest, config=config, exchange=exchange).to_toml())
 
-    def popen(self, name: str, command: Sequence[str | Path], **options: Any) -> subprocess.Popen[bytes]:
-        return self.hosts[name].popen(command, **options)
+    def network(self, name: str) -> str:
+        return self.hosts[name].path
 
     def relayed_share(self, *relays: str) -> float:
         """Return the ratio of bytes relayed by public hosts to the bytes of ann's exchanges."""

@@ -1,0 +1,204 @@
+"""Starts Python programs by forking a process that has already imported torch and transformers.
+
+These imports take most of the CPU time of a short-lived daemon. The forked program is otherwise an ordinary process: it
+imports peerloom itself, and has its own process group, environment, signal handlers and exit status. Unlike the fork
+server of `multiprocessing`, this one also preserves the interpreter's shutdown, which the library uses to save at exit.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import gc
+import json
+import os
+import runpy
+import select
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import IO, Any
+
+PEER = Path(sys.executable).with_name("peer")
+PRELOADED = (
+    "torch._dynamo",
+    "transformers.models.auto.modeling_auto",
+    "transformers.models.auto.tokenization_auto",
+    "transformers.models.gpt2.modeling_gpt2",
+)
+READ_AT_IMPORT = ("HOME", "HF_", "XDG_", "PYTHON", "OMP_", "CUDA_", "TORCHDYNAMO_", "TWIN_")
+"""Prefixes of the environment variables that the server may have read. It is restarted when one of them changes."""
+
+MAX_REQUEST_BYTES = 1 << 18
+
+
+class ForkedProcess:
+    """The subset of `subprocess.Popen` that the tests use. `channel` delivers the process id, then the exit status."""
+
+    def __init__(self, channel: socket.socket) -> None:
+        self._channel = channel
+        self.pid = int(channel.recv(32))
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        with suppress(subprocess.TimeoutExpired):
+            self.wait(0)
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self.returncode is None:
+            if not select.select([self._channel], [], [], timeout)[0]:
+                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0)
+            with self._channel:
+                self.returncode = int(self._channel.recv(32))
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+Process = ForkedProcess | subprocess.Popen[bytes]
+
+
+class _Server:
+    """A server process, which exits when its socket is closed. Its programs are not affected by that."""
+
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self.socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with theirs:
+            self._process = subprocess.Popen([sys.executable, "-P", __file__], stdin=theirs, env=environment)
+
+    def close(self) -> None:
+        self.socket.close()
+        self._process.wait()
+
+
+_servers: dict[frozenset[tuple[str, str]], _Server] = {}
+
+
+@atexit.register
+def _close_servers() -> None:
+    while _servers:
+        _servers.popitem()[1].close()
+
+
+def start(
+    command: Sequence[str | Path],
+    stdout: IO[Any],
+    stderr: IO[Any],
+    *,
+    cwd: Path | None = None,
+    env: Mapping[str, str] | None = None,
+    network: str | None = None,
+) -> Process:
+    """Start a command in its own process group, and in the network namespace at the path `network` if one is given.
+
+    Only `peer ...`, `python [-P] SCRIPT ...` and `python [-P] -c CODE ...` are forked. Other commands are executed.
+    """
+    words = [str(each) for each in ([sys.executable, *command] if command[0] == PEER else command)]
+    if words[0] != sys.executable or "-m" in words[1:3]:
+        enter = ["nsenter", f"--net={network}", "--"] if network else []
+        return subprocess.Popen([*enter, *words], stdout=stdout, stderr=stderr, cwd=cwd, env=env, process_group=0)
+    env = dict(env or os.environ)
+    key = frozenset(each for each in env.items() if each[0].startswith(READ_AT_IMPORT))
+    if key not in _servers:
+        _close_servers()
+        _servers[key] = _Server(env)
+    request = {"arguments": words[1:], "cwd": str(cwd or Path.cwd()), "env": env, "network": network}
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with theirs:
+        descriptors = [each.fileno() for each in (theirs, stdout, stderr)]
+        socket.send_fds(_servers[key].socket, [json.dumps(request).encode()], descriptors)
+    return ForkedProcess(ours)
+
+
+def run(
+    command: Sequence[str | Path], timeout_s: float, *, cwd: Path | None = None, env: Mapping[str, str] | None = None
+) -> subprocess.CompletedProcess[str]:
+    """Run a command to completion and capture its output, like `subprocess.run`."""
+    with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
+        process = start(command, stdout, stderr, cwd=cwd, env=env)
+        try:
+            process.wait(timeout_s)
+        finally:
+            process.kill()
+            status = process.wait()
+        stdout.seek(0)
+        stderr.seek(0)
+        return subprocess.CompletedProcess(command, status, stdout.read(), stderr.read())
+
+
+# ---------------------------------------------------------------- the server
+
+
+def _serve() -> dict[str, Any]:
+    """Fork for each request on standard input. Returns only in the forked processes, with their request."""
+    gc.disable()
+    for name in PRELOADED:
+        import_module(name)
+    gc.freeze()  # Collections would otherwise copy the shared pages.
+    gc.enable()
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    with socket.socket(fileno=os.dup(0)) as requests:
+        while True:
+            message, descriptors, _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 3)
+            if not message:
+                os._exit(0)
+            if os.fork() == 0:
+                break
+            for each in descriptors:
+                os.close(each)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    channel, stdout, stderr = descriptors
+    for number, source in enumerate((os.open(os.devnull, os.O_RDONLY), stdout, stderr)):
+        os.dup2(source, number)
+        os.close(source)
+    _fork_and_report(channel)
+    return dict(json.loads(message))
+
+
+def _fork_and_report(channel: int) -> None:
+    """Fork again. The parent reports the child's process id and exit status, and only the child returns."""
+    if pid := os.fork():
+        with suppress(OSError):
+            os.setpgid(pid, pid)
+            os.write(channel, b"%d" % pid)
+            os.write(channel, b"%d" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        os._exit(0)
+    os.close(channel)
+
+
+def _run_program(arguments: list[str], cwd: str, env: dict[str, str], network: str | None) -> None:
+    if network:
+        with open(network) as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+    os.chdir(cwd)
+    os.environ.clear()
+    os.environ.update(env)
+    tempfile.tempdir = None
+    import_module("torch").seed()
+    import_module("numpy.random").seed()
+    if arguments[0] == "-P":
+        del arguments[0]
+    else:
+        sys.path.insert(0, "" if arguments[0] == "-c" else os.path.dirname(arguments[0]))
+    sys.argv = arguments
+    if arguments[0] == "-c":
+        exec(arguments.pop(1), {"__name__": "__main__"})
+    else:
+        runpy.run_path(arguments[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    _run_program(**_serve())
