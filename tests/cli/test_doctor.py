@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -36,6 +35,7 @@ from peer.net.base import BootstrapFailure, IncomingStream, Reachability
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.run_config import RunConfigServer
 from peer.storage.home import Home
+from tests.support import fork_server
 from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, run_peer
 from tests.support.small_disk import SmallDisk
 
@@ -174,7 +174,8 @@ def test_a_swarm_is_checked_before_joining_while_running_and_when_offline(swarm:
 
     def levels(*arguments: str | Path) -> dict[str, str]:
         patient = [sys.executable, "-c", PATIENT, "doctor", "--device", "cpu", *arguments]
-        done = subprocess.run(patient, capture_output=True, text=True, timeout=DEADLINE_S, check=True)
+        done = fork_server.run(patient, DEADLINE_S)
+        assert done.returncode == 0, done.stdout + done.stderr
         return {line.split()[1]: line.split()[0] for line in done.stdout.splitlines()}
 
     good = levels(link, "--home", home)

@@ -19,16 +19,15 @@ def torchrun(processes: int, *arguments: str) -> subprocess.CompletedProcess[str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processes", [2, 3])
-def test_multi_process_gradients_match_a_single_process(processes: int) -> None:
-    ended = torchrun(processes)
+def test_multi_process_gradients_match_a_single_process() -> None:
+    ended = torchrun(3)
     assert ended.returncode == 0, ended.stderr
     assert "the same as one" in ended.stdout
 
 
 @pytest.mark.slow
 def test_workers_exit_when_the_leader_dies() -> None:
-    """torchrun waits for all of them."""
+    """torchrun waits for all of them. The leader dies after it has compared the gradients of two processes."""
     ended = torchrun(2, "die")
     assert ended.returncode != 0
     assert "exitcode  : 9" in ended.stderr

@@ -1,44 +1,33 @@
-"""A real daemon that overstates its speed cannot use up the token budget."""
+"""A daemon that overstates its speed cannot use up the token budget."""
 
 from __future__ import annotations
 
-import sys
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
-from peer.membership import member_list
-from tests.support.process_swarm import PEER, ProcessSwarm
-
-pytestmark = pytest.mark.slow
+from peer.core.member import Member
+from peer.simulation.memory_network import MemoryNetwork
+from tests.support.memory_swarm import CONNECTION, MemorySwarm, tiny_run
 
 MAX_SPEED = 1000
-LIAR = """
-from dataclasses import replace
-from peer.replica.replica import Replica
-claims = Replica.claims.fget
-Replica.claims = property(lambda self: replace(claims(self), tokens_per_s=1e9))
-from peer.cli.main import main
-main()
-"""
 
 
-def test_a_claimed_speed_counts_as_at_most_max_speed(swarm: ProcessSwarm) -> None:
-    run = replace(swarm.manifest, inner_steps=None, round_seconds=2.0, tokens=10**9)
-    swarm.run.write_text(replace(run, exchange=replace(run.exchange, max_speed=MAX_SPEED)).to_toml())
-    swarm.command = [sys.executable, "-c", LIAR]
-    swarm.join("eve")
-    swarm.command = [PEER]
-    swarm.join("ann")
+class LyingNetwork(MemoryNetwork):
+    async def publish(self, member: Member) -> bool:
+        return await super().publish(replace(member, claims=replace(member.claims, tokens_per_s=1e9)))
 
-    def has_read_the_claim() -> bool:
-        found = member_list.read(swarm.folder / "ann" / "swarm.json")
-        return found is not None and any(each.claims.tokens_per_s == 1e9 for each in found.peers)
 
-    swarm.until(has_read_the_claim)
-    first = len(swarm.events("ann", "round")) + 1
-    swarm.until(lambda: len(swarm.events("ann", "round")) > first + 5)
-    before, *rounds = swarm.events("ann", "round")[first:]
+@pytest.mark.virtual
+async def test_a_claimed_speed_counts_as_at_most_max_speed(tmp_path: Path) -> None:
+    run = tiny_run(rounds=100_000, inner_steps=None, round_seconds=8.0, tokens=10**9)
+    swarm = MemorySwarm(tmp_path, replace(run, exchange=replace(run.exchange, max_speed=MAX_SPEED)))
+    swarm.join("eve", network=LyingNetwork(swarm.hub, "eve", CONNECTION))
+    await swarm.join_and_exchange("ann")
+    await swarm.train(8, "ann")
+    await swarm.stop()
+    before, *rounds = swarm.events("ann", "round")[-6:]
     counted = rounds[-1]["swarm_tokens"] - before["swarm_tokens"]
     own, seconds = (sum(each[key] for each in rounds) for key in ("tokens", "seconds"))
-    assert own <= counted <= own + 1.1 * MAX_SPEED * seconds
+    assert 2 * own < counted <= own + 1.1 * MAX_SPEED * seconds  # An honest partner would double the count.

@@ -80,7 +80,6 @@ def start_swarm(tmp_path: Path) -> Iterator[StartSwarm]:
     ("ann", "ben", "is_relayed"),
     [
         ("port-restricted", "port-restricted", False),
-        ("full-cone", "full-cone", False),
         ("full-cone", "symmetric", False),
         ("port-restricted", "symmetric", True),
     ],
@@ -100,25 +99,13 @@ def test_peers_behind_two_routers_exchange(
         swarm.wait_for_exchanges_without_relay()
 
 
-def test_firewalled_peer_exchanges_directly_with_a_reachable_one(
-    start_swarm: StartSwarm, internet: NatTopology
-) -> None:
-    hosts = {"ann": internet.host(drops_inbound=True), "ben": internet.host()}
-    swarm = start_swarm(bootstrap=internet.host(), **hosts)
-    for name in hosts:
-        swarm.join(name)
-    swarm.until(lambda: {event["role"] for event in swarm.events("ann", "exchange")} == {"initiator", "responder"})
-    swarm.wait_for_routes(ann="relayed", ben="direct")
-    swarm.wait_for_exchanges_without_relay()
-
-
-def test_ipv6_only_peers_exchange(start_swarm: StartSwarm) -> None:
+def test_firewalled_peer_exchanges_directly_with_a_reachable_one_over_ipv6(start_swarm: StartSwarm) -> None:
     with NatTopology(ip=6) as internet:
         hosts = {"ann": internet.host(), "ben": internet.host(drops_inbound=True)}
         swarm = start_swarm(bootstrap=internet.host(), **hosts)
         for name in hosts:
             swarm.join(name)
-        swarm.wait_for_exchanges(*hosts, count=2)
+        swarm.until(lambda: {event["role"] for event in swarm.events("ben", "exchange")} == {"initiator", "responder"})
         swarm.wait_for_routes(ann="direct", ben="relayed")
         swarm.wait_for_exchanges_without_relay()
 

@@ -5,9 +5,6 @@ from __future__ import annotations
 import math
 import random
 import shutil
-import sys
-from collections.abc import Iterator
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,7 +23,6 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.fake_donor import FakeDonor
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
-from tests.support.process_swarm import PEER, ProcessSwarm
 
 pytestmark = pytest.mark.virtual
 
@@ -239,64 +235,44 @@ async def test_a_rollback_reaches_a_training_peer_and_one_that_was_offline(swarm
 # ---------------------------------------------------------------- real processes
 
 
-@pytest.fixture
-def real(tmp_path: Path) -> Iterator[ProcessSwarm]:
-    with closing(ProcessSwarm(tmp_path)) as real:
-        real.manifest = replace(real.manifest, rounds=5000, inner_steps=None, round_seconds=1.0)
-        real.run.write_text(real.manifest.to_toml())
-        yield real
-
-
-SLOW_PEER = """
-import threading
-from torch.optim.optimizer import register_optimizer_step_post_hook
-register_optimizer_step_post_hook(lambda *_: threading.Event().wait(0.7) or None)
-from peer.cli.main import main
-main()
-"""
-
-
 @pytest.mark.slow
-def test_slow_joiner_at_a_later_round_adopts_the_model_of_returning_processes(real: ProcessSwarm) -> None:
-    # The slow peer stays at the loss of a unigram model, about 3.2. The others train until they are clearly better,
-    # which takes more rounds on a busy machine.
-    names, trained = ("ann", "ben"), 2.7
-    for name in names:
-        real.join(name)
-    real.until(lambda: all(any(each["loss"] < trained for each in real.events(name, "validation")) for name in names))
-    for name in names:
-        real.stop(name)
-    before = {name: real.events(name, "round") for name in names}
-    last_round = max(each[-1]["round"] for each in before.values())
-    real.command = [sys.executable, "-P", "-c", SLOW_PEER]
-    real.join("new")
-    real.until(lambda: len(real.events("new", "round")) >= last_round + 6)
-    alone, real.command = real.events("new", "validation")[-1]["loss"], [PEER]
+async def test_slow_joiner_at_a_later_round_adopts_the_model_of_returning_daemons(swarm: MemorySwarm) -> None:
+    swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
+    names, trained = ("ann", "ben"), 2.7  # The slow peer stays at the loss of a unigram model, about 3.2.
+    swarm.step_s |= {"ann": 0.125, "ben": 0.125, "new": 8.0}
+    await swarm.join_and_exchange(*names)
+    await swarm.until(lambda: all(min(losses(swarm, name), default=math.inf) < trained for name in names))
+    last_round = max(end.round for end in (await swarm.stop()).values())
+    before = {name: len(swarm.events(name, "round")) for name in names}
+    swarm.join("new")
+    await swarm.train(last_round + 6, "new")
+    alone = losses(swarm, "new")[-1]
     assert alone > 1.15 * trained
     for name in names:
-        real.join(name)
-    real.wait_for_exchanges("new", *names, count=3)
-    real.until(lambda: real.events("new", "round")[-1]["loss"] < 0.9 * alone)
-    assert real.events("new", "state-decision")[0]["reason"] == "no-worse"
-    assert checkpoint.select(real.folder / "new", "replaced").round > last_round
-    for name, rounds in before.items():
-        later = [each["loss"] for each in real.events(name, "round")[len(rounds) :] if each["steps"] > 2]  # less noisy
+        swarm.join(name)
+    await swarm.until(lambda: len(swarm.events("new", "exchange")) >= 3)
+    await swarm.until(lambda: swarm.events("new", "round")[-1]["loss"] < 0.9 * alone)
+    await swarm.stop()
+    assert swarm.events("new", "state-decision")[0]["reason"] == "no-worse"
+    assert saved_state(swarm, "new", "replaced").round > last_round
+    for name, count in before.items():
+        later = [each["loss"] for each in swarm.events(name, "round")[count:] if each["steps"] > 2]  # less noisy
         assert max(later) < 1.1 * trained
 
 
-@pytest.mark.slow
-def test_a_real_peer_with_an_edited_checkpoint_returns_to_the_round_of_the_others(real: ProcessSwarm) -> None:
-    honest, run_id = ("ann", "ben", "cat"), real.manifest.run_id
-    for name in (*honest, "eve"):
-        real.join(name)
-    real.wait_for_exchanges(*honest, "eve", count=20)
-    for forged_age_s in (0.0, 1e6):
-        real.stop("eve")
-        state = checkpoint.read(checkpoint.select(real.folder / "eve", "latest").path, run_id).state
-        checkpoint.save(
-            real.folder / "eve", replace(state, round=4965, started_s=state.started_s - forged_age_s), run_id
-        )
-        real.join("eve")
-        real.wait_for_exchanges("eve", count=10)
-    assert "is labeled round 4965" in real.log("eve")
-    assert max(event["round"] for name in honest for event in real.events(name, "round")) < 1000
+@pytest.mark.parametrize("forged_age_s", [0.0, 1e6])
+async def test_a_daemon_with_an_edited_checkpoint_returns_to_the_round_of_the_others(
+    swarm: MemorySwarm, forged_age_s: float
+) -> None:
+    swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
+    honest = ("ann", "ben", "cat")
+    await swarm.join_and_exchange(*honest)
+    await swarm.join("eve", rounds=3)
+    state = saved_state(swarm, "eve")
+    edited = replace(state, round=4965, started_s=state.started_s - forged_age_s)
+    checkpoint.save(swarm.folder / "eve", edited, swarm.run.run_id)
+    exchanges = len(swarm.events("eve", "exchange"))
+    swarm.join("eve")
+    await swarm.until(lambda: len(swarm.events("eve", "exchange")) >= exchanges + 10)
+    assert max(end.round for end in (await swarm.stop()).values()) < 1000
+    assert forged_age_s or any("is labeled round 4965" in each for each in swarm.messages)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
@@ -16,11 +17,12 @@ from tests.wan.exchanging_peer import identity_of
 from tests.wan.test_daemons import DRAIN, FLOOD
 from tests.wan.wan import ROOT
 
-pytestmark = [pytest.mark.usefixtures("emulation"), pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 BITS_PER_S = 5e6
 SHARE = 0.5
 PARTNER = Line(up_mbit=20, latency_ms=10, queue_ms=500)
+CAUSES = ("latency", "another upload")
 WARM_UP_S = 70.0
 MEASURED_S = 150.0
 
@@ -33,28 +35,42 @@ def start(stack: ExitStack, wan: Wan, host: int, *arguments: str) -> subprocess.
     return process
 
 
-@pytest.mark.parametrize("cause", ["latency", "another upload"])
-def test_a_delayed_peer_uploads_its_allowance_and_knows_its_bandwidth(tmp_path: Path, cause: str) -> None:
+def start_exchanges(stack: ExitStack, folder: Path, cause: str) -> Wan:
+    """Start two peers on a new network, on which the first one is delayed."""
     line = Line(up_mbit=BITS_PER_S / 1e6, latency_ms=750 if cause == "latency" else 10, queue_ms=2000)
+    wan = stack.enter_context(Wan(Lines((line, PARTNER, Line()))))
+    program = ("-m", "tests.wan.exchanging_peer", str(folder))
+    peers = [start(stack, wan, host, *program, str(host), wan.address(0), wan.address(1)) for host in (0, 1)]
+    drain = start(stack, wan, 2, "-c", DRAIN)
+    assert all(each.stdout is not None and each.stdout.readline() for each in (*peers, drain))
+    if cause == "another upload":
+        start(stack, wan, 0, "-c", FLOOD, wan.address(2), "inf")
+    for peer in peers:
+        assert peer.stdin is not None
+        peer.stdin.close()  # starts the exchanges
+    return wan
+
+
+@pytest.fixture(scope="module")
+def uploads(emulation: None, tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[Path, float]]:
+    """The folder and the upload rate for each cause. They are measured at the same time, which is mostly waiting."""
+    folders = {cause: tmp_path_factory.mktemp("peers") for cause in CAUSES}
     with ExitStack() as stack:
-        wan = stack.enter_context(Wan(Lines((line, PARTNER, Line()))))
-        program = ("-m", "tests.wan.exchanging_peer", str(tmp_path))
-        peers = [start(stack, wan, host, *program, str(host), wan.address(0), wan.address(1)) for host in (0, 1)]
-        drain = start(stack, wan, 2, "-c", DRAIN)
-        assert all(each.stdout is not None and each.stdout.readline() for each in (*peers, drain))
-        if cause == "another upload":
-            start(stack, wan, 0, "-c", FLOOD, wan.address(2), "inf")
-        for peer in peers:
-            assert peer.stdin is not None
-            peer.stdin.close()  # starts the exchanges
-        delivered_bytes = []
-        for period_s in (WARM_UP_S, MEASURED_S):
-            with pytest.raises(subprocess.TimeoutExpired):
-                peers[0].wait(period_s)
-            delivered_bytes.append(wan.traffic(1).received_bytes)
-    events = list(event_log.read(tmp_path / f"{identity_of(0).peer_id}.jsonl"))
+        wans = {cause: start_exchanges(stack, folder, cause) for cause, folder in folders.items()}
+        time.sleep(WARM_UP_S)
+        before = {cause: wan.traffic(1).received_bytes for cause, wan in wans.items()}
+        time.sleep(MEASURED_S)
+        delivered = {cause: wan.traffic(1).received_bytes - before[cause] for cause, wan in wans.items()}
+    return {cause: (folders[cause], 8 * delivered[cause] / MEASURED_S) for cause in CAUSES}
+
+
+@pytest.mark.parametrize("cause", CAUSES)
+def test_a_delayed_peer_uploads_its_allowance_and_knows_its_bandwidth(
+    uploads: dict[str, tuple[Path, float]], cause: str
+) -> None:
+    folder, bits_per_s = uploads[cause]
+    events = list(event_log.read(folder / f"{identity_of(0).peer_id}.jsonl"))
     estimate = median(event["up_bits_per_s"] for event in events if event["event"] == "exchange")
-    bits_per_s = 8 * (delivered_bytes[1] - delivered_bytes[0]) / MEASURED_S
     print(f"uploaded {bits_per_s / 1e6:.2f} Mbit/s, estimated a bandwidth of {estimate / 1e6:.2f} Mbit/s")
     # A handshake can time out if the full queue drops its packets.
     assert {event["reason"] for event in events if event.get("outcome") == "failed"} <= {"unreachable"}
