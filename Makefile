@@ -22,8 +22,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
 
-# The tests of each file run in order, in one process.
-PYTEST := $(BIN)/pytest --dist loadscope --no-loadscope-reorder
+PYTEST := $(BIN)/pytest --no-loadscope-reorder
 
 # The oldest protoc that pyproject.toml supports. Newer runtimes accept its output, but not vice versa.
 PROTOC := grpcio-tools==1.70.0 setuptools<81
@@ -39,11 +38,12 @@ test: $(VENV)/installed-dev
 	@$(MAKE) --no-print-directory -j 2 lint test-fast
 
 test-fast: $(VENV)/installed-dev
-	$(PYTEST) -n 2 -m 'not slow'
+	$(PYTEST) -n 2 --dist loadscope -m 'not slow'
 
-# Takes about 90 minutes on two cores, including the container tests.
+# Real daemons keep training while a test waits for them, so they would slow down the tests that only compute.
 test-all: lint
-	$(PYTEST) -n 3 -m 'not serial' --hypothesis-profile=full  # many tests mostly wait for the network
+	$(PYTEST) -n 2 --dist worksteal -m 'not realtime' --hypothesis-profile=full
+	$(PYTEST) -n 4 --dist loadgroup -m 'realtime and not serial'
 	$(PYTEST) -m serial
 
 lint: $(VENV)/installed-dev

@@ -64,18 +64,21 @@ def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, name: str
 
 
 LONGEST = (
-    "running_swarm",
     "compose/test_swarm",
-    "web/test_page",
-    "peer_swarm",
-    "nat_traversal",
-    "process_faults",
-    "benchmarks",
+    "wan/test_throughput",
+    "test_peer_swarm",
+    "test_tutorial",
+    "test_examples",
+    "test_storm",
 )
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the slowest files first, so that all workers finish at about the same time."""
+    """Add the implied markers, and run the slowest files first, so that all workers finish at about the same time."""
+    for item in items:
+        for marker, implied in [("serial", "realtime"), ("realtime", "slow")]:
+            if item.get_closest_marker(marker):
+                item.add_marker(implied)
     items.sort(key=lambda item: not any(name in str(item.path) for name in LONGEST))
 
 

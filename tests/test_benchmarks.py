@@ -110,7 +110,7 @@ def test_every_benchmark_has_help_and_a_section_in_the_readme(name: str) -> None
     assert f"\n## {name}.py\n" in (ROOT / "benchmarks" / "README.md").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_the_gpu_checks_run_on_a_cpu_with_small_models(tmp_path: Path) -> None:
     ended = run("gpu", "--device", "cpu", "--out", str(tmp_path / "gpu.json"))
     assert ended.returncode == 0, ended.stderr
@@ -145,7 +145,7 @@ def test_documented_cpu_memory_matches_the_benchmark() -> None:
     assert [[cell.strip("`") for cell in row] for row in rows("models.md", "How much RAM a model needs")] == computed
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_checkpoints_stay_within_their_memory_bound_and_loading_copies_nothing() -> None:
     ended = run("state", "--part=checkpoint", "--millions=20", "--repeats=1", "--step-seconds=0.1", "--json")
     assert ended.returncode == 0, ended.stderr
@@ -180,7 +180,7 @@ def test_corrupted_input_is_refused_or_accepted() -> None:
     assert row["refused"] > 0 and row["accepted"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.skipif(bool(browser.MISSING), reason=f"{' and '.join(browser.MISSING)} missing")
 def test_dashboard_overhead_is_measured() -> None:
     ended = run("train", "--page", "--quick", "--json")

@@ -22,7 +22,7 @@ TUTORIAL = ROOT / "docs" / "tutorial.md"
 INSTALL = ['make swarm ARGS="--peers 2 --rounds 2"', "source .venv/bin/activate"]
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_tutorial_commands_work_in_order(tmp_path: Path) -> None:
     others = [step for step in steps(TUTORIAL.read_text()) if step.command not in INSTALL]
     assert len(others) > 15
@@ -49,7 +49,7 @@ def test_the_install_command_starts_the_swarm_that_the_tutorial_describes() -> N
     assert "peer swarm --peers 2 --rounds 2" in planned.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
     runbook = (ROOT / "docs" / "operations.md").read_text().partition("## Runbook")[2].partition("\n## ")[0]
     effects = {  # maps part of a command to the volunteer's expected output
@@ -80,7 +80,7 @@ def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
     assert (second.data, second.inner) == (first.data, first.inner) and second.init_hash
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_every_command_of_the_readme_and_the_package_example_work(tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text()
     stand_ins = {

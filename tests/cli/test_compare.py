@@ -50,7 +50,7 @@ def test_a_failed_run_is_reported_and_finished_runs_are_not_repeated(tmp_path: P
     assert files(tmp_path / "it" / "runs") == before
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_an_interrupted_comparison_keeps_the_finished_runs(tmp_path: Path) -> None:
     write_grid(tmp_path, 16, "rounds = 1000000\nevaluations = 1\n")
     process = start(tmp_path, "compare", "grid.toml", "--out", "it", "--jobs", "1", "--json")
@@ -62,7 +62,7 @@ def test_an_interrupted_comparison_keeps_the_finished_runs(tmp_path: Path) -> No
     assert [each["label"] for each in record["missing"]] == ["other"]
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_killed_comparison_leaves_no_process(tmp_path: Path) -> None:
     write_grid(tmp_path, 16, "inner_steps = 1000000\n")  # rounds that would take hours
     process = start(tmp_path, "compare", "grid.toml", "--out", "it", "--jobs", "1")

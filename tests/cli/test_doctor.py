@@ -166,7 +166,7 @@ async def test_one_connection_is_enough_and_none_is_an_error() -> None:
     assert (await check_connections(ann, ["gone:1"])).level == "error"
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_swarm_is_checked_before_joining_while_running_and_when_offline(swarm: ProcessSwarm, tmp_path: Path) -> None:
     swarm.join("ann")
     swarm.until(lambda: bool(swarm.events("ann", "round")))

@@ -70,7 +70,7 @@ def test_missing_model_is_an_actionable_error(home: Home, tmp_path: Path) -> Non
         generate("Once", "--home", home.path, "--model", "hf:openai-community/gpt2")
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_sigterm_ends_generation_without_an_abort_message(home: Home) -> None:
     save(home)
     arguments = [str(PEER), "generate", "Once", "--home", str(home.path), "--tokens", "1000000", "--temperature", "0"]

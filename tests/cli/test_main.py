@@ -278,7 +278,7 @@ async def bootstrap(home: Path, *arguments: str) -> AsyncIterator[tuple[asyncio.
         await process.wait()
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 async def test_a_bootstrap_node_prints_how_to_join_and_leaves_no_process(number: int, tmp_path: Path) -> None:
     async with bootstrap(tmp_path / "home", "--port", "0") as (process, output):
@@ -293,7 +293,7 @@ async def test_a_bootstrap_node_prints_how_to_join_and_leaves_no_process(number:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_a_bootstrap_node_keeps_its_address_and_locks_its_home(tmp_path: Path) -> None:
     home = tmp_path / "home"
     async with bootstrap(home, "--port", "0") as (process, output):

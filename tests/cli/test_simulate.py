@@ -90,7 +90,7 @@ def test_the_options_reach_the_experiment_and_the_default_folder_is_new(base: Pa
     assert result.outcome.seconds_simulated == 2 * 3 * 2.0  # the final averaging is not counted
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_an_interrupt_ends_the_simulation_after_the_round_and_keeps_its_results(base: Path, tmp_path: Path) -> None:
     process = start(tmp_path, "--run", str(base / "run.toml"), "--rounds", "1000000", "--out", "it", "--json")
     until((tmp_path / "it" / FILE).exists, process)
@@ -104,7 +104,7 @@ def test_an_interrupt_ends_the_simulation_after_the_round_and_keeps_its_results(
     assert (tmp_path / "it" / CHARTS[0].file).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_second_interrupt_ends_the_simulation_within_the_round(base: Path, tmp_path: Path) -> None:
     # The only round would take hours.
     run = ("--run", str(base / "run.toml"), "--rounds", "1", "--inner-steps", "1000000")

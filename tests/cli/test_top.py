@@ -185,7 +185,7 @@ ENDINGS: dict[str, Callable[[Terminal], object]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.parametrize("how", ENDINGS)
 def test_command_refreshes_until_exit_and_restores_the_terminal(how: str, tmp_path: Path) -> None:
     home = Home(tmp_path)

@@ -11,7 +11,7 @@ import pytest
 
 from tests.compose.engine import Engine, engine, missing
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.realtime
 
 PROGRAM = "/usr/bin/docker-init"  # needs no library
 

@@ -96,7 +96,7 @@ def test_tensorboard_curves_continue_after_a_restart(tmp_path: Path) -> None:
     assert b'name = "gpt-nano"' in text.tensor_proto.string_val[0]
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.parametrize(
     ("variables", "why"),
     [

@@ -41,6 +41,7 @@ def test_steps_deltas_and_evaluation_run_on_a_second_device() -> None:
     run_tests("tests/gpu/on_twin.py", "-m", "not slow")
 
 
+@pytest.mark.realtime
 def test_daemons_and_commands_run_and_recover_on_a_second_device() -> None:
     run_tests("tests/gpu/on_twin.py", "-m", "slow")
 
@@ -49,6 +50,7 @@ def test_running_out_of_memory_at_any_allocation_leaves_the_old_or_the_new_state
     run_tests("tests/gpu/out_of_memory.py")
 
 
+@pytest.mark.realtime
 def test_a_local_swarm_trains_and_is_evaluated_on_a_second_device(tmp_path: Path, device_log: Path) -> None:
     (tmp_path / "run.toml").write_text(replace(real_time_run(), rounds=4).to_toml())
     report = json.loads(run_peer("swarm", "--peers", "2", "--run", tmp_path / "run.toml", "--json").stdout)

@@ -256,7 +256,7 @@ def test_a_pause_suspends_the_download_and_shows_in_the_status(server: FakeHub, 
         assert read_status(home).state == "starting"
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_peer_join_stops_on_the_first_interrupt_and_continues_within_its_quota(
     server: FakeHub, processes: Processes
 ) -> None:

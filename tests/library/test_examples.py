@@ -16,8 +16,6 @@ from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import PEER, Processes, run_peer
 from tests.support.tiny_llama import save_tiny_llama
 
-pytestmark = pytest.mark.slow
-
 EXAMPLES = Path(__file__).parents[2] / "examples"
 RUNNER = Path(__file__).parents[1] / "support" / "example_runner.py"
 DIGITS = ["own_loop.py", "accelerate_loop.py", "lightning_module.py"]
@@ -78,6 +76,7 @@ def test_every_example_is_tested_and_short() -> None:
     assert all(len(each.read_text().splitlines()) <= 65 for each in EXAMPLES.glob("*.py"))
 
 
+@pytest.mark.realtime
 @pytest.mark.parametrize("example", [*DIGITS, *TEXTS])
 def test_a_slow_starter_and_a_killed_peer_end_on_one_model_that_beats_a_single_peer(
     processes: Processes, tmp_path: Path, example: str
@@ -115,6 +114,7 @@ def test_a_slow_starter_and_a_killed_peer_end_on_one_model_that_beats_a_single_p
     assert "too slow" not in processes.log("ben") and "started over" not in processes.log("ben")
 
 
+@pytest.mark.realtime
 def test_three_peers_with_class_subsets_learn_all_classes(processes: Processes, tmp_path: Path) -> None:
     prepare(processes, "own_loop.py", "ann", "ben", "cal")
     begin(processes, "ann", "ann", "--classes", "0123456", "--rounds", LONG_RUN)

@@ -237,7 +237,7 @@ def test_a_home_for_smollm2_stays_under_300_mb_for_a_month_even_while_saving() -
     assert len(kept) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.parametrize("options", ["", "--lora 4", "--lora 4 --load-in-4bit"])
 def test_command_printed_by_run_new_starts_the_run(options: str) -> None:
     lora_run(tiny())
@@ -248,7 +248,7 @@ def test_command_printed_by_run_new_starts_the_run(options: str) -> None:
     assert json.loads(invoke("eval home --json"))["round"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_joiner_of_a_closed_run_gets_the_base_once_invited(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -272,7 +272,7 @@ def test_a_joiner_of_a_closed_run_gets_the_base_once_invited(
     assert json.loads(invoke("eval out --home ben --json"))["run_id"] == run.run_id
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_real_model_from_the_hub_learns_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")

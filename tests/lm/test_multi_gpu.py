@@ -18,14 +18,14 @@ def torchrun(processes: int, *arguments: str) -> subprocess.CompletedProcess[str
     return subprocess.run([*command, str(SCRIPT), *arguments], capture_output=True, text=True, timeout=300, check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_multi_process_gradients_match_a_single_process() -> None:
     ended = torchrun(3)
     assert ended.returncode == 0, ended.stderr
     assert "the same as one" in ended.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_workers_exit_when_the_leader_dies() -> None:
     """torchrun waits for all of them. The leader dies after it has compared the gradients of two processes."""
     ended = torchrun(2, "die")
@@ -47,7 +47,7 @@ def test_worker_rank_is_read_from_the_environment(environment: dict[str, str], s
     assert (has_several_processes(environment), is_worker(environment)) == (several, worker)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_leader_times_out_on_a_hung_worker() -> None:
     ended = torchrun(2, "hang")
     assert ended.returncode != 0

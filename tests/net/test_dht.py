@@ -302,7 +302,7 @@ async def test_two_swarms_merge_as_soon_as_any_node_knows_both(start: StartNode)
     await wait_until(lambda: find_each_other([a, b, c, d, e]))
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_bootstrap_that_returns_with_its_own_swarm_is_found(start: StartNode) -> None:
     port, missing = await reserve(start, "b")
     a = await start("a")
@@ -314,7 +314,7 @@ async def test_bootstrap_that_returns_with_its_own_swarm_is_found(start: StartNo
     await wait_until(lambda: find_each_other([a, b, c, d]))
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_two_halves_without_a_bootstrap_find_each_other_after_a_partition(
     start: StartNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -341,7 +341,7 @@ async def test_two_halves_without_a_bootstrap_find_each_other_after_a_partition(
     await wait_until(lambda: find_each_other([a, b, c, d]))
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_eight_nodes_started_concurrently_form_one_swarm(start: StartNode) -> None:
     reserved = [await reserve(start, name) for name in ("0", "1")]
     ports = [port for port, _ in reserved] + [0] * 6
@@ -352,7 +352,7 @@ async def test_eight_nodes_started_concurrently_form_one_swarm(start: StartNode)
     await wait_until(lambda: find_each_other(nodes))
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_a_node_is_found_through_a_record_that_names_it(start: StartNode) -> None:
     a, apart = await start("a"), await start("apart")
     b = await start("b", bootstraps=local(a), retry_s=0.2)
@@ -390,7 +390,7 @@ async def test_a_hung_p2pd_is_replaced(start: StartNode, monkeypatch: pytest.Mon
     assert not is_running(pid)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_hung_neighbors_are_forgotten_and_not_advertised(
     start: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -465,7 +465,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM], ids=["kill", "term"])
 async def test_p2pd_exits_when_its_daemon_is_killed(tmp_path: Path, how: signal.Signals) -> None:
     daemon = subprocess.Popen([sys.executable, "-c", DAEMON, tmp_path], stdout=subprocess.PIPE, text=True)

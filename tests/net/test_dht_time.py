@@ -99,7 +99,7 @@ async def test_nodes_find_each_other_despite_clock_skew(start: StartNode) -> Non
     await wait_until(lambda: find_each_other(nodes))
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_swarms_with_different_times_agree_on_one_when_they_merge(start: StartNode) -> None:
     a, b = await start("a", clock=machine_clock(DAY_S)), await start("b")
     c = await start("c", bootstraps=local(a))

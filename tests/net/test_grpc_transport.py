@@ -179,7 +179,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_killed_server_is_immediately_unreachable() -> None:
     process = subprocess.Popen([sys.executable, "-c", SERVER], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
@@ -223,7 +223,7 @@ except ConfigError as error:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_grpc_prints_nothing_for_a_port_in_use() -> None:
     async with transport() as rpc:
         command = [sys.executable, "-c", SECOND, str(rpc.port)]

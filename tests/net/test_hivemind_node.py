@@ -35,7 +35,7 @@ print({"torch", "transformers", "numpy", "hivemind"} & set(sys.modules))
     assert run(code) == "True\nset()\n"
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.parametrize("hivemind", ["before", "after"])
 def test_networks_in_threads_do_not_interfere_with_the_host_program(hivemind: str) -> None:
     command = [sys.executable, "-m", "tests.net.host_program", hivemind]

@@ -143,7 +143,7 @@ def test_two_peers_find_each_other_and_one_that_has_left_is_forgotten(namespaces
     on_a_host(HOSTS[0], work)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_peers_that_move_to_another_network_find_each_other_there(
     namespaces: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,7 +166,7 @@ def test_peers_that_move_to_another_network_find_each_other_there(
     on_a_host(HOSTS[0], work)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_announcement_flood_uses_bounded_memory(namespaces: None) -> None:
     keys = [f"{number:064x}" for number in range(1, MAX_LAN_PEERS + 20)]
 
@@ -300,7 +300,7 @@ def lan(namespaces: None, tmp_path: Path) -> Iterator[Lan]:
         lan.close()
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_two_machines_on_a_lan_train_together_without_any_address(lan: Lan) -> None:
     model, run = lan.folder / "tiny.json", lan.folder / "run.toml"
     tiny = {"n_layer": 1, "n_embd": 32, "n_head": 2, "n_positions": 64}

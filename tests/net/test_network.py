@@ -153,7 +153,7 @@ async def test_copied_home_is_refused_while_the_original_is_in_use(start: StartN
     assert [member.addresses for member in await first.members("run")] == [first.addresses]
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_one_of_two_copies_started_concurrently_is_refused(start: StartNetwork, tmp_path: Path) -> None:
     bootstraps = (await start("bootstrap")).bootstraps[:1]
     Identity.load(tmp_path / "one")
@@ -166,7 +166,7 @@ async def test_one_of_two_copies_started_concurrently_is_refused(start: StartNet
     assert [member.addresses for member in await other.members("run")] == [other.addresses]
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_restarted_peer_is_not_mistaken_for_a_duplicate(start: StartNetwork) -> None:
     bootstraps = (await start("bootstrap")).bootstraps[:1]
     for _ in range(2):
@@ -177,7 +177,7 @@ async def test_restarted_peer_is_not_mistaken_for_a_duplicate(start: StartNetwor
         await peer.close()  # without a withdrawal, as after a crash
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_a_client_session_saves_the_known_nodes_for_the_next_peer(start: StartNetwork, tmp_path: Path) -> None:
     named = await start("named")
     other = await start("other", bootstraps=named.bootstraps[:1])
@@ -189,7 +189,7 @@ async def test_a_client_session_saves_the_known_nodes_for_the_next_peer(start: S
     assert other.bootstraps[0].rpartition("/")[2] in keys
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_a_relay_is_found_by_a_peer_that_has_just_joined(start: StartNetwork) -> None:
     relay = await start("relay", announce="203.0.113.7")
     peer = await start("peer", bootstraps=[relay.bootstraps[0].replace("203.0.113.7", "127.0.0.1")])

@@ -67,7 +67,7 @@ def write_sources(folder: Path) -> tuple[str, ...]:
     return f"{folder}/a.txt", f"{folder}/b.jsonl@2", f"{folder}/c.bin@0.5"
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_no_window_is_lost_and_only_those_since_the_last_checkpoint_are_repeated(
     tmp_path: Path,
 ) -> None:

@@ -19,7 +19,7 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.process_swarm import ProcessSwarm, run_peer
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.realtime
 
 NAMES = ("ann", "ben", "cat")
 

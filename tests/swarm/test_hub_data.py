@@ -83,7 +83,7 @@ def test_every_preset_but_the_smallest_pins_a_dataset_commit() -> None:
         assert dataset and dataset.commit, name
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_long_rate_limit_is_waited_out_instead_of_starting_a_demo(
     hub: FakeHub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,7 +187,7 @@ def default_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
     return home
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_default_join_command_streams_fineweb_edu(hub: FakeHub, default_home: Home, processes: Processes) -> None:
     hub.limited = {1}
     processes.start("ann", "join", "--model", "gpt-125m")
@@ -200,7 +200,7 @@ def test_default_join_command_streams_fineweb_edu(hub: FakeHub, default_home: Ho
     assert hub.requests["api"] == 1 and "DEMO" not in processes.log("ann")
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_without_the_hub_a_demo_is_trained_and_exported(default_home: Home, tmp_path: Path) -> None:
     assert "DEMO" in run_peer("join", "--model", "gpt-10m", "--rounds", "1").stdout
     assert "demo-gpt-10m" in run_peer("status").stdout

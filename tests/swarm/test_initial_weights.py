@@ -129,7 +129,7 @@ async def test_frozen_values_that_a_donor_changed_are_refused(tmp_path: Path) ->
     await swarm.lives["ann"]
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_the_same_command_resumes_when_the_folder_is_gone(processes: Processes) -> None:
     folder, home, out = (processes.folder / name for name in ("folder", "home", "out"))
     write_folder(folder)

@@ -13,7 +13,7 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.process_swarm import DEADLINE_S, PEER, ProcessSwarm, children, gone
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.realtime
 
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--no-python", "--")
 TWO_DEVICES = ("--device", "cpu,cpu")

@@ -18,7 +18,7 @@ import pytest
 from tests.support.nat_topology import SECOND, Nat, NatTopology, Node, missing_requirement, start_miniupnpd
 from tests.support.process_swarm import ProcessSwarm
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.realtime
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -17,7 +17,7 @@ from peer.storage.home import Home
 from tests.support.markdown import ROOT
 from tests.support.process_swarm import Processes, children, gone, run_peer
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.realtime
 
 
 def report(swarm: Processes) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from peer.net.addresses import parse_multiaddr
 from peer.storage.home import Home
 from tests.support.process_swarm import ProcessSwarm, run_peer
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.realtime
 
 # A child that is forked while another thread holds a lock waits for that lock forever.
 REPORT_FORKS = """

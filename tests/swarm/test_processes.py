@@ -14,7 +14,7 @@ from peer.lm.manifest import Manifest
 from peer.membership import member_list
 from tests.support.process_swarm import ProcessSwarm, children, run_peer
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.realtime
 
 ONE_TRY = """
 from peer.swarm import joining

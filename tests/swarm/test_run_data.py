@@ -229,7 +229,7 @@ def start_process(processes: Processes, name: str, *arguments: str) -> str:
     return str(processes.events(name, "start")[-1]["link"])
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_processes_on_different_data_do_not_overwrite_each_other(processes: Processes) -> None:
     link = start_process(processes, "ann", "--run", "t.toml", "--data", "code.txt", *LOCAL)
     node = Config.of({"link": link}).bootstrap[0]
@@ -239,7 +239,7 @@ def test_processes_on_different_data_do_not_overwrite_each_other(processes: Proc
     assert (ben["how"], ben["round"]) == ("fresh-alone", 0)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_killed_process_and_a_volunteer_train_on_the_data_of_the_run(processes: Processes) -> None:
     Path("t.toml").write_text(replace(RUN, inner_steps=64, schedule=replace(RUN.schedule, warmup_rounds=0)).to_toml())
     start_process(processes, "ann", "--run", "t.toml", "--data", "code.txt", *LOCAL)
@@ -255,7 +255,7 @@ def test_a_killed_process_and_a_volunteer_train_on_the_data_of_the_run(processes
     assert json.loads(run_peer("eval", "out", "--home", "ben", "--json").stdout)["loss"] < 2
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_join_link_cannot_make_a_volunteer_read_a_path(processes: Processes) -> None:
     Path("t.toml").write_text(RUN.with_corpus(["code.txt"]).sign(Identity.generate()).to_toml())
     link = start_process(processes, "eve", "--run", "t.toml", *LOCAL)

@@ -21,7 +21,7 @@ from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, children, gone, run_peer
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.realtime, pytest.mark.xdist_group("running_swarm")]
 
 NAMES = ("ann", "ben", "cat")
 

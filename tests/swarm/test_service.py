@@ -16,7 +16,7 @@ from peer.monitoring.status import read_status
 from peer.storage.home import Home
 from tests.support.process_swarm import Processes, run_peer
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.realtime
 
 SYSTEMD = next(
     (path for path in map(Path, ("/lib/systemd/systemd", "/usr/lib/systemd/systemd")) if path.exists()), None

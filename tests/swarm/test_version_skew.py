@@ -94,7 +94,7 @@ main()
     return [sys.executable, "-P", "-c", code]
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_swarm_is_upgraded_peer_by_peer_behind_an_older_bootstrap(swarm: ProcessSwarm) -> None:
     swarm.join("ann")
     swarm.join("ben")

@@ -23,7 +23,7 @@ signal.pause()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_processes_exit_when_their_owner_is_killed(processes: Processes, tmp_path: Path) -> None:
     processes.command = [sys.executable, "-c", OWNER]
     owner = processes.start("owner", Path(__file__).parents[2], tmp_path)

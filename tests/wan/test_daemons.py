@@ -19,7 +19,7 @@ from peer.lm.manifest import Manifest
 from peer.monitoring.events import EventRecord
 from tests.wan.lines import Line
 
-pytestmark = [pytest.mark.usefixtures("emulation"), pytest.mark.slow]
+pytestmark = [pytest.mark.usefixtures("emulation"), pytest.mark.realtime]
 
 FLOOD = """
 import socket, sys, time

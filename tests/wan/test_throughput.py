@@ -17,7 +17,7 @@ from tests.wan.exchanging_peer import identity_of
 from tests.wan.test_daemons import DRAIN, FLOOD
 from tests.wan.wan import ROOT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.realtime, pytest.mark.xdist_group("uploads")]
 
 BITS_PER_S = 5e6
 SHARE = 0.5

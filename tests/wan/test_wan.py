@@ -14,7 +14,7 @@ import pytest
 from tests.wan import Line, Lines, Wan
 from tests.wan.wan import ROOT
 
-pytestmark = [pytest.mark.usefixtures("emulation", "ping"), pytest.mark.slow]
+pytestmark = [pytest.mark.usefixtures("emulation", "ping"), pytest.mark.realtime]
 
 DEADLINE_S = 60.0
 

@@ -22,7 +22,7 @@ browsers = pytest.importorskip("tests.support.browser", reason="selenium is miss
 if browsers.MISSING:
     pytest.skip(f"{' and '.join(browsers.MISSING)} missing; Debian has them", allow_module_level=True)
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.realtime, pytest.mark.xdist_group("browser")]
 
 MARKUP = "<img src=x onerror=document.title='taken'><b>bold</b>"
 

@@ -28,7 +28,7 @@ def save(home: Home, round: int) -> None:
     checkpoint.save(home.path, State(weights, anchor, {}, round=round), RUN.run_id)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_generation_is_streamed_and_cancelled_and_samples_are_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,7 +49,7 @@ def labeled(tokenizer: Tokenizer, tokens: Any) -> str:
     return tokenizer.decode(tokens[tokens < UNLABELED])
 
 
-@pytest.mark.parametrize("family", [*FAMILIES, pytest.param("smollm2", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("family", [*FAMILIES, pytest.param("smollm2", marks=pytest.mark.realtime)])
 def test_ids_match_the_template_and_only_answers_are_labeled(
     family: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
