@@ -22,13 +22,15 @@ from functools import partial
 from statistics import median_low
 from typing import Protocol
 
+from cachetools import FIFOCache
+
 from peer.averaging.delta import SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import INTERNAL_ERROR
 from peer.averaging.negotiation import MAX_COMPUTE_MS, check_answer, check_offer, choose_slices
-from peer.averaging.outcomes import PASSING, Counts, ExchangeStats, OutcomeCache
+from peer.averaging.outcomes import PASSING, Counts, ExchangeStats
 from peer.averaging.pacing import BandwidthBudget, Pacer, SweepTimer
 from peer.averaging.partners import LONGEST_REST_S, MAX_PREFERENCE, PeerScores, choose_partner
 from peer.averaging.protocol import ExchangeProtocol
@@ -45,6 +47,9 @@ from peer.replica.replica import Replica
 from peer.replica.weights_view import WeightsView
 from peer.units import duration, rate
 from peer.wire.peer_pb2 import Answer, Offer
+
+MAX_OUTCOMES = 256
+"""Number of recent exchanges for which a responder remembers whether it applied the delta."""
 
 MAX_OPEN = 16
 MAX_PER_PARTNER = 6
@@ -123,7 +128,7 @@ class BaseAverager(ABC):
         self._view = WeightsView(replica.state, replica.lock, lambda: replica.lookahead)
         self._model = SlicedModel(shapes_of(replica.state.weights), replica.run.exchange.codec)
         self._order = SliceOrder(self._model.count)
-        self._outcomes = OutcomeCache()
+        self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
         self._deltas = DeltaQueue(replica, stats, random.Random(seed))
         self._random = random.Random(members.peer_id)
         self._open: list[Exchange] = []
@@ -462,7 +467,7 @@ class BaseAverager(ABC):
         """Queue the agreed delta, or record why the exchange failed."""
         self._open.remove(exchange)
         if exchange.role == "responder":
-            self._outcomes.add(exchange.exchange_id, exchange.applied)
+            self._outcomes[exchange.exchange_id] = exchange.applied
         self._reserve(exchange, exchange.bytes[0])
         if exchange.role == "initiator" and self._stats.scores.is_relayed(exchange.partner):
             self._relay_free_s = self._stats.now() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections import OrderedDict
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
+
+import tenacity
 
 from peer.averaging.divergence import ALARM_ON, DivergenceMonitor
 from peer.averaging.exchange import Exchange
@@ -29,7 +29,6 @@ OFFENSES = ("malformed", "non-finite", "oversized", "proportion", "replayed")
 MAX_LISTED = 8
 """Maximum number of peers that an alarm names."""
 
-MAX_OUTCOMES = 256
 ANSWER_S = 10.0
 QUERY_PAUSE_S, MAX_QUERY_PAUSE_S = 0.2, 5.0
 QUERY_TIMEOUT_S = 60.0
@@ -146,16 +145,6 @@ def _describe_distrust(reasons: Mapping[str, str], advice: str) -> str:
     return f"{detail}. {advice.replace('{}', ' '.join(listed))}" if advice else detail
 
 
-class OutcomeCache(OrderedDict[bytes, bool]):
-    """Maps the id of each recently answered exchange to a flag indicating whether its delta was applied."""
-
-    def add(self, exchange_id: bytes, applied: bool) -> None:
-        """Store an outcome, evicting the oldest one if the cache is full."""
-        self[exchange_id] = applied
-        while len(self) > MAX_OUTCOMES:
-            self.popitem(last=False)
-
-
 def outcome_message(applied: bool | None) -> Message:
     """Return the message that tells a partner whether the delta of an exchange was applied."""
     ending = Outcome.UNKNOWN if applied is None else Outcome.APPLIED if applied else Outcome.NOT_APPLIED
@@ -168,19 +157,15 @@ async def query_outcome(members: MemberList, partner: Member, exchange_id: bytes
     Returns:
         Whether the delta was applied, or None if the query times out or the responder does not know the outcome.
     """
-    end_s, pause_s = runtime.monotonic() + QUERY_TIMEOUT_S, QUERY_PAUSE_S
-    while (answer := await _query_once(members, partner, exchange_id)) is None:
-        if runtime.monotonic() + pause_s > end_s:
-            return None
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, MAX_QUERY_PAUSE_S)
-    if answer.outcome.result == Outcome.UNKNOWN:
+    end_s = runtime.monotonic() + QUERY_TIMEOUT_S
+    retrying = tenacity.AsyncRetrying(
+        retry=tenacity.retry_if_exception_type(Unreachable) | tenacity.retry_if_result(lambda answer: answer is None),
+        wait=tenacity.wait_exponential(QUERY_PAUSE_S, MAX_QUERY_PAUSE_S),
+        stop=lambda state: runtime.monotonic() + state.upcoming_sleep > end_s,  # tenacity reads the system clock
+        retry_error_callback=lambda _: None,
+    )
+    inquiry = Message(inquiry=Inquiry(exchange_id=exchange_id))
+    answer: Message | None = await retrying(members.request, partner, inquiry, ANSWER_S)
+    if answer is None or answer.outcome.result == Outcome.UNKNOWN:
         return None
     return answer.outcome.result == Outcome.APPLIED
-
-
-async def _query_once(members: MemberList, partner: Member, exchange_id: bytes) -> Message | None:
-    try:
-        return await members.request(partner, Message(inquiry=Inquiry(exchange_id=exchange_id)), ANSWER_S)
-    except Unreachable:
-        return None

@@ -29,6 +29,8 @@ from dataclasses import dataclass, replace
 from statistics import median_high, median_low
 from typing import Literal
 
+from cachetools import FIFOCache
+
 from peer.core.fingerprint import MAX_DISTANCE, Projection
 from peer.core.summary import (
     CLEAR_MARGIN,
@@ -430,7 +432,7 @@ class ReplacementPolicy:
     def __init__(self, patience_s: float) -> None:
         self.patience_s = patience_s
         # Maps each peer id to the number of consecutive rejections and the time at which the backoff ends.
-        self._rejected: dict[str, tuple[int, float]] = {}
+        self._rejected = FIFOCache[str, tuple[int, float]](MAX_DONORS)
         self._stage = (0, False)  # A rollback or a final model outdates all rejections.
         self._apart_since_s = math.inf
 
@@ -466,10 +468,8 @@ class ReplacementPolicy:
 
     def reject(self, donor: str, now_s: float) -> None:
         """Double the backoff time of a donor."""
-        count, _ = self._rejected.pop(donor, (0, 0.0))
+        count, _ = self._rejected.get(donor, (0, 0.0))
         self._rejected[donor] = (count + 1, now_s + min(self.patience_s * 2 ** min(count, 30), MAX_BACKOFF_S))
-        if len(self._rejected) > MAX_DONORS:
-            del self._rejected[next(iter(self._rejected))]
 
     def _at(self, view: SwarmView, now_s: float) -> SwarmView:
         is_overdue = now_s - self._apart_since_s >= self.patience_s
