@@ -31,6 +31,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
     os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
 os.environ["HF_HUB_OFFLINE"] = "1"
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise each of them compiles peerloom again
 for number in (signal.SIGHUP, signal.SIGINT):  # ignored under nohup and in background jobs
     if signal.getsignal(number) == signal.SIG_IGN:
         # Unlike SIG_IGN, subprocesses do not inherit a handler.
@@ -71,18 +72,21 @@ def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, name: str
 
 
 LONGEST = (
-    "running_swarm",
     "compose/test_swarm",
-    "web/test_page",
-    "peer_swarm",
-    "nat_traversal",
-    "process_faults",
-    "benchmarks",
+    "wan/test_throughput",
+    "test_peer_swarm",
+    "test_tutorial",
+    "test_examples",
+    "test_storm",
 )
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the slowest files first, so that all workers finish at about the same time."""
+    """Add the implied markers, and run the slowest files first, so that all workers finish at about the same time."""
+    for item in items:
+        for marker, implied in [("serial", "realtime"), ("realtime", "slow")]:
+            if item.get_closest_marker(marker):
+                item.add_marker(implied)
     items.sort(key=lambda item: not any(name in str(item.path) for name in LONGEST))
 
 
