@@ -159,9 +159,11 @@ def find_final_holders(view: SwarmView) -> list[str]:
         for peer_id, other in view.candidates.items()
         if other.is_final and other.fingerprint and (view.own.is_done or view.progress(other.round, other.tokens) >= 1)
     }
-    for center in final.values():
+    majority = (len(view.others) + view.own.is_final) // 2 + 1
+    # At least one of these centers belongs to any majority.
+    for center in list(final.values())[majority - 1 :]:
         holders = [peer_id for peer_id, each in final.items() if center.distance(each, view.origin) <= MAX_DISTANCE]
-        if 2 * len(holders) > len(view.others) + view.own.is_final:
+        if len(holders) >= majority:
             return holders
     return []
 

@@ -168,7 +168,9 @@ class Ending:
             now_s = runtime.monotonic()
             if self._is_transferring():
                 active_s = min(now_s, began_s + MAX_TRANSFER_S)
-            if not any(map(self._is_pending, self._find_online())) or now_s >= active_s + MIN_PATIENCE_S:
+            # Until then, a vote may be missing only because this peer has not read the latest record yet.
+            deadline_s = active_s + 2 * self._members.record_age_s + self._interval_s
+            if not self._has_pending_peers() or now_s >= deadline_s:
                 return
             await asyncio.sleep(self._interval_s)
 
@@ -221,11 +223,14 @@ class Ending:
         training = [each.round for each in self._find_online() if not each.summary.is_done]
         return median_low([round for round in training if self._replica.limits.are_near(own, round)] or [0])
 
-    def _is_pending(self, member: Member) -> bool:
-        """Return whether a peer still needs this peer's model, or this peer still needs its vote."""
-        other = member.summary
-        is_same = self._replica.summary.has_same_model(other, self._replica.status.origin)
-        return not (is_same and (other.is_final or self.verdict.is_one_model))
+    def _has_pending_peers(self) -> bool:
+        """Return whether a peer that is online still needs this peer's model, or this peer still needs its vote."""
+        own = self._replica.summary
+        origin = self._replica.status.origin
+        others = [each.summary for each in self._find_online()]
+        if not all(own.has_same_model(each, origin) for each in others):
+            return True
+        return not (all(each.is_final for each in others) or self.verdict.is_one_model)
 
     def _is_void(self, peer_id: str, summary: StateSummary) -> bool:
         """Return whether a voter has been blocked, or has ended on a model that the run has since moved past."""
