@@ -60,10 +60,15 @@ class ExchangeStats:
         self.trust = PartnerTrust()
         self._log, self.now = events.write if events else lambda _: None, now
         self.divergence = DivergenceMonitor()
-        self.last_refusal: Refusal | None = None
+        self._refusals: deque[Refusal] = deque(maxlen=RECENT_REFUSALS)  # since the last completed exchange
         self._no_partner = ""
         self._alarms: set[str] = set()
         self._reported: dict[str, str] = {}
+
+    @property
+    def usual_refusal(self) -> Refusal | None:
+        """The most frequent reason for which attempts have failed since the last exchange, if any."""
+        return mode(reversed(self._refusals)) if self._refusals else None
 
     def done(self, exchange: events.ExchangeDone, is_light: bool = False) -> None:
         """Record a completed exchange. The divergence alarm ignores partners with a low work weight."""
@@ -73,7 +78,7 @@ class ExchangeStats:
         self.scores.reset_failures(exchange.partner)
         self._no_partner = ""
         self._log(exchange)
-        self.last_refusal = None
+        self._refusals.clear()
         if self.divergence.add(None if is_light else exchange.divergence):
             warning, divergence = self.divergence.warning, self.divergence.median or 0.0
             detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"
@@ -98,10 +103,11 @@ class ExchangeStats:
 
     def no_partner(self, refusal: Refusal) -> None:
         """Log that no partner is available. The same reason is not logged repeatedly."""
+        if refusal.reason not in ("alone", "backoff"):
+            self._refusals.append(refusal)
         if refusal.reason not in (self._no_partner, "backoff"):
             self._log(Skip(None, "declined", refusal.reason, refusal.detail))
             self._no_partner = refusal.reason
-            self.last_refusal = refusal
 
     def check_minimum(self, what: str, value: float, minimum: float, detail: str) -> None:
         """Raise an alarm if a value is below its minimum, and clear it once the value reaches twice the minimum."""
@@ -125,8 +131,7 @@ class ExchangeStats:
         self.counts.bytes_received += bytes_received
 
     def _score(self, partner: str, refusal: Refusal, retry_after_s: float = 0.0, record_expires_s: float = 0.0) -> None:
-        if refusal.reason not in PASSING or self.last_refusal is None:
-            self.last_refusal = refusal
+        self._refusals.append(refusal)
         if refusal.reason in PASSING:
             self.scores.record_busy(partner, self.now(), retry_after_s)
         elif refusal.reason in OFFENSES:

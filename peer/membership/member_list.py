@@ -124,6 +124,7 @@ class MemberList:
         self.run_id, self.peer_id = run.run_id, network.peer_id
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0)
         self._sample = PeerSample("" if is_client else network.peer_id, runtime.rng())
+        self._found: set[str] = set()  # in the latest lookup
         self.listeners: list[Callable[[], None]] = []
         self._warned_of_newer = set[bool]()
 
@@ -139,8 +140,11 @@ class MemberList:
 
     @property
     def records(self) -> list[Member]:
-        """The records in `live`, and the unexpired tombstones of peers that have left."""
-        records = self._sample.records(self.now())
+        """The current records of other peers, including the tombstones of those that have left.
+
+        In a large swarm, these are only the records of the latest lookup, because the rest of `live` may be outdated.
+        """
+        records = [each for each in self._sample.records(self.now()) if self.knows_all or each.peer_id in self._found]
         return [each for each in records if each.version.is_compatible and self.check_access(each.peer_id) is None]
 
     @property
@@ -193,7 +197,9 @@ class MemberList:
 
     async def refresh(self) -> list[Member]:
         """Read a sample of records from the DHT and return the live members."""
-        self._sample.add(await self.network.members(self.run_id), self.now())
+        found = await self.network.members(self.run_id)
+        self._sample.add(found, self.now())
+        self._found = {each.peer_id for each in found}
         for listener in self.listeners:
             listener()
         return self.live

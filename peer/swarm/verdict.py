@@ -91,7 +91,7 @@ class Quorum:
         Args:
             records: The unexpired records of other peers, including those of peers that have withdrawn.
             now_s: The DHT's time.
-            is_sample: Whether the records are a random sample of a large swarm. Earlier samples are then forgotten.
+            is_sample: Whether the records are a random sample of a large swarm, which then replaces the last one.
         """
         voters = {
             peer_id: voter if voter.presence is Presence.WITHDRAWN else replace(voter, presence=Presence.VANISHED)
@@ -103,8 +103,11 @@ class Quorum:
                 voters[record.peer_id] = Voter(record.summary, presence)
             elif record.peer_id in voters or record.summary.is_final:
                 voters[record.peer_id] = Voter(record.summary, Presence.WITHDRAWN)
+        sampled = [each.peer_id for each in records if each.addresses or each.summary.is_final]
+        if is_sample and sampled:
+            return Quorum({name: voters[name] for name in sampled})
         online = sum(voter.presence is Presence.ONLINE for voter in voters.values())
-        if 2 * (1 + online) > 1 + len(voters) or (is_sample and online):
+        if 2 * (1 + online) > 1 + len(voters):
             kept = (Presence.ONLINE, Presence.OVERDUE)
             voters = {name: each for name, each in voters.items() if each.presence in kept or each.summary.is_final}
         return Quorum(dict(list(voters.items())[-MAX_VOTERS:]))
