@@ -26,7 +26,7 @@ from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import torch
 from greenlet import getcurrent, greenlet
@@ -51,18 +51,34 @@ def run_virtual(main: Coroutine[Any, Any, T], seed: int = 0) -> T:
         Deadlock: If `main` can never complete.
         BaseException: The first exception that asyncio would only have logged, such as that of an unawaited task.
     """
-    loop = VirtualLoop(seed)
-    try:
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:
-            try:
-                result = runner.run(main, context=VirtualProcess("main", loop).context)
-            finally:
-                loop.resume_all()
-    finally:
-        loop.kill_threads()
-    if loop.errors:
-        raise loop.errors[0]
-    return result
+    with VirtualRunner(seed) as runner:
+        return runner.run(main)
+
+
+class VirtualRunner:
+    """Runs several coroutines on one virtual clock, like `asyncio.Runner`. The clock stands still between two calls."""
+
+    def __init__(self, seed: int = 0) -> None:
+        self.loop = VirtualLoop(seed)
+        self._runner = asyncio.Runner(loop_factory=lambda: self.loop)
+        self._context = VirtualProcess("main", self.loop).context
+
+    def run(self, main: Coroutine[Any, Any, T]) -> T:
+        """Run all processes until `main` is complete, and return its result."""
+        return self._runner.run(main, context=self._context)
+
+    def __enter__(self) -> Self:
+        self._runner.__enter__()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.loop.resume_all()
+        try:
+            self._runner.close()
+        finally:
+            self.loop.kill_threads()
+        if error is None and self.loop.errors:
+            raise self.loop.errors[0]
 
 
 class VirtualProcess(Runtime):
