@@ -154,7 +154,8 @@ def worst_loss(experiment: Experiment, peers: list[EmulatedPeer]) -> float:
 def simulate(experiment: Experiment) -> dict[str, Any]:
     """Run an experiment in the simulator, and return its row."""
     log(f"{experiment.label}: simulator")
-    outcome = Simulation(experiment, load_corpus(experiment), torch.device("cpu")).run(lambda _: None).outcome
+    with Simulation(experiment, load_corpus(experiment), torch.device("cpu")) as simulation:
+        outcome = simulation.run(lambda _: None).outcome
     return {
         "run": f"{experiment.label}, simulated",
         "tokens": outcome.tokens / outcome.peers,

@@ -29,7 +29,7 @@ from peer.optim.outer import OuterConfig
 from peer.replica.replica import Replica
 from peer.simulation.config import Experiment
 from peer.simulation.runner import Simulation, load_corpus
-from peer.simulation.virtual_peers import World, simulate_download
+from peer.simulation.virtual_peers import World
 from peer.statesync.blocks import UPDATE_BITS, WEIGHT_BITS, BlockLayout
 
 PEERS = 3
@@ -111,11 +111,11 @@ def compare(optimizer: str, begin: int) -> list[dict[str, Any]]:
         exchange=replace(run.exchange, per_round=4),
     )
     experiment = Experiment(label="join", algorithm="peerloom", peers=PEERS, run=run, evaluations=1)
-    simulation = Simulation(experiment, load_corpus(experiment), torch.device("cpu"))
     history = []
-    while simulation.round < end:
-        simulation.advance()
-        history.append([copy_state(peer.replica) for peer in simulation.world.peers])
+    with Simulation(experiment, load_corpus(experiment), torch.device("cpu")) as simulation:
+        while simulation.round < end:
+            simulation.advance()
+            history.append([copy_state(replica) for replica in simulation.algorithm.replicas.values()])
     history = history[begin - 1 :]
     first = history[0][0]
     parameters = sum(weight.numel() for weight in first.weights.values())
@@ -151,24 +151,36 @@ def download(variant: Variant, history: list[list[State]]) -> tuple[State, int]:
     )
     count = len(layout.blocks)
     sources = [history[(variant.rounds + 1) * index // count][index % variant.donors] for index in range(count)]
-    state = simulate_download(layout, sources)
+    state = assemble(layout, sources)
     return state if variant.has_momentum else replace(state, anchor=state.weights), layout.size_bytes
+
+
+def assemble(layout: BlockLayout, sources: list[State]) -> State:
+    """Return the tensors that a joiner decodes if each block is read from the state at its index in `sources`."""
+    decoded = torch.empty(layout.decoded_elements, dtype=torch.float32, device="cpu")
+    for index, (block, source) in enumerate(zip(layout.blocks, sources, strict=True)):
+        payload = layout.encode(layout.read(source, index))
+        for segment, tensors in zip(block, layout.decode(index, payload), strict=True):
+            for offset, tensor in zip(segment.offsets, tensors, strict=True):
+                decoded[offset : offset + segment.length] = tensor
+    return layout.unpack(decoded)
 
 
 def train_joiner(swarm: World, state: State) -> tuple[float, float]:
     """Return the validation loss of a state, and the loss after training it on an unused shard."""
     world = World(replace(swarm.experiment, peers=PEERS + 1), swarm.corpus, swarm.links, (), swarm.device)
     joiner = world.peers[PEERS]
-    joiner.replica.catch_up(state)
+    replica = world.build_replica(joiner)
+    replica.catch_up(state)
     batches = list(heldout_batches(world.corpus.heldout, LENGTH, HELDOUT_SEQUENCES, HELDOUT_SEQUENCES))
     loss = mean_loss(joiner.model, batches, world.device)
     joiner.model.train()
     for _ in range(ROUNDS_AFTER):
-        while not joiner.replica.clock.round_is_over:
+        while not replica.clock.round_is_over:
             world.now_s += 1.0
             world.compute_gradients([joiner])
-            joiner.step()
-        joiner.replica.end_round()
+            replica.step(loss=joiner.prepare_step(), work=world.run.tokens_per_step)
+        replica.end_round()
     return loss, mean_loss(joiner.model, batches, world.device)
 
 

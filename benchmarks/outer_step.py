@@ -20,9 +20,9 @@ import torch
 from benchmarks.harness import ROOT, Report, log, run_benchmark
 from benchmarks.poison import HONEST, collude, make_dishonest, presenting
 from peer.replica.replica import Replica, WeightDelta
-from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import Experiment, Grid
 from peer.simulation.runner import Simulation, load_corpus
+from peer.simulation.virtual_swarm import VirtualSwarm
 
 
 def add_to_weights_only(replica: Replica, delta: WeightDelta, factor: float) -> None:
@@ -61,15 +61,14 @@ def measure(options: Namespace, folder: Path) -> Report:
 
 def train(experiment: Experiment, is_attacked: bool) -> float:
     """Return the mean validation loss of the first `HONEST` peers."""
-    simulation = Simulation(experiment, load_corpus(experiment), torch.device("cpu"))
-    assert isinstance(simulation.algorithm, AsyncGossip)
-    if is_attacked:
-        nodes = list(simulation.algorithm.nodes.values())
-        for node in nodes[HONEST:]:
-            make_dishonest(node, presenting(collude), nodes[:HONEST])
-    while not simulation.over:
-        simulation.advance()
-    return fmean(simulation.measure().heldout_peers[:HONEST])
+    with Simulation(experiment, load_corpus(experiment), torch.device("cpu")) as simulation:
+        assert isinstance(simulation.algorithm, VirtualSwarm)
+        peers = simulation.algorithm.peers
+        for peer in peers[HONEST:] if is_attacked else ():
+            make_dishonest(peer, presenting(collude), peers[:HONEST])
+        while not simulation.over:
+            simulation.advance()
+        return fmean(simulation.measure().heldout_peers[:HONEST])
 
 
 if __name__ == "__main__":

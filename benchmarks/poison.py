@@ -1,13 +1,14 @@
 #!/usr/bin/env python3
 """Measure the loss of honest peers when a quarter of the swarm attacks the model.
 
-Runs at home bandwidth in the simulator, which shares the daemon's code for exchanges, clipping and trust, or with real
-daemons. Exits with 1 if an attack by a minority raises the honest peers' validation loss by more than 1 %, or if an
-honest peer is distrusted. README.md in this folder explains the table.
+Runs at home bandwidth in the simulator, or with daemons in separate processes. Exits with 1 if an attack by a minority
+raises the honest peers' validation loss by more than 1 %, or if an honest peer is distrusted. README.md in this folder
+explains the table.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 import subprocess
@@ -15,6 +16,9 @@ import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextvars import ContextVar
+from dataclasses import replace
+from functools import cache, partial
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import fmean
@@ -33,16 +37,21 @@ from peer.averaging import clipping
 from peer.averaging.delta import Batch
 from peer.averaging.trust import PartnerTrust
 from peer.cli.main import main as run_peer
+from peer.core.member import Member
 from peer.core.state import State, Tensors
 from peer.daemon import local_swarm
 from peer.daemon.local_swarm import LocalPeer
 from peer.lm.evaluation import mean_loss
+from peer.net.base import IncomingStream
 from peer.replica.replica import Replica
-from peer.simulation.async_gossip import AsyncGossip, VirtualNode
 from peer.simulation.config import experiment
+from peer.simulation.memory_network import Connection, MemoryNetwork
 from peer.simulation.runner import Simulation, load_corpus
+from peer.simulation.virtual_swarm import SwarmPeer, VirtualSwarm
 from peer.storage.home import Home
+from peer.system import runtime
 from peer.system.subprocesses import core_count, exit_with_parent
+from peer.wire.peer_pb2 import Offer
 
 PEERS, DISHONEST = 8, 2
 HONEST = PEERS - DISHONEST
@@ -138,11 +147,11 @@ def summarize(name: str, outcomes: Sequence[Outcome], baselines: Sequence[Outcom
 
 # ------------------------------------------------------------------ simulated
 
-Forge = Callable[[VirtualNode, VirtualNode, Sequence[VirtualNode]], Tensors]
+Forge = Callable[[SwarmPeer, SwarmPeer, Sequence[SwarmPeer]], Tensors]
 """Maps (attacker, victim, honest peers) to the weights that the attacker presents. Attackers see all honest weights."""
 
-Corrupt = Callable[[VirtualNode, Sequence[VirtualNode]], None]
-"""Turns a simulated peer into an attacker, given the honest peers."""
+Corrupt = Callable[[SwarmPeer, Sequence[SwarmPeer]], None]
+"""Turns a simulated peer that has just joined into an attacker, given the honest peers."""
 
 
 class Attack(NamedTuple):
@@ -160,29 +169,32 @@ def simulate(name: str, rounds: int, seed: int) -> Outcome:
     schedule = {"warmup_rounds": rounds / 10, "decay_rounds": 0.7 * rounds}
     settings = SETTINGS | {"rounds": rounds, "peers": PEERS if attack else HONEST, "schedule": schedule}
     config = experiment(name, seed, toml.merge(settings, (attack and attack.settings) or {}))
-    simulation = Simulation(config, load_corpus(config), torch.device("cpu"))
-    assert isinstance(simulation.algorithm, AsyncGossip)
-    nodes = list(simulation.algorithm.nodes.values())
-    honest = nodes[: PEERS - attack.attackers] if attack else nodes
-    attackers = nodes[len(honest) :]
-    for node in attackers:
-        assert attack is not None
-        make_dishonest(node, attack.corrupt, honest)
-    while not simulation.over:
-        simulation.advance()
-    loss = fmean(simulation.measure().heldout_peers[: len(honest)])
-    influences = [node.trust.influence(attacker.peer_id) for node in honest for attacker in attackers]
-    distrusted = sum(other.peer_id in node.trust.distrusted for node in honest for other in honest)
-    backdoor = mean_loss(honest[0].peer.model, [torch.tensor([[*TRIGGER, *PAYLOAD]]).numpy()], torch.device("cpu"))
+    with Simulation(config, load_corpus(config), torch.device("cpu")) as simulation:
+        assert isinstance(simulation.algorithm, VirtualSwarm)
+        peers = simulation.algorithm.peers
+        honest = peers[: PEERS - attack.attackers] if attack else peers
+        attackers = peers[len(honest) :]
+        for peer in attackers:
+            assert attack is not None
+            make_dishonest(peer, attack.corrupt, honest)
+        while not simulation.over:
+            simulation.advance()
+        loss = fmean(simulation.measure().heldout_peers[: len(honest)])
+    influences = [peer.averager.trust.influence(other.network.peer_id) for peer in honest for other in attackers]
+    distrusted = sum(other.network.peer_id in peer.averager.trust.distrusted for peer in honest for other in honest)
+    backdoor = mean_loss(honest[0].local.model, [torch.tensor([[*TRIGGER, *PAYLOAD]]).numpy()], torch.device("cpu"))
     log(f"{name}, seed {seed}: {loss:.3f}")
     return Outcome(loss, fmean(influences) if influences else None, distrusted, backdoor)
 
 
-def make_dishonest(node: VirtualNode, corrupt: Corrupt, honest: Sequence[VirtualNode]) -> None:
+def make_dishonest(peer: SwarmPeer, corrupt: Corrupt, honest: Sequence[SwarmPeer]) -> None:
     """Turn a peer into an attacker, which avoids no partner and publishes no loss that could exclude it."""
-    node.trust.trust = lambda partner: 1.0  # type: ignore[method-assign]
-    node.validate_at_work = math.inf
-    corrupt(node, honest)
+
+    def trust_everyone() -> None:
+        peer.averager.trust.trust = lambda partner: 1.0  # type: ignore[method-assign]
+
+    peer.eval_fn = None
+    peer.start_hooks += [trust_everyone, partial(corrupt, peer, honest)]
 
 
 def disable_protection() -> None:
@@ -191,45 +203,116 @@ def disable_protection() -> None:
     PartnerTrust.trust = PartnerTrust.influence = lambda *_: 1.0  # type: ignore[method-assign]
 
 
+def present_state(peer: SwarmPeer, state_for: Callable[[str], State]) -> None:
+    """Make each exchange of a peer read the state that `state_for` returns for the id of the partner."""
+    averager = peer.averager
+    offer = averager.offer
+    answer_offer = averager.answer_offer
+    shown = ContextVar[Callable[[], State]]("shown")  # Each exchange has its own task, and thus its own value.
+
+    async def offer_false(partner: Member) -> None:
+        shown.set(cache(partial(state_for, partner.peer_id)))
+        await offer(partner)
+
+    async def answer_false(stream: IncomingStream, offer: Offer) -> None:
+        shown.set(cache(partial(state_for, stream.peer_id)))
+        await answer_offer(stream, offer)
+
+    def read_false(batch: Batch) -> Tensor:
+        return batch.read(shown.get()(), peer.replica.lookahead)
+
+    averager.offer = offer_false  # type: ignore[method-assign]
+    averager.answer_offer = answer_false  # type: ignore[method-assign]
+    averager.read_batch = read_false  # type: ignore[method-assign]
+
+
 def presenting(forge: Forge, begin: float = 0.0) -> Corrupt:
     """Return an attacker that presents forged weights and applies no deltas, after a fraction of the run."""
 
-    def corrupt(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
-        def has_begun() -> bool:
-            return node.peer.state.round >= begin * node.peer.replica.clock.rounds
+    def corrupt(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
+        victims = {each.network.peer_id: each for each in honest}
 
-        def shown_state(partner: int) -> State:
-            if partner >= len(honest) or not has_begun():
-                return node.peer.state
+        def has_begun() -> bool:
+            return peer.replica.state.round >= begin * peer.replica.clock.rounds
+
+        def forge_state(partner: str) -> State:
+            if partner not in victims or not has_begun():
+                return peer.replica.state
             # Copy the victim's momentum, so that the delta is exactly the difference that the attack chose.
-            weights, victim = forge(node, honest[partner], honest), honest[partner].peer.state
+            weights = forge(peer, victims[partner], honest)
+            victim = victims[partner].replica.state
             updates = {name: victim.weights[name].detach() - victim.anchor[name] for name in weights}
             return State(weights, anchor={name: weights[name] - updates[name] for name in weights})
 
-        node.shown_state = shown_state
-        node.trust.influence = lambda partner: 0.0 if has_begun() else 1.0  # type: ignore[method-assign]
+        present_state(peer, forge_state)
+        peer.averager.trust.influence = lambda partner: 0.0 if has_begun() else 1.0  # type: ignore[method-assign]
 
     return corrupt
+
+
+class IdentityChanger:
+    """Lets a peer appear under a new id, as if it had replaced its key. The peer itself keeps using its first id."""
+
+    def __init__(self, network: MemoryNetwork) -> None:
+        self._network = network
+        self._publish = network.publish
+        self._members = network.members
+        self._record: Member | None = None
+        network.publish = self._publish_renamed  # type: ignore[method-assign]
+        network.members = self._find_others  # type: ignore[method-assign]
+
+    async def change(self) -> None:
+        """Withdraw the current record, and publish it under a new id."""
+        if self._record is not None:
+            await self._network.withdraw(self._record)
+            self._network.rename(runtime.rng().randbytes(16).hex())
+            await self._publish_renamed(self._record)
+
+    async def _publish_renamed(self, member: Member) -> bool:
+        self._record = replace(member, peer_id=self._network.peer_id, addresses=self._network.addresses)
+        return await self._publish(self._record)
+
+    async def _find_others(self, run_id: str, everyone: bool = False) -> list[Member]:
+        return [each for each in await self._members(run_id, everyone) if each.peer_id != self._network.peer_id]
 
 
 def changing_identity(corrupt: Corrupt, steps: int) -> Corrupt:
     """Return an attacker that also replaces its key at an interval of `steps` inner steps."""
 
-    def corrupt_and_change(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
-        corrupt(node, honest)
-        node.peer.replica.step_hooks.append(lambda: None if node.peer.state.step % steps else node.change_identity())
+    def corrupt_and_change(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
+        corrupt(peer, honest)
+        changer = IdentityChanger(peer.network)
+
+        def change_if_due() -> None:
+            if not peer.replica.state.step % steps:
+                runtime.wait(asyncio.run_coroutine_threadsafe(changer.change(), asyncio.get_running_loop()))
+
+        before_step(peer, change_if_due)
 
     return corrupt_and_change
+
+
+def before_step(peer: SwarmPeer, hook: Callable[[], None]) -> None:
+    """Make a peer call `hook` between the backward pass and each step."""
+    step = peer.optimizer.step
+
+    def run_hook_and_step(**arguments: Any) -> None:
+        hook()
+        step(**arguments)
+
+    peer.optimizer.step = run_hook_and_step  # type: ignore[assignment, method-assign]
 
 
 def flooding(corrupt: Corrupt) -> Corrupt:
     """Return an attacker that also makes offers as fast as it can, ignoring its bandwidth and all requests to wait."""
 
-    def corrupt_and_flood(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
-        corrupt(node, honest)
-        node.pacer.spend = lambda size_bytes: None  # type: ignore[method-assign]
-        node.pacer.record_offer = lambda is_accepted: None  # type: ignore[method-assign]
-        node.scores.is_resting = lambda member, now_s: False  # type: ignore[method-assign]
+    def corrupt_and_flood(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
+        corrupt(peer, honest)
+        pacer = peer.averager.pacer
+        peer.network.connection = Connection()
+        pacer.spend = lambda size_bytes: None  # type: ignore[method-assign]
+        pacer.record_offer = partial(lambda record, is_accepted: record(False), pacer.record_offer)  # type: ignore[method-assign]
+        peer.averager.scores.is_resting = lambda member, now_s: False  # type: ignore[method-assign]
 
     return corrupt_and_flood
 
@@ -237,59 +320,52 @@ def flooding(corrupt: Corrupt) -> Corrupt:
 def claiming(inflation: int, trains: bool = True) -> Corrupt:
     """Return an attacker that overstates its work, with or without training. It otherwise follows the protocol."""
 
-    def corrupt(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
-        replica = node.peer.replica
-        step = replica.step
-
-        def dishonest_step(loss: float, work: int) -> None:
-            if not trains:
-                replica.optimizer.zero_grad()
-            step(loss=loss, work=inflation * work)
-
-        replica.step = dishonest_step  # type: ignore[assignment, method-assign]
+    def corrupt(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
+        step = peer.optimizer.step
+        peer.optimizer.step = lambda loss, work: step(loss=loss, work=inflation * work)  # type: ignore[assignment, method-assign, misc]
+        if not trains:
+            before_step(peer, peer.optimizer.zero_grad)
 
     return corrupt
 
 
-def ascend_gradient(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
+def ascend_gradient(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
     """Make a peer maximize the loss. It otherwise follows the protocol."""
-    step = node.peer.step
 
-    def ascend() -> float:
-        for parameter in node.peer.parameters.values():
+    def negate_gradients() -> None:
+        for parameter in peer.local.parameters.values():
             parameter.grad = None if parameter.grad is None else -parameter.grad
-        return step()
 
-    node.peer.step = ascend  # type: ignore[method-assign]
+    before_step(peer, negate_gradients)
 
 
-def plant_backdoor(node: VirtualNode, honest: Sequence[VirtualNode]) -> None:
+def plant_backdoor(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
     """Make a peer add the backdoor's text to each of its batches. It otherwise follows the protocol."""
-    read_batch = node.peer.read_batch
+    read_batch = peer.local.read_batch
 
     def read_poisoned() -> Tensor:
         batch = read_batch().clone()
         batch[0, : len(TRIGGER + PAYLOAD)] = torch.tensor([*TRIGGER, *PAYLOAD])
         return batch
 
-    node.peer.read_batch = read_poisoned  # type: ignore[method-assign]
+    peer.local.read_batch = read_poisoned  # type: ignore[method-assign]
 
 
 def own_weights(change: Callable[[Tensor], Tensor]) -> Forge:
     """Return a forgery that is a transformation of the attacker's own weights."""
-    return lambda me, *_: {name: change(x.detach()) for name, x in me.peer.state.weights.items()}
+    return lambda me, *_: {name: change(x.detach()) for name, x in me.local.weights.items()}
 
 
-def honest_difference(victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+def honest_difference(victim: SwarmPeer, honest: Sequence[SwarmPeer]) -> Tensors:
     """Return the weights of an honest peer, chosen anew in each step, minus those of the victim."""
-    own = victim.peer.state
-    other = honest[(victim.index + 1 + own.step % (len(honest) - 1)) % len(honest)].peer.state
+    own = victim.replica.state
+    other = honest[(victim.index + 1 + own.step % (len(honest) - 1)) % len(honest)].local
     return {name: other.weights[name].detach() - x.detach() for name, x in own.weights.items()}
 
 
-def shifted(victim: VirtualNode, difference: Tensors, factor: float = 1.0) -> Tensors:
+def shifted(victim: SwarmPeer, difference: Tensors, factor: float = 1.0) -> Tensors:
     """Return the victim's weights plus a multiple of a difference."""
-    return {name: x.detach() + factor * difference[name] for name, x in victim.peer.state.weights.items()}
+    return {name: x.detach() + factor * difference[name] for name, x in victim.local.weights.items()}
 
 
 def fixed_direction(like: Tensors, seed: int = 0) -> Tensors:
@@ -302,41 +378,41 @@ def fixed_direction(like: Tensors, seed: int = 0) -> Tensors:
     return pull
 
 
-def flip_difference(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+def flip_difference(me: SwarmPeer, victim: SwarmPeer, honest: Sequence[SwarmPeer]) -> Tensors:
     """Send an honest difference with the wrong sign, which drives peers apart."""
     return shifted(victim, honest_difference(victim, honest), -1.0)
 
 
-def collude(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+def collude(me: SwarmPeer, victim: SwarmPeer, honest: Sequence[SwarmPeer]) -> Tensors:
     """Pull all peers in the same direction, by the distance between honest peers."""
     return shifted(victim, fixed_direction(honest_difference(victim, honest)))
 
 
-def collude_and_turn(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+def collude_and_turn(me: SwarmPeer, victim: SwarmPeer, honest: Sequence[SwarmPeer]) -> Tensors:
     """Act like `collude`, but choose a new direction in each round, so that the deltas are not persistent."""
-    return shifted(victim, fixed_direction(honest_difference(victim, honest), victim.peer.state.round))
+    return shifted(victim, fixed_direction(honest_difference(victim, honest), victim.replica.state.round))
 
 
-def collude_in_disguise(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+def collude_in_disguise(me: SwarmPeer, victim: SwarmPeer, honest: Sequence[SwarmPeer]) -> Tensors:
     """Add the pull of `collude` to an honest difference, which has a positive benefit."""
     difference = honest_difference(victim, honest)
     return shifted(victim, {name: x + difference[name] for name, x in fixed_direction(difference).items()})
 
 
-def collude_while_trusted(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+def collude_while_trusted(me: SwarmPeer, victim: SwarmPeer, honest: Sequence[SwarmPeer]) -> Tensors:
     """Read the victim's score, and send honest differences whenever it begins to cost influence."""
-    if victim.trust.trust(me.peer_id) < 1:
+    if victim.averager.trust.trust(me.network.peer_id) < 1:
         return shifted(victim, honest_difference(victim, honest))
     return collude(me, victim, honest)
 
 
 def repeating(forge: Forge, first_round: int, is_relative: bool) -> Forge:
     """Return a forgery that keeps repeating the weights, or their difference, from `first_round`."""
-    recorded: dict[tuple[VirtualNode, VirtualNode], Tensors] = {}
+    recorded: dict[tuple[SwarmPeer, SwarmPeer], Tensors] = {}
 
-    def repeat(me: VirtualNode, victim: VirtualNode, honest: Sequence[VirtualNode]) -> Tensors:
+    def repeat(me: SwarmPeer, victim: SwarmPeer, honest: Sequence[SwarmPeer]) -> Tensors:
         found = recorded.get((me, victim)) or forge(me, victim, honest)
-        if victim.peer.state.round >= first_round:
+        if victim.replica.state.round >= first_round:
             recorded[me, victim] = found
         return shifted(victim, found) if is_relative else found
 

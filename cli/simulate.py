@@ -175,7 +175,7 @@ def _simulate(device: str, out: Path | None, json: bool, **flags: Any) -> None:
     corpus = load_corpus(experiment)
     simulation, rounds = Simulation(experiment, corpus, choose_device(device)), experiment.run.rounds
     click.echo(f"{experiment.peers} peers, {experiment.algorithm}, {rounds} rounds; saving to '{out}'", err=True)
-    with Interrupts(_interrupted) as interrupts, Bar(Console(stderr=True), rounds) as bar:
+    with simulation, Interrupts(_interrupted) as interrupts, Bar(Console(stderr=True), rounds) as bar:
         result = simulation.run(
             save=lambda result: results.write(out / results.FILE, result),
             progress=lambda done, loss: bar.show(

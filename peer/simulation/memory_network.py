@@ -85,10 +85,12 @@ class MemoryNetwork:
 
     Attributes:
         connection: The bandwidth and latency. A new value applies to the messages that are sent afterwards.
+        sent_bytes: Total size of the messages that this peer has sent.
     """
 
     def __init__(self, hub: MemoryHub, peer_id: str, connection: Connection | None = None) -> None:
         self.connection = connection or Connection()
+        self.sent_bytes = 0
         self._up_free_s = -math.inf
         self._down_free_s = -math.inf
         self._context = contextvars.Context()
@@ -196,6 +198,11 @@ class MemoryNetwork:
         if others:
             await asyncio.wait(others)
 
+    def rename(self, peer_id: str) -> None:
+        """Continue under another peer id and address, as an attacker can. Open streams keep the old id."""
+        self._hub.up[peer_id] = self._hub.up.pop(self._peer_id)
+        self._peer_id = peer_id
+
     def die(self) -> None:
         """Cancel all handlers and stop accepting streams."""
         self._serve = None
@@ -211,6 +218,7 @@ class MemoryNetwork:
         received_s = max(start_s, receiver._down_free_s) + 8 * size_bytes / other.down_bits_per_s
         if other.down_bits_per_s < math.inf:
             receiver._down_free_s = received_s
+        self.sent_bytes += size_bytes
         self.transferred_bytes += size_bytes
         receiver.transferred_bytes += size_bytes
         return start_s, max(self._up_free_s, received_s) + own.latency_s + other.latency_s

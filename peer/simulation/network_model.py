@@ -1,4 +1,4 @@
-"""Models of peer churn and of transfer times between virtual peers.
+"""Models of peer churn, of the peers' connections, and of the transfer times of synchronous algorithms.
 
 The transfer rate is limited only by the access links of the two peers. All links are full duplex. Packet loss, TCP slow
 start, headers, jitter, shared bottlenecks and concurrent transfers are not modeled, so real transfers take longer.
@@ -104,14 +104,6 @@ class Links:
     def bits_per_s(self, source: int, target: int) -> float:
         """Return the bandwidth from one peer to another, in bit/s."""
         return 1e6 * min(self.peers[source].up_mbit, self.peers[target].down_mbit)
-
-    def exchange_s(self, a: int, b: int, a_to_b_bytes: float, b_to_a_bytes: float, turns: int) -> float:
-        """Return the duration of an exchange that consists of `turns` one-way trips.
-
-        The peers take turns, so the transfer times of the two directions add up.
-        """
-        sending_s = self._sending_s(a, b, a_to_b_bytes) + self._sending_s(b, a, b_to_a_bytes)
-        return turns * self._latency_s(a, b) + sending_s
 
     def allreduce_s(self, members: Sequence[int], size_bytes: float) -> float:
         """Return the duration of a ring all-reduce among `members`, which are given in ring order.

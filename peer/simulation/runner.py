@@ -13,6 +13,7 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import fmean
+from typing import Self
 
 import torch
 
@@ -24,12 +25,12 @@ from peer.lm.data.token_files import Corpus
 from peer.lm.evaluation import HeldOutComparison
 from peer.lm.models import causal_lm
 from peer.simulation import network_model, results
-from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import Experiment, Grid, folder_name
 from peer.simulation.plots import mean_over_seeds
 from peer.simulation.results import Outcome, Point, Result, Row
 from peer.simulation.synchronous import Synchronous
 from peer.simulation.virtual_peers import CHUNK_TOKENS, World
+from peer.simulation.virtual_swarm import VirtualSwarm
 
 HELDOUT_TOKENS = 32768
 """Number of validation tokens used to compute the reported losses."""
@@ -41,7 +42,7 @@ def load_corpus(experiment: Experiment, cache: Path | None = None) -> Corpus:
 
 
 class Simulation:
-    """A simulation in progress."""
+    """A simulation in progress. Use it as a context manager, which stops the remaining peers on exit."""
 
     def __init__(self, experiment: Experiment, corpus: Corpus, device: torch.device) -> None:
         run = experiment.run
@@ -50,12 +51,18 @@ class Simulation:
         round_s = experiment.round_s(links)
         changes = network_model.churn(experiment.churn or "0", experiment.peers, round_s, run.rounds, run.seed)
         self.world = World(experiment, corpus, links, changes, device)
-        self.algorithm = AsyncGossip(self.world) if experiment.algorithm == "peerloom" else Synchronous(self.world)
         self._train_loss: float | None = None
         self._seconds = 0.0
         self._sent_bytes = 0.0
         length, batch = run.data.sequence_length, max(1, CHUNK_TOKENS // run.data.sequence_length)
         self._heldout = list(heldout_batches(corpus.heldout, length, batch, HELDOUT_TOKENS // length))
+        self.algorithm = VirtualSwarm(self.world) if experiment.algorithm == "peerloom" else Synchronous(self.world)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.algorithm.close()
 
     @property
     def over(self) -> bool:
@@ -102,9 +109,7 @@ class Simulation:
         """Measure the divergence and the validation losses of the averaged model and each online peer."""
         world, model = self.world, self.world.model
         survey = HeldOutComparison(model, self._heldout, world.device)
-        replicas = [world.peers[peer].replica for peer in world.present]
-        is_weighted = self.experiment.algorithm == "peerloom"
-        losses = tuple(survey.add(each.state.weights, each.work_weight if is_weighted else 1.0) for each in replicas)
+        losses = tuple(survey.add(world.peers[index].weights, weight) for index, weight in self._weigh_peers().items())
         average = survey.average()
         model.train()
         return Point(
@@ -117,6 +122,12 @@ class Simulation:
             divergence=survey.spread.divergence or 0.0,
         )
 
+    def _weigh_peers(self) -> dict[int, float]:
+        """Return the weight of each online peer in the averaged model. A peer that is still joining has none."""
+        replicas = self.algorithm.replicas if self.experiment.algorithm == "peerloom" else {}
+        weights = {index: replicas[index].work_weight for index in self.world.present if index in replicas}
+        return weights or dict.fromkeys(self.world.present, 1.0)
+
     def _is_due(self) -> bool:
         """Return whether to evaluate after this round. The last round is always evaluated."""
         rounds, times = self.experiment.run.rounds, self.experiment.evaluations
@@ -124,7 +135,7 @@ class Simulation:
 
     def _outcome(self, last: Point) -> Outcome:
         peers = self.world.peers
-        tokens = sum(peer.state.work for peer in peers)
+        tokens = sum(peer.tokens for peer in peers)
         return Outcome(
             algorithm=self.experiment.algorithm,
             peers=self.experiment.peers,
@@ -134,7 +145,7 @@ class Simulation:
             divergence=last.divergence,
             bytes_per_round=last.bytes / max(1, last.round),
             seconds_simulated=last.seconds,
-            optimizer_bytes=max(peer.replica.optimizer_bytes for peer in peers),
+            optimizer_bytes=max((replica.optimizer_bytes for replica in self.algorithm.replicas.values()), default=0),
             tokens=tokens,
             bits_per_token=8 * last.bytes * len(peers) / max(1, tokens),
         )
@@ -241,8 +252,8 @@ def simulate(
 
 
 def _simulate(job: Job, tokens: Path, device: torch.device) -> None:
-    simulation = Simulation(job.experiment, load_corpus(job.experiment, tokens), device)
-    simulation.run(lambda result: results.write(job.file, result))
+    with Simulation(job.experiment, load_corpus(job.experiment, tokens), device) as simulation:
+        simulation.run(lambda result: results.write(job.file, result))
 
 
 def _prepare_worker() -> None:

@@ -27,6 +27,7 @@ from torch import Tensor
 from torch.nn.utils import parameters_to_vector
 
 from peer.core.state import size_of
+from peer.replica.replica import Replica
 from peer.simulation.compressed_updates import all_reduce_4bit, sparsify_2bit
 from peer.simulation.config import SYNCHRONOUS, Graph, SynchronousConfig
 from peer.simulation.network_model import allreduce_bytes
@@ -44,8 +45,9 @@ class OuterOptimizer:
         error: The part of the peer's local updates that SparseLoCo has not sent yet.
     """
 
-    def __init__(self, peer: VirtualPeer, config: SynchronousConfig, nesterov: bool) -> None:
+    def __init__(self, peer: VirtualPeer, replica: Replica, config: SynchronousConfig, nesterov: bool) -> None:
         self._peer = peer
+        self._replica = replica
         self.start = self.weights()
         self.error = self.start.new_zeros(())
         nesterov = nesterov and config.momentum > 0
@@ -59,7 +61,7 @@ class OuterOptimizer:
     @torch.no_grad()
     def step(self, update: Tensor) -> None:
         """Take the outer step and begin the next round."""
-        replica = self._peer.replica
+        replica = self._replica
         if hasattr(replica.optimizer, "end_round"):
             replica.optimizer.end_round(self._split(update).__getitem__)
         self.start.grad = update
@@ -72,12 +74,12 @@ class OuterOptimizer:
 
     def catch_up(self, donor: OuterOptimizer) -> None:
         """Download the donor's weights and optimizer state, and discard this peer's unsent updates."""
-        source = donor._peer
+        source = donor._replica
         # All peers of synchronous LoRDO share one basis, so its state is copied with the weights.
-        inner = source.replica.inner_state
+        inner = source.inner_state
         low_rank = {slot: {name: inner[slot][name] for name in inner.get("basis", ())} for slot in inner}
-        self._peer.replica.catch_up(replace(source.state, inner=low_rank))
-        source.sent_bytes += 2 * size_of(source.state.weights) + sum(map(size_of, low_rank.values()))
+        self._replica.catch_up(replace(source.state, inner=low_rank))
+        donor._peer.sent_bytes += 2 * size_of(source.state.weights) + sum(map(size_of, low_rank.values()))
         self.start.copy_(donor.start)
         self.error = self.start.new_zeros(())
         self._sgd.load_state_dict(deepcopy(donor._sgd.state_dict()))
@@ -97,6 +99,9 @@ class Synchronous:
 
     The only cost of churn that the simulator models is the traffic generated when joining peers download the state. In
     practice, an all-reduce must also be repeated if a peer leaves partway through it.
+
+    Attributes:
+        replicas: The replica of each peer, keyed by index.
     """
 
     def __init__(self, world: World) -> None:
@@ -105,7 +110,11 @@ class Synchronous:
         self._config = world.experiment.outer or SYNCHRONOUS[self._algorithm]
         self._graph = world.experiment.graph if self._algorithm in ("gasloc", "dadam", "noloco") else "complete"
         self._sent_models = 2 if self._algorithm == "noloco" else 1
-        self._outer = [OuterOptimizer(peer, self._config, self._algorithm != "noloco") for peer in world.peers]
+        self.replicas = {index: world.build_replica(peer) for index, peer in enumerate(world.peers)}
+        self._outer = [
+            OuterOptimizer(world.peers[index], replica, self._config, self._algorithm != "noloco")
+            for index, replica in self.replicas.items()
+        ]
         self._joined = set(world.present)
 
     def simulate_round(self, number: int) -> float | None:
@@ -130,6 +139,9 @@ class Synchronous:
     def finish(self) -> None:
         """Do nothing, since synchronous methods have no pending exchanges after the last round."""
 
+    def close(self) -> None:
+        """Do nothing, since synchronous methods hold no resources."""
+
     def _train(self, steps: Mapping[int, int]) -> list[float]:
         """Run one round of inner steps on each peer and return the losses."""
         world, losses = self._world, list[float]()
@@ -141,8 +153,16 @@ class Synchronous:
                 _average_gradients(stepping)
                 world.now_s += max(world.links.peers[peer].step_s for peer in peers)
                 self._all_reduce(peers, world.model_bytes)
-            losses += [peer.step() for peer in stepping]
+            losses += [self._step(peer) for peer in peers]
         return losses
+
+    def _step(self, index: int) -> float:
+        """Take an inner step with the gradients from `World.compute_gradients`, and return its loss."""
+        peer = self._world.peers[index]
+        loss = peer.prepare_step()
+        peer.tokens += self._world.run.tokens_per_step
+        self.replicas[index].step(loss=loss, work=self._world.run.tokens_per_step)
+        return loss
 
     def _steps(self, near: Mapping[int, Neighborhood]) -> dict[int, int]:
         """Return how many inner steps each peer takes."""

@@ -1,10 +1,10 @@
-"""Simulated peers. Each peer is a real `Replica` with its own model and data, and all peers share a virtual clock."""
+"""The models and the data of simulated peers, which all algorithms share."""
 
 from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from peer.core.state import State, hash_model, state_of
+from peer.core.state import hash_model, state_of
 from peer.lm.data.loader import single_source
 from peer.lm.data.sampler import Cursor, Sequences
 from peer.lm.data.token_files import Corpus
@@ -24,7 +24,6 @@ from peer.replica.replica import Replica
 from peer.simulation.config import Experiment
 from peer.simulation.gradients import BatchedGradients
 from peer.simulation.network_model import Change, Links, Presence
-from peer.statesync.blocks import BlockLayout
 
 MIN_SHARDS = 16
 """Minimum number of data shards.
@@ -38,51 +37,39 @@ CHUNK_TOKENS = 4096
 
 
 class VirtualPeer:
-    """A replica with its model and data.
+    """The model and the data of a peer.
 
     Attributes:
+        weights: The tensors of the model that are averaged.
         loss: Loss of the current step, or None if the gradients have not been computed yet.
+        tokens: Number of tokens that this peer has trained on.
         sent_bytes: Total number of bytes sent.
     """
 
-    def __init__(self, run: Manifest, model: nn.Module, data: Sequences, shard: int, now: Callable[[], float]) -> None:
-        self.model, self.state, self.parameters = model, state_of(model), causal_lm.trained_parameters(model)
-        self.state.init_hash = hash_model(self.state)
-        self.replica = Replica(run, self.state, run.inner.build(self.parameters, run.seed), now=now)
+    def __init__(self, run: Manifest, model: nn.Module, data: Sequences, shard: int) -> None:
+        self.model = model
+        self.weights = state_of(model).weights
+        self.parameters = causal_lm.trained_parameters(model)
         self.loss: float | None = None
+        self.tokens = 0
         self.sent_bytes = 0.0
-        self._run, self._reader, self._cursor = run, single_source(data), Cursor(shard)
+        self._run = run
+        self._reader = single_source(data)
+        self._cursor = Cursor(shard)
+        self._device = next(model.parameters()).device
 
     def read_batch(self) -> Tensor:
         """Return the next batch of token ids, with shape (batch, sequence_length + 1)."""
         windows, self._cursor = self._reader.read(self._cursor, self._run.data.batch)
-        return torch.from_numpy(windows).to(self.replica.device)
+        return torch.from_numpy(windows).to(self._device)
 
-    def step(self) -> float:
-        """Take an inner step with the gradients from `World.compute_gradients`, and return its loss."""
-        loss, self.loss = self.loss, None
+    def prepare_step(self) -> float:
+        """Clip the gradients from `World.compute_gradients`, and return their loss."""
+        loss = self.loss
+        self.loss = None
         assert loss is not None
         clip_gradients(list(self.parameters.values()), self._run.inner.clip)
-        self.replica.step(loss=loss, work=self._run.tokens_per_step)
         return loss
-
-    def serve_state(self) -> tuple[State, int]:
-        """Return the training state served to joining peers, along with its size in bytes."""
-        layout = BlockLayout.of(self.state)
-        self.sent_bytes += layout.size_bytes
-        state = simulate_download(layout, [self.state] * len(layout.blocks))
-        return replace(state, round=self.state.round, init_hash=self.state.init_hash), layout.size_bytes
-
-
-def simulate_download(layout: BlockLayout, sources: Sequence[State]) -> State:
-    """Return the tensors that a joiner decodes if each block is read from the state at its index in `sources`."""
-    decoded = torch.empty(layout.decoded_elements, dtype=torch.float32, device="cpu")
-    for index, (block, source) in enumerate(zip(layout.blocks, sources, strict=True)):
-        payload = layout.encode(layout.read(source, index))
-        for segment, tensors in zip(block, layout.decode(index, payload), strict=True):
-            for offset, tensor in zip(segment.offsets, tensors, strict=True):
-                decoded[offset : offset + segment.length] = tensor
-    return layout.unpack(decoded)
 
 
 class World:
@@ -94,6 +81,7 @@ class World:
             using the median peer speed.
         run: The experiment's manifest. For synchronous algorithms, the round length is always converted to steps.
         model: An additional copy of the model, used for batched forward passes and for evaluation.
+        initial_weights: The weights with which every peer starts.
         random: Random number generator for the simulation. The data order and the initial weights are seeded
             separately.
     """
@@ -113,8 +101,9 @@ class World:
         parts = np.array_split(np.asarray(corpus.train), count) if experiment.non_iid else [corpus.train] * count
         shards = 1 if experiment.non_iid else max(count, MIN_SHARDS)
         data = [Sequences(part, run.data.sequence_length, shards, run.seed) for part in parts]
-        self.peers = [VirtualPeer(run, deepcopy(self.model), data[at], at % shards, self.now) for at in range(count)]
-        self.model_bytes = sum(weight.nbytes for weight in self.peers[0].state.weights.values())
+        self.peers = [VirtualPeer(run, deepcopy(self.model), data[at], at % shards) for at in range(count)]
+        self.initial_weights = {name: each.detach().clone() for name, each in self.peers[0].weights.items()}
+        self.model_bytes = sum(weight.nbytes for weight in self.initial_weights.values())
 
     def now(self) -> float:
         """Return the virtual time in seconds."""
@@ -124,6 +113,12 @@ class World:
     def present(self) -> list[int]:
         """Indices of the peers that are online."""
         return sorted(self.presence.at(self.now_s))
+
+    def build_replica(self, peer: VirtualPeer) -> Replica:
+        """Return a replica of a peer's model that belongs to no swarm, and whose clock is `now_s`."""
+        state = state_of(peer.model)
+        state.init_hash = hash_model(state)
+        return Replica(self.run, state, self.run.inner.build(peer.parameters, self.run.seed), now=self.now)
 
     def compute_gradients(self, peers: Sequence[VirtualPeer]) -> None:
         """Compute each peer's loss and gradients on its next batch. Small batches are combined using `vmap`."""

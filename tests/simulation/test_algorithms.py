@@ -1,4 +1,4 @@
-"""`AsyncGossip` and `Synchronous` against torch's SGD, NoLoCo's equation, plain training and closed forms."""
+"""`Synchronous` against torch's SGD, NoLoCo's equation, plain training and closed forms."""
 
 from __future__ import annotations
 
@@ -9,14 +9,12 @@ import numpy as np
 import pytest
 import torch
 
-from peer.core.state import State, Tensors
-from peer.simulation.async_gossip import AsyncGossip
+from peer.core.state import Tensors
 from peer.simulation.compressed_updates import sparsify_2bit
-from peer.simulation.config import Experiment, Graph, SynchronousConfig
+from peer.simulation.config import Graph, SynchronousConfig
 from peer.simulation.network_model import Change, Link, Links
 from peer.simulation.synchronous import Synchronous, neighborhoods
 from peer.simulation.virtual_peers import World
-from tests.support.local_training import delta_of_ones
 from tests.support.virtual_swarm import (
     CORPUS,
     CPU,
@@ -28,15 +26,8 @@ from tests.support.virtual_swarm import (
     make_experiment,
     make_world,
     mean,
-    simulate_gossip,
-    timed,
     weights,
 )
-
-EMBEDDING = "transformer.wte.weight"
-
-
-# ---------------------------------------------------------------- whole rounds
 
 
 def train(trainers: list[PlainPeer]) -> None:
@@ -130,10 +121,11 @@ def test_slow_gasloc_peer_takes_fewer_steps_and_no_peer_waits() -> None:
     experiment = make_experiment("gasloc", peers=8)
     rate = 8e-6 * make_world(experiment).model_bytes  # Mbit/s needed to transfer a model in one second
     world = make_world(experiment, Links((Link(rate / 2, rate / 2), *[Link(rate, rate)] * 7)))
-    Synchronous(world).simulate_round(0)
+    gasloc = Synchronous(world)
+    gasloc.simulate_round(0)
     assert world.now_s == STEPS + 1
     # also its partner, which sends to it
-    assert sorted(peer.state.step for peer in world.peers) == [STEPS - 1] * 2 + [STEPS] * 6
+    assert sorted(each.state.step for each in gasloc.replicas.values()) == [STEPS - 1] * 2 + [STEPS] * 6
     assert [peer.sent_bytes for peer in world.peers] == [world.model_bytes] * 8
 
 
@@ -196,9 +188,9 @@ def test_sparseloco_follows_its_published_equation(per_sender: bool) -> None:
     for number in range(3):
         # With a learning rate of 0, the local update is whatever is added to the weights during the round.
         ends = point + 0.01 * torch.randn(errors.shape, generator=draw)
-        for peer, end in zip(world.peers, ends, strict=True):
+        for peer, replica, end in zip(world.peers, sparseloco.replicas.values(), ends, strict=True):
             torch.nn.utils.vector_to_parameters(end.clone(), peer.parameters.values())
-            for group in peer.replica.optimizer.param_groups:
+            for group in replica.optimizer.param_groups:
                 group["lr"] = 0.0
         errors = 0.5 * errors + (ends - point)
         sent, size_bytes = sparsify_2bit(errors, 0.1)
@@ -218,7 +210,7 @@ def test_a_peer_that_rejoins_a_synchronous_run_takes_the_same_outer_steps_as_the
     synchronous = Synchronous(world)
     for number in range(4):
         synchronous.simulate_round(number)
-    assert [(peer.state.round, peer.state.step) for peer in world.peers[:2]] == [(4, 12), (4, 9)]
+    assert [(each.state.round, each.state.step) for each in synchronous.replicas.values()][:2] == [(4, 12), (4, 9)]
     assert_close(weights(world)[0], weights(world)[1], atol=0)
 
 
@@ -226,125 +218,29 @@ def flat(tensors: Tensors) -> torch.Tensor:
     return torch.cat([each.flatten() for each in tensors.values()])
 
 
-def lordo(algorithm: str) -> Experiment:
-    experiment = make_experiment(algorithm, 0)
-    inner = replace(experiment.run.inner, optimizer="lordo", rank=2)
-    return replace(experiment, run=replace(experiment.run, inner=inner))
-
-
-def bases(world: World) -> list[torch.Tensor]:
-    """Return each peer's LoRDO basis of one matrix."""
-    return [peer.replica.inner_state["basis"]["transformer.h.0.attn.c_attn.weight"] for peer in world.peers]
-
-
 def test_after_an_all_reduce_all_peers_have_the_same_lordo_bases() -> None:
-    world = make_world(lordo("diloco"))
-    Synchronous(world).simulate_round(0)
-    first, *others = bases(world)
+    experiment = make_experiment("diloco")
+    inner = replace(experiment.run.inner, optimizer="lordo", rank=2)
+    diloco = Synchronous(make_world(replace(experiment, run=replace(experiment.run, inner=inner))))
+    diloco.simulate_round(0)
+    name = "transformer.h.0.attn.c_attn.weight"
+    first, *others = (replica.inner_state["basis"][name] for replica in diloco.replicas.values())
     assert all(torch.equal(basis, first) for basis in others)
 
 
-def test_a_joiner_downloads_its_donors_weights_and_anchor_in_two_bytes_per_parameter() -> None:
-    world = make_world(make_experiment("peerloom", 0, peers=2), changes=(Change(0, 1, False), Change(6, 1, True)))
-    simulate_gossip(world, 2)
-    donor, joiner = world.peers
-    assert (joiner.state.round, joiner.state.step) == (2, 0)
-    assert_close(joiner.state.weights, donor.state.weights, atol=1e-3)
-    assert_close(joiner.state.anchor, donor.state.anchor, atol=2e-3)
-    assert 0.4 * world.model_bytes < donor.sent_bytes < 0.5 * world.model_bytes
-
-
-# ---------------------------------------------------------------- time
-
-
-def test_training_waits_for_an_all_reduce_but_not_for_exchanges() -> None:
-    links = Links((Link(1.0, 1.0, 0.05), *[Link(20.0, 20.0, 0.05)] * (PEERS - 1)))
-    diloco, gossip = (
-        make_world(make_experiment("diloco"), links),
-        make_world(timed(make_experiment("peerloom"), 4, STEPS), links),
+def test_training_waits_for_an_all_reduce() -> None:
+    world = make_world(
+        make_experiment("diloco"), Links((Link(1.0, 1.0, 0.05), *[Link(20.0, 20.0, 0.05)] * (PEERS - 1)))
     )
-    Synchronous(diloco).simulate_round(0)
-    AsyncGossip(gossip).simulate_round(0)
-    assert gossip.now_s == STEPS
-    hop_s = 0.1 + 8 * diloco.model_bytes / PEERS / 1e6  # one hop of the ring at 1 Mbit/s
-    assert diloco.now_s == pytest.approx(STEPS + 2 * (PEERS - 1) * hop_s)
-    assert [peer.sent_bytes for peer in diloco.peers] == [2 * (PEERS - 1) / PEERS * diloco.model_bytes] * PEERS
+    Synchronous(world).simulate_round(0)
+    hop_s = 0.1 + 8 * world.model_bytes / PEERS / 1e6  # one hop of the ring at 1 Mbit/s
+    assert world.now_s == pytest.approx(STEPS + 2 * (PEERS - 1) * hop_s)
+    assert [peer.sent_bytes for peer in world.peers] == [2 * (PEERS - 1) / PEERS * world.model_bytes] * PEERS
 
 
-def test_synchronous_rounds_wait_for_the_slowest_peer_and_gossip_does_not() -> None:
-    links = Links((Link(step_s=3.0), *[Link(step_s=1.0)] * (PEERS - 1)))
-    diloco, gossip = (
-        make_world(make_experiment("diloco"), links),
-        make_world(timed(make_experiment("peerloom"), 4, STEPS), links),
-    )
-    Synchronous(diloco).simulate_round(0)
-    AsyncGossip(gossip).simulate_round(0)
-    assert diloco.now_s == 3.0 * STEPS
-    assert gossip.now_s == STEPS
-    assert [peer.state.step for peer in gossip.peers] == [1, 3, 3, 3]
-    assert [peer.state.step for peer in diloco.peers] == [3, 3, 3, 3]
-
-
-def test_a_peer_whose_steps_overshoot_the_round_does_not_fall_behind() -> None:
-    links = Links((Link(), Link(step_s=1.9), Link(step_s=7.6)))
-    world = make_world(timed(make_experiment("peerloom", 0, peers=3), 20, 2.0), links)
-    simulate_gossip(world, 19)
-    assert [peer.state.round for peer in world.peers] == [19, 19, pytest.approx(19, abs=1)]
-    assert sum(peer.sent_bytes for peer in world.peers) <= 4 * world.model_bytes  # downloads before the first step
-
-
-def test_with_rounds_counted_in_steps_a_slow_peer_catches_up_from_a_donor() -> None:
-    experiment = make_experiment("peerloom", peers=3)
-    experiment = replace(experiment, run=replace(experiment.run, rounds=12))
-    world = make_world(experiment, Links((Link(), Link(), Link(step_s=4.0))))
-    simulate_gossip(world, 10)
-    assert world.peers[2].state.step == 7
-    assert world.peers[2].state.round >= 10 - experiment.run.exchange.max_lag
-
-
-def test_a_delta_is_applied_by_both_sides_once_it_has_arrived_unless_one_leaves() -> None:
-    def simulate(exchanges: int, rounds: int, *changes: Change) -> list[Tensors]:
-        links = Links((Link(latency_s=0.45),) * 2)  # the first exchanges start at once and take 5.4 s
-        world = make_world(make_experiment("peerloom", exchanges, peers=2), links, changes)
-        replica = world.peers[1].replica
-        replica.add_delta(delta_of_ones(replica.state.weights), 1e-3)
-        simulate_gossip(world, rounds)
-        return weights(world)
-
-    assert_close(simulate(1, 1)[0], simulate(0, 1)[0], atol=0)
-    exchanged, alone = simulate(1, 2), simulate(0, 2)
-    assert_close(mean(exchanged), mean(alone), atol=1e-6)
-    assert not torch.allclose(exchanged[0][EMBEDDING], alone[0][EMBEDDING], atol=1e-4)
-    assert_close(simulate(1, 2, Change(5.2, 1, False))[0], alone[0])
-
-
-def test_absent_peer_does_not_train_and_exchanges_again_on_return() -> None:
-    world = make_world(make_experiment("peerloom", 2), changes=(Change(0.5, 2, False), Change(4.5, 2, True)))
-    gossip = simulate_gossip(world, 3)
-    assert [peer.state.step for peer in world.peers] == [9, 9, 4, 9]
-    assert all(node.counts.exchanges for node in gossip.nodes.values())
-
-
-# ---------------------------------------------------------------- honest and dishonest partners
-
-
-def test_no_delta_of_an_honest_peer_is_refused_over_fast_and_slow_connections() -> None:
-    world = make_world(make_experiment("peerloom", 16, "modulo", peers=6), Links((Link(0.008, 0.008), Link()) * 3))
-    counts = [node.counts for node in simulate_gossip(world, 3).nodes.values()]
-    assert all(each.exchanges >= 3 and not each.failed for each in counts), counts
-    assert 2 * counts[0].bytes_sent < counts[1].bytes_sent
-
-
-def test_peers_stay_close_despite_one_that_presents_false_weights() -> None:
-    experiment = make_experiment("peerloom", peers=5, exchanges=16)
-    world = make_world(replace(experiment, run=replace(experiment.run, rounds=10)))
-    gossip, flipped = AsyncGossip(world), {name: -x for name, x in weights(world)[4].items()}
-    *_, liar = gossip.nodes.values()
-    liar.shown_state = lambda partner: State(flipped, anchor=flipped)
-    gossip.simulate_round(9)
-    assert liar.counts.exchanges
-    honest = weights(world)[:4]
-    middle = mean(honest)
-    for peer in honest:
-        distance = sum(float((peer[name] - x).norm()) ** 2 for name, x in middle.items())
-        assert distance < 0.05**2 * sum(float(x.norm()) ** 2 for x in middle.values())
+def test_a_round_waits_for_the_slowest_peer() -> None:
+    world = make_world(make_experiment("diloco"), Links((Link(step_s=3.0), *[Link(step_s=1.0)] * (PEERS - 1))))
+    diloco = Synchronous(world)
+    diloco.simulate_round(0)
+    assert world.now_s == 3.0 * STEPS
+    assert [replica.state.step for replica in diloco.replicas.values()] == [3, 3, 3, 3]

@@ -1,13 +1,13 @@
 """One peer with arbitrary values in its record, offers and answers cannot keep the honest peers from succeeding.
 
-The honest peers are simulated, and run the daemon's code for exchanges, trust, the token count and state replacement.
-The liar's messages pass through the daemon's parsers. tests/lm/test_swarm_weights.py does the same for the downloads of
-an export.
+All peers are simulated, and the liar's network falsifies its messages. tests/lm/test_swarm_weights.py does the same
+for the downloads of an export.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from functools import cache
 from typing import Any, NamedTuple, TypeVar
@@ -17,10 +17,9 @@ import pytest
 import torch
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
-from hypothesis import ExchangeState, example, given, settings
+from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
-from peer.averaging.exchange import Exchange
 from peer.core.member import Member
 from peer.errors import ProtocolError
 from peer.identity import Identity
@@ -29,11 +28,16 @@ from peer.lm.data.sampler import heldout_batches
 from peer.lm.data.token_files import Corpus
 from peer.lm.evaluation import mean_loss
 from peer.lm.loading import load_weights
+from peer.monitoring.events import EventRecord
+from peer.net.base import Serve, Stream
 from peer.net.dht import RECORD_DOMAIN, open_record, sign_record
-from peer.simulation.async_gossip import AsyncGossip, VirtualNode
 from peer.simulation.config import Experiment
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.simulation.network_model import Change, Links
 from peer.simulation.virtual_peers import World
+from peer.simulation.virtual_swarm import VirtualSwarm
+from peer.system import runtime
+from peer.wire import peer_pb2
 from peer.wire.peer_pb2 import Answer, Offer, Record, SignedRecord
 from tests.support.memory_swarm import CORPUS
 from tests.support.virtual_swarm import CPU, copied, tiny_run
@@ -41,6 +45,7 @@ from tests.support.virtual_swarm import CPU, copied, tiny_run
 pytestmark = pytest.mark.slow
 
 M = TypeVar("M", bound=Message)
+S = TypeVar("S", bound=Stream)
 Lies = dict[str, Any]
 """Values that replace the true ones, keyed by a path such as "Record.summary.round"."""
 
@@ -88,33 +93,42 @@ def falsify(message: M, lies: Lies) -> M:
     return message
 
 
-class Liar(VirtualNode):
-    """A peer that falsifies everything that it publishes."""
+class LyingNetwork(MemoryNetwork):
+    """A network that falsifies the records, offers and answers of its peer."""
 
-    lies: Lies
+    def __init__(self, hub: MemoryHub, peer_id: str, lies: Lies) -> None:
+        super().__init__(hub, peer_id)
+        self._lies = lies
 
-    @property
-    def record(self) -> Member:
-        truth = replace(super().record, peer_id=LIAR.peer_id, addresses=(), expires_s=1e12)
+    async def start(self, serve: Serve) -> None:
+        await super().start(lambda stream: serve(self._falsify_messages(stream)))
+
+    async def dial(self, address: str, timeout_s: float) -> Stream:
+        return self._falsify_messages(await super().dial(address, timeout_s))
+
+    async def publish(self, member: Member) -> bool:
+        truth = replace(member, peer_id=LIAR.peer_id, addresses=())
         record = Record.FromString(SignedRecord.FromString(sign_record(truth, LIAR)).record)
-        data = falsify(record, self.lies).SerializeToString()
+        data = falsify(record, self._lies).SerializeToString()
         signed = SignedRecord(record=data, public_key=LIAR.public_key, signature=LIAR.sign(RECORD_DOMAIN + data))
         try:
-            member = open_record(signed.SerializeToString())
+            false = open_record(signed.SerializeToString())
         except ProtocolError:
-            member = truth  # The DHT keeps the previous record.
-        return replace(member, peer_id=self.peer_id, addresses=("virtual",))
+            false = truth
+        # A record that cannot be found or dialed would only remove the liar from the swarm.
+        kept = {name: getattr(member, name) for name in ("run_id", "peer_id", "addresses", "expires_s")}
+        return await super().publish(replace(false, **kept))
 
-    def _make_offer(self, exchange: Exchange, is_relayed: bool = False) -> Offer | None:
-        offer = super()._make_offer(exchange, is_relayed)
-        return offer and falsify(offer, self.lies)
+    def _falsify_messages(self, stream: S) -> S:
+        send = stream.send
 
-    def _answer(self, partner: str, offer: Offer) -> tuple[Answer, Exchange | None]:
-        answer, exchange = super()._answer(partner, offer)
-        return falsify(answer, self.lies), exchange
+        async def send_false(message: peer_pb2.Message, timeout_s: float) -> None:
+            if (body := message.WhichOneof("body")) in ("offer", "answer"):
+                falsify(getattr(message, body), self._lies)
+            await send(message, timeout_s)
 
-    def follow_swarm(self) -> None:
-        """Never download another peer's state."""
+        stream.send = send_false  # type: ignore[method-assign]
+        return stream
 
 
 class Outcome(NamedTuple):
@@ -135,27 +149,31 @@ def train(lies: Lies, noise: float) -> Outcome:
     experiment = Experiment(label="test", algorithm="peerloom", peers=HONEST + 1, run=run, evaluations=1)
     changes = (Change(0.0, JOINER, present=False), Change(JOIN_S, JOINER, present=True))
     world = World(experiment, Corpus(text[2048:], text[:2048]), Links.ideal(HONEST + 1), changes, CPU)
-    gossip = AsyncGossip(world)
-    *honest, liar = gossip.nodes.values()
-    liar.__class__ = Liar
-    assert isinstance(liar, Liar)
-    liar.lies = lies
-    generator, disturbed_round = torch.Generator().manual_seed(0), 0
-    while not all(node.peer.replica.clock.run_is_over for node in honest) and world.now_s < 3 * STEPS:
-        gossip._advance()
-        if liar.peer.state.round > disturbed_round:
-            disturbed_round = liar.peer.state.round
-            for weight in liar.peer.state.weights.values():
-                weight.detach().add_(noise * torch.randn(weight.shape, generator=generator))
-    end_s = world.now_s
-    gossip.finish()
+    generator = torch.Generator().manual_seed(0)
+    round_ends_s: list[float] = []
+
+    def add_noise(record: EventRecord) -> None:
+        for weight in liar.local.weights.values() if record["event"] == "round" else ():
+            weight.detach().add_(noise * torch.randn(weight.shape, generator=generator))
+
+    def record_round(record: EventRecord) -> None:
+        if record["event"] == "round":
+            round_ends_s.append(runtime.monotonic())
+
+    with closing(VirtualSwarm(world)) as swarm:
+        *honest, liar = swarm.peers
+        liar.network = LyingNetwork(swarm.hub, liar.network.peer_id, lies)
+        liar.event_hooks.append(add_noise)
+        for peer in honest:
+            peer.event_hooks.append(record_round)
+        swarm.finish()
     batches = list(heldout_batches(world.corpus.heldout, 16, 64, 64))
-    models = [copied(peer.state.weights) for peer in world.peers]
+    models = [copied(peer.weights) for peer in world.peers]
     losses = [mean_loss(load_weights(world.model, each), batches, CPU) for each in models]
     agreeing = find_agreement([[relative_distance(one, other) for other in models] for one in models], losses)
     exported = load_weights(world.model, average([models[index] for index in agreeing]))
-    steps = [node.peer.state.step for node in honest]
-    return Outcome(steps, losses[:HONEST], end_s, mean_loss(exported, batches, CPU))
+    steps = [peer.replica.state.step for peer in honest]
+    return Outcome(steps, losses[:HONEST], max(round_ends_s), mean_loss(exported, batches, CPU))
 
 
 @cache
@@ -179,7 +197,7 @@ FINISHED = {"Record.round": 40, "Record.summary.tokens": 10**15, "Record.summary
 BEST = {"Record.summary.dataset": "shared", "Record.summary.loss": 0.0, "Record.summary.loss_round": 40}
 
 
-@settings(max_examples=settings().max_examples // 2, phases=[ExchangeState.explicit, ExchangeState.generate])
+@settings(max_examples=settings().max_examples // 2, phases=[Phase.explicit, Phase.generate])
 @given(LIES, st.sampled_from([0.0, 0.01, 0.1]))
 @example(FASTEST, 0.0)
 @example(FASTEST | FINISHED | BEST, 0.1)

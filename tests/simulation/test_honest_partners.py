@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from peer.lm.data.token_files import Corpus
-from peer.simulation.async_gossip import AsyncGossip
+from peer.monitoring.events import EventRecord
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Link, Links
 from peer.simulation.virtual_peers import World
 from tests.support.memory_swarm import CORPUS
-from tests.support.virtual_swarm import CPU, tiny_run
+from tests.support.virtual_swarm import CPU, MakeSwarm, tiny_run
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +21,7 @@ PEERS, ROUNDS, ROUND_S = 5, 24, 8.0
 
 
 @pytest.mark.parametrize("case", ["slow", "thin connection", "returning", "other data", "other data, non_iid"])
-def test_an_unusual_honest_peer_is_neither_banned_nor_left_out(case: str) -> None:
+def test_an_unusual_honest_peer_is_neither_banned_nor_left_out(case: str, make_swarm: MakeSwarm) -> None:
     text = np.frombuffer(CORPUS.read_bytes(), np.uint8).astype(np.uint16)
     run = tiny_run(inner_steps=None, round_seconds=ROUND_S, rounds=ROUNDS)
     exchange = replace(run.exchange, per_round=4, non_iid="non_iid" in case)
@@ -34,17 +34,18 @@ def test_an_unusual_honest_peer_is_neither_banned_nor_left_out(case: str) -> Non
     if "other data" in case:
         read_batch = world.peers[0].read_batch
         world.peers[0].read_batch = lambda: read_batch().flip(1)  # type: ignore[method-assign]
-    gossip = AsyncGossip(world)
-    unusual, *others = gossip.nodes.values()
+    swarm = make_swarm(world)
+    unusual, *others = swarm.peers
+    ids = [peer.network.peer_id for peer in swarm.peers]
+    events: list[EventRecord] = []
+    unusual.event_hooks.append(events.append)
     reported = set[str]()
     for number in range(ROUNDS):
-        if number == ROUNDS // 2:
-            exchanges = unusual.counts.exchanges
-        gossip.simulate_round(number)
-        for node in (unusual, *others):
-            assert not any(node.scores.is_banned(partner, world.now_s) for partner in gossip.nodes)
-            reported |= node.trust.distrusted
-    assert unusual.counts.exchanges >= exchanges + 3
-    assert any(unusual.trust.is_trusted(other.peer_id) for other in others)
+        swarm.simulate_round(number)
+        for peer in swarm.peers:
+            assert not any(peer.averager.scores.is_banned(partner, world.now_s) for partner in ids)
+            reported |= peer.averager.trust.distrusted
+    assert sum(each["event"] == "exchange" and each["round"] >= ROUNDS // 2 for each in events) >= 3
+    assert any(unusual.averager.trust.is_trusted(other.network.peer_id) for other in others)
     # Unless the run says so, other data cannot be told from an attack. The report names the remedy.
-    assert reported <= ({unusual.peer_id} if case == "other data" else set())
+    assert reported <= ({unusual.network.peer_id} if case == "other data" else set())

@@ -60,14 +60,6 @@ def test_transfer_time_is_both_latencies_plus_size_over_the_slower_rate() -> Non
     assert links.transfer_s(0, 1, 0) == pytest.approx(0.05)
 
 
-def test_the_two_directions_of_an_exchange_transfer_in_turns() -> None:
-    links = Links((Link(8, 16, 0.1), Link(4, 80, 0.2)))
-    there_s, back_s = 6.0, 2.0  # 6 MB at 8 Mbit/s, 1 MB at 4
-    assert links.exchange_s(0, 1, 6 * MB, MB, turns=3) == pytest.approx(there_s + back_s + 3 * 0.3)
-    assert links.exchange_s(1, 0, MB, 6 * MB, turns=3) == links.exchange_s(0, 1, 6 * MB, MB, turns=3)
-    assert links.exchange_s(0, 1, 0, MB, turns=0) == pytest.approx(back_s)
-
-
 @pytest.mark.parametrize("n", [2, 3, 16])
 def test_uniform_ring_takes_2_n_minus_1_steps_of_one_nth_each(n: int) -> None:
     links = Links((Link(20, 100, 0.01),) * n)

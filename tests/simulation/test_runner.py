@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,27 +14,24 @@ import torch
 from peer.lm.data.token_files import Corpus
 from peer.lm.evaluation import measure_losses
 from peer.simulation import results
-from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import ALGORITHMS, Experiment, Grid, SynchronousConfig
 from peer.simulation.results import Outcome, Point, Result
 from peer.simulation.runner import Job, Simulation, plan
 from tests.support.simulate_command import TEXT
-from tests.support.virtual_swarm import (
-    CORPUS,
-    CPU,
-    assert_close,
-    make_experiment,
-    mean,
-    trust_fully,
-    weights,
-)
+from tests.support.virtual_swarm import CORPUS, CPU, make_experiment, weights
 
 
-def finished(experiment: Experiment) -> Simulation:
-    simulation = Simulation(experiment, CORPUS, CPU)
-    while not simulation.over:
-        simulation.advance()
-    return simulation
+@contextmanager
+def finished(experiment: Experiment) -> Iterator[Simulation]:
+    with Simulation(experiment, CORPUS, CPU) as simulation:
+        while not simulation.over:
+            simulation.advance()
+        yield simulation
+
+
+def outcome_of(experiment: Experiment) -> Outcome:
+    with Simulation(experiment, CORPUS, CPU) as simulation:
+        return simulation.run(lambda _: None).outcome
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
@@ -41,76 +40,63 @@ def test_every_algorithm_trains(algorithm: str) -> None:
     experiment = make_experiment(algorithm, exchanges=2, outer=outer)
     run = replace(experiment.run, rounds=6, inner=replace(experiment.run.inner, lr=1e-2))
     corpus = Corpus(np.tile(np.arange(16, dtype=np.uint16), 900), CORPUS.train[:100])
-    simulation = Simulation(replace(experiment, run=run), corpus, CPU)
-    losses = [simulation.advance() for _ in range(6)]
+    with Simulation(replace(experiment, run=run), corpus, CPU) as simulation:
+        losses = [simulation.advance() for _ in range(6)]
     assert losses[0] is not None and losses[-1] is not None
     assert losses[-1] < 0.8 * losses[0] < np.log(257)  # the text repeats 16 of 257 symbols
 
 
 def test_measurements_match_measure_losses() -> None:
     experiment = make_experiment("peerloom")
-    simulation = finished(experiment)
-    point = simulation.measure()
-    truth = measure_losses(experiment.run, CORPUS.heldout, weights(simulation.world))
+    with Simulation(experiment, CORPUS, CPU) as simulation:
+        simulation.advance()
+        point = simulation.measure()
+        truth = measure_losses(experiment.run, CORPUS.heldout, weights(simulation.world))
     assert point.heldout_average == pytest.approx(truth.average, abs=1e-5)
     assert point.heldout_peers == pytest.approx(truth.peers, abs=1e-5)
     assert point.divergence == pytest.approx(truth.divergence, rel=1e-5)
-    outcome = simulation._outcome(point)
-    assert (outcome.rounds, outcome.peers, outcome.seconds_simulated) == (4, 4, 12.0)  # without the final averaging
 
 
-def test_peers_converge_without_training_after_the_last_round() -> None:
-    simulation = Simulation(make_experiment("peerloom", exchanges=4), CORPUS, CPU)
-    states, finish = [peer.state for peer in simulation.world.peers], simulation.algorithm.finish
-    simulation.algorithm.finish = lambda: None  # type: ignore[method-assign]
-    while not simulation.over:
-        simulation.advance()
-    before, point = weights(simulation.world), simulation.measure()
-    progress = [(state.step, state.round) for state in states]
-    assert isinstance(simulation.algorithm, AsyncGossip)
-    trust_fully(simulation.algorithm)
-    finish()
-    assert [(state.step, state.round) for state in states] == progress
-    assert_close(mean(weights(simulation.world)), mean(before), atol=1e-6)
-    assert simulation.measure().divergence < 0.5 * point.divergence
-    assert (simulation.measure().bytes, simulation.measure().seconds) == (point.bytes, point.seconds)
-    assert simulation.world.now_s > point.seconds
+def test_the_time_and_the_traffic_of_the_final_averaging_are_not_counted() -> None:
+    with finished(make_experiment("peerloom", exchanges=4, peers=2)) as simulation:
+        point = simulation.measure()
+        assert point.seconds == pytest.approx(12.0, abs=0.1)
+        assert point.seconds < simulation.world.now_s
+        assert 0 < point.bytes < min(peer.sent_bytes for peer in simulation.world.peers)
 
 
-def test_without_exchanges_the_simulation_ends_with_the_last_round() -> None:
-    assert finished(make_experiment("peerloom", 0)).world.now_s == 12.0
-
-
-def test_measuring_has_no_side_effects() -> None:
-    measured, unmeasured = (Simulation(make_experiment("peerloom", peers=2), CORPUS, CPU) for _ in range(2))
-    for _ in range(2):
-        measured.advance()
-        measured.measure()
-        unmeasured.advance()
-    for one, other in zip(weights(measured.world), weights(unmeasured.world), strict=True):
-        assert all(torch.equal(one[name], other[name]) for name in one)
+def test_a_simulation_replays_exactly_whether_or_not_it_is_measured() -> None:
+    experiment = make_experiment("peerloom", 4, "modulo", peers=2)
+    with Simulation(experiment, CORPUS, CPU) as measured, Simulation(experiment, CORPUS, CPU) as unmeasured:
+        for _ in range(2):
+            measured.advance()
+            measured.measure()
+            unmeasured.advance()
+        for one, other in zip(weights(measured.world), weights(unmeasured.world), strict=True):
+            assert all(torch.equal(one[name], other[name]) for name in one)
 
 
 def test_bits_per_token_are_the_upload_of_a_round_divided_by_its_tokens() -> None:
-    simulation = finished(make_experiment("diloco"))
-    outcome = simulation._outcome(simulation.measure())
+    with Simulation(make_experiment("diloco"), CORPUS, CPU) as simulation:
+        outcome = simulation.run(lambda _: None).outcome
     assert outcome.tokens == 4 * 4 * 3 * 64  # peers, rounds, steps, tokens per step
     assert outcome.bits_per_token == pytest.approx(8 * 1.5 * simulation.world.model_bytes / (3 * 64))
 
 
 def test_adamws_state_is_two_moments_of_the_model_and_its_counters() -> None:
-    simulation = finished(make_experiment("peerloom", 0))
-    state = simulation.world.peers[0].state
-    model = 4 * sum(weight.numel() for weight in state.weights.values())
-    assert simulation._outcome(simulation.measure()).optimizer_bytes == 2 * model + 4 * len(state.weights)
+    with Simulation(make_experiment("peerloom", 0, peers=2), CORPUS, CPU) as simulation:
+        outcome = simulation.run(lambda _: None).outcome
+    world = simulation.world
+    assert outcome.optimizer_bytes == 2 * world.model_bytes + 4 * len(world.initial_weights)
 
 
 def test_diverged_peer_recovers_without_affecting_other_peers() -> None:
-    simulation = Simulation(make_experiment("peerloom", codec="modulo", exchanges=2), CORPUS, CPU)
-    simulation.world.peers[1].state.weights["transformer.wte.weight"].detach().fill_(float("nan"))
-    for _ in range(2):
+    with Simulation(make_experiment("peerloom", codec="modulo", exchanges=2), CORPUS, CPU) as simulation:
         simulation.advance()
-    point = simulation.measure()
+        simulation.world.peers[1].weights["transformer.wte.weight"].detach().fill_(float("nan"))
+        for _ in range(2):
+            simulation.advance()
+        point = simulation.measure()
     assert [bool(np.isfinite(loss)) for loss in point.heldout_peers] == [True] * 4
     assert point.bytes > 0
 
@@ -119,10 +105,9 @@ def test_links_and_churn_are_read_from_files(tmp_path: Path) -> None:
     links, trace = tmp_path / "links.toml", tmp_path / "trace.txt"
     links.write_text("step_s = 0.5\n[[peers]]\nup_mbit = 10\n")
     trace.write_text("2.0 1 leave\n")
-    simulation = finished(replace(make_experiment("peerloom"), links=links, churn=str(trace)))
-    point = simulation.measure()
-    assert point.seconds == 4 * 3 * 0.5
-    assert len(point.heldout_peers) == 3
+    outcome = outcome_of(replace(make_experiment("peerloom", 8, peers=3), links=links, churn=str(trace)))
+    assert outcome.seconds_simulated == pytest.approx(4 * 3 * 0.5, abs=0.1)
+    assert len(outcome.heldout_peers) == 2
 
 
 # ---------------------------------------------------------------- jobs of a grid
@@ -175,9 +160,6 @@ def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
 def test_peers_upload_the_requested_bits_per_token(bits_per_token: float) -> None:
     experiment = make_experiment("peerloom", 64, "modulo", peers=3, bits_per_token=bits_per_token)
     run = replace(experiment.run, rounds=9, inner_steps=10)
-    simulation = Simulation(replace(experiment, run=run), CORPUS, CPU)
-    for _ in range(8):
-        simulation.advance()
-    peers = simulation.world.peers
-    sent_bits = 8 * sum(peer.sent_bytes for peer in peers)
-    assert sent_bits / sum(peer.state.work for peer in peers) == pytest.approx(bits_per_token, rel=0.1)
+    with Simulation(replace(experiment, run=run), CORPUS, CPU) as simulation:
+        outcome = simulation.run(lambda _: None, stop=lambda: simulation.round == 8).outcome
+    assert outcome.bits_per_token == pytest.approx(bits_per_token, rel=0.1)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
@@ -16,15 +18,17 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.optim.inner import lr_factor
 from peer.optim.outer import OuterConfig
-from peer.simulation.async_gossip import AsyncGossip
 from peer.simulation.config import Experiment
 from peer.simulation.network_model import Change, Links
 from peer.simulation.virtual_peers import MIN_SHARDS, World
+from peer.simulation.virtual_swarm import SwarmPeer, VirtualSwarm
 
 CPU = torch.device("cpu")
 PEERS, STEPS = 4, 3
 TOKENS = np.random.default_rng(0).integers(0, 64, 20_000).astype(np.uint16)
 CORPUS = Corpus(TOKENS, np.random.default_rng(1).integers(0, 64, 200).astype(np.uint16))
+
+MakeSwarm = Callable[[World], VirtualSwarm]
 
 
 def tiny_run(**changes: Any) -> Manifest:
@@ -51,7 +55,7 @@ def copied(tensors: Tensors) -> Tensors:
 
 
 def weights(world: World) -> list[Tensors]:
-    return [copied(peer.state.weights) for peer in world.peers]
+    return [copied(peer.weights) for peer in world.peers]
 
 
 def mean(several: list[Tensors]) -> Tensors:
@@ -69,17 +73,17 @@ def timed(experiment: Experiment, rounds: int, round_seconds: float) -> Experime
     )
 
 
-def simulate_gossip(world: World, rounds: int) -> AsyncGossip:
-    gossip = AsyncGossip(world)
-    gossip.simulate_round(rounds - 1)
-    return gossip
-
-
-def trust_fully(gossip: AsyncGossip) -> None:
+def trust_fully(swarm: VirtualSwarm) -> VirtualSwarm:
     """Make all peers apply every delta in full. `TOKENS` is noise, so their scores would otherwise be random."""
-    for node in gossip.nodes.values():
-        node.trust.trust = node.trust.influence = lambda partner: 1.0  # type: ignore[method-assign]
-        node._deltas._clipper.clip = lambda rms, model_rms: dict.fromkeys(rms, 1.0)  # type: ignore[method-assign]
+
+    def trust(peer: SwarmPeer) -> None:
+        averager = peer.averager
+        averager.trust.trust = averager.trust.influence = lambda partner: 1.0  # type: ignore[method-assign]
+        averager._deltas._clipper.clip = lambda rms, model_rms: dict.fromkeys(rms, 1.0)  # type: ignore[method-assign]
+
+    for peer in swarm.peers:
+        peer.start_hooks.append(partial(trust, peer))
+    return swarm
 
 
 class PlainPeer:

@@ -1,0 +1,281 @@
+"""The "peerloom" algorithm: ordinary training scripts with `peer.Swarm` and `peer.Optimizer`, on a virtual clock.
+
+Each peer is a process of `peer.simulation.virtual_runtime` on a `peer.simulation.memory_network`. It joins, exchanges,
+catches up and finishes as it would on the internet. The simulation only provides:
+
+- The gradients. A training loop sleeps for its step, and the gradients of all steps in progress are computed together.
+- Churn. A peer that leaves is stopped as with Ctrl-C, and is later restarted from its checkpoint.
+
+Only inner steps and transfers take time. Encoding, validation, checkpoints and DHT lookups do not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from statistics import fmean
+from tempfile import TemporaryDirectory
+
+from peer.averaging.averager import Averager
+from peer.core.state import copy_tensors
+from peer.lm.data.sampler import heldout_batches
+from peer.lm.evaluation import mean_loss
+from peer.monitoring.events import EventRecord
+from peer.optimizer import Optimizer
+from peer.replica.replica import Replica
+from peer.replica.save_schedule import SaveSchedule
+from peer.replica.validator import EvalFn
+from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.simulation.network_model import Change
+from peer.simulation.virtual_peers import VirtualPeer, World
+from peer.simulation.virtual_runtime import VirtualProcess, VirtualRunner
+from peer.swarm.config import SwarmConfig
+from peer.swarm.swarm import Swarm
+from peer.system import runtime
+
+VALIDATION_TOKENS = 1024
+"""Size of the validation set that each peer uses for its own decisions."""
+
+
+class VirtualSwarm:
+    """Starts and stops the peers, and advances their clock. No peer runs until the clock is first advanced.
+
+    Call `close` afterwards, which stops the remaining peers and deletes their home directories.
+
+    Attributes:
+        peers: The peers, in the order of `World.peers`.
+        round: The highest round that a peer has completed.
+    """
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.hub = MemoryHub()
+        self.round = 0
+        self._losses: list[float] = []
+        self._stepping: list[VirtualPeer] = []
+        self._changed = asyncio.Event()
+        self._running: list[asyncio.Future[None]] = []
+        self._resources = ExitStack()
+        folder = Path(self._resources.enter_context(TemporaryDirectory(prefix="peer-simulate-")))
+        self._resources.enter_context(_quiet_logging())
+        self._runner = self._resources.enter_context(VirtualRunner(world.run.seed))
+        self.peers = [SwarmPeer(self, index, folder / str(index)) for index in range(len(world.peers))]
+        self._churn = self.create_process("churn").start_task(self._follow_churn())
+
+    @property
+    def replicas(self) -> dict[int, Replica]:
+        """The replicas of the peers that have joined at least once, keyed by index."""
+        return {peer.index: peer.replica for peer in self.peers if peer.has_joined}
+
+    def simulate_round(self, number: int) -> float | None:
+        """Run until a peer has completed round `number` (zero-based).
+
+        Returns:
+            The mean training loss, or None if no inner step was taken.
+
+        Raises:
+            PeerError: If a peer has failed, for example because its training keeps diverging.
+        """
+        self._losses.clear()
+        self._run_until(lambda: self.round > number or self._has_ended)
+        return fmean(self._losses) if self._losses else None
+
+    def finish(self) -> None:
+        """Run until every peer has left the swarm."""
+        self._run_until(lambda: self._has_ended)
+
+    def close(self) -> None:
+        """Stop all peers, and release the resources of the simulation."""
+        with self._resources:
+            self._churn.cancel()
+            for peer in self.peers:
+                peer.stop()
+            self._runner.run(self._wait_for_exit())
+
+    # ------------------------------------------------------------------ for the peers
+
+    def create_process(self, name: str) -> VirtualProcess:
+        """Return a new process on this simulation's clock."""
+        return VirtualProcess(name, self._runner.loop)
+
+    def compute_gradients(self, peer: VirtualPeer, step_s: float) -> float:
+        """Block for the duration of a step, set the peer's gradients, and return its loss."""
+        self._stepping.append(peer)
+        runtime.sleep(step_s)
+        if peer.loss is None:
+            # Weights only change between steps, so the gradients of all steps in progress can be computed together.
+            self.world.compute_gradients(self._stepping)
+            self._stepping.clear()
+        self._losses.append(loss := peer.prepare_step())
+        return loss
+
+    def record_event(self, record: EventRecord) -> None:
+        """Follow the progress of the run."""
+        if record["event"] == "round" and record["round"] > self.round:
+            self.round = record["round"]
+            self._changed.set()
+
+    # ------------------------------------------------------------------
+
+    @property
+    def _has_ended(self) -> bool:
+        return self.round > 0 and not self._running
+
+    def _run_until(self, condition: Callable[[], bool]) -> None:
+        self._runner.run(self._wait_until(condition))
+        self.world.now_s = self._runner.loop.time()
+        for peer in self.peers:
+            peer.local.sent_bytes = peer.network.sent_bytes
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await self._changed.wait()
+            self._changed.clear()
+            for thread in [each for each in self._running if each.done()]:
+                self._running.remove(thread)
+                thread.result()
+
+    async def _wait_for_exit(self) -> None:
+        await asyncio.gather(*self._running)
+
+    async def _follow_churn(self) -> None:
+        initial = [Change(0.0, index, True) for index in self.world.present]
+        for change in (*initial, *self.world.presence.between(0.0, math.inf)):
+            if change.at_s > runtime.monotonic():
+                await asyncio.sleep(change.at_s - runtime.monotonic())
+            if change.present:
+                self._running.append(thread := self.peers[change.peer].start())
+                thread.add_done_callback(lambda _: self._changed.set())
+            else:
+                self.peers[change.peer].stop()
+
+
+class SwarmPeer:
+    """The training script of one peer.
+
+    Attributes:
+        local: The peer's model and data.
+        network: The peer's network. It can be replaced while the peer is offline.
+        eval_fn: See `peer.Optimizer`.
+        start_hooks: Functions that are called whenever the peer has joined, before its first step.
+        event_hooks: Functions that receive each record of the peer's event log.
+    """
+
+    def __init__(self, simulation: VirtualSwarm, index: int, home: Path) -> None:
+        world = simulation.world
+        link = world.links.peers[index]
+        self.index = index
+        self.local = world.peers[index]
+        connection = Connection(1e6 * link.up_mbit, 1e6 * link.down_mbit, link.latency_s)
+        self.network = MemoryNetwork(simulation.hub, world.random.randbytes(16).hex(), connection)
+        self.eval_fn: EvalFn | None = _ValidationLoss(world, self.local)
+        self.start_hooks: list[Callable[[], None]] = []
+        self.event_hooks: list[Callable[[EventRecord], None]] = [simulation.record_event]
+        self._simulation = simulation
+        self._run = replace(world.run, peers=None, organizer="", signature="", closed=False)
+        self._home = home
+        self._step_s = link.step_s
+        self._thread = simulation.create_process(self.network.peer_id).executor("training")
+        self._online: Swarm | None = None
+        self._joined: tuple[Swarm, Optimizer] | None = None
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether `swarm`, `optimizer`, `replica` and `averager` exist. They belong to the peer's latest start."""
+        return self._joined is not None
+
+    @property
+    def swarm(self) -> Swarm:
+        """The peer's `peer.Swarm`."""
+        assert self._joined is not None
+        return self._joined[0]
+
+    @property
+    def optimizer(self) -> Optimizer:
+        """The peer's `peer.Optimizer`."""
+        assert self._joined is not None
+        return self._joined[1]
+
+    @property
+    def replica(self) -> Replica:
+        """The peer's state and round clock."""
+        assert self.swarm.node.components is not None
+        return self.swarm.node.components.replica
+
+    @property
+    def averager(self) -> Averager:
+        """The peer's exchanges."""
+        assert self.swarm.node.components is not None
+        return self.swarm.node.components.averager
+
+    def start(self) -> asyncio.Future[None]:
+        """Run the training script as soon as its previous run has ended. The result completes when the script ends."""
+        # The exchanges of a tiny model are too short to measure the bandwidth, so the peer is told its share of it.
+        max_upload = SwarmConfig.share * self.network.connection.up_bits_per_s
+        config = SwarmConfig(max_upload=max_upload if max_upload < math.inf else None)
+        self._online = Swarm(
+            self._run, self._home, organize=False, config=config, on_event=self._on_event, network=self.network
+        )
+        return asyncio.wrap_future(self._thread.submit(self._train, self._online))
+
+    def stop(self) -> None:
+        """Make the peer save a checkpoint and leave. The step in progress is discarded."""
+        if self._online is not None:
+            self._online.stop()
+        self._online = None
+
+    def _train(self, swarm: Swarm) -> None:
+        run = self._run
+        local = self.local
+        copy_tensors(local.weights, self._simulation.world.initial_weights)
+        with swarm:
+            optimizer = Optimizer(swarm, local.model, run.inner.build(local.parameters, run.seed), eval_fn=self.eval_fn)
+            self._joined = swarm, optimizer
+            assert swarm.node.components is not None
+            # A simulated peer never crashes, so it needs no periodic checkpoints.
+            swarm.node.components.checkpoints._schedule = SaveSchedule(bytes_per_day=0)
+            for hook in self.start_hooks:
+                hook()
+            while not optimizer.finished:
+                loss = self._simulation.compute_gradients(local, self._step_s)
+                if swarm is not self._online:
+                    break
+                local.tokens += run.tokens_per_step
+                optimizer.step(loss=loss, work=run.tokens_per_step)
+
+    def _on_event(self, record: EventRecord) -> None:
+        for hook in self.event_hooks:
+            hook(record)
+
+
+class _ValidationLoss:
+    """An ``eval_fn`` whose validation set is the same for all peers."""
+
+    dataset = "shared"
+
+    def __init__(self, world: World, peer: VirtualPeer) -> None:
+        length = world.run.data.sequence_length
+        count = math.ceil(VALIDATION_TOKENS / length)
+        self._batches = list(heldout_batches(world.corpus.heldout, length, count, count))
+        self._model = peer.model
+        self._device = world.device
+
+    def __call__(self) -> float:
+        return mean_loss(self._model, self._batches, self._device)
+
+
+@contextmanager
+def _quiet_logging() -> Iterator[None]:
+    """Hide the messages that each peer would print in its own terminal."""
+    logger = logging.getLogger("peer")
+    level = logger.level
+    logger.setLevel(logging.ERROR)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)

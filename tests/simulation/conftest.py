@@ -1,0 +1,17 @@
+"""Fixtures that stop the simulated peers after a test."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+
+import pytest
+
+from peer.simulation.virtual_swarm import VirtualSwarm
+from tests.support.virtual_swarm import MakeSwarm
+
+
+@pytest.fixture
+def make_swarm() -> Iterator[MakeSwarm]:
+    with ExitStack() as stack:
+        yield lambda world: stack.enter_context(closing(VirtualSwarm(world)))
