@@ -218,12 +218,12 @@ def present_state(peer: SwarmPeer, state_for: Callable[[str], State]) -> None:
         shown.set(cache(partial(state_for, stream.peer_id)))
         await answer_offer(stream, offer)
 
-    def read_false(batch: Batch) -> Tensor:
-        return batch.read(shown.get()(), peer.replica.lookahead)
+    def read_false(function: Callable[[State, float], Tensor]) -> Tensor:
+        return function(shown.get()(), peer.replica.lookahead)
 
     averager.offer = offer_false  # type: ignore[method-assign]
     averager.answer_offer = answer_false  # type: ignore[method-assign]
-    averager.read_batch = read_false  # type: ignore[method-assign]
+    averager.view.read = read_false  # type: ignore[method-assign]
 
 
 def presenting(forge: Forge, begin: float = 0.0) -> Corrupt:
