@@ -68,7 +68,7 @@ class Checkpointer:
         self._events = events
         self._max_bytes = max_bytes
         self._lost = lost
-        self._schedule = schedule or SaveSchedule()
+        self.schedule = schedule or SaveSchedule()
         self._writer = runtime.current().executor("checkpoint")
         self._last_write: Future[None] | None = None
         self._last_full_write: Future[None] | None = None
@@ -96,7 +96,7 @@ class Checkpointer:
     @property
     def is_due(self) -> bool:
         """Whether the last full checkpoint is complete and the budgets allow another. The first is always allowed."""
-        return (self._last_full_write is None or self._last_full_write.done()) and self._schedule.is_due
+        return (self._last_full_write is None or self._last_full_write.done()) and self.schedule.is_due
 
     def prepare(self, size_bytes: Callable[[], int]) -> None:
         """If a checkpoint is due, start allocating its staging buffer. This method is cheap enough for every step.
@@ -131,9 +131,9 @@ class Checkpointer:
         """
         if state.validation is None or state.validation.loss >= self._best_loss(state.validation, state.generation):
             return
-        if force or self._schedule.best.is_due:
+        if force or self.schedule.best.is_due:
             # Charge the budget now, because the next validation may come before the write has completed.
-            self._schedule.best.charge(size_of(state.model_tensors))
+            self.schedule.best.charge(size_of(state.model_tensors))
             self._stage(state, Label("best", measured=True))
         else:
             self.has_skipped_best = True
@@ -228,7 +228,7 @@ class Checkpointer:
         kind = contents.label.kind
         round = contents.state.round
         try:
-            with self._schedule.charge_time() if kind == "regular" else nullcontext():
+            with self.schedule.charge_time() if kind == "regular" else nullcontext():
                 saved = checkpoint.write(self._home, contents, self._max_bytes, self._is_cancelled)
         except Cancelled:
             return False
@@ -242,7 +242,7 @@ class Checkpointer:
         if kind == "replaced":
             logger.info("saved the previous weights (round %d) to '%s'", round, saved.path)
         elif kind == "regular":
-            self._schedule.periodic.charge(saved.size_bytes)
+            self.schedule.periodic.charge(saved.size_bytes)
             self._events.write(Checkpoint(round, str(saved.path), saved.size_bytes, saved.seconds))
             if self._failure:
                 self._failure = ""

@@ -238,7 +238,7 @@ class SwarmPeer:
             self._joined = swarm, optimizer
             assert swarm.node.components is not None
             # A simulated peer never crashes, so it needs no periodic checkpoints.
-            swarm.node.components.checkpoints._schedule = SaveSchedule(bytes_per_day=0)
+            swarm.node.components.checkpoints.schedule = SaveSchedule(bytes_per_day=0)
             for hook in self.start_hooks:
                 hook()
             while not optimizer.finished:
