@@ -281,7 +281,7 @@ def test_new_bases_come_from_the_local_update_without_deltas() -> None:
     peer.replica.add_delta(delta_of_ones(start), 0.5)
     before = {name: basis.clone() for name, basis in peer.replica.inner_state["basis"].items()}
     momentum = peer.replica.inner_state["exp_avg"][ATTENTION].clone()
-    peer.end_round()
+    peer.replica.end_round()
     for name, old in before.items():
         new = peer.replica.inner_state["basis"][name]
         assert span_distance(new, next_basis(as_wide(updates[name]), old)) < 0.1
@@ -293,6 +293,7 @@ def test_new_bases_come_from_the_local_update_without_deltas() -> None:
 # ---------------------------------------------------------------- in a swarm
 
 
+@pytest.mark.virtual
 async def test_a_joiner_builds_its_own_low_rank_state(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, low_rank(tiny_run(rounds=4000), rank=4))
     swarm.join("ann")

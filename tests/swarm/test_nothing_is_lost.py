@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
 import shutil
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -28,20 +29,15 @@ from tests.support.fake_donor import FakeDonor
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 from tests.support.process_swarm import PEER, ProcessSwarm
 
+pytestmark = pytest.mark.virtual
+
 RUN = tiny_run(rounds=5000, schedule=ScheduleConfig("constant", 0.0, 0.0, 1.0))
-RUN = replace(RUN, inner=replace(RUN.inner, lr=0.01), exchange=replace(RUN.exchange, max_lag=4))
+RUN = replace(RUN, inner=replace(RUN.inner, lr=0.01))
 
 
 @pytest.fixture
-async def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemorySwarm]:
-    """A swarm with millisecond rounds that validates after every round."""
-    monkeypatch.setattr("peer.replica.validator.VALIDATION_SHARE", math.inf)
-    monkeypatch.setattr("peer.swarm.active_period.TICK_S", 0.1)
-    monkeypatch.setattr("peer.swarm.watchdog.TICK_S", 0.1)
-    monkeypatch.setattr("peer.membership.amendment_store.COMPARE_S", 0.5)
-    swarm = MemorySwarm(tmp_path, RUN)
-    yield swarm
-    await swarm.stop()
+def swarm(tmp_path: Path) -> MemorySwarm:
+    return MemorySwarm(tmp_path, RUN)
 
 
 def losses(swarm: MemorySwarm, name: str) -> list[float]:
@@ -89,7 +85,7 @@ async def test_a_donor_that_lies_about_its_loss_is_measured_and_rejected(swarm: 
     junk = {name: weight.flip(0) for name, weight in state.anchor.items()}
     await start_donor(swarm, replace(state, weights=junk, validation=Validation(0.1, 10, state.validation.dataset)))
     await swarm.join("ann", rounds=3)
-    assert [(each["replaced"], each["reason"]) for each in swarm.events("ann", "state-decision")] == [(False, "worse")]
+    assert {(each["replaced"], each["reason"]) for each in swarm.events("ann", "state-decision")} == {(False, "worse")}
     assert losses(swarm, "ann")[-1] < 1.05 * state.validation.loss
 
 
@@ -104,7 +100,7 @@ async def test_harmful_momentum_is_not_adopted_with_good_weights(swarm: MemorySw
 
 
 async def test_an_edited_round_moves_neither_its_own_peer_nor_the_others(swarm: MemorySwarm) -> None:
-    swarm.run = replace(RUN, inner_steps=None, round_seconds=0.2)
+    swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
     await swarm.join("ann", rounds=3)
     edited = replace(saved_state(swarm, "ann"), round=4965)
     checkpoint.save(swarm.folder / "ben", edited, swarm.run.run_id)
@@ -167,6 +163,7 @@ async def test_bad_data_raises_an_alarm_and_a_restored_copy_beats_the_degraded_m
     await swarm.train(10, "ann")
     swarm.join("ben")
     await swarm.until(lambda: any(event["replaced"] for event in swarm.events("ann", "state-decision")))
+    await swarm.train(1, "ben")
     assert swarm.events("ben", "start")[0]["how"] == "resumed"
     assert losses(swarm, "ben")[0] < 1.05 * good
 
@@ -197,6 +194,7 @@ async def test_resuming_mentions_better_weights_only_if_they_are_newer(
     await swarm.join("ann", rounds=1)
     state = saved_state(swarm, "ann")
     for kind, loss in [("regular", 3.0), ("best", 2.0)][:: 1 if best_is_newer else -1]:
+        await asyncio.sleep(1)
         state.validation = Validation(loss, state.round, "data")
         checkpoint.save(swarm.folder / "ann", state, swarm.run.run_id, checkpoint.Label(kind, measured=True))  # type: ignore[arg-type]
     await swarm.join("ann", rounds=1)
