@@ -146,7 +146,7 @@ def run_daemon(ready: str) -> None:
         patch("peer.lm.trainer.ValidationSet.windows", lambda *_: None),
         patch("peer.replica.checkpointer.Checkpointer.is_due", False),
         patch("peer.daemon.daemon.lower_priority", lambda: None),
-        patch("peer.averaging.base.CPU_SHARE", math.inf),
+        patch("peer.averaging.averager.CPU_SHARE", math.inf),
     ):
         peer_main()
 

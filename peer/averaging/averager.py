@@ -318,9 +318,8 @@ class Averager:
     def _can_offer_to(self, partner: str) -> bool:
         is_relayed = self.scores.is_relayed
         if is_relayed(partner):
-            return runtime.monotonic() >= self._relay_free_s and not any(
-                is_relayed(each.partner) for each in self._open
-            )
+            is_relay_busy = any(is_relayed(each.partner) for each in self._open)
+            return runtime.monotonic() >= self._relay_free_s and not is_relay_busy
         is_waiting = any(each.partner == partner and each.protocol is None for each in self._open)
         return not is_waiting and self._slice_quota(partner, self._open) > 0
 
@@ -453,7 +452,7 @@ class Averager:
         turns = min(MAX_TURNS, len(self._members.live) // 2, self.counts.exchanges)
         return pull < LIGHT_PULL or self.scores.exchanges_since(partner) < turns
 
-    # ------------------------------------------------------------------ both roles, from the accepted offer to the delta
+    # ------------------------------------------------------------------ from the accepted offer to the delta
 
     def _begin(self, exchange: Exchange, slices: Sequence[int], own_weight: float, claimed_weight: float) -> None:
         """Start the protocol of an accepted exchange."""
@@ -613,7 +612,7 @@ class Averager:
         ratio = self._run.exchange.work_weight(claimed) / own.work_weight
         return self.trust.trust(partner) * min(ratio, MAX_PREFERENCE)
 
-    # ------------------------------------------------------------------ reports to the replica, other peers and the user
+    # ------------------------------------------------------------------ reports
 
     @property
     def counts(self) -> Counts:
