@@ -696,7 +696,7 @@ class Averager:
             )
             self._stats.check_minimum("slow-device", own / typical, MIN_RELATIVE_SPEED, detail)
         round_s = self._run.round_seconds or self._replica.status.round_s
-        if live and self.pacer.bandwidth.bits_per_s and round_s:
+        if live and self.pacer.is_allowance_known and round_s:
             sweep_s = self.allowed_sweep_s
             detail = (
                 f"this peer needs {duration(sweep_s)} to exchange the model once, so most of its work is lost. Allow "

@@ -158,6 +158,11 @@ class Pacer:
         """The rate at which exchanges may upload, in bit/s."""
         return self._budget.allowance(self.bandwidth.bits_per_s or START_BITS_PER_S)
 
+    @property
+    def is_allowance_known(self) -> bool:
+        """Whether `allowance` follows from a measurement or from the user's limits, rather than from an assumption."""
+        return self.bandwidth.bits_per_s is not None or self.allowance == self._budget.allowance(math.inf)
+
     def advance(self, now_s: float, interval_s: float) -> None:
         """Add the tokens that have accrued until `now_s`, and set the minimum interval between two offers."""
         capacity_bytes = max(2 * self._min_bytes, self._bytes_in(max(BURST_S, 2 * interval_s)))

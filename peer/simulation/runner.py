@@ -124,9 +124,11 @@ class Simulation:
 
     def _weigh_peers(self) -> dict[int, float]:
         """Return the weight of each online peer in the averaged model. A peer that is still joining has none."""
-        replicas = self.algorithm.replicas if self.experiment.algorithm == "peerloom" else {}
-        weights = {index: replicas[index].work_weight for index in self.world.present if index in replicas}
-        return weights or dict.fromkeys(self.world.present, 1.0)
+        equal = dict.fromkeys(self.world.present, 1.0)
+        if not isinstance(self.algorithm, VirtualSwarm):
+            return equal
+        replicas = {index: replica for index, replica in self.algorithm.replicas.items() if index in equal}
+        return self.algorithm.inspect(lambda: {index: each.work_weight for index, each in replicas.items()}) or equal
 
     def _is_due(self) -> bool:
         """Return whether to evaluate after this round. The last round is always evaluated."""

@@ -20,6 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
+from typing import TypeVar
 
 from peer.averaging.averager import Averager
 from peer.core.state import copy_tensors
@@ -37,6 +38,8 @@ from peer.simulation.virtual_runtime import VirtualProcess, VirtualRunner
 from peer.swarm.config import SwarmConfig
 from peer.swarm.swarm import Swarm
 from peer.system import runtime
+
+T = TypeVar("T")
 
 VALIDATION_TOKENS = 1024
 """Size of the validation set that each peer uses for its own decisions."""
@@ -71,6 +74,10 @@ class VirtualSwarm:
     def replicas(self) -> dict[int, Replica]:
         """The replicas of the peers that have joined at least once, keyed by index."""
         return {peer.index: peer.replica for peer in self.peers if peer.has_joined}
+
+    def inspect(self, function: Callable[[], T]) -> T:
+        """Call a function that reads the peers' clocks, which would otherwise give it the time of the host."""
+        return self.create_process("observer").context.run(function)
 
     def simulate_round(self, number: int) -> float | None:
         """Run until a peer has completed round `number` (zero-based).

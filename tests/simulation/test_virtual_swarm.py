@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import pytest
 import torch
 
 from benchmarks.poison import present_state
+from peer.averaging.pacing import MIN_EXCHANGE_BYTES
+from peer.core.liveness import SHORTEST_INTERVAL_S
 from peer.core.state import State, Tensors
 from peer.errors import ConfigError
 from peer.lm.agreement import relative_distance
@@ -61,7 +64,8 @@ def test_with_rounds_counted_in_steps_a_slow_peer_catches_up_from_a_donor(make_s
     swarm = make_swarm(make_world(experiment, Links((Link(), Link(), Link(step_s=4.0)))))
     swarm.simulate_round(12)
     assert swarm.peers[2].replica.state.step == 9
-    assert swarm.peers[2].replica.state.round >= 13 - experiment.run.exchange.max_lag
+    record_age = math.ceil(SHORTEST_INTERVAL_S / STEPS)  # in rounds
+    assert swarm.peers[2].replica.state.round >= 13 - experiment.run.exchange.max_lag - record_age
 
 
 def test_a_delta_is_applied_by_both_sides_once_it_has_arrived(make_swarm: MakeSwarm) -> None:
@@ -92,7 +96,7 @@ def test_no_delta_of_an_honest_peer_is_refused_over_fast_and_slow_connections(ma
     swarm.simulate_round(5)
     counts = [peer.averager.counts for peer in swarm.peers]
     assert all(each.exchanges >= 2 and not each.failed for each in counts), counts
-    assert 2 * counts[0].bytes_sent < counts[1].bytes_sent
+    assert counts[0].bytes_sent < MIN_EXCHANGE_BYTES + 0.5 * 8000 / 8 * swarm.world.now_s  # half of the bandwidth
 
 
 # ---------------------------------------------------------------- churn

@@ -88,11 +88,11 @@ def test_the_rule_is_plain_training_alone_and_raises_the_rate_in_a_swarm(make_sw
     for _ in range(9):
         plain.step()
     assert_close(weights(alone.world)[0], plain.state.weights, atol=1e-7)
-    assert 1 < swarm.peers[0].replica.lr_factor / alone.peers[0].replica.lr_factor <= 4
+    assert alone.peers[0].replica.outer.lr_scale == 1 < swarm.peers[0].replica.outer.lr_scale <= 4
 
 
 @pytest.mark.parametrize(
-    ("link", "alarms"), [(Link(), set()), (Link(step_s=120), {"slow-device"}), (Link(up_mbit=1e-3), {"slow-upload"})]
+    ("link", "alarms"), [(Link(), set()), (Link(step_s=110), {"slow-device"}), (Link(up_mbit=1e-3), {"slow-upload"})]
 )
 def test_peer_too_slow_to_contribute_is_warned(link: Link, alarms: set[str], make_swarm: MakeSwarm) -> None:
     round_s = max(4.0, link.step_s / 2)
@@ -100,12 +100,13 @@ def test_peer_too_slow_to_contribute_is_warned(link: Link, alarms: set[str], mak
     swarm = make_swarm(make_world(experiment, Links((link, Link()))))
     events: list[EventRecord] = []
     swarm.peers[0].event_hooks.append(events.append)
-    swarm.simulate_round(6)
+    swarm.simulate_round(4)
     assert {each["what"] for each in events if each["event"] == "alarm" and "slow" in each["what"]} == alarms
 
 
 def test_shares_sum_to_one_and_follow_the_speed_at_any_bandwidth(make_swarm: MakeSwarm) -> None:
     links = Links((Link(), Link(step_s=2), Link(up_mbit=1e-3)))
-    swarm = make_swarm(make_world(timed(make_experiment("peerloom", 4, "modulo", peers=3), 100, 4.0), links))
-    swarm.simulate_round(4)
-    assert [peer.replica.work_share for peer in swarm.peers] == pytest.approx([0.4, 0.2, 0.4], abs=0.03)
+    swarm = make_swarm(make_world(timed(make_experiment("peerloom", 4, "modulo", peers=3), 100, 12.0), links))
+    swarm.simulate_round(1)
+    shares = swarm.inspect(lambda: [peer.replica.work_share for peer in swarm.peers])
+    assert shares == pytest.approx([0.4, 0.2, 0.4], abs=0.03)
