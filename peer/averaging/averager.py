@@ -21,21 +21,15 @@ from dataclasses import replace
 from functools import partial
 from statistics import median_low
 
+from cachetools import FIFOCache
+
 from peer.averaging.delta import SlicedModel
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import INTERNAL_ERROR, ExchangeDriver
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES, MAX_COMPUTE_MS, check_answer, check_offer, choose_slices
-from peer.averaging.outcomes import (
-    ANSWER_S,
-    PASSING,
-    Counts,
-    ExchangeStats,
-    OutcomeCache,
-    outcome_message,
-    query_outcome,
-)
+from peer.averaging.outcomes import ANSWER_S, PASSING, Counts, ExchangeStats, outcome_message, query_outcome
 from peer.averaging.pacing import BandwidthBudget, Pacer, SweepTimer
 from peer.averaging.partners import LONGEST_REST_S, MAX_PREFERENCE, PeerScores, choose_partner
 from peer.averaging.protocol import ExchangeProtocol
@@ -58,6 +52,9 @@ from peer.system import runtime
 from peer.system.tasks import Notifier, background, task_group
 from peer.units import duration, rate
 from peer.wire.peer_pb2 import Abort, Answer, Inquiry, Message, Offer
+
+MAX_OUTCOMES = 256
+"""Number of recent exchanges for which a responder remembers whether it applied the delta."""
 
 MAX_OPEN = 16
 MAX_PER_PARTNER = 6
@@ -86,7 +83,7 @@ These exchanges also run one at a time, because a relay accepts only two connect
 MIN_EXCHANGE_S = 0.1
 """A peer takes part in at most one exchange per this many seconds, because each has a fixed cost in CPU time."""
 
-FINAL_EXCHANGE_S = 0.25
+FINAL_EXCHANGE_S = 0.5
 """Replaces a longer time between exchanges during the final averaging."""
 
 FIRST_ROUND_S = 10.0
@@ -154,7 +151,7 @@ class Averager:
         self._errors = ErrorAlarm(events)
         self._order = SliceOrder(self._model.count)
         self._sweep = SweepTimer(self._model.count, runtime.monotonic())
-        self._outcomes = OutcomeCache()
+        self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
         self._deltas = DeltaQueue(replica, self._stats, random.Random(runtime.rng().randbytes(16)))
         self._random = random.Random(members.peer_id)
         self._open: list[Exchange] = []
@@ -217,8 +214,9 @@ class Averager:
 
     def _evict_stalled(self) -> None:
         """If all slots are taken, abort the oldest exchange that no longer holds its slices."""
-        overdue = [each for each in self._active if each.held_until_s <= runtime.monotonic()]
-        if overdue and len(self._active) >= MAX_OPEN:
+        if len(self._open) < MAX_OPEN or len(active := self._active) < MAX_OPEN:
+            return
+        if overdue := [each for each in active if each.held_until_s <= runtime.monotonic()]:
             overdue[0].abandon(Refusal("silent", "the exchange was too slow, and its slot was needed"))
 
     async def _end_open_exchanges(self) -> None:
@@ -507,7 +505,7 @@ class Averager:
             # A failed exchange also counts, since the partner may have timed out because this peer computes slowly.
             self._cpu_s = max(exchange.driver.cpu_s, 0.0 if exchange.applied else self._cpu_s)
         if exchange.role == "responder":
-            self._outcomes.add(exchange.exchange_id, exchange.applied)
+            self._outcomes[exchange.exchange_id] = exchange.applied
         elif self.scores.is_relayed(exchange.partner):
             self._relay_free_s = runtime.monotonic() + 8 * exchange.bytes[0] / RELAYED_BITS_PER_S
         if not exchange.applied:

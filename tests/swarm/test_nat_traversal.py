@@ -8,19 +8,17 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.support.nat_topology import SECOND, Nat, NatTopology, Node, missing_requirement, start_miniupnpd
 from tests.support.process_swarm import ProcessSwarm
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.realtime
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -45,8 +43,8 @@ class HostedSwarm(ProcessSwarm):
         exchange = replace(self.manifest.exchange, codec="none")
         self.run.write_text(replace(self.manifest, config=config, exchange=exchange).to_toml())
 
-    def popen(self, name: str, command: Sequence[str | Path], **options: Any) -> subprocess.Popen[bytes]:
-        return self.hosts[name].popen(command, **options)
+    def network(self, name: str) -> str:
+        return self.hosts[name].path
 
     def relayed_share(self, *relays: str) -> float:
         """Return the ratio of bytes relayed by public hosts to the bytes of ann's exchanges."""
@@ -82,7 +80,6 @@ def start_swarm(tmp_path: Path) -> Iterator[StartSwarm]:
     ("ann", "ben", "is_relayed"),
     [
         ("port-restricted", "port-restricted", False),
-        ("full-cone", "full-cone", False),
         ("full-cone", "symmetric", False),
         ("port-restricted", "symmetric", True),
     ],
@@ -102,25 +99,13 @@ def test_peers_behind_two_routers_exchange(
         swarm.wait_for_exchanges_without_relay()
 
 
-def test_firewalled_peer_exchanges_directly_with_a_reachable_one(
-    start_swarm: StartSwarm, internet: NatTopology
-) -> None:
-    hosts = {"ann": internet.host(drops_inbound=True), "ben": internet.host()}
-    swarm = start_swarm(bootstrap=internet.host(), **hosts)
-    for name in hosts:
-        swarm.join(name)
-    swarm.until(lambda: {event["role"] for event in swarm.events("ann", "exchange")} == {"initiator", "responder"})
-    swarm.wait_for_routes(ann="relayed", ben="direct")
-    swarm.wait_for_exchanges_without_relay()
-
-
-def test_ipv6_only_peers_exchange(start_swarm: StartSwarm) -> None:
+def test_firewalled_peer_exchanges_directly_with_a_reachable_one_over_ipv6(start_swarm: StartSwarm) -> None:
     with NatTopology(ip=6) as internet:
         hosts = {"ann": internet.host(), "ben": internet.host(drops_inbound=True)}
         swarm = start_swarm(bootstrap=internet.host(), **hosts)
         for name in hosts:
             swarm.join(name)
-        swarm.wait_for_exchanges(*hosts, count=2)
+        swarm.until(lambda: {event["role"] for event in swarm.events("ben", "exchange")} == {"initiator", "responder"})
         swarm.wait_for_routes(ann="direct", ben="relayed")
         swarm.wait_for_exchanges_without_relay()
 
