@@ -66,6 +66,7 @@ class Validator:
     Attributes:
         epoch: Function that returns the number of completed passes over the data, used for logging.
         default_dataset: Dataset identifier used if `eval_fn` has no ``dataset`` attribute.
+        min_cost_s: Minimum time that a measurement counts against `VALIDATION_SHARE`. A simulated one takes no time.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class Validator:
         self.epoch: Callable[[], float | None] = lambda: None
         self._log, self._eval_mode, self._now = log, eval_mode, replica.clock.now
         self.default_dataset = "shared"
+        self.min_cost_s = 0.0
         self._alarms = frozenset[str]()
         self._took_s, self._ended_s = 0.0, self._now()
 
@@ -92,7 +94,7 @@ class Validator:
     @property
     def is_due(self) -> bool:
         """Whether another measurement can run without exceeding the time budget `VALIDATION_SHARE`."""
-        return (self._now() - self._ended_s) * VALIDATION_SHARE >= self._took_s
+        return (self._now() - self._ended_s) * VALIDATION_SHARE >= max(self._took_s, self.min_cost_s)
 
     @profiled("validate")
     def _batch_losses(self, cancelled: Callable[[], bool]) -> list[float]:

@@ -243,9 +243,7 @@ class SwarmPeer:
         with swarm:
             optimizer = Optimizer(swarm, local.model, run.inner.build(local.parameters, run.seed), eval_fn=self.eval_fn)
             self._joined = swarm, optimizer
-            assert swarm.node.components is not None
-            # A simulated peer never crashes, so it needs no periodic checkpoints.
-            swarm.node.components.checkpoints.schedule = SaveSchedule(bytes_per_day=0)
+            self._limit_overhead()
             for hook in self.start_hooks:
                 hook()
             while not optimizer.finished:
@@ -254,6 +252,13 @@ class SwarmPeer:
                     break
                 local.tokens += run.tokens_per_step
                 optimizer.step(loss=loss, work=run.tokens_per_step)
+
+    def _limit_overhead(self) -> None:
+        """Replace the time budgets, which do not limit work that takes no virtual time."""
+        components = self.swarm.node.components
+        assert components is not None
+        components.checkpoints.schedule = SaveSchedule(bytes_per_day=0)  # A simulated peer never crashes.
+        components.validator.min_cost_s = self._step_s * VALIDATION_TOKENS / self._run.tokens_per_step
 
     def _on_event(self, record: EventRecord) -> None:
         for hook in self.event_hooks:
