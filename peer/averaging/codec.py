@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from functools import lru_cache
 from typing import Protocol
 
 import numpy as np
@@ -144,6 +145,7 @@ class ModuloCodec:
         sketch_bytes = 2 * pieces * min(size, SKETCH_SIZE)
         return 4 * pieces + sketch_bytes, 4 * pieces + ENCODE_BITS * groups, 4 * pieces + REPLY_BITS * groups
 
+    @torch.inference_mode()
     def sketch(self, b: Tensor, seed: bytes) -> bytes:
         """Return a scale for each piece, followed by a sample of the rotated values as int16."""
         sample = _sample(_rotate(b, seed), seed)  # (pieces, SKETCH_SIZE)
@@ -152,6 +154,7 @@ class ModuloCodec:
         rounded: NDArray[np.int16] = np.rint(sample / scales.astype(np.float64)).astype("<i2")
         return _write_floats(scales) + rounded.tobytes()
 
+    @torch.inference_mode()
     def encode(self, a: Tensor, sketch: Buffer, seed: bytes) -> bytes:
         """Return the grid step of each piece, followed by the residues. A step of 0 marks a piece that is equal."""
         scales, payload = _split_header(sketch, len(a))
@@ -165,6 +168,7 @@ class ModuloCodec:
         residues = (rotated / _to_device(_read_floats(header), a.device)[:, None]).round_().remainder_(MODULUS)
         return header + _pack(residues.nan_to_num_(0.0), ENCODE_BITS)
 
+    @torch.inference_mode()
     def reply(self, b: Tensor, encoded: Buffer, seed: bytes) -> bytes:
         """Return the norm of each piece's delta, followed by the 2-bit codes of its direction."""
         header, payload = _split_header(encoded, len(b))
@@ -231,15 +235,20 @@ def _hartley(rows: Tensor) -> Tensor:
 
 def _signs(size: int, seed: bytes, device: torch.device) -> Tensor:
     """Return `size` random values from {−1, 1}. They come from a hash, so they are the same on every machine."""
+    return _to_device(_hash_signs(size, seed), device)
+
+
+@lru_cache(maxsize=8)  # Each leg of an exchange needs the same signs, once per batch.
+def _hash_signs(size: int, seed: bytes) -> NDArray[np.int8]:
     bits = np.unpackbits(np.frombuffer(hashlib.shake_256(b"signs" + seed).digest(math.ceil(size / 8)), np.uint8))
-    return _to_device(2 * bits[:size].astype(np.int8) - 1, device)
+    return 2 * bits[:size].astype(np.int8) - 1
 
 
 def _sample(rows: Tensor, seed: bytes) -> NDArray[np.float32]:
     """Return `SKETCH_SIZE` random columns, or all columns of a narrower matrix."""
     if rows.shape[1] > SKETCH_SIZE:
         draws = np.frombuffer(hashlib.shake_256(b"sample" + seed).digest(4 * SKETCH_SIZE), "<u4")
-        rows = rows[:, _to_device(draws.astype(np.int64) % rows.shape[1], rows.device)]
+        rows = rows.index_select(1, _to_device(draws.astype(np.int64) % rows.shape[1], rows.device))
     return _check_finite(rows.cpu().numpy())
 
 

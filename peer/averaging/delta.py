@@ -36,7 +36,7 @@ class Batch:
     codec: Codec
     pieces: Sequence[Piece]
 
-    @property
+    @cached_property
     def shape(self) -> Shape:
         """Shape of the matrix that `gather` returns."""
         return len(self.pieces), self.pieces[0].size
@@ -148,7 +148,8 @@ class DeltaSample:
         """Return `factor` times the elements of each piece at the given positions, which are fractions in [0, 1)."""
         found = {}
         for batch, rows in self._rows:
-            elements = rows[:, [int(position * batch.shape[1]) for position in positions]]
+            columns = torch.from_numpy((np.asarray(positions) * batch.shape[1]).astype(np.int64))
+            elements = rows.index_select(1, upload(columns, rows.device))
             for piece, values in zip(batch.pieces, factor * elements.cpu().numpy(), strict=True):
                 if not is_statistic(piece.name):
                     found[piece] = values.copy()
@@ -236,6 +237,7 @@ class Delta:
             for index, target in targets:
                 target.add_(copies[target.device][index], alpha=factor)
 
+    @torch.inference_mode()
     def _decode(self, batch: Batch, part: Buffer, device: torch.device) -> Tensor:
         rows = batch.codec.decode(part, batch.shape, self._seed, device)
         for index, piece in enumerate(batch.pieces):

@@ -60,7 +60,8 @@ class Member:
     @property
     def summary(self) -> StateSummary:
         """The training state that the peer reports."""
-        return replace(self.claims.state, round=self.round)
+        state = self.claims.state
+        return state if state.round == self.round else replace(state, round=self.round)
 
     def with_summary(self, summary: StateSummary) -> Member:
         """Return a copy of this member with an updated state summary."""

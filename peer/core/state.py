@@ -218,6 +218,8 @@ def offloaded_copy(tensor: Tensor) -> Tensor:
 
 def upload(tensor: Tensor, device: torch.device) -> Tensor:
     """Move a tensor to a device with a non-blocking copy."""
+    if tensor.device == device:
+        return tensor
     if device.type == "cuda" and tensor.device.type == "cpu":
         # PyTorch keeps the pinned memory alive until the copy has completed, even if the tensor is freed earlier.
         return tensor.pin_memory().to(device, non_blocking=True)
