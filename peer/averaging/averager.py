@@ -642,7 +642,7 @@ class Averager:
         """What has most recently kept this peer from exchanging."""
         if self._replica.status.is_stalled:
             return "the training loop has stopped calling step()"
-        if (refusal := self._stats.last_refusal) is not None:
+        if (refusal := self._stats.usual_refusal) is not None:
             return refusal.detail
         return f"exchanges do not complete at {rate(self.pacer.allowance)}; raise --max-upload or --share if possible"
 

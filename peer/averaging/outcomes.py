@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
+from statistics import mode
 
 import tenacity
 
@@ -29,6 +31,7 @@ OFFENSES = ("malformed", "non-finite", "oversized", "proportion", "replayed")
 MAX_LISTED = 8
 """Maximum number of peers that an alarm names."""
 
+RECENT_REFUSALS = 16
 ANSWER_S = 10.0
 QUERY_PAUSE_S, MAX_QUERY_PAUSE_S = 0.2, 5.0
 QUERY_TIMEOUT_S = 60.0

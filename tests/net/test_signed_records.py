@@ -12,7 +12,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peer.core.fingerprint import SIZE, Fingerprint
-from peer.core.member import Claims
 from peer.core.summary import StateSummary
 from peer.core.validation import Validation
 from peer.core.version import PROTOCOL, Version
