@@ -376,7 +376,7 @@ def measure_training(model: str, backend: Backend, folder: Path) -> dict[str, An
     peer = LocalPeer(replace(run, inner_steps=10**6, round_seconds=None), trainer)
     ours = run.tokens_per_step / seconds_per_call(peer.train, device)
     peer.replica.end_round()
-    tensors = tensors_of(replace(peer.state, inner=peer.replica.inner_state))
+    tensors = tensors_of(peer.replica.capture())
     offloaded_bytes = sum(each.nbytes for each in tensors if each.device.type != device.type)
     found: dict[str, Any] = {
         "tokens_per_s": ours,

@@ -18,6 +18,7 @@ from peer.averaging.protocol import MAX_FRAME_BYTES
 from peer.core.version import PROTOCOL
 from peer.errors import Unreachable
 from peer.lm.evaluation import WeightSpread
+from peer.net.base import cancel_tasks
 from peer.replica.step_queue import StepQueue
 from peer.simulation.memory_network import MemoryHub
 from peer.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
@@ -35,6 +36,14 @@ async def pair(folder: Path, offering: str = "ann") -> AsyncIterator[tuple[Excha
     ann, ben = (ExchangePeer(FaultyNetwork(hub, name), folder) for name in ("ann", "ben"))
     async with training(ann, ben, offering=[peer for peer in (ann, ben) if peer.name in offering]):
         yield ann, ben
+
+
+async def leave(peer: ExchangePeer) -> None:
+    """Start and cancel the task of an averager, which then ends its open exchanges."""
+    with peer.averager.suspend():
+        running = asyncio.create_task(peer.averager.run())
+        await asyncio.sleep(0)
+        await cancel_tasks([running])
 
 
 def total(*peers: ExchangePeer) -> torch.Tensor:
@@ -117,8 +126,10 @@ async def test_concurrent_exchanges_never_share_a_slice(tmp_path: Path, delays_s
                 await asyncio.sleep(0.02)
                 for peer in peers:
                     assert_disjoint_slices(peer)
-        await asyncio.gather(*(peer.averager.close(DEADLINE_S) for peer in peers))
-        await until(lambda: all(peer.is_idle for peer in peers))
+        with ExitStack() as stack:
+            for peer in peers:
+                stack.enter_context(peer.averager.suspend())
+            await until(lambda: all(peer.is_idle for peer in peers))
     assert not any(peer.averager.counts.failed for peer in peers)
     torch.testing.assert_close(total(*peers), mean, rtol=0, atol=1e-4)
 
@@ -244,7 +255,7 @@ async def test_missing_partner_is_logged_with_the_reason(tmp_path: Path) -> None
 
 async def test_leaving_peer_declines_offers(tmp_path: Path) -> None:
     async with pair(tmp_path) as (ann, ben):
-        await ben.averager.close(0.1)
+        await leave(ben)
         await until(lambda: ann.events("skip"))
         assert ann.events("skip")[0]["reason"] == "stopping"
 
@@ -263,8 +274,7 @@ async def test_leaving_peer_accepts_no_delta_that_it_cannot_apply(tmp_path: Path
         before = distance(ann, ben)
         offering = asyncio.create_task(ann.offer_to("ben"))
         await until(lambda: ben.averager._open)
-        await ben.averager.close(0.1)
-        ben.replica.is_active = False
+        await leave(ben)
         left.set()
         await offering
         await until(lambda: not ben.averager._open)

@@ -14,8 +14,9 @@ from peer.averaging.delta import Delta, SlicedModel
 from peer.averaging.trust import NEWCOMER_SHARE, Effect
 from peer.run import ExchangeConfig
 from peer.simulation.memory_network import MemoryHub
+from peer.wire.peer_pb2 import Message
 from tests.support.exchange_peer import RUN, ExchangePeer, training, until
-from tests.support.faulty_stream import FaultyNetwork
+from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 
 pytestmark = pytest.mark.virtual
 
@@ -56,10 +57,19 @@ async def test_a_partner_that_keeps_sending_invalid_deltas_is_banned(tmp_path: P
         assert len(ann.events("skip")) == 3, "offers of a banned peer fill the log"
 
 
-async def test_late_delta_does_not_change_the_served_final_model(tmp_path: Path) -> None:
+@pytest.mark.parametrize("change", ["final", "replaced"])
+async def test_a_late_delta_changes_neither_final_nor_replaced_weights(tmp_path: Path, change: str) -> None:
+    async def change_the_state(stream: FaultyStream, message: Message, sending: bool) -> Message:
+        if message.HasField("done") and change == "final":
+            ann.replica.end_loop()
+            ann.replica.finalize()
+        elif message.HasField("done"):
+            ann.replica.catch_up(replace(ann.state, generation=1))
+        return message
+
     ann, eve, _ = peers(tmp_path)
+    ann.network.fault = change_the_state
     async with training(ann, eve):
-        ann.replica.is_final = True
         assert await exchange(ann, eve) == 0
         assert ann.averager.counts.exchanges == 1
 

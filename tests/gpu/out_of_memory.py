@@ -32,7 +32,7 @@ from peer.replica.replica import Replica
 from peer.replica.validator import Validator
 from peer.replica.weights_view import WeightsView
 from peer.run import Run
-from peer.statesync.state_manager import StateManager
+from peer.statesync.replacer import StateReplacer
 from peer.storage import checkpoint
 from tests.support.memory_swarm import MemorySwarm, real_time_run, saved_state
 from tests.support.second_device import twin
@@ -59,8 +59,8 @@ class Peer:
         inner = InnerConfig(optimizer=optimizer, lr=1e-3, rank=2).build(self.weights)
         self.state = State(self.weights, buffers={"count": torch.full((2,), float(seed)).to("twin")}, init_hash="same")
         self.replica = Replica(RUN, self.state, inner, {"anchor": SHAPES} if offloaded else {}, now=lambda: 0.0)
-        self.replica.is_active = True
-        self.manager = StateManager(Validator(self.replica, self.loss, lambda event: None))
+        self.validator = Validator(self.replica, self.loss, lambda event: None)
+        self.replacer = StateReplacer(self.validator)
         for _ in range(steps):
             self.step()
 
@@ -71,9 +71,6 @@ class Peer:
         for weight in self.weights.values():
             weight.grad = weight.clone()
         self.replica.step(loss=self.loss())
-
-    def capture(self) -> State:
-        return replace(self.state, inner=self.replica.inner_state)
 
 
 def fingerprint(state: State) -> Fingerprint:
@@ -123,7 +120,7 @@ def outcomes(prepare: Callable[[], tuple[Peer, Callable[[], object]]], keys: Cal
     """
 
     def state_of(peer: Peer) -> Fingerprint:
-        return {key: value for key, value in fingerprint(peer.capture()).items() if keys(key)}
+        return {key: value for key, value in fingerprint(peer.replica.capture()).items() if keys(key)}
 
     peer, operation = prepare()
     before = state_of(peer)
@@ -165,7 +162,7 @@ def test_encoding_ends_the_exchange_as_busy(leg: int) -> None:
     pair = Pair(random_weights(0), random_weights(1)).run()
     batch, previous = next(pair.layout.split(max(1, leg - 1), pair.responder._legs[max(0, leg - 2)]))
     peer = Peer(offloaded=True)
-    before = fingerprint(peer.capture())
+    before = fingerprint(peer.replica.capture())
     view = WeightsView(peer.state, peer.replica.lock, lambda: 0.25)
 
     def encode() -> bytes:
@@ -186,7 +183,7 @@ def test_encoding_ends_the_exchange_as_busy(leg: int) -> None:
         except ProtocolError as error:
             reasons.append(error.reason)
     assert len(reasons) > 10 and set(reasons) == {"busy"}
-    assert fingerprint(peer.capture()) == before
+    assert fingerprint(peer.replica.capture()) == before
     peer.step()
 
 
@@ -260,9 +257,9 @@ def test_an_outer_step_and_the_end_of_a_round_always_complete(optimizer: str, of
 def test_a_validation_is_skipped() -> None:
     def prepare() -> tuple[Peer, Callable[[], object]]:
         def validate() -> None:
-            peer.manager.end_round(1.0)
-            if (before := peer.manager.remember_model()) is not None:
-                peer.manager.restore_if_better(before)
+            peer.validator.validate(1.0)
+            if (before := peer.validator.remember_model()) is not None:
+                peer.validator.restore_if_better(before)
             assert peer.replica.weights_status == "trained"
 
         peer = Peer()
@@ -273,7 +270,7 @@ def test_a_validation_is_skipped() -> None:
 
 @pytest.mark.parametrize(("optimizer", "steps"), [("adamw", 0), ("adamw", 1), ("lordo", 1)])
 def test_a_checkpoint_is_loaded_completely_or_not_at_all(optimizer: str, steps: int) -> None:
-    saved = on_host(Peer(optimizer, seed=1, steps=2).capture())
+    saved = on_host(Peer(optimizer, seed=1, steps=2).replica.capture())
 
     def prepare() -> tuple[Peer, Callable[[], object]]:
         def load() -> None:
@@ -287,21 +284,21 @@ def test_a_checkpoint_is_loaded_completely_or_not_at_all(optimizer: str, steps: 
     assert set(outcomes(prepare)) == (set() if steps else {"before"})
     peer, load = prepare()
     load()
-    assert fingerprint(peer.capture()) == fingerprint(saved)
+    assert fingerprint(peer.replica.capture()) == fingerprint(saved)
 
 
 @pytest.mark.parametrize(("optimizer", "offloaded"), [("adamw", True), ("lordo", False)])
 def test_a_donors_state_is_adopted_only_after_it_has_been_measured(optimizer: str, offloaded: bool) -> None:
     donor = Peer(optimizer, seed=8)
     donor.replica.set_round(50, 0)
-    served = on_host(donor.capture())
+    served = on_host(donor.replica.capture())
     summary = replace(donor.replica.summary, age_s=86_400.0)
     actions = []
 
     def prepare() -> tuple[Peer, Callable[[], object]]:
         peer = Peer(optimizer, offloaded)
-        view = replace(peer.manager.view(), others={"ben": summary})
-        return peer, lambda: actions.append(peer.manager.consider(replace(served), "ben", view).action)
+        view = replace(peer.replacer.view(), others={"ben": summary})
+        return peer, lambda: actions.append(peer.replacer.consider(replace(served), "ben", view).action)
 
     assert set(outcomes(prepare)) == {"before"}
     assert actions[0] == actions[-1] == "replace" and set(actions[1:-1]) == {"keep"}
@@ -312,11 +309,11 @@ def test_checkpoints_are_saved_without_any_free_memory_on_the_device(tmp_path: P
     peer = Peer(offloaded=offloaded)
     checkpoints = Checkpointer(tmp_path, RUN.run_id, EventLog(tmp_path / "events"))
     with failing(lambda number: True):
-        checkpoints.save_in_background(peer.capture())
-        assert StateManager(peer.manager.validator, checkpoints).save()
+        checkpoints.save_in_background(peer.replica.capture())
+        assert checkpoints.save(peer.replica.capture())
     checkpoints.close()
     saved = [checkpoint.read(entry.path, RUN.run_id).state for entry in checkpoint.entries(tmp_path)]
-    assert list(map(fingerprint, saved)) == 2 * [fingerprint(peer.capture())]
+    assert list(map(fingerprint, saved)) == 2 * [fingerprint(peer.replica.capture())]
     peer.step()
 
 

@@ -21,6 +21,7 @@ from peer.replica.weights_view import WeightsView
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from peer.swarm.health import Phase
 from tests.support.markdown import rows
 from tests.support.small_cnn import batch_loss, small_cnn
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -145,7 +146,7 @@ def test_a_peer_that_leaves_at_the_end_of_a_round_changes_nothing_after_saving(t
         opt = peer.Optimizer(swarm, model := small_cnn(), optim.AdamW(model.parameters()))
         train(model, opt, range(2))
         swarm.stop()
-        wait_until(lambda: not opt._replica.queue._jobs.empty())  # saving awaits the round's last step
+        wait_until(lambda: swarm.node.phase is Phase.LEAVING)  # saving awaits the round's last step
         train(model, opt, range(2, 3))
     saved = checkpoint.select(tmp_path, "latest")
     assert (saved.step, saved.round) == (3, opt.progress.round)

@@ -81,13 +81,13 @@ async def test_a_blocked_peer_pauses_with_the_reason_until_it_is_invited_again(t
     assert swarm.events(BEN, "pause")[0]["reason"] == "blocked"
     paused = read_status(Home(tmp_path / BEN)).paused
     assert paused is not None and "is blocked" in paused.detail
-    await swarm.until(lambda: not swarm.node(ANN).members.live)
+    await swarm.until(lambda: not swarm.members(ANN).live)
     exchanges, rounds = len(swarm.events(ANN, "exchange")), len(swarm.events(ANN, "round"))
     await swarm.until(lambda: len(swarm.events(ANN, "round")) > rounds + 5)
     assert len(swarm.events(ANN, "exchange")) == exchanges
 
     await publish(swarm.hub, new_list(run, 2))
-    await swarm.until(lambda: bool(swarm.events(BEN, "resume") and swarm.node(ANN).members.live))
+    await swarm.until(lambda: bool(swarm.events(BEN, "resume") and swarm.members(ANN).live))
     await swarm.stop()
 
 

@@ -84,8 +84,8 @@ async def test_members_of_a_large_swarm_are_discovered_through_exchanges(tmp_pat
     for name in ("ann", "ben", "cat"):
         swarm.join(name)
     await swarm.train(1, "ann")
-    await swarm.until(lambda: {member.peer_id for member in swarm.node("ann").members.live} == {"ben", "cat"})
-    assert swarm.node("ann").members.count == 999
+    await swarm.until(lambda: {member.peer_id for member in swarm.members("ann").live} == {"ben", "cat"})
+    assert swarm.members("ann").count == 999
     await swarm.stop()
 
 

@@ -77,7 +77,7 @@ async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offl
     await swarm.until(lambda: all(swarm.events(name, "round")[-1]["lr"] == 1e-4 for name in swarm.daemons))
 
     present = max(swarm.node(name).replica.clock.round for name in swarm.daemons)
-    swarm.node("ann").members.amendments.sign(with_finish(replace(store.current, version=4), run, present, 8), key)
+    swarm.members("ann").amendments.sign(with_finish(replace(store.current, version=4), run, present, 8), key)
     for name, stop in (await swarm.end()).items():
         assert stop.reason == "finished" and stop.round >= present + 8
         assert swarm.events(name, "round")[-1]["lr"] == pytest.approx(1e-5)

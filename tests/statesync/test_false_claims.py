@@ -15,7 +15,7 @@ from peer.errors import ConfigError
 from peer.simulation.memory_network import MemoryHub
 from peer.statesync.replacement import ReplacementPolicy, SwarmView, decide_replacement, find_donors
 from peer.statesync.sync import BUSY_S
-from peer.swarm.active_period import MAX_SHARD_CHANGES
+from peer.swarm.node import MAX_SHARD_CHANGES
 from peer.wire.peer_pb2 import Message
 from tests.statesync.test_replacement import WEEK_S, at, model, view
 from tests.statesync.test_sync import change_a_shape
@@ -133,7 +133,7 @@ async def test_a_stranger_cannot_chase_a_peer_between_shards(tmp_path: Path) -> 
         shards.append(node.replica.state.shard)
         record = Member(swarm.run.run_id, "a", ("a:1",), 0, shards[-1], swarm.hub.now() + 60 + number / 100)
         swarm.hub.records[record.run_id, "a"] = record
-        await node.members.refresh()
+        await swarm.members("ben").refresh()
         await swarm.train(1, "ben")
     await swarm.stop()
     assert 1 <= sum(map(int.__ne__, shards, shards[1:])) <= MAX_SHARD_CHANGES

@@ -78,7 +78,7 @@ async def start_trained(hub: MemoryHub, run: Run = RUN, **rounds: int) -> list[F
 
 
 def blamed(joiner: Joiner) -> set[str]:
-    return set(joiner.manager.policy._rejected)
+    return set(joiner.replacer.policy._rejected)
 
 
 # ---------------------------------------------------------------- several donors
@@ -124,7 +124,7 @@ async def test_the_blocks_of_a_donor_that_leaves_are_kept(hub: MemoryHub, tmp_pa
     ann.fault = leave
     joiner = Joiner(hub, tmp_path)
     if not can_measure:
-        joiner.manager.validator.eval_fn = None
+        joiner.replacer.validator.eval_fn = None
     assert await joiner.catch_up()
     assert blocks_by_donor(joiner.replica.state, ann, ben) == {"ann": 3, "ben": BLOCKS - 3}
     assert joiner.network.fragments == BLOCKS and not blamed(joiner)
@@ -137,7 +137,7 @@ async def test_one_donor_is_used_if_a_mixture_cannot_be_checked(hub: MemoryHub, 
     donors = await start_trained(hub, run, ann=round, ben=round, cat=round)
     joiner = Joiner(hub, tmp_path, run=run)
     if why == "no eval_fn":
-        joiner.manager.validator.eval_fn = None
+        joiner.replacer.validator.eval_fn = None
     for donor in donors:
         donor.state.generation = 7 * (why == "rollback")
         donor.state.init_hash = donor.name if why == "another model" else donor.state.init_hash

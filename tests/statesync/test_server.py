@@ -210,6 +210,7 @@ async def test_an_unused_snapshot_is_freed(tmp_path: Path) -> None:
 async def test_an_exact_copy_needs_no_snapshot(tmp_path: Path, why: str) -> None:
     ann = await start_donor(tmp_path)
     if why == "final weights":
+        ann.replica.end_loop()
         ann.replica.finalize()
     else:
         with limit_file_size(1000):

@@ -161,7 +161,7 @@ async def test_a_lagging_peer_reaches_the_current_round_despite_stale_records_an
     polling = asyncio.create_task(slow.sync.poll())
     while not polling.done():
         await asyncio.sleep(0.01)
-        if not slow.replica.queue._jobs.empty():
+        if slow.replica.queue._jobs:
             slow.replica.now_s += busy_s
             slow.replica.queue.serve()
     await polling
@@ -239,7 +239,7 @@ async def test_one_download_suffices_on_a_slow_connection_while_the_swarm_trains
 
     # It falls behind again, and downloads while it trains.
     await advance(3 * LAG)
-    clock, members = swarm.node("dan").replica.clock, swarm.node("dan").members
+    clock, members = swarm.node("dan").replica.clock, swarm.members("dan")
     await members.refresh()
     await swarm.until(lambda: clock.round == donors[0].state.round)
     downloads = swarm.events("dan", "state-sync")

@@ -11,7 +11,6 @@ import torch
 from peer.errors import OutOfMemory
 from peer.replica.validator import Validator
 from peer.run import Run
-from peer.statesync.state_manager import StateManager
 from peer.storage.temporary_copy import temporary_copy
 from tests.support.manual_replica import ManualReplica
 from tests.support.small_disk import limit_file_size
@@ -59,13 +58,13 @@ def test_without_free_memory_the_own_weights_wait_on_disk(tmp_path: Path, monkey
         return float(weight.mean())
 
     replica = ManualReplica(Run("test", rounds=10, inner_steps=1), {"w": weight})
-    manager = StateManager(Validator(replica, evaluate, print, folder=tmp_path))
-    measured = manager.validator.measure({"w": torch.full((1000,), 3.0)})
+    validator = Validator(replica, evaluate, print, folder=tmp_path)
+    measured = validator.measure({"w": torch.full((1000,), 3.0)})
     assert measured is not None and measured.loss == 3
-    before = manager.remember_model()
+    before = validator.remember_model()
     assert before is not None
     weight.mul_(5)
-    manager.restore_if_better(before)
+    validator.restore_if_better(before)
     assert weight.eq(1).all() and files == [1, 0, 1]
 
     with limit_file_size(100), pytest.raises(OutOfMemory, match="nor on the disk"):

@@ -116,7 +116,7 @@ MESSAGES = tuple(
         wire.Message(ack=wire.Ack(received_bytes=300, timed_bytes=200, seconds=0.5)),
         wire.Message(commit=wire.Commit()),
         wire.Message(abort=wire.Abort(reason="busy", detail="ask another peer")),
-        wire.Message(piece=wire.Piece(payload=b"x" * 50)),
+        wire.Message(fragment=wire.Fragment(payload=b"x" * 50)),
         wire.Message(state_header=wire.StateHeader(tensors=[wire.TensorEntry(name="weights/w", shape=[4, 3])])),
         wire.Message(frame=wire.Frame(payload=b"payload" * 9)),
     )

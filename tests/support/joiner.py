@@ -16,7 +16,7 @@ from peer.replica.validator import Validator
 from peer.run import Run
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.fetcher import Candidate
-from peer.statesync.state_manager import StateManager
+from peer.statesync.replacer import StateReplacer
 from peer.statesync.sync import StateSync
 from peer.storage.home import Home
 from peer.wire.peer_pb2 import Message
@@ -68,10 +68,9 @@ class Joiner:
         events = EventLog(self.home.events)
         self.replica = ManualReplica(run, weights_of(0))
         self.replica.weights_status = "initial"
-        self.replica.is_active = False
-        self.manager = StateManager(Validator(self.replica, self.loss, events.write))
+        self.replacer = StateReplacer(Validator(self.replica, self.loss, events.write))
         self.members = MemberList(self.network, run)
-        self.sync = StateSync(self.members, self.manager, self.home, events)
+        self.sync = StateSync(self.members, self.replacer, self.home, events)
 
     def loss(self) -> float:
         """Return 1 plus the mean squared distance from the donors' weights."""

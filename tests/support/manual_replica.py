@@ -14,13 +14,14 @@ AGE_S = 86_400.0
 
 
 class ManualReplica(Replica):
-    """An active replica whose weights count as trained for a day. Its clock reads `now_s`."""
+    """A replica whose weights count as trained for a day. Its clock reads `now_s`."""
 
     def __init__(self, run: Run, weights: Tensors, rounds: float = 0.0, init_hash: str = "same") -> None:
         self.now_s = 0.0
         optimizer = torch.optim.SGD(weights.values())
         super().__init__(run, State(weights, init_hash=init_hash), optimizer, now=lambda: self.now_s)
-        self.state.started_s, self.weights_status, self.is_active = -AGE_S, "trained", True
+        self.state.started_s = -AGE_S
+        self.weights_status = "trained"
         self.move_to(rounds)
 
     def move_to(self, rounds: float) -> None:

@@ -22,6 +22,7 @@ from peer.daemon import daemon as daemon_module
 from peer.daemon.config import Config
 from peer.daemon.daemon import Daemon
 from peer.lm.manifest import Manifest
+from peer.membership.member_list import MemberList
 from peer.monitoring.events import EventRecord, Stop
 from peer.run import ExchangeConfig
 from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
@@ -112,6 +113,10 @@ class MemorySwarm:
         components = self.daemons[name].swarm.node.components
         assert components is not None, f"{name} has not loaded its model yet"
         return components
+
+    def members(self, name: str) -> MemberList:
+        """Return the member list of a started daemon."""
+        return self.daemons[name].swarm.node.members
 
     async def between_steps(self, name: str, job: Callable[[State], T]) -> T:
         """Run a job on a daemon's training thread."""

@@ -42,7 +42,8 @@ def availability(
 ) -> Availability:
     quota = MonthlyTraffic(home.traffic)
     quota.add(used_bytes, used.date())
-    made = Availability(Config(home=home.path, **settings), home, quota)
+    quota.flush()
+    made = Availability(Config(home=home.path, **settings), home)
     made.gpu = watch and GpuYieldPolicy(watch)
     return made
 

@@ -124,7 +124,7 @@ async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_
     await swarm.train(20, "ann")
     swarm.join("eve")
     await swarm.until(lambda: swarm.events("eve", "start"))
-    swarm.node("eve").manager.validator.eval_fn = None  # Eve hides her loss,
+    swarm.node("eve").validator.eval_fn = None  # Eve hides her loss,
     swarm.node("eve").replica.state.validation = None
     swarm.node("eve").averager.trust.trust = lambda partner: 1.0  # type: ignore[method-assign]  # avoids nobody,
     swarm.node("eve").averager.trust.influence = lambda partner: 0.0  # type: ignore[method-assign]  # and stays put.

@@ -36,7 +36,8 @@ async def test_dead_peer_is_reported_once(tmp_path: Path) -> None:
     # not during an exchange, which would fail once more
     await swarm.until(
         lambda: (
-            swarm.hub.records[record] in ann.members.live and not (ann.averager._deltas.pending or ann.averager._open)
+            swarm.hub.records[record] in swarm.members("ann").live
+            and not (ann.averager._deltas.pending or ann.averager._open)
         )
     )
     swarm.hub.kill("ben")
@@ -48,7 +49,7 @@ async def test_dead_peer_is_reported_once(tmp_path: Path) -> None:
     await swarm.until(failures)
     rests_until_s = ann.averager._stats.scores.backoff("ben").until_s
     await swarm.until(lambda: runtime.monotonic() > rests_until_s + 1)
-    assert swarm.hub.records[record] in ann.members.live  # a renewed record would trigger a retry
+    assert swarm.hub.records[record] in swarm.members("ann").live  # a renewed record would trigger a retry
     assert failures() == 1
     await swarm.stop()
 
@@ -153,7 +154,7 @@ async def test_partitioned_halves_merge_without_a_loss_increase(tmp_path: Path) 
         apart, worst_apart = await swarm.evaluate()
         if (apart.divergence or 0.0) >= 1.5 * together:
             break
-    assert {len(swarm.node(name).members.live) for name in names} == {1}
+    assert {len(swarm.members(name).live) for name in names} == {1}
 
     swarm.hub.partition()
     highest = worst_apart
@@ -164,7 +165,7 @@ async def test_partitioned_halves_merge_without_a_loss_increase(tmp_path: Path) 
             highest = max(highest, worst)
             if (found.divergence or 1.0) <= together and worst <= worst_apart:
                 break
-    assert {len(swarm.node(name).members.live) for name in names} == {3}
+    assert {len(swarm.members(name).live) for name in names} == {3}
     # An exchange moves two peers toward their midpoint, and the loss along the path never exceeds that at its ends.
     assert apart.average is not None
     assert highest <= max(worst_apart, apart.average) + tolerance

@@ -72,10 +72,10 @@ async def test_peers_of_other_versions_stop_neither_a_training_peer_nor_its_join
     await memory.train(1, "ann")
     for number in range(5):
         announce(memory, f"eve{number}", replace(NEWER, protocol=NEWER.protocol + number))
-    assert await memory.node("ann").members.refresh() == []
+    assert await memory.members("ann").refresh() == []
     await fetch_run_config(await start_client(memory.hub, "new"), memory.run.run_id, Manifest, memory.folder)
     await memory.join_and_exchange("ben")
-    assert [member.peer_id for member in memory.node("ben").members.live] == ["ann"]
+    assert [member.peer_id for member in memory.members("ben").live] == ["ann"]
     assert {end.reason for end in (await memory.stop()).values()} == {"signal"}
     assert 1 <= sum("must upgrade" in message for message in memory.messages) <= 2  # at most once per peer
 
