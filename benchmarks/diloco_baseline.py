@@ -19,22 +19,22 @@ import warnings
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import psutil
 import torch
 from torch import Tensor
 
 from benchmarks.harness import BenchmarkError, EmulatedPeer, EmulatedSwarm
-from peer.core.state import copy_tensors
+from peer import Optimizer
+from peer.core.state import copy_tensors, state_of
 from peer.daemon.config import Config
 from peer.daemon.setup import set_up_training
 from peer.lm.manifest import Manifest
-from peer.lm.trainer import Trainer
 from peer.monitoring.events import TaskInfo
+from peer.replica.replica import Replica
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from tests.support.local_training import LocalPeer
 
 COMMAND = (sys.executable, "-m", "benchmarks.diloco_baseline")
 ALL_REDUCE_TIMEOUT_S = 900.0
@@ -142,32 +142,49 @@ def join(run: Manifest, home: Home, host: str, number: int, peers: int, bootstra
     """Train the whole run on one shard."""
     home.create()
     trainer, _ = set_up_training(Config(home=home.path), run, home, TaskInfo())
-    peer = AllReducePeer(run, trainer)
-    state = peer.state
+    state = state_of(trainer.model)
+    replica = Replica(run, state, trainer.inner)
+    replica.set_shard(number % run.shards)
     wait_for_file("started", home, number - 1)  # simultaneous dials between two nodes both fail
     averager = HivemindAverager([x.shape for x in state.weights.values()], host, peers, [bootstrap], run.run_id)
     (home.path / "started").touch()
     wait_for_file("started", home, peers)
-    state.shard, peer.all_reduce = number % run.shards, averager
+    optimizer = AllReduceOptimizer(replica, averager)
     print_event("start")
-    peer.replica.clock.begin_round()
-    while not peer.replica.clock.run_is_over:
-        if not peer.train().replica.clock.steps:
-            checkpoint.save(home.path, peer.capture(), run.run_id)
+    replica.clock.begin_round()
+    while not replica.clock.run_is_over:
+        trainer.step(cast(Optimizer, optimizer))
+        if not replica.clock.steps:
+            checkpoint.save(home.path, replica.capture(), run.run_id)
             print_event("checkpoint", round=state.round)
     (home.path / "finished").touch()
     wait_for_file("finished", home, peers)  # other peers may still need part of the last average
 
 
-class AllReducePeer(LocalPeer):
-    """A peer whose rounds end with a blocking all-reduce."""
+class AllReduceOptimizer:
+    """Takes the place of `peer.Optimizer` in `Trainer.step`, and ends each round with a blocking all-reduce."""
 
-    all_reduce: HivemindAverager
+    finished = False
 
-    def __init__(self, run: Manifest, trainer: Trainer) -> None:
-        super().__init__(run, trainer)
-        self._shared = self.copy_weights()  # the weights at the start of the round
+    def __init__(self, replica: Replica, all_reduce: HivemindAverager) -> None:
+        self.replica = replica
+        self.all_reduce = all_reduce
+        self.state = replica.state
+        self.shard = replica.state.shard
+        self.progress = replica.status
+        self.param_groups = replica.optimizer.param_groups
+        # the weights at the start of the round
+        self._shared = {name: weight.detach().to("cpu", copy=True) for name, weight in self.state.weights.items()}
         self._outer = torch.optim.SGD(self._shared.values(), lr=OUTER_LR, momentum=OUTER_MOMENTUM, nesterov=True)
+
+    def poll(self) -> None:
+        """Do nothing, because the weights change only at the end of a round."""
+
+    def step(self, loss: torch.Tensor, work: int) -> None:
+        """Take an inner step, and end the round if it is over."""
+        self.replica.step(loss=loss, work=work)
+        if self.replica.clock.round_is_over:
+            self.end_round()
 
     def end_round(self) -> None:
         """Average the local updates and take the outer step."""

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from types import SimpleNamespace
 
 import pytest
 import torch
 
-from peer.replica import weights_lock
 from peer.replica.weights_lock import WeightsLock
+from peer.system import runtime
 from tests.support.waiting import DEADLINE_S, wait_until
 
 
@@ -97,21 +97,20 @@ def test_lock_is_reentrant_and_training_precedes_later_readers(outer: str, inner
     assert order == ["inner", "outer", "training", *["reader"] * 4]
 
 
-def test_training_wait_time_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    lock, held, now_s = WeightsLock(), threading.Event(), 0.0
-    monkeypatch.setattr(weights_lock, "time", SimpleNamespace(perf_counter=lambda: now_s))
+@pytest.mark.virtual
+async def test_training_wait_time_is_counted_once() -> None:
+    lock = WeightsLock()
 
     def read() -> None:
-        nonlocal now_s
         with lock.for_read():
-            held.set()
-            wait_until(lambda: lock._wanted > 0)
-            now_s = 3.0
+            runtime.sleep(4.0)
 
-    with threads(read):
-        assert held.wait(DEADLINE_S)
+    def update() -> None:
+        runtime.sleep(1.0)
         with lock.for_update():
             pass
+
+    await asyncio.gather(asyncio.to_thread(read), asyncio.to_thread(update))
     assert (lock.take_waited_s(), lock.take_waited_s()) == (3.0, 0.0)
 
 

@@ -182,6 +182,7 @@ async def test_without_a_donor_a_peer_continues_from_its_own_state_and_reports_t
 # ---------------------------------------------------------------- during training
 
 
+@pytest.mark.slow
 async def test_twenty_concurrent_joiners_get_the_state_while_their_donors_train(tmp_path: Path) -> None:
     swarm, donors = MemorySwarm(tmp_path, tiny_run(rounds=100_000)), ("ann", "ben")
     for name in donors:

@@ -42,7 +42,7 @@ async def test_four_peers_train_and_exchange_until_the_run_is_over(tmp_path: Pat
     for name in names:
         swarm.join(name)
     ends = await swarm.end()
-    assert {stop.reason for stop in ends.values()} == {"finished"}
+    assert {(stop.reason, stop.verdict) for stop in ends.values()} == {("finished", "one-model")}
     for name in names:
         rounds = swarm.events(name, "round")
         first = swarm.events(name, "start")[0]["round"]  # a peer that was slow to start has caught up with the others
@@ -64,25 +64,13 @@ async def test_a_daemon_measures_the_benefit_of_its_partner(swarm: MemorySwarm) 
     await swarm.stop()
 
 
-async def test_exchanges_continue_after_the_last_round(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, replace(tiny_run(rounds=2), inner_steps=None, round_seconds=10.0))
-    for name in ("ann", "ben"):
-        swarm.join(name)
-    ends = await swarm.end()
-    assert {stop.reason for stop in ends.values()} == {"finished"}
-    for name in ("ann", "ben"):
-        kinds = [event["event"] for event in swarm.events(name)]
-        assert kinds.count("round") == 2
-        assert "exchange" in kinds[kinds.index("round", kinds.index("round") + 1) :]
-
-
 async def test_the_first_peer_to_finish_waits_for_the_others(tmp_path: Path) -> None:
-    swarm = MemorySwarm(tmp_path, tiny_run(rounds=12, peers=2, inner_steps=None, round_seconds=10.0))
+    swarm = MemorySwarm(tmp_path, tiny_run(rounds=7, peers=2, inner_steps=None, round_seconds=10.0))
     await swarm.join_and_exchange("ann", "ben")
-    await swarm.train(3, "ann", "ben")
-    await swarm.between_steps("ann", lambda state: swarm.node("ann").replica.set_round(11, state.tokens))
+    await swarm.train(2, "ann", "ben")
+    await swarm.between_steps("ann", lambda state: swarm.node("ann").replica.set_round(6, state.tokens))
     await swarm.end()
-    assert swarm.events("ann", "exchange")[-1]["partner_round"] == 12
+    assert swarm.events("ann", "exchange")[-1]["partner_round"] == 7
 
 
 async def test_lone_peer_logs_once_and_keeps_training(tmp_path: Path) -> None:

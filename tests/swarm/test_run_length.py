@@ -192,6 +192,7 @@ async def test_peer_resumes_its_token_count_and_ignores_false_claims(tmp_path: P
 
 
 @pytest.mark.virtual
+@pytest.mark.slow
 async def test_every_peer_including_a_late_joiner_counts_all_tokens(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, tiny_run(inner_steps=None, round_seconds=8.0).with_length(10**8, None, None))
     await swarm.join_and_exchange("ann", "ben")

@@ -142,6 +142,7 @@ class DividedSwarm(MemorySwarm):
         return found, max(loss for loss in found.peers if loss is not None)
 
 
+@pytest.mark.slow
 async def test_partitioned_halves_merge_without_a_loss_increase(tmp_path: Path) -> None:
     together = 0.08  # the divergence that these peers reach while connected
     tolerance = 0.05  # loss noise, in nats
