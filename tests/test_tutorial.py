@@ -15,6 +15,7 @@ import peer
 from peer.lm.manifest import Manifest
 from peer.monitoring import event_log
 from tests.support.memory_swarm import CORPUS
+from tests.support.process_swarm import tiny_config
 from tests.support.shell import Shell, Step, steps
 
 ROOT = Path(__file__).parents[1]
@@ -22,9 +23,14 @@ TUTORIAL = ROOT / "docs" / "tutorial.md"
 INSTALL = ['make swarm ARGS="--peers 2 --rounds 2"', "source .venv/bin/activate"]
 
 
+def with_tiny_model(page: str) -> str:
+    """Replace the model in a page's manifests. The test of the README trains the real one."""
+    return page.replace('model = "gpt-nano"', f"model = '{tiny_config(128)}'")
+
+
 @pytest.mark.realtime
 def test_tutorial_commands_work_in_order(tmp_path: Path) -> None:
-    others = [step for step in steps(TUTORIAL.read_text()) if step.command not in INSTALL]
+    others = [step for step in steps(with_tiny_model(TUTORIAL.read_text())) if step.command not in INSTALL]
     assert len(others) > 15
     with closing(Shell(tmp_path)) as shell:
         outputs = {step.command or step.file: shell.run(step) for step in others}
@@ -61,7 +67,7 @@ def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
     (tmp_path / "texts.txt").write_text(CORPUS.read_text())
     with closing(Shell(tmp_path)) as shell:
         outputs = {}
-        for step in steps(runbook):
+        for step in steps(with_tiny_model(runbook)):
             outputs[step.command] = shell.run(step)
             for words in [words for words in effects if words in step.command]:
                 shell.until("ben", lambda log: effects[words] in log)  # noqa: B023

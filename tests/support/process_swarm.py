@@ -25,6 +25,12 @@ DEADLINE_S = 600.0
 """Timeout for every condition; generous because of busy machines."""
 
 
+def tiny_config(positions: int) -> str:
+    """Return the config.json of a model whose steps take milliseconds."""
+    tiny = {"n_layer": 1, "n_embd": 32, "n_head": 2, "n_positions": positions}
+    return json.dumps(Manifest.preset("gpt-nano").config | tiny)
+
+
 def run_peer(*arguments: str | Path, status: int = 0) -> subprocess.CompletedProcess[str]:
     """Run a `peer` command to completion and assert its exit status."""
     done = fork_server.run([PEER, *arguments], DEADLINE_S)
@@ -107,8 +113,7 @@ class ProcessSwarm(Processes):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
         config = folder / "tiny.json"
-        tiny = {"n_layer": 1, "n_embd": 32, "n_head": 2, "n_positions": 64}
-        config.write_text(json.dumps(Manifest.preset("gpt-nano").config | tiny))
+        config.write_text(tiny_config(64))
         run = Manifest.preset(str(config))
         data = replace(run.data, sequence_length=64, batch=4)
         # Rounds take a few hundred ms; with shorter ones, peers diverge whenever one gets less CPU time.

@@ -15,7 +15,7 @@ import pytest
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.markdown import ROOT
-from tests.support.process_swarm import Processes, children, gone, run_peer
+from tests.support.process_swarm import Processes, children, gone, run_peer, tiny_config
 
 pytestmark = pytest.mark.realtime
 
@@ -40,7 +40,9 @@ def test_the_default_swarm_learns_english_words(tmp_path: Path, monkeypatch: pyt
 
 def test_a_killed_peer_is_named_and_an_interrupt_still_gets_a_report(processes: Processes) -> None:
     home = processes.folder / "home"
-    swarm = processes.start("swarm", "swarm", "--peers", "2", "--rounds", "50", "--json", "--home", home)
+    run = processes.folder / "run.toml"
+    run.write_text(f"model = '{tiny_config(128)}'\nrounds = 2000\n")
+    swarm = processes.start("swarm", "swarm", "--peers", "2", "--run", run, "--json", "--home", home)
     homes = [Home(home / f"peer-{number}") for number in (1, 2)]
     processes.until(lambda: all(checkpoint.newest(each.path) for each in homes))
     below, holder = children(swarm.pid), homes[0].holder()

@@ -16,12 +16,6 @@ from tests.support.process_swarm import ProcessSwarm, children, run_peer
 
 pytestmark = pytest.mark.realtime
 
-ONE_TRY = """
-from peer.swarm import joining
-joining.BOOTSTRAP_TIMEOUT_S = 1
-from peer.cli.main import main
-main()
-"""
 A_DAY_BEHIND = """
 import time
 real = time.time
@@ -59,7 +53,6 @@ def test_a_daemon_without_a_reachable_bootstrap_starts_a_swarm_that_others_join_
     swarm: ProcessSwarm,
 ) -> None:
     swarm.stop("bootstrap")
-    swarm.command = [sys.executable, "-c", ONE_TRY]
     swarm.join("ann")
     swarm.until(lambda: "peer join" in swarm.log("ann"))
     (link,) = re.findall(r"peer join (peerloom:\w+)\n", swarm.log("ann"))
