@@ -1,0 +1,251 @@
+"""The things that happen to a swarm. To add a kind, subclass `Fault` and list it in `KINDS`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, ClassVar, Literal, Self
+
+from peer.core.amendment import Amendment
+from peer.errors import ConfigError
+from peer.membership import organizer
+from peer.membership.amendment_store import AmendmentStore
+from peer.storage import checkpoint
+from peer.storage.home import Home
+
+if TYPE_CHECKING:
+    from tests.histories.world import World
+
+
+@dataclass(frozen=True)
+class Fault:
+    """Something that happens to the peer with the index `peer`. Faults may overlap.
+
+    Attributes:
+        weight: Relative frequency of this kind.
+        permanent_share: Fraction of the faults of this kind whose duration is infinite.
+        is_harmless: Whether the fault is no excuse for anything.
+    """
+
+    weight: ClassVar[float] = 1.0
+    permanent_share: ClassVar[float] = 0.0
+    needs_organizer: ClassVar[bool] = False
+    is_harmless: ClassVar[bool] = False
+
+    peer: int
+    at_s: float
+    duration_s: float
+
+    @classmethod
+    def draw(cls, rng: random.Random, peers: int, at_s: float, duration_s: float) -> Self:
+        """Return a random fault of this kind."""
+        return cls(rng.randrange(peers), at_s, duration_s)
+
+    async def inject(self, world: World) -> None:
+        """Cause the fault, and return when it is over."""
+        raise NotImplementedError
+
+
+@dataclass(frozen=True)
+class Leave(Fault):
+    """The user presses Ctrl-C, and starts the script again later."""
+
+    weight = 1.5
+    permanent_share = 0.4
+
+    async def inject(self, world: World) -> None:
+        machine = world.machines[self.peer]
+        await machine.stop()
+        if self.duration_s < math.inf:
+            await asyncio.sleep(self.duration_s)
+            machine.start()
+
+
+@dataclass(frozen=True)
+class Crash(Fault):
+    """The process is killed, and is started again later."""
+
+    weight = 2.0
+    permanent_share = 0.3
+
+    async def inject(self, world: World) -> None:
+        machine = world.machines[self.peer]
+        machine.crash()
+        if self.duration_s < math.inf:
+            await asyncio.sleep(self.duration_s)
+            machine.start()
+
+
+@dataclass(frozen=True)
+class Pause(Fault):
+    """The user runs `peer pause`, and later `peer resume`."""
+
+    weight = 2.5
+
+    async def inject(self, world: World) -> None:
+        await world.machines[self.peer].suffer("paused", self.duration_s)
+
+
+@dataclass(frozen=True)
+class Stall(Fault):
+    """The script stops calling the optimizer, while its network keeps running."""
+
+    async def inject(self, world: World) -> None:
+        await world.machines[self.peer].suffer("stalled", self.duration_s)
+
+
+@dataclass(frozen=True)
+class Sleep(Fault):
+    """The machine is suspended."""
+
+    weight = 1.5
+
+    async def inject(self, world: World) -> None:
+        await world.machines[self.peer].suffer("asleep", self.duration_s)
+
+
+@dataclass(frozen=True)
+class SlowConnection(Fault):
+    """An exchange takes several seconds."""
+
+    async def inject(self, world: World) -> None:
+        await world.machines[self.peer].suffer("slow", self.duration_s)
+
+
+@dataclass(frozen=True)
+class FullDisk(Fault):
+    """No file can be saved."""
+
+    permanent_share = 0.2
+
+    async def inject(self, world: World) -> None:
+        await world.machines[self.peer].suffer("disk-full", self.duration_s)
+
+
+@dataclass(frozen=True)
+class Error(Fault):
+    """Every call of some kind raises an exception. If the peer fails, it is started again when the fault is over.
+
+    Attributes:
+        site: "fft" and "fft-memory" are in the codec, and the latter is how cuFFT reports low memory. "dial", "publish"
+            and "members" are calls to the network. "eval" and "script" are in the user's code.
+    """
+
+    weight = 2.5
+    permanent_share = 0.25
+
+    site: str = "fft"
+
+    @classmethod
+    def draw(cls, rng: random.Random, peers: int, at_s: float, duration_s: float) -> Self:
+        site = rng.choice(("fft", "fft", "fft", "fft-memory", "dial", "publish", "members", "eval", "script"))
+        return cls(rng.randrange(peers), at_s, duration_s, site)
+
+    async def inject(self, world: World) -> None:
+        machine = world.machines[self.peer]
+        await machine.suffer(self.site, self.duration_s)
+        if self.duration_s < math.inf and machine.has_failed:
+            machine.start()
+
+
+@dataclass(frozen=True)
+class Partition(Fault):
+    """A group of peers is cut off from the others."""
+
+    weight = 2.0
+
+    group: tuple[int, ...] = ()
+
+    @classmethod
+    def draw(cls, rng: random.Random, peers: int, at_s: float, duration_s: float) -> Self:
+        group = sorted(rng.sample(range(peers), rng.randint(1, peers // 2)))
+        return cls(group[0], at_s, duration_s, tuple(group))
+
+    async def inject(self, world: World) -> None:
+        await world.partition(self.group, self.duration_s)
+
+
+@dataclass(frozen=True)
+class Export(Fault):
+    """Somebody downloads the exact model of a peer, as `peer export` does."""
+
+    weight = 2.0
+    is_harmless = True
+
+    @classmethod
+    def draw(cls, rng: random.Random, peers: int, at_s: float, duration_s: float) -> Self:
+        # Earlier than other faults, so that the donor's snapshot becomes outdated.
+        return cls(rng.randrange(peers), round(at_s * rng.choice((0.2, 1.0)), 2), 0.0)
+
+    async def inject(self, world: World) -> None:
+        await world.export(world.machines[self.peer])
+
+
+@dataclass(frozen=True)
+class Amend(Fault):
+    """The organizer runs `peer run amend` or `peer run rollback`, and starts the local peer as the command advises.
+
+    Attributes:
+        amount: Number of rounds by which the run is extended, after which it ends, or that are rolled back.
+    """
+
+    weight = 4.0
+    needs_organizer = True
+
+    change: Literal["extend", "finish", "lr", "rollback"] = "extend"
+    amount: int = 1
+
+    @classmethod
+    def draw(cls, rng: random.Random, peers: int, at_s: float, duration_s: float) -> Self:
+        return cls(0, at_s, 0.0, rng.choice(("extend", "finish", "lr", "rollback", "rollback")), rng.randint(1, 3))
+
+    async def inject(self, world: World) -> None:
+        machine = world.machines[self.peer]
+        home = machine.home
+        store = AmendmentStore(world.run, home.amendment(world.run.run_id))
+        try:
+            draft = organizer.draft_amendment(home, world.run, store.current, confirmed=True, start_over=False)
+            amendment = self._revise(world, home, draft)
+            organizer.sign_and_save(store, amendment, organizer.organizer_key(home, world.run))
+        except ConfigError as error:
+            world.history.note("organizer", "message", f"refused: {error}")
+            return
+        world.history.note("organizer", "message", amendment.describe(world.run.rounds, world.run.tokens))
+        world.history.amendments.append((world.history.now_s, amendment))
+        machine.start()
+
+    def _revise(self, world: World, home: Home, draft: Amendment) -> Amendment:
+        run = world.run
+        saved = checkpoint.newest(home.path)
+        present = saved.round if saved else 0
+        match self.change:
+            case "extend":
+                return organizer.with_rounds(draft, run, present, draft.last_round(run.rounds) + self.amount)
+            case "finish":
+                return organizer.with_finish(draft, run, present, self.amount, saved.tokens if saved else 0)
+            case "lr":
+                return replace(draft, lr=0.02 * self.amount)
+            case "rollback":
+                rounds = [entry.round for entry in checkpoint.entries(home.path)]
+                nearest = min(rounds, key=lambda each: abs(present - self.amount - each), default=0)
+                entry = checkpoint.select(home.path, str(nearest))
+                amendment = organizer.with_rollback(draft, run, entry.round, entry.sha256, organizer.own_peer_id(home))
+                organizer.pin_checkpoint(home, run, entry.path)
+                return amendment
+
+
+KINDS: tuple[type[Fault], ...] = (
+    Leave,
+    Crash,
+    Pause,
+    Stall,
+    Sleep,
+    SlowConnection,
+    FullDisk,
+    Error,
+    Partition,
+    Export,
+    Amend,
+)

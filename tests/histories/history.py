@@ -1,0 +1,139 @@
+"""What has been observed from outside while a plan was carried out. Times are virtual seconds since its start."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Literal, NamedTuple
+
+from peer.core.amendment import Amendment
+from peer.monitoring.events import EventRecord
+from peer.system import runtime
+from tests.histories.faults import Fault
+from tests.histories.generate import Plan
+from tests.histories.task import Model
+
+
+class Entry(NamedTuple):
+    """One line of the timeline. `content` is a record of the event log if `kind` is "event", and text otherwise."""
+
+    time_s: float
+    who: str
+    kind: Literal["fault", "process", "message", "event"]
+    content: str | EventRecord
+
+
+@dataclass(eq=False)
+class Life:
+    """One execution of a peer's script, from its start until it exits or is killed.
+
+    Attributes:
+        name: The peer's name, followed by the number of the life if it has been restarted.
+        events: The event log, with the time of each record.
+        progress: `Task.progress` of the model when the optimizer was created and after each step, with the time.
+        resumable: The model in the checkpoint that was on disk at the start.
+        model: The model after the script's `with` block.
+        saved: The model in the checkpoint that was on disk at the end.
+        is_one_model: What the peer has reported.
+        ending: "finished" if the script has ended by itself, or was stopped only after the history was over.
+        error: The exception that has ended the script.
+        injected: The time and the site of each exception that has been injected.
+    """
+
+    name: str
+    peer: int
+    peer_id: str
+    started_s: float
+    ended_s: float = math.inf
+    events: list[tuple[float, EventRecord]] = field(default_factory=list)
+    progress: list[tuple[float, float]] = field(default_factory=list)
+    resumable: Model | None = None
+    model: Model | None = None
+    saved: Model | None = None
+    is_one_model: bool = False
+    ending: Literal["finished", "stopped", "crashed", "failed"] = "finished"
+    error: Exception | None = None
+    injected: list[tuple[float, str]] = field(default_factory=list)
+
+    def logged(self, kind: str, **fields: object) -> list[tuple[float, EventRecord]]:
+        """Return the records of one kind that have the given values."""
+        wanted = {"event": kind, **fields}.items()
+        return [(time_s, record) for time_s, record in self.events if wanted <= record.items()]
+
+    def phase_at(self, time_s: float) -> str:
+        """Return the last phase that the peer had logged by a given time."""
+        phases = [record["phase"] for at_s, record in self.logged("activity") if at_s <= time_s]
+        return str(phases[-1]) if phases else "starting"
+
+    @property
+    def trained_until_s(self) -> float:
+        """When the peer last stopped training, or when it started if it has never trained."""
+        ends = [record for record in pairwise(self.logged("activity")) if record[0][1]["phase"] == "training"]
+        return ends[-1][1][0] if ends else self.started_s
+
+    @property
+    def amendment_version(self) -> int:
+        """Version of the last amendment that the peer has applied, or 0."""
+        return max((record["version"] for _, record in self.logged("amendment")), default=0)
+
+
+@dataclass(frozen=True)
+class ExportResult:
+    """A completed export, and the donor's model when it began."""
+
+    donor: Life
+    began_s: float
+    ended_s: float
+    held: Model
+    downloaded: Model
+
+
+@dataclass
+class History:
+    """The observations of one history.
+
+    Attributes:
+        faults: Each fault that has begun, and when it was over. A permanent fault is over once it has been caused.
+        groups: After each change, its time and the groups of peers that were online and could reach each other.
+        unfinished: The peers that had not finished when the time was up.
+        leftovers: The tasks and threads that remained after all peers had exited.
+        errors: The exceptions that no caller has received.
+    """
+
+    plan: Plan
+    timeline: list[Entry] = field(default_factory=list)
+    lives: list[Life] = field(default_factory=list)
+    faults: dict[Fault, float] = field(default_factory=dict)
+    amendments: list[tuple[float, Amendment]] = field(default_factory=list)
+    exports: list[ExportResult] = field(default_factory=list)
+    groups: list[tuple[float, list[set[Life]]]] = field(default_factory=list)
+    unfinished: list[str] = field(default_factory=list)
+    leftovers: list[str] = field(default_factory=list)
+    errors: list[BaseException] = field(default_factory=list)
+
+    @property
+    def now_s(self) -> float:
+        """The present time, while the history is running."""
+        return runtime.monotonic()
+
+    def note(self, who: str, kind: Literal["fault", "process", "message", "event"], content: str | EventRecord) -> None:
+        """Add a line to the timeline."""
+        self.timeline.append(Entry(self.now_s, who, kind, content))
+
+    def contacts(self, one: Life, other: Life) -> Iterator[tuple[float, float]]:
+        """Yield the start and the end of each period in which two peers were online and could reach each other."""
+        since_s = None
+        for time_s, groups in [*self.groups, (math.inf, [])]:
+            is_connected = any({one, other} <= group for group in groups)
+            if is_connected and since_s is None:
+                since_s = time_s
+            elif not is_connected and since_s is not None:
+                yield since_s, time_s
+                since_s = None
+
+    def contact_s(self, one: Life, other: Life, start_s: float, end_s: float) -> float:
+        """Return the length of the longest contact between two peers within a period."""
+        overlaps = [min(end_s, until_s) - max(start_s, since_s) for since_s, until_s in self.contacts(one, other)]
+        return max([0.0, *overlaps])

@@ -1,0 +1,248 @@
+"""What must hold in every history. To add an invariant, write a function and list it in `INVARIANTS`."""
+
+from __future__ import annotations
+
+import math
+import traceback
+from collections.abc import Callable, Iterator
+from itertools import combinations
+from typing import NamedTuple
+
+from peer.errors import ConfigError
+from tests.histories.faults import Error, FullDisk
+from tests.histories.history import History, Life
+from tests.histories.world import InjectedError
+
+MAX_DIVERGENCE = 0.06
+"""Largest distance between two copies of one model, relative to the distance trained."""
+
+NOTICE_S = 20.0
+"""Time in which two peers that can reach each other must have noticed each other."""
+
+SILENT_ROUNDS = 6
+"""Number of rounds without an exchange after which a peer must have raised an alarm."""
+
+
+class Violation(NamedTuple):
+    """The name of an invariant that does not hold, and the evidence."""
+
+    invariant: str
+    detail: str
+
+
+def check(history: History) -> list[Violation]:
+    """Return the violations of all invariants."""
+    return [Violation(each.__name__, detail) for each in INVARIANTS for detail in each(history)]
+
+
+# ------------------------------------------------------------------ 1. one model
+
+
+def reported_models_are_equal(history: History) -> Iterator[str]:
+    """Peers that report one model hold the same tensors, unless they could not know of each other."""
+    reporters = [life for life in history.lives if life.is_one_model]
+    for one, other in combinations(reporters, 2):
+        if one.amendment_version != other.amendment_version or _are_equal(history, one, other):
+            continue
+        first = min(one, other, key=lambda life: life.trained_until_s)
+        detail = f"{one.name} and {other.name} report one model, but are {_divergence(history, one, other):.0%} apart"
+        if history.contact_s(one, other, first.trained_until_s - NOTICE_S, first.ended_s) >= NOTICE_S:
+            yield f"{detail}; they could reach each other at the end"
+        elif _remembers(history, one, other) and _remembers(history, other, one):
+            holders = [{each.peer for each in reporters if _are_equal(history, each, life)} for life in (one, other)]
+            if min(map(len, holders)) == 1:
+                yield f"{detail}; they have trained together, and one of them is alone"
+
+
+def exports_match_their_donor(history: History) -> Iterator[str]:
+    """An export has the final model of a donor that is serving it, and a recent model of any other donor."""
+    task = history.plan.task
+    for export in history.exports:
+        donor = export.donor
+        is_final = donor.phase_at(export.began_s) == donor.phase_at(export.ended_s) == "serving"
+        if is_final and task.divergence(export.held, export.downloaded) > 0:
+            yield f"the export at {export.began_s:.0f} s differs from the final model of {donor.name}"
+        is_worse = _is_clearly_worse(task.progress(export.downloaded), task.progress(export.held))
+        if is_worse and not _rollback_s(history) <= export.ended_s:
+            yield f"the export at {export.began_s:.0f} s is clearly worse than the model of {donor.name}"
+
+
+# ------------------------------------------------------------------ 2. nothing is lost
+
+
+def trained_models_are_kept(history: History) -> Iterator[str]:
+    """No peer ends on a model that is clearly worse than one that it held, or reports one if it could reach better."""
+    for life in history.lives:
+        if life.model is None:
+            continue
+        final = history.plan.task.progress(life.model)
+        for holder in history.lives if life.is_one_model else [life]:
+            held = [
+                progress
+                for time_s, progress in holder.progress
+                if not _may_be_rolled_back(history, holder, time_s)
+                and (holder is life or history.contact_s(life, holder, time_s, life.trained_until_s) >= NOTICE_S)
+            ]
+            if _is_clearly_worse(final, max(held, default=0.0)):
+                yield f"{life.name} ends with a progress of {final:.2f}, but {holder.name} had {max(held):.2f}"
+
+
+def checkpoints_are_used(history: History) -> Iterator[str]:
+    """A peer resumes from its checkpoint or a better model, and saves the model with which it exits."""
+    task = history.plan.task
+    for life in history.lives:
+        if life.resumable is not None and life.progress and life.progress[0][0] < _rollback_s(history):
+            saved = task.progress(life.resumable)
+            if _is_clearly_worse(life.progress[0][1], saved):
+                yield f"{life.name} starts with a progress of {life.progress[0][1]:.2f}; its checkpoint had {saved:.2f}"
+        claims_saved = life.is_one_model or (life.logged("start") and life.logged("stop", saved=True))
+        if life.model is None or not claims_saved or len(life.progress) == 1:
+            continue
+        if life.saved is None or task.divergence(life.model, life.saved) > MAX_DIVERGENCE:
+            yield f"the last checkpoint of {life.name} does not hold the model with which it has exited"
+
+
+# ------------------------------------------------------------------ 3. progress
+
+
+def every_peer_finishes(history: History) -> Iterator[str]:
+    """Once the faults are over, every peer exits or serves the final model within a bound."""
+    for name in history.unfinished:
+        yield f"{name} has not finished"
+
+
+def remaining_peers_agree(history: History) -> Iterator[str]:
+    """If the faults are over before training is, all that stayed end on one model, and a majority also reports it."""
+    plan = history.plan
+    last_lives = {life.peer: life for life in history.lives}.values()
+    stayed = [life for life in last_lives if life.ending == "finished" and life.model is not None]
+    end_s = min((life.trained_until_s for life in history.lives if life.ending == "finished"), default=0.0)
+    faults_end_s = [ended_s for fault, ended_s in history.faults.items() if not fault.is_harmless]
+    calm_s = max([*faults_end_s, *(life.started_s for life in history.lives)])
+    is_lasting = any(isinstance(each, Error | FullDisk) and each.duration_s == math.inf for each in plan.faults)
+    has_other_base = plan.task.has_frozen and not plan.task.same_init and not plan.share_frozen
+    if calm_s + NOTICE_S > end_s or is_lasting or has_other_base or history.unfinished:
+        return
+    for one, other in combinations(stayed, 2):
+        if not _are_equal(history, one, other):
+            yield f"{one.name} and {other.name} have stayed, but are {_divergence(history, one, other):.0%} apart"
+    vanished = [life for life in last_lives if life not in stayed and not _has_said_goodbye(history, life, stayed)]
+    if len(vanished) < len(stayed):
+        yield from (
+            f"{life.name} has stayed, but does not report one model" for life in stayed if not life.is_one_model
+        )
+
+
+def silence_raises_an_alarm(history: History) -> Iterator[str]:
+    """A peer that trains for several rounds without an exchange, although it can reach a training peer, says why."""
+    for life in history.lives:
+        rounds = [time_s for time_s, _ in life.logged("round")]
+        exchanges = [time_s for time_s, _ in life.logged("exchange")]
+        for start_s, end_s in zip(rounds, rounds[SILENT_ROUNDS:], strict=False):
+            has_partner = any(
+                other is not life
+                and other.phase_at(start_s) == "training"
+                and other.trained_until_s >= end_s
+                and history.contact_s(life, other, start_s, end_s) >= end_s - start_s
+                for other in history.lives
+            )
+            has_alarm = any(time_s <= end_s for time_s, _ in life.logged("alarm", on=True))
+            if has_partner and not has_alarm and not any(start_s <= time_s <= end_s for time_s in exchanges):
+                yield f"{life.name} has neither exchanged nor raised an alarm from {start_s:.0f} s to {end_s:.0f} s"
+                break
+
+
+# ------------------------------------------------------------------ 4. nothing is left behind
+
+
+def nothing_is_left_behind(history: History) -> Iterator[str]:
+    """No task or thread outlives its peer."""
+    yield from history.leftovers
+
+
+def exceptions_are_expected(history: History) -> Iterator[str]:
+    """A script fails only because of an injected exception or a full disk, and no task's exception is dropped."""
+    for error in history.errors:
+        yield f"nobody has received {_describe(error)}"
+    for life in history.lives:
+        has_full_disk = any(isinstance(each, FullDisk) and each.peer == life.peer for each in history.faults)
+        if life.error is None or _is_injected(life.error) or (has_full_disk and isinstance(life.error, ConfigError)):
+            continue
+        yield f"{life.name} has failed with {_describe(life.error)}"
+
+
+def exceptions_are_seen(history: History) -> Iterator[str]:
+    """An injected exception fails the peer or raises an alarm. Low memory is not an unexpected exception."""
+    for life in history.lives:
+        unexpected = [(time_s, site) for time_s, site in life.injected if site != "fft-memory"]
+        if unexpected and life.ending not in ("failed", "crashed") and not life.logged("alarm", what="error", on=True):
+            yield f"{life.name} has not reported the exception in '{unexpected[0][1]}' at {unexpected[0][0]:.0f} s"
+
+
+INVARIANTS: tuple[Callable[[History], Iterator[str]], ...] = (
+    reported_models_are_equal,
+    exports_match_their_donor,
+    trained_models_are_kept,
+    checkpoints_are_used,
+    every_peer_finishes,
+    remaining_peers_agree,
+    silence_raises_an_alarm,
+    nothing_is_left_behind,
+    exceptions_are_expected,
+    exceptions_are_seen,
+)
+
+
+def _divergence(history: History, one: Life, other: Life) -> float:
+    if one.model is None or other.model is None:
+        return math.inf
+    return history.plan.task.divergence(one.model, other.model)
+
+
+def _are_equal(history: History, one: Life, other: Life) -> bool:
+    return _divergence(history, one, other) <= MAX_DIVERGENCE
+
+
+def _is_clearly_worse(progress: float, reference: float) -> bool:
+    """Return whether most of the training is lost. Averaging with a peer that is behind loses up to half of it."""
+    return progress < reference / 2 - 0.1
+
+
+def _remembers(history: History, life: Life, other: Life) -> bool:
+    """Return whether a peer has exchanged with another, in this life or before a checkpoint of an earlier one."""
+    for each in history.lives:
+        if each.peer == life.peer and each.started_s <= life.started_s:
+            saved_s = max((time_s for time_s, _ in each.logged("checkpoint")), default=0.0)
+            if any(each is life or time_s < saved_s for time_s, _ in each.logged("exchange", partner=other.peer_id)):
+                return True
+    return False
+
+
+def _has_said_goodbye(history: History, life: Life, others: list[Life]) -> bool:
+    """Return whether a peer was stopped while all the others could see it."""
+    since_s = life.ended_s - 1.0
+    return life.ending == "stopped" and all(history.contact_s(life, each, since_s, life.ended_s) for each in others)
+
+
+def _rollback_s(history: History) -> float:
+    """Return the time of the first rollback."""
+    return min((time_s for time_s, amendment in history.amendments if amendment.rollback), default=math.inf)
+
+
+def _may_be_rolled_back(history: History, life: Life, time_s: float) -> bool:
+    """Return whether the model that a peer held at some time may predate the last rollback."""
+    if not history.amendments or (rollback := history.amendments[-1][1].rollback) is None:
+        return False
+    ordered_s = min(at_s for at_s, amendment in history.amendments if amendment.rollback == rollback)
+    return not any(ordered_s <= at_s < time_s for at_s, _ in life.logged("state-decision", replaced=True))
+
+
+def _is_injected(error: BaseException | None) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_injected, error.exceptions))
+    return error is not None and (isinstance(error, InjectedError) or _is_injected(error.__cause__))
+
+
+def _describe(error: BaseException) -> str:
+    frames = traceback.extract_tb(error.__traceback__)[-4:]
+    return f"{error!r} in {' > '.join(f'{frame.name}:{frame.lineno}' for frame in frames)}"

@@ -1,0 +1,105 @@
+"""Carries out a plan on the virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from peer.simulation.virtual_runtime import VirtualLoop, run_virtual
+from tests.histories.faults import Fault
+from tests.histories.generate import Plan
+from tests.histories.history import History
+from tests.histories.world import Machine, World, system_hooks
+
+ENDING_S = 900.0
+"""Time that the peers have to finish once the faults are over, in addition to the time for training."""
+
+GOSSIP_S = 65.0
+"""Time in which an amendment reaches every peer that is online."""
+
+EXIT_S = 120.0
+"""Time that a peer has to exit once it has been asked to."""
+
+_MEMORY_DISK = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+
+
+def run_history(plan: Plan) -> History:
+    """Carry out a plan, and return what has been observed. The result depends only on the plan."""
+    history = History(plan)
+    with tempfile.TemporaryDirectory(prefix="history-", dir=_MEMORY_DISK) as folder, system_hooks(), _own_garbage():
+        try:
+            run_virtual(_run(history, Path(folder)), plan.seed)
+        except Exception as error:  # noqa: BLE001  an invariant reports it together with the seed
+            if error not in history.errors:
+                history.errors.append(error)
+    return history
+
+
+async def _run(history: History, folder: Path) -> None:
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    history.errors = loop.errors
+    plan = history.plan
+    world = World(history, folder)
+    last_s = max([0.0, *(each.start_s for each in plan.peers), *(each.at_s for each in plan.faults)])
+    with suppress(TimeoutError):
+        async with asyncio.timeout(last_s + ENDING_S), asyncio.TaskGroup() as tasks:
+            for machine in world.machines:
+                loop.call_at(machine.plan.start_s, machine.start)
+            for fault in plan.faults:
+                tasks.create_task(_inject(world, fault))
+            await asyncio.sleep(last_s + 0.01)
+    rounds = max([plan.run.rounds, *(each.last_round(plan.run.rounds) for _, each in history.amendments)])
+    with suppress(TimeoutError):
+        async with asyncio.timeout(2 * rounds * plan.round_s + ENDING_S):
+            await _wait_until_finished(world)
+            if history.amendments and any(machine.process for machine in world.machines):
+                await asyncio.sleep(GOSSIP_S)
+                await _wait_until_finished(world)
+    history.unfinished = [each.lives[-1].name for each in world.machines if not _has_finished(each)]
+    for machine in world.machines:
+        if machine.process is not None:
+            machine.process.stop()
+    await asyncio.wait([process.script for process in world.processes], timeout=EXIT_S)
+    await asyncio.sleep(1.0)
+    history.leftovers += [f"thread {thread.name}" for thread in loop.threads]
+    history.leftovers += [f"task {task.get_coro()}" for task in asyncio.all_tasks() - {asyncio.current_task()}]
+
+
+async def _inject(world: World, fault: Fault) -> None:
+    history = world.history
+    name = world.plan.peers[fault.peer].name
+    await asyncio.sleep(fault.at_s)
+    history.note(name, "fault", f"begins: {fault}")
+    history.faults[fault] = float("inf")
+    await fault.inject(world)
+    history.faults[fault] = history.now_s
+    if 0 < fault.duration_s < float("inf"):
+        history.note(name, "fault", f"ends: {type(fault).__name__}")
+
+
+async def _wait_until_finished(world: World) -> None:
+    while not all(map(_has_finished, world.machines)):
+        world.changed.clear()
+        await world.changed.wait()
+
+
+def _has_finished(machine: Machine) -> bool:
+    process = machine.process
+    return process is None or (machine.plan.serve and process.life.phase_at(process.monotonic()) == "serving")
+
+
+@contextmanager
+def _own_garbage() -> Iterator[None]:
+    """Collect the garbage of a block, and no older objects. asyncio reports a task's unseen exception only then."""
+    gc.freeze()
+    try:
+        yield
+        gc.collect()
+    finally:
+        gc.unfreeze()

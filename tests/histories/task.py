@@ -1,0 +1,99 @@
+"""A quadratic objective with noisy gradients. Its optimum is known, so any model can be judged from outside."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+
+import torch
+from torch import Tensor, nn
+
+Model = Mapping[str, Tensor]
+
+SIZE = 64
+"""Number of elements in each tensor. Each tensor is a slice of its own."""
+
+LR = 0.05
+MIN_LOSS = 0.2
+
+
+@dataclass(frozen=True)
+class Task:
+    """What the peers train. A peer is identified by its index.
+
+    Attributes:
+        seed: Determines the initial weights and the optimum.
+        peers: Number of peers.
+        tensors: Number of trainable tensors.
+        moving: Number of trainable tensors whose gradient is not zero.
+        norm: Size of an initial weight. Training moves a weight by about 1, so a large value models fine-tuning.
+        noise: Size of the gradient noise.
+        heterogeneity: Distance of each peer's own optimum from the common one.
+        same_init: Whether all peers start from the same tensors.
+        has_frozen: Whether the model also has a frozen parameter.
+    """
+
+    seed: int
+    peers: int
+    tensors: int
+    moving: int
+    norm: float
+    noise: float
+    heterogeneity: float
+    same_init: bool
+    has_frozen: bool
+
+    def build_model(self, peer: int) -> nn.ParameterDict:
+        """Return a peer's untrained model."""
+        tensors = self._initial(peer).items()
+        return nn.ParameterDict({name: nn.Parameter(each.clone(), name != "frozen") for name, each in tensors})
+
+    def backward(self, model: nn.ParameterDict, peer: int, generator: torch.Generator) -> float:
+        """Set the gradients of one batch, and return its loss."""
+        errors = self._errors(dict(model.items()), self._optimum(peer))
+        gradients = errors + self.noise * torch.randn(errors.shape, generator=generator)
+        for index in range(self.tensors):
+            model[f"w{index}"].grad = gradients[index] if index < self.moving else torch.zeros(SIZE)
+        return MIN_LOSS + float(errors.square().mean())
+
+    def eval_fn(self, model: nn.ParameterDict, peer: int | None) -> Callable[[], float]:
+        """Return the validation loss on a peer's own data, or on the data of all peers if `peer` is None."""
+        return lambda: MIN_LOSS + float(self._errors(dict(model.items()), self._optimum(peer)).square().mean())
+
+    def progress(self, model: Model) -> float:
+        """Return the fraction of the way to the optimum that a model has covered: about 0 at first, and at most 1."""
+        return 1 - float(self._errors(model, self._optimum(None)).square().mean().sqrt())
+
+    def divergence(self, one: Model, other: Model) -> float:
+        """Return the distance between two models, including frozen tensors, relative to the distance trained."""
+        trained = max(min(_distance(each, self._initial(peer)) for peer in range(self.peers)) for each in (one, other))
+        return _distance(one, other) / max(trained, 1e-3)
+
+    def _errors(self, model: Model, optimum: Tensor) -> Tensor:
+        return torch.stack([model[f"w{index}"].detach() for index in range(self.moving)]) - optimum
+
+    def _optimum(self, peer: int | None) -> Tensor:
+        rows = self.norm * _normal(self.seed, 0) + _normal(self.seed, 1)
+        if peer is not None:
+            rows += self.heterogeneity * _normal(self.seed, 100 + peer)
+        return rows[: self.moving]
+
+    def _initial(self, peer: int) -> dict[str, Tensor]:
+        rows = self.norm * _normal(self.seed, 0)
+        if not self.same_init:
+            rows += 0.3 * _normal(self.seed, 200 + peer)
+        frozen = {"frozen": rows[-1]} if self.has_frozen else {}
+        return {f"w{index}": rows[index] for index in range(self.tensors)} | frozen
+
+
+@lru_cache(maxsize=64)
+def _normal(seed: int, stream: int) -> Tensor:
+    """Return 8 random rows, each with a root mean square of 1."""
+    rows = torch.randn(8, SIZE, generator=torch.Generator().manual_seed(1000 * seed + stream))
+    return rows / rows.square().mean(1, keepdim=True).sqrt()
+
+
+def _distance(one: Model, other: Model) -> float:
+    return math.hypot(*(float(torch.dist(one[name], other[name])) for name in one))

@@ -1,0 +1,363 @@
+"""The machines of a history, and the training script that runs on them. Only the library's public API is driven."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import math
+import os
+import shutil
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import torch
+
+import peer
+from peer.core.state import state_of
+from peer.errors import ProtocolError, Unreachable
+from peer.identity import Identity
+from peer.monitoring.events import EventRecord
+from peer.net.base import Member, Serve, Stream
+from peer.simulation.memory_network import Connection, MemoryHub, MemoryNetwork
+from peer.simulation.virtual_runtime import VirtualProcess
+from peer.statesync.blocks import BlockLayout
+from peer.statesync.download import Download
+from peer.statesync.state_file import StateFile
+from peer.storage import checkpoint
+from peer.storage.home import Home
+from peer.system import runtime
+from tests.histories.history import ExportResult, History, Life
+from tests.histories.task import LR, Model
+
+SLOW_CONNECTION = Connection(up_bits_per_s=4e3, down_bits_per_s=2e4, latency_s=0.5)
+
+
+class InjectedError(RuntimeError):
+    """An exception that a fault has caused."""
+
+
+class World:
+    """The machines and the network between them. It must be created on the virtual clock."""
+
+    def __init__(self, history: History, folder: Path) -> None:
+        self.history = history
+        self.plan = plan = history.plan
+        self.folder = folder
+        self.hub = MemoryHub()
+        self.processes: list[Process] = []
+        self.changed = asyncio.Event()
+        self._partitions: list[Sequence[int]] = []
+        self.machines = [Machine(self, index) for index in range(len(plan.peers))]
+        self.run = peer.create_run(plan.run, self.machines[0].home.path) if plan.has_organizer else plan.run
+
+    async def partition(self, group: Sequence[int], duration_s: float) -> None:
+        """Cut a group of machines off from the others for some time."""
+        self._partitions.append(group)
+        self._apply_partitions()
+        await asyncio.sleep(duration_s)
+        self._partitions.remove(group)
+        self._apply_partitions()
+
+    async def export(self, machine: Machine) -> None:
+        """Download the exact model of a machine's peer, if it can be found."""
+        donor = machine.process
+        network = MemoryNetwork(self.hub, "exporter")
+        members = [each for each in await network.members(self.run.run_id) if each.peer_id == machine.peer_id]
+        if donor is None or not members or not members[0].addresses:
+            return
+        began_s = self.history.now_s
+        held = donor.copy_model()
+        layout = BlockLayout.of(state_of(donor.model, self.plan.share_frozen), is_exact=True)
+        file = StateFile(self.folder / f"export-{len(self.history.timeline)}", layout)
+        download = Download(network, self.run, file, lambda *_: None)
+        await network.start(lambda _: asyncio.sleep(0))
+        try:
+            await download.fetch_from(members[0])
+            downloaded = {name: each.clone() for name, each in download.state(members[0]).model_tensors.items()}
+        except (ProtocolError, Unreachable) as error:
+            self.history.note("exporter", "message", f"failed: {error}")
+            return
+        finally:
+            await network.close()
+        self.history.exports.append(ExportResult(donor.life, began_s, self.history.now_s, held, {**held, **downloaded}))
+
+    def record_groups(self) -> None:
+        """Record who can reach whom. Call this method after anything has changed."""
+        groups: dict[tuple[bool, ...], set[Life]] = defaultdict(set)
+        for machine in self.machines:
+            if machine.process is not None and not (machine.conditions["paused"] or machine.conditions["asleep"]):
+                groups[tuple(machine.index in group for group in self._partitions)].add(machine.process.life)
+        self.history.groups.append((self.history.now_s, list(groups.values())))
+        self.changed.set()
+
+    def _apply_partitions(self) -> None:
+        self.hub.partition(*([self.machines[index].peer_id for index in group] for group in self._partitions))
+        self.record_groups()
+
+
+class Machine:
+    """A peer's home folder, and the process that is using it.
+
+    Attributes:
+        conditions: For each condition, such as "paused", the number of faults that are causing it.
+        process: The running process, if any.
+    """
+
+    def __init__(self, world: World, index: int) -> None:
+        self.world = world
+        self.index = index
+        self.plan = world.plan.peers[index]
+        self.home = Home(world.folder / self.plan.name)
+        self.peer_id = Identity.load(self.home.path).peer_id
+        self.conditions = Counter[str]()
+        self.process: Process | None = None
+        self.lives: list[Life] = []
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the last process has ended with an exception."""
+        return bool(self.lives) and self.lives[-1].ending == "failed"
+
+    def start(self) -> None:
+        """Start the script, unless it is running."""
+        if self.process is None:
+            name = f"{self.plan.name}{len(self.lives) + 1 if self.lives else ''}"
+            self.lives.append(Life(name, self.index, self.peer_id, self.world.history.now_s))
+            self.process = Process(self, self.lives[-1])
+            self._apply_conditions()
+
+    async def stop(self) -> None:
+        """Ask the script to stop, and wait until it has exited."""
+        if (process := self.process) is not None:
+            process.life.ending = "stopped"
+            process.stop()
+            await asyncio.wait([process.script])
+
+    def crash(self) -> None:
+        """Kill the script. Its process shuts down unobserved, without a network and in a folder that is abandoned."""
+        if (process := self.process) is not None:
+            self.world.hub.kill(self.peer_id)
+            self.home = Home(shutil.copytree(self.home.path, self.world.folder / f"after-{process.life.name}"))
+            process.life.ending = "crashed"
+            process.end_life()
+            process.resume()
+            process.stop()
+
+    async def suffer(self, condition: str, duration_s: float) -> None:
+        """Be in a condition for some time. If the duration is infinite, return at once."""
+        self.conditions[condition] += 1
+        self._apply_conditions()
+        if duration_s < math.inf:
+            await asyncio.sleep(duration_s)
+            self.conditions[condition] -= 1
+            self._apply_conditions()
+
+    def _apply_conditions(self) -> None:
+        if self.conditions["paused"]:
+            self.home.pause()
+            os.utime(self.home.pause_file, (runtime.time(), runtime.time()))
+        else:
+            self.home.resume()
+        if (process := self.process) is not None:
+            process.network.connection = SLOW_CONNECTION if self.conditions["slow"] else self.plan.connection
+            if self.conditions["asleep"]:
+                process.suspend()
+            else:
+                process.resume()
+        self.world.record_groups()
+
+
+class Process(VirtualProcess):
+    """Runs the training script once, and records what it observes in a `Life`."""
+
+    def __init__(self, machine: Machine, life: Life) -> None:
+        super().__init__(life.name)
+        world = machine.world
+        self.machine = machine
+        self.life = life
+        self.history = world.history
+        self.max_job_s = machine.plan.max_job_s
+        self.model = world.plan.task.build_model(machine.index)
+        self.network = _FaultyNetwork(self)
+        self.swarm = peer.Swarm(
+            world.run,
+            machine.home.path,
+            organize=False,
+            network=self.network,
+            on_event=self._log,
+            serve=machine.plan.serve,
+        )
+        life.resumable = self._read_checkpoint()
+        world.processes.append(self)
+        self.history.lives.append(life)
+        self.history.note(life.name, "process", f"starts as {machine.peer_id[:8]}")
+        self.script = self.start_thread(self._run_script)
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether this process has neither exited nor been killed."""
+        return self.machine.process is self
+
+    def has(self, condition: str) -> bool:
+        """Return whether this process suffers from a condition of its machine."""
+        return self.is_alive and self.machine.conditions[condition] > 0
+
+    def raise_if_faulty(self, site: str, message: str = "injected") -> None:
+        """Raise an `InjectedError` if there is a fault at the given site."""
+        if self.has(site):
+            self.life.injected.append((self.history.now_s, site))
+            raise InjectedError(f"{message} ({site})")
+
+    def stop(self) -> None:
+        """Call `Swarm.stop` in this process."""
+        self.loop.call_soon(self.swarm.stop, context=self.context.copy())
+
+    def copy_model(self) -> Model:
+        """Return a copy of the model's present tensors."""
+        return {name: each.detach().clone() for name, each in self.model.items()}
+
+    def end_life(self) -> None:
+        """Record the end of this process, and free its machine."""
+        life = self.life
+        life.ended_s = self.history.now_s
+        life.saved = self._read_checkpoint()
+        self.history.note(life.name, "process", f"{life.ending}: {life.error or f'one model: {life.is_one_model}'}")
+        self.machine.process = None
+        self.machine.world.record_groups()
+
+    def _run_script(self) -> None:
+        error = None
+        try:
+            with self.swarm:
+                self._train()
+        except Exception as raised:  # noqa: BLE001  an invariant decides whether it was expected
+            error = raised
+        if not self.is_alive:
+            return
+        if error is None:
+            self.life.is_one_model = self.swarm.is_one_model
+            self.life.model = self.copy_model() if self.life.progress else None
+        else:
+            self.life.ending = "failed"
+            self.life.error = error
+        self.end_life()
+
+    def _train(self) -> None:
+        plan = self.history.plan
+        script = self.machine.plan
+        generator = torch.Generator().manual_seed(self.rng.getrandbits(63))
+        inner = torch.optim.SGD([each for each in self.model.values() if each.requires_grad], lr=LR)
+        opt = peer.Optimizer(self.swarm, self.model, inner, eval_fn=self._eval_fn(), share_frozen=plan.share_frozen)
+        for step in count():
+            if self.is_alive:
+                self.life.progress.append((self.history.now_s, plan.task.progress(dict(self.model.items()))))
+            if opt.finished or step == script.max_steps:
+                break
+            loss = plan.task.backward(self.model, self.machine.index, generator)
+            runtime.sleep(script.step_s)
+            while self.has("stalled"):
+                runtime.sleep(1.0)
+            self.raise_if_faulty("script")
+            opt.step(loss=loss)
+            opt.zero_grad()
+        opt.finish()
+
+    def _eval_fn(self) -> Any:
+        plan = self.history.plan
+        measure = plan.task.eval_fn(self.model, self.machine.index if plan.validation == "own" else None)
+
+        def eval_fn() -> float:
+            self.raise_if_faulty("eval")
+            return measure()
+
+        if plan.validation == "shared":
+            eval_fn.dataset = "shared"  # type: ignore[attr-defined]
+        return None if plan.validation == "none" else eval_fn
+
+    def _read_checkpoint(self) -> Model | None:
+        loaded = checkpoint.load(self.machine.home.path, self.machine.world.run.run_id, checkpoint.MODEL_PARTS)
+        if loaded is None:
+            return None
+        return {**self.copy_model(), **{name: each.clone() for name, each in loaded.state.model_tensors.items()}}
+
+    def _log(self, record: EventRecord) -> None:
+        if self.is_alive:
+            self.life.events.append((self.history.now_s, record))
+            self.history.note(self.life.name, "event", record)
+            if record["event"] == "activity":
+                self.machine.world.changed.set()
+
+
+class _FaultyNetwork(MemoryNetwork):
+    """The network of a process, whose calls can fail."""
+
+    def __init__(self, process: Process) -> None:
+        super().__init__(process.machine.world.hub, process.machine.peer_id)
+        self._process = process
+
+    async def start(self, serve: Serve) -> None:
+        if self._process.is_alive:
+            await super().start(serve)
+
+    async def publish(self, member: Member) -> bool:
+        self._process.raise_if_faulty("publish")
+        return await super().publish(member)
+
+    async def members(self, run_id: str, everyone: bool = False) -> list[Member]:
+        self._process.raise_if_faulty("members")
+        return await super().members(run_id, everyone)
+
+    async def dial(self, address: str, timeout_s: float) -> Stream:
+        self._process.raise_if_faulty("dial")
+        return await super().dial(address, timeout_s)
+
+
+class _TimelineHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        if isinstance(process := runtime.current(), Process) and process.is_alive:
+            process.history.note(process.life.name, "message", f"{record.levelname.lower()}: {record.getMessage()}")
+
+
+@contextmanager
+def system_hooks() -> Iterator[None]:
+    """Let the FFT and the disk fail in the processes that have such a fault, and send messages to the timeline."""
+    real_fft = torch.fft.fft
+    real_fsync = os.fsync
+    real_statvfs = os.statvfs
+
+    def is_disk_full() -> bool:
+        return isinstance(process := runtime.current(), Process) and process.has("disk-full")
+
+    def fft(*args: Any, **options: Any) -> Any:
+        if isinstance(process := runtime.current(), Process):
+            process.raise_if_faulty("fft")
+            process.raise_if_faulty("fft-memory", "cuFFT error: CUFFT_INTERNAL_ERROR")
+        return real_fft(*args, **options)
+
+    def fsync(file: int) -> None:
+        if is_disk_full():
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        real_fsync(file)
+
+    def statvfs(path: Path) -> os.statvfs_result:
+        found = real_statvfs(path)
+        return os.statvfs_result((*found[:3], 0, 0, *found[5:])) if is_disk_full() else found
+
+    logger = logging.getLogger("peer")
+    level = logger.level
+    logger.setLevel(logging.INFO)
+    try:
+        with (
+            patch.object(torch.fft, "fft", fft),
+            patch.multiple(os, fsync=fsync, statvfs=statvfs),
+            patch.multiple(logger, handlers=[_TimelineHandler()], propagate=False),
+        ):
+            yield
+    finally:
+        logger.setLevel(level)
