@@ -60,8 +60,8 @@ class Plan:
 def generate(seed: int) -> Plan:
     """Return the plan for a seed. Most plans are small, because a small history is cheap and easy to read."""
     rng = random.Random(seed)
-    (count,) = rng.choices(range(2, 9), weights=(30, 40, 18, 6, 3, 2, 1))
-    rounds = rng.choice((4, 5, 6, 8, 12))
+    (count,) = rng.choices(range(2, 9), weights=(36, 44, 13, 3, 2, 1, 1))
+    rounds = rng.choice((3, 4, 4, 6, 6, 10))
     round_s = rng.choice((5.0, 10.0, 10.0, 20.0))
     steps = rng.choice((3, 4, 6))
     is_timed = rng.random() < 0.7
@@ -84,7 +84,7 @@ def generate(seed: int) -> Plan:
     )
     has_organizer = rng.random() < 0.5
     kinds = [kind for kind in KINDS if has_organizer or not kind.needs_organizer]
-    chosen = rng.choices(kinds, [kind.weight for kind in kinds], k=rng.choice((0, 1, 1, 2, 2, 3, 4, 6)))
+    chosen = rng.choices(kinds, [kind.weight for kind in kinds], k=rng.choice((0, 1, 1, 2, 2, 2, 3, 3, 4, 6)))
     faults = [_draw_fault(rng, kind, count, rounds * round_s) for kind in chosen]
     return Plan(
         seed=seed,
@@ -100,7 +100,7 @@ def generate(seed: int) -> Plan:
 
 
 def _draw_task(rng: random.Random, seed: int, peers: int, non_iid: bool) -> Task:
-    tensors = rng.choice((1, 2, 2, 4))
+    tensors = rng.choice((1, 1, 2, 2, 4))
     return Task(
         seed=seed,
         peers=peers,

@@ -67,6 +67,16 @@ class Life:
         phases = [record["phase"] for at_s, record in self.logged("activity") if at_s <= time_s]
         return str(phases[-1]) if phases else "starting"
 
+    def phases_between(self, start_s: float, end_s: float) -> set[str]:
+        """Return the phases in which the peer was during a period."""
+        later = {record["phase"] for at_s, record in self.logged("activity") if start_s < at_s <= end_s}
+        return {self.phase_at(start_s), *later}
+
+    def has_alarm_at(self, time_s: float) -> bool:
+        """Return whether an alarm was on that explains why the peer does not exchange."""
+        states = {record["what"]: record["on"] for at_s, record in self.logged("alarm") if at_s <= time_s}
+        return bool(states.get("no-exchanges"))
+
     @property
     def trained_until_s(self) -> float:
         """When the peer last stopped training, or when it started if it has never trained."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import traceback
 from collections.abc import Callable, Iterator
-from itertools import combinations
+from itertools import combinations, permutations
 from typing import NamedTuple
 
 from peer.errors import ConfigError
@@ -19,8 +19,8 @@ MAX_DIVERGENCE = 0.06
 NOTICE_S = 20.0
 """Time in which two peers that can reach each other must have noticed each other."""
 
-SILENT_ROUNDS = 6
-"""Number of rounds without an exchange after which a peer must have raised an alarm."""
+SILENT_ROUNDS, SILENT_S = 6, 60.0
+"""A peer must raise an alarm after this many rounds and this many seconds without an exchange."""
 
 
 class Violation(NamedTuple):
@@ -59,7 +59,7 @@ def exports_match_their_donor(history: History) -> Iterator[str]:
     task = history.plan.task
     for export in history.exports:
         donor = export.donor
-        is_final = donor.phase_at(export.began_s) == donor.phase_at(export.ended_s) == "serving"
+        is_final = donor.phases_between(export.began_s, export.ended_s) == {"serving"}
         if is_final and task.divergence(export.held, export.downloaded) > 0:
             yield f"the export at {export.began_s:.0f} s differs from the final model of {donor.name}"
         is_worse = _is_clearly_worse(task.progress(export.downloaded), task.progress(export.held))
@@ -95,7 +95,7 @@ def checkpoints_are_used(history: History) -> Iterator[str]:
             saved = task.progress(life.resumable)
             if _is_clearly_worse(life.progress[0][1], saved):
                 yield f"{life.name} starts with a progress of {life.progress[0][1]:.2f}; its checkpoint had {saved:.2f}"
-        claims_saved = life.is_one_model or (life.logged("start") and life.logged("stop", saved=True))
+        claims_saved = life.logged("stop", saved=True)
         if life.model is None or not claims_saved or len(life.progress) == 1:
             continue
         if life.saved is None or task.divergence(life.model, life.saved) > MAX_DIVERGENCE:
@@ -134,20 +134,15 @@ def remaining_peers_agree(history: History) -> Iterator[str]:
 
 
 def silence_raises_an_alarm(history: History) -> Iterator[str]:
-    """A peer that trains for several rounds without an exchange, although it can reach a training peer, says why."""
-    for life in history.lives:
-        rounds = [time_s for time_s, _ in life.logged("round")]
-        exchanges = [time_s for time_s, _ in life.logged("exchange")]
-        for start_s, end_s in zip(rounds, rounds[SILENT_ROUNDS:], strict=False):
-            has_partner = any(
-                other is not life
-                and other.phase_at(start_s) == "training"
-                and other.trained_until_s >= end_s
-                and history.contact_s(life, other, start_s, end_s) >= end_s - start_s
-                for other in history.lives
-            )
-            has_alarm = any(time_s <= end_s for time_s, _ in life.logged("alarm", on=True))
-            if has_partner and not has_alarm and not any(start_s <= time_s <= end_s for time_s in exchanges):
+    """A peer that has not exchanged for several rounds, although it can reach a training peer, says why."""
+    limit_s = max(SILENT_S, SILENT_ROUNDS * history.plan.round_s)
+    for life, other in permutations(history.lives, 2):
+        breaks = [time_s for time_s, _ in (*life.logged("exchange"), *life.logged("alarm", what="no-exchanges"))]
+        for start_s in (*breaks, *(time_s for time_s, _ in life.logged("activity", phase="training"))):
+            end_s = start_s + limit_s
+            is_silent = not any(start_s < time_s <= end_s for time_s in breaks) and not life.has_alarm_at(start_s)
+            is_training = all(each.phases_between(start_s, end_s) == {"training"} for each in (life, other))
+            if is_silent and is_training and history.contact_s(life, other, start_s, end_s) >= limit_s - 0.01:
                 yield f"{life.name} has neither exchanged nor raised an alarm from {start_s:.0f} s to {end_s:.0f} s"
                 break
 

@@ -19,7 +19,7 @@ _FORMATS = {
     "amendment": "applies the amendment: {detail}",
     "pause": "pauses at round {round} ({reason})",
     "resume": "resumes at round {round}",
-    "stop": "leaves at round {round} ({reason}): {detail}",
+    "stop": "leaves ({reason}, {verdict}): {detail}",
 }
 
 _VERBOSE_FORMATS = {
