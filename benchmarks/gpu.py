@@ -58,7 +58,7 @@ from peer.storage.home import Home
 from peer.system import gpu_usage
 from peer.units import rate, size
 from tests.support.local_training import LocalPeer
-from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.memory_swarm import MemorySwarm, real_time_run
 
 T = TypeVar("T")
 COLUMNS = {"check": ("check", ""), "result": ("result", ""), "s": ("seconds", ".0f"), "details": ("details", "")}
@@ -184,7 +184,7 @@ def check_life(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
     process.
     """
     device = torch.device(settings["device"])
-    run = tiny_run(rounds=10**6)
+    run = real_time_run(rounds=10**6)
     if device.type != "cpu":
         run = replace(Manifest.preset(NANO), rounds=run.rounds, inner_steps=run.inner_steps, exchange=run.exchange)
     home = asyncio.run(live(MemorySwarm(folder, run), settings))
@@ -235,6 +235,7 @@ def beside_training(
         checking = pool.submit(check, peer.replica)
         while not checking.done():
             peer.train()
+    peer.close()
     peer.trainer.close()
     return checking.result()
 
@@ -348,7 +349,7 @@ def check_yielding(device: str, folder: Path) -> dict[str, Any]:
     # Detached via a shell, since a child of this process would count as part of the daemon.
     started = [sys.executable, "-c", computing]
     shell = subprocess.run(["sh", "-c", '"$@" >&2 & echo $!', "sh", *started], stdout=subprocess.PIPE, check=True)
-    other, swarm = int(shell.stdout), MemorySwarm(folder, tiny_run(rounds=10**6))
+    other, swarm = int(shell.stdout), MemorySwarm(folder, real_time_run(rounds=10**6))
 
     async def wait_for_pause() -> None:
         swarm.join("tested", device=device, compile=False)
@@ -374,16 +375,19 @@ def measure_training(model: str, backend: Backend, folder: Path) -> dict[str, An
     trainer, _ = set_up_training(Config(home=folder, device=str(device)), run, Home(folder), TaskInfo())
     peer = LocalPeer(replace(run, inner_steps=10**6, round_seconds=None), trainer)
     ours = run.tokens_per_step / seconds_per_call(peer.train, device)
-    peer.end_round()
+    peer.replica.end_round()
+    tensors = tensors_of(replace(peer.state, inner=peer.replica.inner_state))
+    offloaded_bytes = sum(each.nbytes for each in tensors if each.device.type != device.type)
     found: dict[str, Any] = {
         "tokens_per_s": ours,
         "mfu": ours * flops_per_token(run) / matrix_flops(backend),
         "peak_bytes": torch.cuda.max_memory_allocated(device) if on_cuda else None,
-        "main_memory_bytes": sum(each.nbytes for each in tensors_of(peer.capture()) if each.device.type != device.type),
+        "main_memory_bytes": offloaded_bytes,
     }
+    peer.close()
     trainer.close()
     micro_batch = trainer.gradients.micro_batch
-    del trainer, peer
+    del trainer, peer, tensors
     gc.collect()
     details = f"{ours:,.0f} tokens/s, MFU {found['mfu']:.0%}"
     try:

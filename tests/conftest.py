@@ -1,4 +1,4 @@
-"""Global test configuration: one torch thread per process, and the number of Hypothesis examples.
+"""Global test configuration: one torch thread per process, the number of Hypothesis examples, and the virtual clock.
 
 Tests run in parallel on few cores, where extra threads only add contention. Hypothesis deadlines are disabled because
 any example may take a second on a busy machine.
@@ -6,6 +6,8 @@ any example may take a second on a busy machine.
 
 from __future__ import annotations
 
+import functools
+import inspect
 import logging
 import os
 import signal
@@ -17,7 +19,9 @@ import pytest
 import torch
 from hypothesis import settings
 
+from peer.simulation.virtual_runtime import run_virtual
 from tests.support.fake_huggingface_hub import fake_hub as fake_hub
+from tests.support.local_training import close_local_peers
 from tests.support.process_swarm import Processes, ProcessSwarm
 from tests.support.small_disk import small_disk as small_disk
 
@@ -27,6 +31,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 if "TWIN_LOG" not in os.environ:  # otherwise they inherit the second device
     os.environ["PYTHONPATH"] = str(Path(__file__).parent / "support" / "same_priority")
 os.environ["HF_HUB_OFFLINE"] = "1"
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise each of them compiles peerloom again
 for number in (signal.SIGHUP, signal.SIGINT):  # ignored under nohup and in background jobs
     if signal.getsignal(number) == signal.SIG_IGN:
         # Unlike SIG_IGN, subprocesses do not inherit a handler.
@@ -46,19 +51,42 @@ def fresh_logger() -> Iterator[None]:
     logger.handlers, logger.propagate = [], True
 
 
+@pytest.fixture(autouse=True)
+def local_peers() -> Iterator[None]:
+    """Close the `LocalPeer` objects that a test has created."""
+    yield
+    close_local_peers()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, name: str, obj: object) -> None:
+    """Run the `async def` tests that are marked `virtual` under `run_virtual`, instead of pytest-asyncio.
+
+    Fixtures run outside of the virtual runtime, so the test itself creates everything that reads a clock or has a lock.
+    """
+    if not inspect.iscoroutinefunction(obj) or not collector.istestfunction(obj, name):
+        return
+    marks = [*collector.iter_markers(), *getattr(obj, "pytestmark", ())]
+    if any(mark.name == "virtual" for mark in marks):
+        setattr(collector.obj, name, functools.wraps(obj)(lambda *args, **kwargs: run_virtual(obj(*args, **kwargs))))
+
+
 LONGEST = (
-    "running_swarm",
     "compose/test_swarm",
-    "web/test_page",
-    "peer_swarm",
-    "nat_traversal",
-    "process_faults",
-    "benchmarks",
+    "wan/test_throughput",
+    "test_peer_swarm",
+    "test_tutorial",
+    "test_examples",
+    "test_storm",
 )
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the slowest files first, so that all workers finish at about the same time."""
+    """Add the implied markers, and run the slowest files first, so that all workers finish at about the same time."""
+    for item in items:
+        for marker, implied in [("serial", "realtime"), ("realtime", "slow")]:
+            if item.get_closest_marker(marker):
+                item.add_marker(implied)
     items.sort(key=lambda item: not any(name in str(item.path) for name in LONGEST))
 
 

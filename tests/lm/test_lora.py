@@ -103,7 +103,7 @@ def test_single_peer_matches_a_plain_peft_loop(
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
-        assert peer.train().rounds[-1].loss == pytest.approx(loss.item(), rel=tolerance)
+        assert peer.train().rounds[-1]["loss"] == pytest.approx(loss.item(), rel=tolerance)
 
 
 @pytest.mark.parametrize("in_4bit", [False, True], ids=["lora", "qlora"])
@@ -113,7 +113,7 @@ def test_exported_adapters_and_merged_models_have_the_trained_logits(kind: str, 
     peer = local_peer(run).train(3)
     home.create()
     run.store(home)
-    checkpoint.save(home.path, peer.capture(), run.run_id)
+    checkpoint.save(home.path, peer.leave(), run.run_id)
     invoke("export adapter --home home")
     invoke("export merged --merge --home home")
     models: list[Any] = [peft.PeftModel.from_pretrained(load_base(in_4bit), "adapter").train()]
@@ -162,6 +162,7 @@ def test_a_changed_base_and_unsafe_file_names_are_refused() -> None:
             Manifest.parse(run.to_toml().replace("model.safetensors", name))
 
 
+@pytest.mark.virtual
 async def test_peers_share_only_adapters_and_a_download_of_the_base_resumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +210,7 @@ def test_edited_token_budget_overrides_the_epochs() -> None:
 
 
 @pytest.mark.parametrize(("planned", "override"), [(3, None), (9, 1)])
+@pytest.mark.virtual
 async def test_training_waits_for_all_peers_unless_overridden(planned: int, override: int | None) -> None:
     swarm = MemorySwarm(Path.cwd(), tiny_run(rounds=10**6, peers=planned))
     swarm.join("ann")
@@ -235,7 +237,7 @@ def test_a_home_for_smollm2_stays_under_300_mb_for_a_month_even_while_saving() -
     assert len(kept) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 @pytest.mark.parametrize("options", ["", "--lora 4", "--lora 4 --load-in-4bit"])
 def test_command_printed_by_run_new_starts_the_run(options: str) -> None:
     lora_run(tiny())
@@ -246,7 +248,7 @@ def test_command_printed_by_run_new_starts_the_run(options: str) -> None:
     assert json.loads(invoke("eval home --json"))["round"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_joiner_of_a_closed_run_gets_the_base_once_invited(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -270,7 +272,7 @@ def test_a_joiner_of_a_closed_run_gets_the_base_once_invited(
     assert json.loads(invoke("eval out --home ben --json"))["run_id"] == run.run_id
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_real_model_from_the_hub_learns_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")

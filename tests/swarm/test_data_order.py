@@ -27,9 +27,9 @@ from peer.lm.models import tokenizer
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from tests.support.memory_swarm import DEADLINE_S, tiny_run
+from tests.support.memory_swarm import DEADLINE_S, real_time_run
 
-RUN = tiny_run(rounds=100_000)
+RUN = real_time_run(rounds=100_000)
 RUN = replace(RUN, shards=1)
 RESTARTS = 6
 
@@ -67,7 +67,7 @@ def write_sources(folder: Path) -> tuple[str, ...]:
     return f"{folder}/a.txt", f"{folder}/b.jsonl@2", f"{folder}/c.bin@0.5"
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_no_window_is_lost_and_only_those_since_the_last_checkpoint_are_repeated(
     tmp_path: Path,
 ) -> None:

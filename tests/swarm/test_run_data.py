@@ -27,10 +27,10 @@ from peer.lm.models import causal_lm
 from peer.membership.organizer import organizer_key
 from peer.storage.home import Home
 from tests.support.join_command import start
-from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
+from tests.support.memory_swarm import CORPUS, MemorySwarm, real_time_run
 from tests.support.process_swarm import Processes, run_peer
 
-RUN = tiny_run(rounds=100_000).with_corpus(["moby-dick"])
+RUN = real_time_run(rounds=100_000).with_corpus(["moby-dick"])
 CODE = "x = x + 1\n" * 2000
 LOCAL = ("--device", "cpu", "--no-lan")
 
@@ -54,6 +54,7 @@ def printed_options(message: object) -> str:
     return str(message).rpartition("peer join ")[2]
 
 
+@pytest.mark.virtual
 async def test_runs_on_different_data_stay_apart_and_a_restart_keeps_the_data(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, RUN)
     start("ann", "--run t.toml --data code.txt")
@@ -228,7 +229,7 @@ def start_process(processes: Processes, name: str, *arguments: str) -> str:
     return str(processes.events(name, "start")[-1]["link"])
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_processes_on_different_data_do_not_overwrite_each_other(processes: Processes) -> None:
     link = start_process(processes, "ann", "--run", "t.toml", "--data", "code.txt", *LOCAL)
     node = Config.of({"link": link}).bootstrap[0]
@@ -238,7 +239,7 @@ def test_processes_on_different_data_do_not_overwrite_each_other(processes: Proc
     assert (ben["how"], ben["round"]) == ("fresh-alone", 0)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_killed_process_and_a_volunteer_train_on_the_data_of_the_run(processes: Processes) -> None:
     Path("t.toml").write_text(replace(RUN, inner_steps=64, schedule=replace(RUN.schedule, warmup_rounds=0)).to_toml())
     start_process(processes, "ann", "--run", "t.toml", "--data", "code.txt", *LOCAL)
@@ -254,7 +255,7 @@ def test_a_killed_process_and_a_volunteer_train_on_the_data_of_the_run(processes
     assert json.loads(run_peer("eval", "out", "--home", "ben", "--json").stdout)["loss"] < 2
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_a_join_link_cannot_make_a_volunteer_read_a_path(processes: Processes) -> None:
     Path("t.toml").write_text(RUN.with_corpus(["code.txt"]).sign(Identity.generate()).to_toml())
     link = start_process(processes, "eve", "--run", "t.toml", *LOCAL)
