@@ -8,6 +8,7 @@
     history.py      what has been observed
     invariants.py   history → violations; add new invariants here
     timeline.py     history → text
+    mutations.py    bugs that the histories must find
 
 Replay one seed with ``python -m tests.histories 17``, or check many with ``python -m tests.histories --seeds 0:5000``.
 """

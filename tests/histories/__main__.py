@@ -7,12 +7,13 @@ import sys
 import time
 from collections import defaultdict
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 import torch
 
 from tests.histories.generate import generate
 from tests.histories.invariants import Violation, check
+from tests.histories.mutations import MUTATIONS
 from tests.histories.run import run_history
 from tests.histories.timeline import format_history
 
@@ -57,9 +58,14 @@ def main() -> None:
     which.add_argument("--seeds", metavar="START:STOP", type=lambda text: range(*map(int, text.split(":"))))
     parser.add_argument("--jobs", type=int, default=1, help="number of processes for --seeds")
     parser.add_argument("--verbose", action="store_true", help="also show every exchange and checkpoint")
+    mutations = {each.__name__: each for each in MUTATIONS}
+    parser.add_argument("--mutation", choices=mutations, help="a bug to put back")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    has_passed = check_seeds(options.seeds, options.jobs) if options.seeds else replay(options.seed, options.verbose)
+    with mutations.get(options.mutation, nullcontext)():
+        has_passed = (
+            check_seeds(options.seeds, options.jobs) if options.seeds else replay(options.seed, options.verbose)
+        )
     sys.exit(0 if has_passed else 1)
 
 

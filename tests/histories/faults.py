@@ -169,18 +169,18 @@ class Partition(Fault):
 
 @dataclass(frozen=True)
 class Export(Fault):
-    """Somebody downloads the exact model of a peer, as `peer export` does."""
+    """Somebody downloads the exact model of each peer, as `peer export` does."""
 
-    weight = 2.0
     is_harmless = True
 
     @classmethod
     def draw(cls, rng: random.Random, peers: int, at_s: float, duration_s: float) -> Self:
-        # Earlier than other faults, so that the donor's snapshot becomes outdated.
-        return cls(rng.randrange(peers), round(at_s * rng.choice((0.2, 1.0)), 2), 0.0)
+        # Earlier than other faults, so that the donors' snapshots become outdated.
+        return cls(0, round(at_s * rng.choice((0.1, 0.1, 1.0)), 2), 0.0)
 
     async def inject(self, world: World) -> None:
-        await world.export(world.machines[self.peer])
+        for machine in world.machines:
+            await world.export(machine)
 
 
 @dataclass(frozen=True)

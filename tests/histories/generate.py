@@ -9,7 +9,7 @@ from typing import Literal
 
 from peer.run import ExchangeConfig, Run
 from peer.simulation.memory_network import Connection
-from tests.histories.faults import KINDS, Fault
+from tests.histories.faults import KINDS, Export, Fault
 from tests.histories.task import Task
 
 NAMES = ("ann", "ben", "cat", "dan", "eve", "fay", "gus", "hal")
@@ -85,6 +85,7 @@ def generate(seed: int) -> Plan:
     has_organizer = rng.random() < 0.5
     kinds = [kind for kind in KINDS if has_organizer or not kind.needs_organizer]
     chosen = rng.choices(kinds, [kind.weight for kind in kinds], k=rng.choice((0, 1, 1, 2, 2, 2, 3, 3, 4, 6)))
+    chosen += [Export] if rng.random() < 0.4 else []
     faults = [_draw_fault(rng, kind, count, rounds * round_s) for kind in chosen]
     return Plan(
         seed=seed,
@@ -129,11 +130,20 @@ def _draw_peer(rng: random.Random, name: str, rounds: int, round_s: float, steps
 
 
 def _draw_fault(rng: random.Random, kind: type[Fault], peers: int, run_s: float) -> Fault:
-    duration_s = round(math.exp(rng.uniform(math.log(2.0), math.log(200.0))), 2)
-    is_permanent = rng.random() < kind.permanent_share
-    return kind.draw(rng, peers, _draw_moment(rng, run_s), math.inf if is_permanent else duration_s)
+    at_s = _draw_moment(rng, run_s)
+    duration_s = math.exp(rng.uniform(math.log(2.0), math.log(200.0)))
+    if rng.random() < kind.permanent_share:
+        duration_s = math.inf
+    elif rng.random() < 0.4 and at_s < run_s:
+        duration_s = _draw_end(rng, run_s) + 2.0 - at_s
+    return kind.draw(rng, peers, at_s, round(duration_s, 2))
 
 
 def _draw_moment(rng: random.Random, run_s: float) -> float:
-    """Return any moment of the run, or one around its end, where most decisions are made."""
-    return round(rng.uniform(0.0, run_s) if rng.random() < 0.6 else run_s + rng.uniform(-10.0, 25.0), 2)
+    """Return any moment of the run, or one around its end."""
+    return round(rng.uniform(0.0, run_s) if rng.random() < 0.6 else _draw_end(rng, run_s), 2)
+
+
+def _draw_end(rng: random.Random, run_s: float) -> float:
+    """Return a moment at which the peers are likely to be finishing, which is when most decisions are made."""
+    return run_s + rng.triangular(-1.0, 20.0, 3.0)

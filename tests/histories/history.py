@@ -33,6 +33,7 @@ class Life:
         name: The peer's name, followed by the number of the life if it has been restarted.
         events: The event log, with the time of each record.
         progress: `Task.progress` of the model when the optimizer was created and after each step, with the time.
+        adopted: The time, the source and the `Task.progress` of each state that has replaced the peer's own.
         resumable: The model in the checkpoint that was on disk at the start.
         model: The model after the script's `with` block.
         saved: The model in the checkpoint that was on disk at the end.
@@ -49,6 +50,7 @@ class Life:
     ended_s: float = math.inf
     events: list[tuple[float, EventRecord]] = field(default_factory=list)
     progress: list[tuple[float, float]] = field(default_factory=list)
+    adopted: list[tuple[float, str, float]] = field(default_factory=list)
     resumable: Model | None = None
     model: Model | None = None
     saved: Model | None = None

@@ -48,10 +48,8 @@ def reported_models_are_equal(history: History) -> Iterator[str]:
         detail = f"{one.name} and {other.name} report one model, but are {_divergence(history, one, other):.0%} apart"
         if history.contact_s(one, other, first.trained_until_s - NOTICE_S, first.ended_s) >= NOTICE_S:
             yield f"{detail}; they could reach each other at the end"
-        elif _remembers(history, one, other) and _remembers(history, other, one):
-            holders = [{each.peer for each in reporters if _are_equal(history, each, life)} for life in (one, other)]
-            if min(map(len, holders)) == 1:
-                yield f"{detail}; they have trained together, and one of them is alone"
+        elif _has_lost_contact(history, one, other) or _has_lost_contact(history, other, one):
+            yield f"{detail}; they have trained together, and one of them is alone"
 
 
 def exports_match_their_donor(history: History) -> Iterator[str]:
@@ -85,6 +83,18 @@ def trained_models_are_kept(history: History) -> Iterator[str]:
             ]
             if _is_clearly_worse(final, max(held, default=0.0)):
                 yield f"{life.name} ends with a progress of {final:.2f}, but {holder.name} had {max(held):.2f}"
+
+
+def joiners_get_recent_models(history: History) -> Iterator[str]:
+    """A peer that adopts the state of a donor gets a model that the donor has held during the download."""
+    for life, donor in permutations(history.lives, 2):
+        for time_s, source, progress in life.adopted:
+            downloads = [at_s - record["seconds"] for at_s, record in life.logged("state-sync") if at_s <= time_s]
+            if source != donor.peer_id or not donor.started_s < downloads[-1] < donor.ended_s:
+                continue
+            held = [each for at_s, each in donor.progress if at_s <= downloads[-1]]
+            if held and _is_clearly_worse(progress, held[-1]) and time_s < _rollback_s(history):
+                yield f"{life.name} has received a progress of {progress:.2f}, but {donor.name} had {held[-1]:.2f}"
 
 
 def checkpoints_are_used(history: History) -> Iterator[str]:
@@ -178,6 +188,7 @@ INVARIANTS: tuple[Callable[[History], Iterator[str]], ...] = (
     reported_models_are_equal,
     exports_match_their_donor,
     trained_models_are_kept,
+    joiners_get_recent_models,
     checkpoints_are_used,
     every_peer_finishes,
     remaining_peers_agree,
@@ -201,6 +212,16 @@ def _are_equal(history: History, one: Life, other: Life) -> bool:
 def _is_clearly_worse(progress: float, reference: float) -> bool:
     """Return whether most of the training is lost. Averaging with a peer that is behind loses up to half of it."""
     return progress < reference / 2 - 0.1
+
+
+def _has_lost_contact(history: History, life: Life, other: Life) -> bool:
+    """Return whether a peer is alone with its model, although its partner `other` had not left the run unfinished."""
+    is_alone = not any(each.peer != life.peer and _are_equal(history, each, life) for each in history.lives)
+    is_online = (
+        history.contact_s(other, other, life.trained_until_s - NOTICE_S, life.trained_until_s) >= NOTICE_S - 0.01
+    )
+    are_partners = _remembers(history, life, other) and _remembers(history, other, life)
+    return is_alone and are_partners and (is_online or other.ended_s <= life.ended_s)
 
 
 def _remembers(history: History, life: Life, other: Life) -> bool:

@@ -12,6 +12,7 @@ import pytest
 from tests.histories.faults import KINDS
 from tests.histories.generate import generate
 from tests.histories.invariants import check
+from tests.histories.mutations import MUTATIONS, Mutation
 from tests.histories.run import run_history
 from tests.histories.timeline import digest
 
@@ -23,6 +24,15 @@ SLOW_SEEDS = range(36, 400)
 def test_the_invariants_hold(seed: int) -> None:
     violations = check(run_history(generate(seed)))
     assert not violations, f"seed {seed} has failed; replay it with: python -m tests.histories {seed}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.__name__)
+def test_the_ordinary_seeds_find_a_bug_that_is_put_back(mutation: Mutation) -> None:
+    with mutation():
+        seed = next((seed for seed in (*FAST_SEEDS, *SLOW_SEEDS) if check(run_history(generate(seed)))), None)
+    assert seed is not None
+    assert not check(run_history(generate(seed))), f"seed {seed} also fails without the bug"
 
 
 def test_the_fast_seeds_cover_every_kind_of_fault() -> None:

@@ -53,6 +53,7 @@ class World:
         self.processes: list[Process] = []
         self.changed = asyncio.Event()
         self._partitions: list[Sequence[int]] = []
+        self._exports = count()
         self.machines = [Machine(self, index) for index in range(len(plan.peers))]
         self.run = peer.create_run(plan.run, self.machines[0].home.path) if plan.has_organizer else plan.run
 
@@ -67,14 +68,14 @@ class World:
     async def export(self, machine: Machine) -> None:
         """Download the exact model of a machine's peer, if it can be found."""
         donor = machine.process
-        network = MemoryNetwork(self.hub, "exporter")
+        network = MemoryNetwork(self.hub, f"exporter-{next(self._exports)}")
         members = [each for each in await network.members(self.run.run_id) if each.peer_id == machine.peer_id]
         if donor is None or not members or not members[0].addresses:
             return
         began_s = self.history.now_s
         held = donor.copy_model()
         layout = BlockLayout.of(state_of(donor.model, self.plan.share_frozen), is_exact=True)
-        file = StateFile(self.folder / f"export-{len(self.history.timeline)}", layout)
+        file = StateFile(self.folder / network.peer_id, layout)
         download = Download(network, self.run, file, lambda *_: None)
         await network.start(lambda _: asyncio.sleep(0))
         try:
@@ -256,7 +257,7 @@ class Process(VirtualProcess):
         opt = peer.Optimizer(self.swarm, self.model, inner, eval_fn=self._eval_fn(), share_frozen=plan.share_frozen)
         for step in count():
             if self.is_alive:
-                self.life.progress.append((self.history.now_s, plan.task.progress(dict(self.model.items()))))
+                self.life.progress.append((self.history.now_s, self._measure_progress()))
             if opt.finished or step == script.max_steps:
                 break
             loss = plan.task.backward(self.model, self.machine.index, generator)
@@ -292,6 +293,11 @@ class Process(VirtualProcess):
             self.history.note(self.life.name, "event", record)
             if record["event"] == "activity":
                 self.machine.world.changed.set()
+            elif record["event"] == "state-decision" and record["replaced"]:
+                self.life.adopted.append((self.history.now_s, record["source"], self._measure_progress()))
+
+    def _measure_progress(self) -> float:
+        return self.history.plan.task.progress(dict(self.model.items()))
 
 
 class _FaultyNetwork(MemoryNetwork):

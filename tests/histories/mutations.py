@@ -1,0 +1,82 @@
+"""Bugs that the library once had. Each context manager puts one back, to show that the histories find it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from unittest.mock import patch
+
+from peer.core.fingerprint import Projection
+from peer.core.state import Tensors
+from peer.monitoring.error_alarm import ErrorAlarm
+from peer.replica import replica
+from peer.replica.projection import project_weights
+from peer.statesync import server
+from peer.swarm.ending import Ending
+from peer.swarm.health import HealthMonitor
+from peer.swarm.node import Node
+from peer.swarm.verdict import Outcome, Verdict
+
+Mutation = Callable[[], AbstractContextManager[None]]
+
+
+@contextmanager
+def success_by_default() -> Iterator[None]:
+    """A peer that resumes after the others have finished skips the final averaging. No verdict counts as success."""
+    real_resume = Node._resume
+    real_verdict = vars(Ending)["verdict"].fget
+    skipped: list[Ending] = []
+
+    async def resume(node: Node) -> None:
+        parts = node._parts
+        await node._gate.wait()
+        await node.members.refresh()
+        if not parts.sync.has_missed_end:
+            return await real_resume(node)
+        status = parts.replica.status
+        await parts.replica.queue.run(lambda _: parts.replica.set_round(status.rounds, status.tokens))
+        await parts.replica.queue.run(lambda _: parts.replica.finalize())
+        skipped.append(parts.ending)
+
+    def verdict(ending: Ending) -> Verdict:
+        return Verdict(Outcome.ONE_MODEL, "") if ending in skipped else real_verdict(ending)
+
+    with patch.object(Node, "_resume", resume), patch.object(Ending, "verdict", property(verdict)):
+        yield
+
+
+@contextmanager
+def unseen_codec_error() -> Iterator[None]:
+    """An exception in the codec ends the averaging without an alarm."""
+    with (
+        patch.object(ErrorAlarm, "report", lambda *_: None),
+        patch.object(HealthMonitor, "_check_exchanges", lambda *_: None),
+    ):
+        yield
+
+
+@contextmanager
+def outdated_snapshot() -> Iterator[None]:
+    """A joiner that arrives during the final averaging gets the snapshot of an earlier export.
+
+    The snapshot of a tiny model is reused for several minutes here, as that of a model with 125M parameters is.
+    """
+    with (
+        patch.object(server.StateServer, "_has_ended", property(lambda self: self._replica.status.is_final)),
+        patch.object(server, "SNAPSHOT_BYTES_PER_S", 1),
+    ):
+        yield
+
+
+@contextmanager
+def verdict_from_one_slice() -> Iterator[None]:
+    """The verdict rests on a part of the model, which confirms different models if training has not changed it."""
+
+    def project_last(weights: Tensors) -> Projection:
+        return project_weights({max(weights): weights[max(weights)]})
+
+    with patch.object(replica, "project_weights", project_last):
+        yield
+
+
+MUTATIONS: tuple[Mutation, ...] = (success_by_default, unseen_codec_error, outdated_snapshot, verdict_from_one_slice)
