@@ -38,6 +38,7 @@ from peer.net.dht_keys import MAX_PER_KEY, SwarmSize, key_of, number_of_keys
 from peer.net.dht_time import DhtClock
 from peer.net.hivemind_node import STARTUP_TIMEOUT_S, HivemindNode
 from peer.system import files
+from peer.system.tasks import start_service
 from peer.wire.peer_pb2 import Record, SignedRecord
 
 ENVELOPE = 2
@@ -264,7 +265,7 @@ class Dht:
         self._key = Identity.load(self._home).dht_key()
         self._known = read_known(self._home / KNOWN_FILE)
         await self._start_node()
-        self._tasks = [asyncio.create_task(self._watch()), asyncio.create_task(self._sync_clock_forever())]
+        self._tasks = [start_service(self._watch()), start_service(self._sync_clock_forever())]
 
     def now(self) -> float:
         """Return the DHT's Unix time, which is used for record expiry."""

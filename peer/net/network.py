@@ -37,6 +37,7 @@ from peer.net.nat_traversal import NatTraversal
 from peer.net.reachability import ReachabilityMonitor, local_hosts, source_host
 from peer.net.relay import RelayServer
 from peer.system.files import write_atomically
+from peer.system.tasks import start_service
 
 LAST_FILE = "last-record"
 """Name of the file that stores the expiry time of the last record published from this home folder."""
@@ -154,9 +155,9 @@ class InternetNetwork:
                 )
             await self._dht.start(dht_port, self._listen)
             await asyncio.to_thread(save_ports, self._home, self._transport.port, self._dht.port)
-            self._tasks = [asyncio.create_task(self._monitor.run()), asyncio.create_task(self._advertise())]
+            self._tasks = [start_service(self._monitor.run()), start_service(self._advertise())]
             if self._lan is not None:
-                self._tasks.append(asyncio.create_task(self._lan.run()))
+                self._tasks.append(start_service(self._lan.run()))
                 if self._dht.is_isolated or not self._bootstraps:
                     await wait_for_event(self._lan.searched, LAN_SEARCH_S)
             if not self._dht.is_isolated:  # avoid starting with an address that other peers cannot dial

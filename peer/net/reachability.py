@@ -24,6 +24,7 @@ from peer.net.addresses import ip_version, is_routable, location_of, parse_addre
 from peer.net.base import Reachability, cancel_tasks, wait_for_event
 from peer.net.grpc_transport import GrpcTransport
 from peer.net.nat_traversal import NatTraversal
+from peer.system.tasks import start_service
 
 CHECK_S, RETRY_S = 600.0, 10.0
 """Seconds between reachability checks: `CHECK_S` if a route is known, `RETRY_S` otherwise."""
@@ -220,7 +221,7 @@ class ReachabilityMonitor:
                 break
             if relay not in registered:
                 ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                task = asyncio.create_task(self._stay_registered(relay, ready))
+                task = start_service(self._stay_registered(relay, ready))
                 await asyncio.wait({task, ready}, timeout=REGISTER_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
                 if ready.done() and not task.done():
                     self._registered[relay] = task

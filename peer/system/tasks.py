@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
 
 
 @asynccontextmanager
@@ -56,6 +59,19 @@ async def run_to_completion(work: Coroutine[Any, Any, T]) -> T:
     if cancellation is not None:
         raise cancellation
     return result
+
+
+def start_service(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    """Start a task that its owner only cancels, and that the peer can do without. Its failure is logged at once."""
+
+    def report(task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            message = "%s has failed, which may cut this peer off; restart the peer, and please report this error"
+            logger.error(message, work.__qualname__, exc_info=error)
+
+    task = asyncio.create_task(work)
+    task.add_done_callback(report)
+    return task
 
 
 class Notifier:

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from peer.system import runtime
-from peer.system.tasks import Notifier, background, run_to_completion, run_until
+from peer.system.tasks import Notifier, background, run_to_completion, run_until, start_service
+from tests.support.messages import collect_messages
 
 pytestmark = pytest.mark.virtual
 
@@ -59,6 +60,15 @@ async def test_run_until_returns_with_whichever_comes_first(event_s: float, resu
 async def test_cancellation_waits_for_work_that_must_complete() -> None:
     assert await run_until(set_after(1), run_to_completion(asyncio.sleep(5, "done"))) is None
     assert runtime.monotonic() == 5
+
+
+async def test_a_failed_service_is_reported_before_anyone_awaits_it() -> None:
+    messages = collect_messages()
+    services = [start_service(fail_after(1)), start_service(fail_after(3))]
+    await asyncio.sleep(2)
+    services[1].cancel()
+    await asyncio.wait(services)
+    assert len(messages) == 1 and "fail_after" in messages[0]
 
 
 async def test_a_notifier_wakes_all_waiters_without_polling() -> None:
