@@ -89,6 +89,14 @@ def rewrite(saved: SavedCheckpoint, **changes: Any) -> None:
 # ---------------------------------------------------------------- save and load
 
 
+def test_a_checkpoint_from_before_the_origin_was_saved_can_be_loaded(tmp_path: Path) -> None:
+    state = a_state(1, 42, 1234)
+    file = checkpoint.save(tmp_path, state, RUN).path / checkpoint.ABOUT
+    about = {key: value for key, value in json.loads(file.read_text()).items() if key not in ("origin", "check")}
+    file.write_text(json.dumps(about | {"check": checkpoint.check(about)}))
+    assert_equal(load(tmp_path).state, state)
+
+
 def test_a_checkpoint_restores_the_state_bit_for_bit(tmp_path: Path) -> None:
     state = a_state(1, 42, 1234)
     saved = checkpoint.save(tmp_path, state, RUN)
