@@ -44,7 +44,7 @@ async def test_fault_at_any_step_is_atomic_and_peers_continue(tmp_path: Path, ki
     assert not await find_harm(tmp_path, PROTOCOL_STEPS, FAULTS[kind], FaultyNetwork)
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_fault_of_a_tcp_connection_is_atomic_and_peers_continue(tmp_path: Path) -> None:
     faults = [fault for kind in ("half-open", "stalled", "reset") for fault in FAULTS[kind]]
     assert not await find_harm(tmp_path, GRPC_STEPS, faults, FaultyGrpcNetwork)

@@ -84,7 +84,7 @@ async def test_offer_cannot_be_replayed(swarm: MemorySwarm, eve: GrpcTransport) 
     assert await refusal(await dial_ann(eve, swarm), message) == "replayed"
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchanges(
     swarm: MemorySwarm, eve: GrpcTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,7 +79,7 @@ class BreakingNetwork(GrpcNetwork):
         return BreakingStream(stream, self.dialed // 2 % 6) if self.dialed % 2 else stream
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 async def test_completed_and_failed_exchanges_leak_no_resources(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, real_time_run(rounds=100_000))
     ann, ben = (Identity(name.ljust(32)) for name in (b"ann", b"ben"))
