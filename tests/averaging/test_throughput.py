@@ -47,9 +47,9 @@ async def measure(folder: Path, *uplinks: Uplink, kind: type[ShapedNetwork] = Sh
     ]
     async with training(*peers, offering=peers):
         await asyncio.sleep(WARM_UP_S)
-        before_bytes = networks[0].sent_bytes
+        before_bytes = networks[0].uplink_bytes
         await asyncio.sleep(MEASURED_S)
-        bits_per_s = 8 * (networks[0].sent_bytes - before_bytes) / MEASURED_S
+        bits_per_s = 8 * (networks[0].uplink_bytes - before_bytes) / MEASURED_S
         assert not [event for peer in peers for event in peer.events("skip") if event["outcome"] == "failed"]
     estimate = median(event["up_bits_per_s"] or 0.0 for event in peers[0].events("exchange"))
     return bits_per_s, estimate

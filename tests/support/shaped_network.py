@@ -28,13 +28,13 @@ class Uplink:
 
 
 class ShapedNetwork(FaultyNetwork):
-    """A network whose streams share one uplink. `sent_bytes` counts the bytes that have left it."""
+    """A network whose streams share one uplink. `uplink_bytes` counts the bytes that have left it."""
 
     def __init__(self, hub: MemoryHub, peer_id: str, uplink: Uplink) -> None:
         super().__init__(hub, peer_id)
         self.uplink = uplink
         self.limits = RateLimits(uplink.max_upload)
-        self.sent_bytes = 0
+        self.uplink_bytes = 0
         self._turn = asyncio.Lock()
 
     async def dial(self, address: str, timeout_s: float) -> Stream:
@@ -45,7 +45,7 @@ class ShapedNetwork(FaultyNetwork):
         """Wait until the uplink has carried the given number of bytes."""
         async with self._turn:
             await asyncio.sleep(8 * size_bytes / self.uplink.bits_per_s)
-            self.sent_bytes += size_bytes
+            self.uplink_bytes += size_bytes
 
     def _round_trip_s(self, partner: str) -> float:
         other = self._hub.up.get(partner)
