@@ -373,6 +373,7 @@ def read(path: Path, run_id: str, parts: Collection[str] = PARTS) -> LoadedCheck
             f"checkpoint '{path}' belongs to run {metadata['run_id']}, not to {run_id}; choose another checkpoint"
         )
     state = State({}, **{key: metadata[key] for key in SCALARS if key in metadata})  # 0.5.0 saved no origin.
+    state.origin = tuple(state.origin)
     state.validation = metadata["validation"] and Validation(**metadata["validation"])
     _read_tensors(path / WEIGHTS, metadata, {*parts, "weights"}, state)
     if {*OPTIMIZER_PARTS} & {*parts} and OPTIMIZER in metadata["files"] and os.path.exists(path / OPTIMIZER):

@@ -76,7 +76,7 @@ class Peer:
 def fingerprint(state: State) -> Fingerprint:
     parts = {"model": state.model_tensors, "anchor": state.anchor, **state.inner}
     values = {f"{part}/{name}": each.tolist() for part, named in parts.items() for name, each in named.items()}
-    return values | {name: getattr(state, name) for name in SCALARS} | {"origin": tuple(state.origin)}
+    return values | {name: getattr(state, name) for name in SCALARS}
 
 
 def on_host(state: State) -> State:
