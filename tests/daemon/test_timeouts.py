@@ -11,7 +11,6 @@ from peer.daemon.config import Config
 from peer.membership import member_list
 from peer.net import base, grpc_transport, limits, network
 from peer.run import ExchangeConfig
-from peer.swarm import active_period
 
 
 def test_no_timeout_is_configurable() -> None:
@@ -39,6 +38,6 @@ def test_record_outlives_missed_refreshes_and_backoff_grows_beyond_its_lifetime(
 
 
 def test_a_daemon_stops_within_ten_seconds() -> None:
-    assert exchange_driver.LAST_MESSAGE_S < active_period.EXCHANGE_GRACE_S
-    graces_s = (active_period.EXCHANGE_GRACE_S, daemon.STEP_GRACE_S, network.WITHDRAW_TIMEOUT_S)
+    assert exchange_driver.LAST_MESSAGE_S < averager.GRACE_S
+    graces_s = (averager.GRACE_S, daemon.STEP_GRACE_S, network.WITHDRAW_TIMEOUT_S)
     assert sum(graces_s) + grpc_transport.STOP_S + grpc_transport.LINGER_S < 10
