@@ -222,9 +222,9 @@ class SwarmPeer:
 
     def start(self) -> asyncio.Future[None]:
         """Run the training script as soon as its previous run has ended. The result completes when the script ends."""
-        # The exchanges of a tiny model are too short to measure the bandwidth, so the peer is told its share of it.
+        # The exchanges of a tiny model are too short to measure the bandwidth well, so the peer's share is a limit.
         max_upload = SwarmConfig.share * self.network.connection.up_bits_per_s
-        config = SwarmConfig(max_upload=max_upload if max_upload < math.inf else None)
+        config = SwarmConfig(max_upload=max_upload, share=1.0) if max_upload < math.inf else SwarmConfig()
         self._online = Swarm(
             self._run, self._home, organize=False, config=config, on_event=self._on_event, network=self.network
         )
