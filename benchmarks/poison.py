@@ -304,14 +304,15 @@ def before_step(peer: SwarmPeer, hook: Callable[[], None]) -> None:
 
 
 def flooding(corrupt: Corrupt) -> Corrupt:
-    """Return an attacker that also makes offers as fast as it can, ignoring its bandwidth and all requests to wait."""
+    """Return an attacker that also makes eight offers per second, ignoring its bandwidth and all requests to wait."""
 
     def corrupt_and_flood(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
         corrupt(peer, honest)
         pacer = peer.averager.pacer
+        record_offer = pacer.record_offer
         peer.network.connection = Connection()
         pacer.spend = lambda size_bytes: None  # type: ignore[method-assign]
-        pacer.record_offer = partial(lambda record, is_accepted: record(False), pacer.record_offer)  # type: ignore[method-assign]
+        pacer.record_offer = lambda is_accepted: record_offer(is_accepted=False)  # type: ignore[method-assign]
         peer.averager.scores.is_resting = lambda member, now_s: False  # type: ignore[method-assign]
 
     return corrupt_and_flood
