@@ -143,8 +143,9 @@ def test_an_absent_peer_does_not_train_and_resumes_from_its_checkpoint(make_swar
 
 def test_a_peer_that_fails_ends_the_simulation(make_swarm: MakeSwarm) -> None:
     swarm = make_swarm(make_world(default_experiment(100, peers=1)))
-    swarm.peers[0].eval_fn = lambda: "no loss"  # type: ignore[assignment, return-value]
-    with pytest.raises(ConfigError, match="eval_fn"):
+    peer = swarm.peers[0]
+    peer.start_hooks.append(lambda: peer.optimizer.step(work=-1))
+    with pytest.raises(ConfigError, match="work"):
         swarm.simulate_round(1)
 
 
