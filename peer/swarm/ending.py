@@ -69,7 +69,7 @@ class Ending:
             detail = "the organizer has rolled the run back, but no peer has sent these weights; join again later"
             return Verdict(Outcome.UNCONFIRMED, detail)
         if status.is_final:
-            return self._quorum.judge(self._replica.summary, status.origin)
+            return self._electorate.judge(self._replica.summary, status.origin)
         if status.is_done:
             detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
             outcome = Outcome.UNCONFIRMED if status.is_run_over else Outcome.UNFINISHED
@@ -149,7 +149,7 @@ class Ending:
             self._averager.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             await self._compare_records()
-            if self._quorum.has_agreed(replica.summary, replica.status.origin) and not self._awaits_rollback:
+            if self._electorate.has_agreed(replica.summary, replica.status.origin) and not self._awaits_rollback:
                 break
             max_round = first_round + replica.limits.max_round(runtime.monotonic() - began_s)
             if (round := min(self._find_training_round(), max_round)) > swarm_round:
@@ -195,6 +195,10 @@ class Ending:
                 "the loop ended; running the final averaging until the other peers have finished too. To leave "
                 "instead, press Ctrl-C, or call swarm.stop() after the loop"
             )
+
+    @property
+    def _electorate(self) -> Quorum:
+        return self._quorum if self._replica.status.is_run_over else self._quorum.before_end_of_run()
 
     @property
     def _patience_s(self) -> float:

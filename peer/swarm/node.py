@@ -269,7 +269,9 @@ class Node:
             await self._changed.wait_for(lambda: not self._parts.replica.status.is_final)
 
     async def _leave(self) -> None:
-        await asyncio.gather(self._save(), self.members.withdraw(self._parts.replica.summary))
+        summary = self._parts.replica.summary
+        is_done = summary.is_done or not self._gate.closed.is_set()  # Only a peer that pauses will take more steps.
+        await asyncio.gather(self._save(), self.members.withdraw(replace(summary, is_done=is_done)))
 
     async def _resume(self) -> None:
         """Replace non-finite weights, wait until the peer is available again, and catch up with the swarm."""

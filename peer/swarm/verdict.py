@@ -78,6 +78,11 @@ class Voter:
         """Whether the peer is known to have left without a final model, and therefore has no vote."""
         return self.presence is Presence.WITHDRAWN and not self.summary.is_final
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether the peer has left, but intends to take more steps."""
+        return self.presence is Presence.WITHDRAWN and not self.summary.is_done
+
 
 @dataclass(frozen=True)
 class Quorum:
@@ -119,6 +124,11 @@ class Quorum:
     def after_absence(self) -> Quorum:
         """Return the quorum of a peer that has been away. Those who had withdrawn may have returned in the meantime."""
         return Quorum({name: replace(each, presence=Presence.VANISHED) for name, each in self.voters.items()})
+
+    def before_end_of_run(self) -> Quorum:
+        """Return the quorum of a peer whose loop has ended early. Those who have only paused will continue the run."""
+        paused = Quorum({name: each for name, each in self.voters.items() if each.is_paused})
+        return Quorum({**self.voters, **paused.after_absence().voters})
 
     def has_agreed(self, own: StateSummary, origin: Projection) -> bool:
         """Return whether further averaging is pointless, so that this peer can make its weights final.

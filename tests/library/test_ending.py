@@ -110,6 +110,20 @@ async def test_a_peer_that_is_paused_over_the_end_takes_the_served_model(
     await assert_one_model(ann, ben, cat)
 
 
+@pytest.mark.parametrize(("pause_s", "expected"), [(10, True), (300, False)])
+async def test_a_loop_that_ends_early_does_not_take_a_pause_for_the_end_of_the_run(
+    tmp_path: Path, pause_s: int, expected: bool
+) -> None:
+    _, (ann, ben) = start(tmp_path, "ann ben")
+    ann.max_steps = 15
+    await ben.reach(5)
+    ben.home.pause()
+    await asyncio.sleep(pause_s)
+    ben.home.resume()
+    assert await results(ann, ben) == [expected, expected]
+    assert (distance(ann, ben) < 0.05) == expected
+
+
 async def test_peers_that_are_paused_until_the_others_are_gone_do_not_confirm_each_other(tmp_path: Path) -> None:
     _, (*day, dan, eve) = start(tmp_path, "ann ben cat dan eve")
     await eve.reach(12)
