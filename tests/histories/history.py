@@ -37,6 +37,7 @@ class Life:
         resumable: The model in the checkpoint that was on disk at the start.
         model: The model after the script's `with` block.
         saved: The model in the checkpoint that was on disk at the end.
+        has_ended_early: Whether the training loop has ended before the run.
         is_one_model: What the peer has reported.
         ending: "finished" if the script has ended by itself, or was stopped only after the history was over.
         error: The exception that has ended the script.
@@ -54,6 +55,7 @@ class Life:
     resumable: Model | None = None
     model: Model | None = None
     saved: Model | None = None
+    has_ended_early: bool = False
     is_one_model: bool = False
     ending: Literal["finished", "stopped", "crashed", "failed"] = "finished"
     error: Exception | None = None

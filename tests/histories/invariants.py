@@ -44,7 +44,9 @@ def reported_models_are_equal(history: History) -> Iterator[str]:
     for one, other in combinations(reporters, 2):
         if one.amendment_version != other.amendment_version or _are_equal(history, one, other):
             continue
-        first = min(one, other, key=lambda life: life.trained_until_s)
+        first, second = sorted((one, other), key=lambda life: life.trained_until_s)
+        if _has_continued(history, first, second):
+            continue
         detail = f"{one.name} and {other.name} report one model, but are {_divergence(history, one, other):.0%} apart"
         if history.contact_s(one, other, first.trained_until_s - NOTICE_S, first.ended_s) >= NOTICE_S:
             yield f"{detail}; they could reach each other at the end"
@@ -123,15 +125,10 @@ def every_peer_finishes(history: History) -> Iterator[str]:
 
 def remaining_peers_agree(history: History) -> Iterator[str]:
     """If the faults are over before training is, all that stayed end on one model, and a majority also reports it."""
-    plan = history.plan
     last_lives = {life.peer: life for life in history.lives}.values()
     stayed = [life for life in last_lives if life.ending == "finished" and life.model is not None]
     end_s = min((life.trained_until_s for life in history.lives if life.ending == "finished"), default=0.0)
-    faults_end_s = [ended_s for fault, ended_s in history.faults.items() if not fault.is_harmless]
-    calm_s = max([*faults_end_s, *(life.started_s for life in history.lives)])
-    is_lasting = any(isinstance(each, Error | FullDisk) and each.duration_s == math.inf for each in plan.faults)
-    has_other_base = plan.task.has_frozen and not plan.task.same_init and not plan.share_frozen
-    if calm_s + NOTICE_S > end_s or is_lasting or has_other_base or history.unfinished:
+    if _calm_s(history) + NOTICE_S > end_s:
         return
     for one, other in combinations(stayed, 2):
         if not _are_equal(history, one, other):
@@ -141,6 +138,20 @@ def remaining_peers_agree(history: History) -> Iterator[str]:
         yield from (
             f"{life.name} has stayed, but does not report one model" for life in stayed if not life.is_one_model
         )
+
+
+def peers_in_contact_converge(history: History) -> Iterator[str]:
+    """A peer that is still training when the faults are over ends on the model of those that it then meets."""
+    calm_s = _calm_s(history)
+    finished = [life for life in history.lives if life.ending == "finished" and life.model is not None]
+    for life, other in permutations(finished, 2):
+        has_met = history.contact_s(life, other, calm_s, math.inf) >= 2 * NOTICE_S
+        if (
+            has_met
+            and life.phases_between(calm_s, math.inf) & {"training", "syncing"}
+            and not _are_equal(history, life, other)
+        ):
+            yield f"{life.name} has met {other.name}, but they are {_divergence(history, life, other):.0%} apart"
 
 
 def silence_raises_an_alarm(history: History) -> Iterator[str]:
@@ -192,6 +203,7 @@ INVARIANTS: tuple[Callable[[History], Iterator[str]], ...] = (
     checkpoints_are_used,
     every_peer_finishes,
     remaining_peers_agree,
+    peers_in_contact_converge,
     silence_raises_an_alarm,
     nothing_is_left_behind,
     exceptions_are_expected,
@@ -214,14 +226,23 @@ def _is_clearly_worse(progress: float, reference: float) -> bool:
     return progress < reference / 2 - 0.1
 
 
+def _is_alone(history: History, life: Life) -> bool:
+    return not any(each.peer != life.peer and _are_equal(history, each, life) for each in history.lives)
+
+
 def _has_lost_contact(history: History, life: Life, other: Life) -> bool:
-    """Return whether a peer is alone with its model, although its partner `other` had not left the run unfinished."""
-    is_alone = not any(each.peer != life.peer and _are_equal(history, each, life) for each in history.lives)
-    is_online = (
-        history.contact_s(other, other, life.trained_until_s - NOTICE_S, life.trained_until_s) >= NOTICE_S - 0.01
-    )
+    """Return whether a peer is alone with its model, although its partner `other` was online or had finished."""
+    online_s = history.contact_s(other, other, life.trained_until_s - NOTICE_S, life.ended_s)
+    is_online = online_s >= life.ended_s - life.trained_until_s + NOTICE_S - 0.01
+    has_finished = other.ended_s <= life.ended_s and not other.has_ended_early
     are_partners = _remembers(history, life, other) and _remembers(history, other, life)
-    return is_alone and are_partners and (is_online or other.ended_s <= life.ended_s)
+    return _is_alone(history, life) and are_partners and (is_online or has_finished)
+
+
+def _has_continued(history: History, life: Life, other: Life) -> bool:
+    """Return whether `other` was away while several peers ended their loops early, and has then continued the run."""
+    was_away = not history.contact_s(life, other, life.ended_s - 1.0, life.ended_s)
+    return life.has_ended_early and not _is_alone(history, life) and was_away and other.trained_until_s > life.ended_s
 
 
 def _remembers(history: History, life: Life, other: Life) -> bool:
@@ -238,6 +259,17 @@ def _has_said_goodbye(history: History, life: Life, others: list[Life]) -> bool:
     """Return whether a peer was stopped while all the others could see it."""
     since_s = life.ended_s - 1.0
     return life.ending == "stopped" and all(history.contact_s(life, each, since_s, life.ended_s) for each in others)
+
+
+def _calm_s(history: History) -> float:
+    """Return the time from which nothing keeps the peers from agreeing, which may be infinite."""
+    plan = history.plan
+    is_lasting = any(isinstance(each, Error | FullDisk) and each.duration_s == math.inf for each in plan.faults)
+    has_other_base = plan.task.has_frozen and not plan.task.same_init and not plan.share_frozen
+    if is_lasting or has_other_base or history.unfinished:
+        return math.inf
+    faults_end_s = [ended_s for fault, ended_s in history.faults.items() if not fault.is_harmless]
+    return max([*faults_end_s, *(life.started_s for life in history.lives)])
 
 
 def _rollback_s(history: History) -> float:

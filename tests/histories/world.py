@@ -259,6 +259,7 @@ class Process(VirtualProcess):
             if self.is_alive:
                 self.life.progress.append((self.history.now_s, self._measure_progress()))
             if opt.finished or step == script.max_steps:
+                self.life.has_ended_early = not opt.finished
                 break
             loss = plan.task.backward(self.model, self.machine.index, generator)
             runtime.sleep(script.step_s)
