@@ -435,12 +435,12 @@ class ReplacementPolicy:
         self.patience_s = patience_s
         # Maps each peer id to the number of consecutive rejections and the time at which the backoff ends.
         self._rejected = FIFOCache[str, tuple[int, float]](MAX_DONORS)
-        self._stage = (0, False)  # A rollback or a final model outdates all rejections.
+        self._stage = (0, False, False)  # A rollback, a final model or this peer's last step outdates all rejections.
         self._apart_since_s = math.inf
 
     def find_donors(self, view: SwarmView, now_s: float) -> dict[str, int]:
         """Map each donor from `find_donors` that is not in backoff to its number of consecutive rejections."""
-        if (stage := (view.generation, bool(find_final_holders(view)))) != self._stage:
+        if (stage := (view.generation, bool(find_final_holders(view)), view.own.is_done)) != self._stage:
             self._stage = stage
             self._rejected.clear()
         is_apart = not (view.needs_state or view.limits.are_near(view.own.round, _vote(view, view.own.validation)[0]))
