@@ -144,7 +144,8 @@ class Ending:
         if not replica.status.is_run_over:
             self._averager.trust.forgive()
         began_s = progress_s = runtime.monotonic()
-        first_round = swarm_round = replica.status.round
+        first_round = replica.status.round
+        swarm_round = 0
         while is_current() and runtime.monotonic() < progress_s + self._patience_s:
             self._averager.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
