@@ -224,7 +224,7 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
     """
     own, decision = view.own, _compare(view, donor, measured)
     is_rollback = own.weights == "trained" and view.needs_state
-    if decision.action == "keep" or is_rollback or measured is None or own.validation is None:
+    if decision.action == "keep" or is_rollback or own.is_done or measured is None or own.validation is None:
         return decision
     halfway = (1 + view.progress(own.round, own.tokens)) / 2
     skips_ahead = view.progress(decision.round, vote_on_tokens(view, decision.round)) > halfway
