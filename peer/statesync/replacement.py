@@ -224,7 +224,7 @@ def decide_replacement(view: SwarmView, donor: str, measured: Validation | None)
     """
     own, decision = view.own, _compare(view, donor, measured)
     is_rollback = own.weights == "trained" and view.needs_state
-    if decision.action == "keep" or is_rollback or measured is None or own.validation is None:
+    if decision.action == "keep" or is_rollback or own.is_done or measured is None or own.validation is None:
         return decision
     halfway = (1 + view.progress(own.round, own.tokens)) / 2
     skips_ahead = view.progress(decision.round, vote_on_tokens(view, decision.round)) > halfway
@@ -435,12 +435,12 @@ class ReplacementPolicy:
         self.patience_s = patience_s
         # Maps each peer id to the number of consecutive rejections and the time at which the backoff ends.
         self._rejected = FIFOCache[str, tuple[int, float]](MAX_DONORS)
-        self._stage = (0, False)  # A rollback or a final model outdates all rejections.
+        self._stage = (0, False, False)  # A rollback, a final model or this peer's last step outdates all rejections.
         self._apart_since_s = math.inf
 
     def find_donors(self, view: SwarmView, now_s: float) -> dict[str, int]:
         """Map each donor from `find_donors` that is not in backoff to its number of consecutive rejections."""
-        if (stage := (view.generation, bool(find_final_holders(view)))) != self._stage:
+        if (stage := (view.generation, bool(find_final_holders(view)), view.own.is_done)) != self._stage:
             self._stage = stage
             self._rejected.clear()
         is_apart = not (view.needs_state or view.limits.are_near(view.own.round, _vote(view, view.own.validation)[0]))
