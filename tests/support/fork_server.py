@@ -19,6 +19,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
@@ -101,10 +102,13 @@ def start(
     cwd: Path | None = None,
     env: Mapping[str, str] | None = None,
     network: str | None = None,
+    step_s: float = 0.0,
 ) -> Process:
     """Start a command in its own process group, and in the network namespace at the path `network` if one is given.
 
     Only `peer ...`, `python [-P] SCRIPT ...` and `python [-P] -c CODE ...` are forked. Other commands are executed.
+    Each backward pass of a forked program sleeps for `step_s` seconds, as if it waited for a GPU. A daemon that trains
+    while a test waits for something else then leaves the CPU to the other processes.
     """
     words = [str(each) for each in ([sys.executable, *command] if command[0] == PEER else command)]
     if words[0] != sys.executable or "-m" in words[1:3]:
@@ -115,7 +119,7 @@ def start(
     if key not in _servers:
         _close_servers()
         _servers[key] = _Server(env)
-    request = {"arguments": words[1:], "cwd": str(cwd or Path.cwd()), "env": env, "network": network}
+    request = {"arguments": words[1:], "cwd": str(cwd or Path.cwd()), "env": env, "network": network, "step_s": step_s}
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
         descriptors = [each.fileno() for each in (theirs, stdout, stderr)]
@@ -179,7 +183,20 @@ def _fork_and_report(channel: int) -> None:
     os.close(channel)
 
 
-def _run_program(arguments: list[str], cwd: str, env: dict[str, str], network: str | None) -> None:
+def _delay_backward(seconds: float) -> None:
+    autograd: Any = import_module("torch.autograd")
+    backward = autograd.backward
+
+    def delayed(*args: Any, **kwargs: Any) -> None:
+        time.sleep(seconds)
+        backward(*args, **kwargs)
+
+    autograd.backward = delayed
+
+
+def _run_program(arguments: list[str], cwd: str, env: dict[str, str], network: str | None, step_s: float) -> None:
+    if step_s:
+        _delay_backward(step_s)
     if network:
         with open(network) as namespace:
             assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0

@@ -24,6 +24,8 @@ from tests.support.reaper import Reaper
 DEADLINE_S = 600.0
 """Timeout for every condition; generous because of busy machines."""
 
+STEP_S = 0.15
+
 
 def tiny_config(positions: int) -> str:
     """Return the config.json of a model whose steps take milliseconds."""
@@ -41,12 +43,14 @@ def run_peer(*arguments: str | Path, status: int = 0) -> subprocess.CompletedPro
 class Processes:
     """Named `peer` commands that run in the background and write their output to FOLDER/NAME.log.
 
-    `command` is the program to run in place of `peer`. The processes are killed if this process dies.
+    `command` is the program to run in place of `peer`, and `step_s` delays its training steps. The processes are killed
+    if this process dies.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.command: list[str | Path] = [PEER]
+        self.step_s = 0.0
         self.processes: dict[str, Process] = {}
         self._reaper = Reaper()
 
@@ -54,7 +58,7 @@ class Processes:
         """Run `peer ARGUMENTS` in its own process group."""
         with self._log(name).open("ab") as log:
             command = [*self.command, *arguments]
-            self.processes[name] = fork_server.start(command, log, log, network=self.network(name))
+            self.processes[name] = fork_server.start(command, log, log, network=self.network(name), step_s=self.step_s)
         self._watch_running()
         return self.processes[name]
 
@@ -116,10 +120,10 @@ class ProcessSwarm(Processes):
         config.write_text(tiny_config(64))
         run = Manifest.preset(str(config))
         data = replace(run.data, sequence_length=64, batch=4)
-        # Rounds take a few hundred ms; with shorter ones, peers diverge whenever one gets less CPU time.
-        self.manifest = replace(
-            run, name="swarm", tokenizer="bytes", rounds=100_000, inner_steps=64, round_seconds=None, data=data
-        )
+        self.step_s = STEP_S
+        # Timed rounds keep the peers together, however much CPU time each of them gets.
+        run = replace(run, inner_steps=None, round_seconds=2.0, exchange=replace(run.exchange, per_round=4))
+        self.manifest = replace(run, name="swarm", tokenizer="bytes", rounds=100_000, data=data)
         self.run = folder / "run.toml"
         self.run.write_text(self.manifest.to_toml())
         self.start("bootstrap", "bootstrap", "--port", "0", "--home", folder / "bootstrap")

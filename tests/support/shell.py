@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tests.support import fork_server
 from tests.support.fork_server import PEER, Process
+from tests.support.process_swarm import STEP_S
 from tests.support.reaper import Reaper
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -98,7 +99,7 @@ class Shell:
         alone = not LINK.search(command)
         with self._path(name).open("wb") as log:
             words = self._parse(f"{command} --no-lan")
-            self.peers[name] = fork_server.start(words, log, log, cwd=self.folder, env=self.environment)
+            self.peers[name] = fork_server.start(words, log, log, cwd=self.folder, env=self.environment, step_s=STEP_S)
         self._reaper.watch(peer.pid for peer in self.peers.values() if peer.returncode is None)
         done = re.compile(r"round \d+: loss .*" if alone else r"round \d+: loss .*, [1-9]\d* exchange")
         return self.until(name, lambda log: bool(done.search(log)) or "stopped" in log)

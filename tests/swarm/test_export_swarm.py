@@ -34,7 +34,7 @@ def test_average_is_exported_by_join_link_and_from_a_running_or_stopped_home(
     swarm: ProcessSwarm,
 ) -> None:
     # With an endless first round and a negligible learning rate, every peer keeps the initial weights.
-    run = replace(swarm.manifest, inner_steps=10**6, exchange=replace(swarm.manifest.exchange, per_round=0))
+    run = replace(swarm.manifest, round_seconds=3600.0, exchange=replace(swarm.manifest.exchange, per_round=0))
     run = replace(run, inner=replace(run.inner, lr=1e-9))
     swarm.run.write_text(run.to_toml())
     for name in NAMES:
@@ -77,7 +77,7 @@ main()
 
 def test_noise_from_the_peer_with_the_highest_work_weight_is_not_exported(swarm: ProcessSwarm) -> None:
     run = replace(swarm.manifest, rounds=2, exchange=replace(swarm.manifest.exchange, per_round=0))
-    run = replace(run, inner_steps=16, schedule=ScheduleConfig())
+    run = replace(run, inner_steps=16, round_seconds=None, schedule=ScheduleConfig())
     swarm.run.write_text(run.to_toml())
     swarm.join("ann", "--serve")
     swarm.until(lambda: len(swarm.events("ann", "round")) == run.rounds and swarm.events("ann", "checkpoint"))
@@ -105,7 +105,7 @@ def test_noise_from_the_peer_with_the_highest_work_weight_is_not_exported(swarm:
 
 @pytest.mark.parametrize("closed", [False, True])
 def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, closed: bool) -> None:
-    run = replace(swarm.manifest, inner_steps=10**6, exchange=replace(swarm.manifest.exchange, per_round=0))
+    run = replace(swarm.manifest, round_seconds=3600.0, exchange=replace(swarm.manifest.exchange, per_round=0))
     run = replace(run, inner=replace(run.inner, lr=1e-9))
     home = Home(swarm.folder / "ann")
     swarm.run.write_text(run.to_toml())
