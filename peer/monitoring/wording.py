@@ -32,6 +32,7 @@ _REASON_GROUPS = {
     "invalid data": ("malformed", "oversized", "checksum", "truncated", "replayed"),
     "weights not finite": ("non-finite", "diverged"),
     "weights too far apart": ("proportion",),
+    "internal error": ("error",),
     "state download failed": ("state-sync",),
 }
 _REASON_WORDS = {reason: words for words, reasons in _REASON_GROUPS.items() for reason in reasons}

@@ -310,7 +310,7 @@ class NatTraversal:
         self._transport, self._relay = transport, relay
         self._tasks: set[asyncio.Task[None]] = set()
         self._answers = asyncio.Semaphore(MAX_ANSWERS)
-        self._relay_only = TTLCache[str, None](REMEMBERED_PEERS, RELAY_ONLY_S)
+        self._relay_only: TTLCache[str, None] = TTLCache(REMEMBERED_PEERS, RELAY_ONLY_S)
 
     async def dial(self, address: str, timeout_s: float) -> OutboundStream:
         """Open a stream to a direct ("KEY@host:port") or relayed ("KEY@host:port/RELAY KEY") address.

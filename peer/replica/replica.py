@@ -367,7 +367,6 @@ class Replica:
             if hasattr(self.optimizer, "end_round"):
                 with SuppressOutOfMemory():
                     self.optimizer.end_round(self._local_update)
-            state.round += 1
         norm = math.nan
         with SuppressOutOfMemory():
             norm = local_update_norm(state)

@@ -72,7 +72,7 @@ class RoundClock:
             self._due_s = self._began_s + (self._run.round_seconds or 0.0)
 
     def next_round(self) -> None:
-        """Begin the next round once the round number has been incremented.
+        """Count the round that has ended, and begin the next one.
 
         If a fixed-duration round overruns its deadline, the next round is shortened by the length of the overrun. As a
         result, all peers complete the same number of rounds regardless of their step times. If a single step lasts for
@@ -80,6 +80,7 @@ class RoundClock:
         been a pause instead, which has left the weights outdated, so it skips no more rounds than averaging bridges.
         """
         state, due_s = self._state, self._due_s
+        state.round += 1
         self._last_round_s, self._last_round_work = self.elapsed_s, self.work
         self.begin_round()
         self._round_s = self._last_round_s

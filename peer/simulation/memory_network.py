@@ -346,7 +346,7 @@ class _End:
                         self.link.changed.clear()
                         await self.link.changed.wait()
             except TimeoutError:
-                raise Unreachable(f"the remote peer {verb} no data in time") from None
+                raise Unreachable(f"the remote peer {verb} no data for {timeout_s:g} s") from None
         if self._closed:
             raise Unreachable("the stream is closed")
         if self.link.broken:

@@ -69,7 +69,6 @@ class OuterOptimizer:
         self._sgd.zero_grad()
         for parameter, value in self._split(self.start).items():
             parameter.copy_(value)
-        replica.state.round += 1
         replica.clock.next_round()
 
     def catch_up(self, donor: OuterOptimizer) -> None:

@@ -67,7 +67,7 @@ def start_service(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     def report(task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             message = "%s has failed, which may cut this peer off; restart the peer, and please report this error"
-            logger.error(message, work.__qualname__, exc_info=error)
+            logger.error(message, getattr(work, "__qualname__", work), exc_info=error)
 
     task = asyncio.create_task(work)
     task.add_done_callback(report)

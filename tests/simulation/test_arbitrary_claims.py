@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
-from functools import cache
+from functools import cache, reduce
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
+from peer.core import fingerprint
 from peer.core.member import Member
 from peer.errors import ProtocolError
 from peer.identity import Identity
@@ -59,6 +60,7 @@ VALUES: dict[int, st.SearchStrategy[Any]] = {
     FieldDescriptor.TYPE_BOOL: st.booleans(),
     FieldDescriptor.TYPE_UINT32: st.integers(0, 16) | st.integers(0, 2**32 - 1),
     FieldDescriptor.TYPE_UINT64: st.integers(0, 16) | st.integers(0, 10**9) | st.integers(0, 2**64 - 1),
+    FieldDescriptor.TYPE_FLOAT: st.floats(width=32),
     FieldDescriptor.TYPE_DOUBLE: st.floats(0, 10) | st.floats(0, 1e12) | st.floats(),
     FieldDescriptor.TYPE_STRING: st.sampled_from(["", "shared", "busy"]) | st.text(max_size=20),
     FieldDescriptor.TYPE_BYTES: st.binary(min_size=16, max_size=16) | st.binary(max_size=20),
@@ -71,7 +73,9 @@ def lies_in(message: Any, path: str) -> Iterator[st.SearchStrategy[tuple[str, An
         if field.message_type is not None:
             yield from lies_in(field.message_type, f"{path}.{field.name}")
         else:
-            values = st.lists(VALUES[field.type], max_size=4) if field.is_repeated else VALUES[field.type]
+            values = VALUES[field.type]
+            if field.is_repeated:
+                values = st.lists(values, max_size=4) | values.map(lambda value: [value] * fingerprint.SIZE)
             yield st.tuples(st.just(f"{path}.{field.name}"), values)
 
 
@@ -87,7 +91,7 @@ def falsify(message: M, lies: Lies) -> M:
     for path, value in lies.items():
         kind, *parents, name = path.split(".")
         if kind == type(message).__name__:
-            target = getattr(message, parents[0]) if parents else message
+            target = reduce(getattr, parents, message)
             target.ClearField(name)
             target.MergeFrom(type(target)(**{name: value}))
     return message

@@ -78,7 +78,7 @@ class _Server:
     def __init__(self, environment: Mapping[str, str]) -> None:
         self.socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            self._process = subprocess.Popen([sys.executable, "-P", __file__], stdin=theirs, env=environment)
+            self._process = subprocess.Popen([sys.executable, "-P", __file__], stdin=theirs.fileno(), env=environment)
 
     def close(self) -> None:
         self.socket.close()

@@ -231,7 +231,7 @@ async def test_a_failed_task_ends_the_peer_with_its_error_after_saving(tmp_path:
     loop = asyncio.get_running_loop()
     create_task: Any = loop.get_task_factory()
     fails = asyncio.Event()
-    wrapped = []
+    wrapped: list[object] = []
 
     async def fail_later(work: Coroutine[Any, Any, Any]) -> None:
         await run_until(fails, work)

@@ -42,12 +42,10 @@ async def hand_over_items() -> list[int]:
             changed.notify_all()
             return slot.pop()
 
-    threads = [
-        runtime.run_in_thread("producer", produce),
-        runtime.run_in_thread("consumer", lambda: [take() for _ in range(20)]),
-    ]
-    await asyncio.gather(*threads)
-    return threads[1].result() or []
+    producer = runtime.run_in_thread("producer", produce)
+    consumer = runtime.run_in_thread("consumer", lambda: [take() for _ in range(20)])
+    await asyncio.gather(producer, consumer)
+    return consumer.result()
 
 
 def test_the_same_threads_work_on_both_runtimes() -> None:
@@ -63,7 +61,7 @@ async def test_a_lock_excludes_other_threads_while_its_owner_sleeps() -> None:
             runtime.sleep(10)
             return runtime.monotonic()
 
-    assert await asyncio.gather(asyncio.to_thread(hold), asyncio.to_thread(hold)) == [10, 20]
+    assert list(await asyncio.gather(asyncio.to_thread(hold), asyncio.to_thread(hold))) == [10, 20]
 
 
 @pytest.mark.virtual
