@@ -250,9 +250,10 @@ class Averager:
             self._suspended = False
 
     def retry_partners(self) -> None:
-        """End the backoff from partners that have not misbehaved, because the reasons for their refusals are gone."""
+        """End the backoff after failures, whose causes may be gone. Bans and requested delays remain."""
         for member in self._members.live:
-            if not self.scores.backoff(member.peer_id).offenses:
+            backoff = self.scores.backoff(member.peer_id)
+            if backoff.failures and not backoff.offenses:
                 self.scores.reset_failures(member.peer_id)
 
     # ------------------------------------------------------------------ as initiator
@@ -640,7 +641,7 @@ class Averager:
     @property
     def obstacle(self) -> str:
         """What has most recently kept this peer from exchanging."""
-        if self._replica.status.is_stalled:
+        if self._replica.status.is_stalled or self._deltas.pending:
             return "the training loop has stopped calling step()"
         if (refusal := self._stats.usual_refusal) is not None:
             return refusal.detail

@@ -7,6 +7,7 @@ import gc
 import math
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -293,6 +294,24 @@ async def test_initiator_queries_the_outcome_after_a_lost_done_and_both_apply_th
         await until(lambda: ann.events("exchange") and ben.events("exchange"))
         assert ann.averager.counts.failed == 0
         await until(lambda: torch.allclose(total(ann, ben), mean, atol=1e-5))
+
+
+async def test_a_delta_in_doubt_does_not_reach_weights_that_have_replaced_its_own(tmp_path: Path) -> None:
+    async with pair(tmp_path, offering="") as (ann, ben):
+        rolled_back = ann.weights()
+
+        async def roll_back(stream: FaultyStream, message: Message, sending: bool) -> Message:
+            if sending and message.HasField("inquiry"):
+                state = replace(ann.replica.capture(), weights=rolled_back, anchor=rolled_back, generation=1)
+                await ann.replica.queue.run(lambda _: ann.replica.load_state(state))
+            return message
+
+        ann.network.fault = roll_back
+        ben.network.fault = cut_once("done")
+        await ann.offer_to("ben")
+        await until(lambda: ann.is_idle and ben.is_idle)
+        assert ann.events("exchange") and ann.state.generation == 1
+        assert torch.equal(ann.state.weights["w"], rolled_back["w"])
 
 
 async def test_lost_done_stays_in_doubt_if_the_partner_never_returns(tmp_path: Path) -> None:

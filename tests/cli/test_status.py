@@ -19,7 +19,7 @@ from peer.cli.home import status_command as command
 from peer.core.state import state_of
 from peer.errors import REASONS, ConfigError
 from peer.monitoring import events
-from peer.monitoring.status import Incident, fold, read_status
+from peer.monitoring.status import UNCONFIRMED, Incident, fold, read_status
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.process_swarm import Processes
@@ -386,6 +386,11 @@ def test_resuming_is_suggested_only_if_a_checkpoint_exists(home: Home) -> None:
 def test_a_stop_without_a_final_checkpoint_is_shown_as_an_error(home: Home) -> None:
     write_log(home, START, ROUND, SAVED, events.Stop(9, "signal", "at round 9, which could not be saved", saved=False))
     assert "error: it stopped at round 9, which could not be saved" in rows(home)["now"]
+
+
+def test_a_stop_without_a_confirmed_model_is_shown_as_an_error(home: Home) -> None:
+    write_log(home, START, ROUND, SAVED, events.Stop(9, "finished", "at round 9", verdict="unconfirmed"))
+    assert f"error: {UNCONFIRMED}" in rows(home)["now"]
 
 
 def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:

@@ -151,7 +151,7 @@ def wandb_records(file: Path) -> tuple[list[dict[str, float]], dict[str, Any]]:
 
     history, run = list[dict[str, float]](), dict[str, Any]()
     for data in leveldb_log(file.read_bytes()):
-        entry = wandb_internal_pb2.EventRecord.FromString(data)
+        entry = wandb_internal_pb2.Record.FromString(data)
         if entry.HasField("history"):
             items = entry.history.item
             history.append({item.key or ".".join(item.nested_key): json.loads(item.value_json) for item in items})

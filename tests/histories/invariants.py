@@ -16,6 +16,9 @@ from tests.histories.world import InjectedError
 MAX_DIVERGENCE = 0.06
 """Largest distance between two copies of one model, relative to the distance trained."""
 
+BETTER = 0.1
+"""A peer that can measure the loss may refuse a final model whose loss is this much higher than that of its own."""
+
 NOTICE_S = 20.0
 """Time in which two peers that can reach each other must have noticed each other."""
 
@@ -131,7 +134,7 @@ def remaining_peers_agree(history: History) -> Iterator[str]:
     if _calm_s(history) + NOTICE_S > end_s:
         return
     for one, other in combinations(stayed, 2):
-        if not _are_equal(history, one, other):
+        if _have_failed_to_merge(history, one, other):
             yield f"{one.name} and {other.name} have stayed, but are {_divergence(history, one, other):.0%} apart"
     vanished = [life for life in last_lives if life not in stayed and not _has_said_goodbye(history, life, stayed)]
     if len(vanished) < len(stayed):
@@ -146,11 +149,8 @@ def peers_in_contact_converge(history: History) -> Iterator[str]:
     finished = [life for life in history.lives if life.ending == "finished" and life.model is not None]
     for life, other in permutations(finished, 2):
         has_met = history.contact_s(life, other, calm_s, math.inf) >= 2 * NOTICE_S
-        if (
-            has_met
-            and life.phases_between(calm_s, math.inf) & {"training", "syncing"}
-            and not _are_equal(history, life, other)
-        ):
+        has_trained = life.phases_between(calm_s, math.inf) & {"training", "syncing"}
+        if has_met and has_trained and _have_failed_to_merge(history, life, other):
             yield f"{life.name} has met {other.name}, but they are {_divergence(history, life, other):.0%} apart"
 
 
@@ -219,6 +219,17 @@ def _divergence(history: History, one: Life, other: Life) -> float:
 
 def _are_equal(history: History, one: Life, other: Life) -> bool:
     return _divergence(history, one, other) <= MAX_DIVERGENCE
+
+
+def _have_failed_to_merge(history: History, one: Life, other: Life) -> bool:
+    """Return whether two models differ, other than because a peer has kept a better one and has reported no success."""
+
+    def has_kept_better(life: Life, partner: Life) -> bool:
+        assert life.model is not None and partner.model is not None
+        is_better = history.plan.task.loss(partner.model) > (1 + BETTER) * history.plan.task.loss(life.model)
+        return is_better and history.plan.validation != "none" and not life.is_one_model
+
+    return not (_are_equal(history, one, other) or has_kept_better(one, other) or has_kept_better(other, one))
 
 
 def _is_clearly_worse(progress: float, reference: float) -> bool:

@@ -62,6 +62,10 @@ class Task:
         """Return the validation loss on a peer's own data, or on the data of all peers if `peer` is None."""
         return lambda: MIN_LOSS + float(self._errors(dict(model.items()), self._optimum(peer)).square().mean())
 
+    def loss(self, model: Model) -> float:
+        """Return the loss on the data of all peers."""
+        return MIN_LOSS + float(self._errors(model, self._optimum(None)).square().mean())
+
     def progress(self, model: Model) -> float:
         """Return the fraction of the way to the optimum that a model has covered: about 0 at first, and at most 1."""
         return 1 - float(self._errors(model, self._optimum(None)).square().mean().sqrt())

@@ -330,12 +330,12 @@ for x in torch.utils.data.DataLoader(torch.ones(3, 2), num_workers=1):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("ending", "status"), [("", 0), ("1 / 0", 1)])
+@pytest.mark.parametrize(("ending", "status"), [("", 0), ("1 / 0", 1), ("sys.exit(3)", 3)])
 def test_a_flat_script_saves_its_progress_when_it_exits(tmp_path: Path, ending: str, status: int) -> None:
     command = [sys.executable, "-c", FLAT_SCRIPT + ending, str(tmp_path)]
     root = Path(__file__).parents[2]
     done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=180, check=False)
-    assert (done.returncode, done.stderr.count("Traceback")) == (status, status), done.stderr
+    assert (done.returncode, done.stderr.count("Traceback")) == (status, status == 1), done.stderr
     assert checkpoint.select(tmp_path, "latest").step == 3
 
 

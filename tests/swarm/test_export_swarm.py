@@ -80,7 +80,7 @@ def test_noise_from_the_peer_with_the_highest_work_weight_is_not_exported(swarm:
     run = replace(run, inner_steps=16, round_seconds=None, schedule=ScheduleConfig())
     swarm.run.write_text(run.to_toml())
     swarm.join("ann", "--serve")
-    swarm.until(lambda: len(swarm.events("ann", "round")) == run.rounds and swarm.events("ann", "checkpoint"))
+    swarm.until(lambda: any(each["phase"] == "serving" for each in swarm.events("ann", "activity")))
     swarm.stop("ann")
     for name in ("ben", "cat"):
         shutil.copytree(swarm.folder / "ann" / "checkpoints", swarm.folder / name / "checkpoints")

@@ -315,6 +315,17 @@ async def test_peers_that_see_but_cannot_reach_each_other_say_so(tmp_path: Path)
     assert all("nowhere" in each.alarms("no-exchanges")[0]["detail"] for each in scripts)
 
 
+@pytest.mark.parametrize("steps", [0, 5])
+async def test_a_peer_whose_loop_hangs_says_so(tmp_path: Path, steps: int) -> None:
+    hub = MemoryHub()
+    ann, ben = (Script(hub, tmp_path / name, LONG_RUN) for name in ("ann", "ben"))
+    ann.may_step = lambda: ann.steps < steps
+    await ann.until(lambda: ann.alarms("no-exchanges"))
+    assert "step()" in ann.alarms("no-exchanges")[0]["detail"]
+    ann.polls = True
+    await asyncio.gather(ann.stop(), ben.stop())
+
+
 async def test_a_healthy_swarm_raises_no_alarm(tmp_path: Path) -> None:
     hub = MemoryHub()
     scripts = [Script(hub, tmp_path / name, LONG_RUN) for name in ("ann", "ben", "cat")]

@@ -40,8 +40,8 @@ def test_two_processes_under_torchrun_are_one_peer_of_a_swarm(swarm: ProcessSwar
     (start,) = swarm.events("several", "start")
     assert (start["processes"], start["device"]) == (2, "cpu")
     assert {event["partner"] for event in swarm.events("ordinary", "exchange")} == {start["peer_id"]}
-    losses = [event["loss"] for event in swarm.events("several", "round")]
-    assert losses[-1] < losses[0]
+    # The processes may start so late that they download a model whose loss has reached a plateau.
+    assert swarm.events("several", "round")[-1]["loss"] < swarm.events("ordinary", "round")[0]["loss"]
     below = children(torchrun.pid)
     torchrun.send_signal(signal.SIGTERM)
     torchrun.wait(DEADLINE_S)

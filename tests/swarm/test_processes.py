@@ -6,13 +6,14 @@ import os
 import re
 import signal
 import sys
+from dataclasses import replace
 
 import pytest
 
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.membership import member_list
-from tests.support.process_swarm import ProcessSwarm, children, run_peer
+from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, children, run_peer
 
 pytestmark = pytest.mark.realtime
 
@@ -105,6 +106,17 @@ def test_an_organizer_finishes_a_run_early_and_extends_it_while_no_peer_is_onlin
     swarm.join("ann", "--no-lan")
     swarm.until(lambda: len(swarm.events("ann", "round")) > done)
     assert "of 200000" in run_peer("status", "--home", ann).stdout
+
+
+def test_a_daemon_that_has_lost_its_partner_exits_with_1_and_says_what_to_do(swarm: ProcessSwarm) -> None:
+    swarm.run.write_text(replace(swarm.manifest, rounds=10, peers=2).to_toml())
+    ann = swarm.join("ann")
+    swarm.join("ben")
+    swarm.wait_for_exchanges("ann")
+    swarm.kill("ben")
+    assert ann.wait(DEADLINE_S) == 1
+    assert swarm.events("ann", "stop")[-1]["verdict"] == "unconfirmed"
+    assert "run the same command again" in swarm.log("ann")
 
 
 def test_a_daemon_that_cannot_save_its_final_checkpoint_says_so_and_exits_with_1(swarm: ProcessSwarm) -> None:
