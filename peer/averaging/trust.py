@@ -240,8 +240,8 @@ class PartnerTrust:
     def forgive(self) -> None:
         """Forget the scores of all partners that have not been reported.
 
-        A low score may be chance, which only further measurements correct. A peer that follows the others without
-        training takes no measurements, so it would otherwise never catch up with such a partner.
+        A low score may be chance, and all scores fall while the learning rate decays. Only further measurements would
+        correct that, and a peer takes none after its last step, so it could never agree with such a partner.
         """
         self._newcomers = PartnerScore()
         for partner, record in self._records.items():

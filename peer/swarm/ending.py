@@ -141,8 +141,7 @@ class Ending:
         if self._find_online():
             self._announce()
             before = await replica.queue.run(validator.remember_model)
-        if not replica.status.is_run_over:
-            self._averager.trust.forgive()
+        self._averager.trust.forgive()
         began_s = progress_s = runtime.monotonic()
         first_round = replica.status.round
         swarm_round = 0
