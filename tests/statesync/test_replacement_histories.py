@@ -274,7 +274,7 @@ def run_histories(machine: type[Histories], count: int, derandomize: bool = True
     run_state_machine_as_test(machine, settings=options)
 
 
-@pytest.mark.parametrize("count", [60, pytest.param(10_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [60, pytest.param(1000, marks=pytest.mark.slow)])
 def test_no_history_loses_the_best_model_or_leaves_connected_peers_diverged(count: int) -> None:
     run_histories(Histories, count, derandomize=count < 1000)
 

@@ -150,6 +150,9 @@ class TwinTensor(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, op, types, args=(), kwargs=None):
+        # In inference mode, composite operations such as `to` arrive here before they are decomposed.
+        if torch._C._dispatch_has_kernel_for_dispatch_key(op.name(), "CompositeImplicitAutograd"):
+            return op.decompose(*args, **(kwargs or {}))
         return _run(op, *args, **(kwargs or {}))
 
     def __repr__(self):
