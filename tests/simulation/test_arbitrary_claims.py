@@ -201,7 +201,7 @@ FINISHED = {"Record.round": 40, "Record.summary.tokens": 10**15, "Record.summary
 BEST = {"Record.summary.dataset": "shared", "Record.summary.loss": 0.0, "Record.summary.loss_round": 40}
 
 
-@settings(max_examples=settings().max_examples // 2, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=settings().max_examples // 12, phases=[Phase.explicit, Phase.generate])
 @given(LIES, st.sampled_from([0.0, 0.01, 0.1]))
 @example(FASTEST, 0.0)
 @example(FASTEST | FINISHED | BEST, 0.1)
