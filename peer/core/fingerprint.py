@@ -22,7 +22,7 @@ MAX_VALUE = 1e30
 MAX_DISTANCE = 0.02
 """Largest `Fingerprint.distance` at which two models count as one."""
 
-MAX_FROZEN_DISTANCE = 0.01
+MAX_FROZEN_DISTANCE = 0.003
 """Largest `Fingerprint.frozen_distance` at which two models count as one. Rounding to bfloat16 causes about 0.002."""
 
 MIN_TRAINED = 1e-4
