@@ -144,7 +144,7 @@ class Ending:
         self._averager.trust.forgive()
         began_s = progress_s = runtime.monotonic()
         first_round = replica.status.round
-        swarm_round = 0
+        seen_spans: set[tuple[int, int]] = set()
         while is_current() and runtime.monotonic() < progress_s + self._patience_s:
             self._averager.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
@@ -152,10 +152,12 @@ class Ending:
             if self._electorate.has_agreed(replica.summary, replica.status.origin) and not self._awaits_rollback:
                 break
             max_round = first_round + replica.limits.max_round(runtime.monotonic() - began_s)
-            if (round := min(self._find_training_round(), max_round)) > swarm_round:
-                swarm_round = round
+            rounds = [min(round, max_round) for round in self._find_training_rounds()]
+            # Both the slowest and the fastest peer count as progress. Each span counts once, which bounds the wait.
+            if rounds and (span := (min(rounds), max(rounds))) not in seen_spans:
+                seen_spans.add(span)
                 progress_s = runtime.monotonic()
-                await self._follow_round(round)
+                await self._follow_round(median_low(rounds))
             await asyncio.sleep(self._interval_s)
         await replica.queue.run(finalize)
 
@@ -221,11 +223,11 @@ class Ending:
     def _find_online(self) -> list[Member]:
         return [each for each in self._members.live if is_fresh(each, self._members.now())]
 
-    def _find_training_round(self) -> int:
-        """Return the median round of the peers that are still training and are close enough for averaging, or 0."""
+    def _find_training_rounds(self) -> list[int]:
+        """Return the rounds of the peers that are still training and are close enough for averaging."""
         own = self._replica.status.round
         training = [each.round for each in self._find_online() if not each.summary.is_done]
-        return median_low([round for round in training if self._replica.limits.are_near(own, round)] or [0])
+        return [round for round in training if self._replica.limits.are_near(own, round)]
 
     def _has_pending_peers(self) -> bool:
         """Return whether a peer that is online still needs this peer's model, or this peer still needs its vote."""

@@ -17,7 +17,8 @@ from tests.histories.run import run_history
 from tests.histories.timeline import digest
 
 FAST_SEEDS = range(36)
-SLOW_SEEDS = range(36, 400)
+SLOW_SEEDS = [*range(36, 400), 794, 850, 997]
+"""The last ones have found bugs that no earlier seed finds."""
 
 
 @pytest.mark.parametrize("seed", [*FAST_SEEDS, *(pytest.param(seed, marks=pytest.mark.slow) for seed in SLOW_SEEDS)])
