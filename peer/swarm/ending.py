@@ -21,6 +21,7 @@ from peer.replica.validator import Validator
 from peer.swarm.verdict import Outcome, Quorum, Verdict
 from peer.system import runtime
 from peer.system.progress import activity
+from peer.units import duration
 
 MIN_PATIENCE_S, MAX_PATIENCE_S = 30.0, 300.0
 """Bounds on the wait for peers that have not finished, which is otherwise `max_lag` rounds."""
@@ -69,7 +70,7 @@ class Ending:
             detail = "the organizer has rolled the run back, but no peer has sent these weights; join again later"
             return Verdict(Outcome.UNCONFIRMED, detail)
         if status.is_final:
-            return self._electorate.judge(self._replica.summary, status.origin)
+            return self._quorum.judge(self._replica.summary, status.origin)
         if status.is_done:
             detail = "this peer left before the final averaging was complete, so its model may differ from that of the "
             outcome = Outcome.UNCONFIRMED if status.is_run_over else Outcome.UNFINISHED
@@ -141,23 +142,27 @@ class Ending:
         if self._find_online():
             self._announce()
             before = await replica.queue.run(validator.remember_model)
+        elif not self._quorum.has_agreed(replica.summary, replica.status.origin):
+            logger.info("the other peers are offline; waiting up to %s for them", duration(self._patience_s))
         self._averager.trust.forgive()
         began_s = progress_s = runtime.monotonic()
         first_round = replica.status.round
-        seen_spans: set[tuple[int, int]] = set()
+        seen: set[tuple[int, ...]] = set()
         while is_current() and runtime.monotonic() < progress_s + self._patience_s:
             self._averager.retry_partners()
             await replica.queue.run(lambda _: replica.measure_fingerprint())
             await self._compare_records()
-            if self._electorate.has_agreed(replica.summary, replica.status.origin) and not self._awaits_rollback:
+            if self._quorum.has_agreed(replica.summary, replica.status.origin) and not self._awaits_rollback:
                 break
             max_round = first_round + replica.limits.max_round(runtime.monotonic() - began_s)
             rounds = [min(round, max_round) for round in self._find_training_rounds()]
-            # Both the slowest and the fastest peer count as progress. Each span counts once, which bounds the wait.
-            if rounds and (span := (min(rounds), max(rounds))) not in seen_spans:
-                seen_spans.add(span)
+            # It is progress if the slowest or the fastest peer completes a round, or if a peer takes its last step.
+            # Each stage counts once, which bounds the wait.
+            if (stage := (len(rounds), min(rounds), max(rounds)) if rounds else ()) not in seen:
+                seen.add(stage)
                 progress_s = runtime.monotonic()
-                await self._follow_round(median_low(rounds))
+                if rounds:
+                    await self._follow_round(median_low(rounds))
             await asyncio.sleep(self._interval_s)
         await replica.queue.run(finalize)
 
@@ -197,10 +202,6 @@ class Ending:
                 "the loop ended; running the final averaging until the other peers have finished too. To leave "
                 "instead, press Ctrl-C, or call swarm.stop() after the loop"
             )
-
-    @property
-    def _electorate(self) -> Quorum:
-        return self._quorum if self._replica.status.is_run_over else self._quorum.before_end_of_run()
 
     @property
     def _patience_s(self) -> float:
@@ -243,5 +244,8 @@ class Ending:
         amendment = self._members.amendment
         if self._members.check_access(peer_id) is not None:
             return True
-        is_last = self._replica.status.is_done or self._replica.run.is_over(amendment, summary.round, summary.tokens)
+        status = self._replica.status
+        is_comparable = not status.is_run_over or self._replica.limits.are_near(status.round, summary.round)
+        is_over = self._replica.run.is_over(amendment, summary.round, summary.tokens)
+        is_last = is_over or (status.is_done and is_comparable)
         return summary.is_final and (summary.generation < amendment.generation or not is_last)

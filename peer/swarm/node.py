@@ -270,7 +270,7 @@ class Node:
 
     async def _leave(self) -> None:
         summary = self._parts.replica.summary
-        is_done = summary.is_done or not self._gate.closed.is_set()  # Only a peer that pauses will take more steps.
+        is_done = summary.is_final or not self._gate.closed.is_set()  # A peer that pauses still has work to do.
         await asyncio.gather(self._save(), self.members.withdraw(replace(summary, is_done=is_done)))
 
     async def _resume(self) -> None:

@@ -17,7 +17,7 @@ from enum import StrEnum
 from statistics import median_low
 from typing import Any
 
-from peer.core.fingerprint import MAX_DISTANCE, MAX_FROZEN_DISTANCE, Projection
+from peer.core.fingerprint import MAX_DISTANCE, MAX_FROZEN_DISTANCE, Fingerprint, Projection
 from peer.core.liveness import is_fresh
 from peer.core.member import Member
 from peer.core.summary import StateSummary
@@ -74,14 +74,14 @@ class Voter:
     presence: Presence
 
     @property
-    def is_excused(self) -> bool:
-        """Whether the peer is known to have left without a final model, and therefore has no vote."""
-        return self.presence is Presence.WITHDRAWN and not self.summary.is_final
+    def is_paused(self) -> bool:
+        """Whether the peer has left, but has announced that it will return. It keeps its vote."""
+        return self.presence is Presence.WITHDRAWN and not self.summary.is_done
 
     @property
-    def is_paused(self) -> bool:
-        """Whether the peer has left, but intends to take more steps."""
-        return self.presence is Presence.WITHDRAWN and not self.summary.is_done
+    def is_excused(self) -> bool:
+        """Whether the peer has stopped without a final model, and therefore has no vote."""
+        return self.presence is Presence.WITHDRAWN and self.summary.is_done and not self.summary.is_final
 
 
 @dataclass(frozen=True)
@@ -125,11 +125,6 @@ class Quorum:
         """Return the quorum of a peer that has been away. Those who had withdrawn may have returned in the meantime."""
         return Quorum({name: replace(each, presence=Presence.VANISHED) for name, each in self.voters.items()})
 
-    def before_end_of_run(self) -> Quorum:
-        """Return the quorum of a peer whose loop has ended early. Those who have only paused will continue the run."""
-        paused = Quorum({name: each for name, each in self.voters.items() if each.is_paused})
-        return Quorum({**self.voters, **paused.after_absence().voters})
-
     def has_agreed(self, own: StateSummary, origin: Projection) -> bool:
         """Return whether further averaging is pointless, so that this peer can make its weights final.
 
@@ -160,30 +155,13 @@ class Quorum:
         final = {name: each.summary.fingerprint for name, each in voters.items() if each.summary.is_final}
         models = {name: each for name, each in final.items() if each is not None}
         same = [name for name, each in models.items() if own.fingerprint.matches(each, origin)]
-        apart = {name: own.fingerprint.distance(each, origin) for name, each in models.items()}
         if self._is_majority(len(same)):
-            detail = f"their weights differ by {max(apart[name] for name in same):.2%} of the distance trained"
+            apart = max(own.fingerprint.distance(models[name], origin) for name in same)
+            detail = f"their weights differ by {apart:.2%} of the distance trained"
             others = [name for name, each in voters.items() if not own.has_same_model(each.summary, origin)]
             rest = f", except for {_name(others)}" if others else ""
             return Verdict(Outcome.ONE_MODEL, f"the peers ended on one model ({detail}){rest}")
-        frozen = [name for name, each in models.items() if own.fingerprint.frozen_distance(each) > MAX_FROZEN_DISTANCE]
-        if frozen:
-            why = (
-                f"the frozen parameters or buffers of {_name(frozen)} differ from this peer's. Load the same values on "
-                "all peers, or make these tensors trainable"
-            )
-        elif differing := [name for name in models if name not in same]:
-            why = (
-                f"the weights of {_name(differing)} differ from this peer's by "
-                f"{median_low(apart[name] for name in differing):.0%} of the distance trained. To continue averaging, "
-                "run the same command again on all peers, with a higher --max-upload or --share if possible"
-            )
-        else:
-            why = (
-                f"{_name(voters.keys() - same)} did not take part in the final averaging, and may have finished "
-                "separately. To get the swarm's model, run the same command again while one of them is online with "
-                "--serve (serve=True). If they have left for good, this peer's model is the result of the run"
-            )
+        why = self._explain(own.fingerprint, {name: models[name] for name in models if name not in same}, origin)
         return Verdict(Outcome.UNCONFIRMED, f"the peers did not end on one model: {why}")
 
     def state_dict(self) -> dict[str, Any]:
@@ -205,6 +183,28 @@ class Quorum:
     @property
     def _entitled(self) -> dict[str, Voter]:
         return {name: each for name, each in self.voters.items() if not each.is_excused}
+
+    def _explain(self, own: Fingerprint, differing: Mapping[str, Fingerprint], origin: Projection) -> str:
+        """Return why votes are missing and what the user can do, given the final models that differ from `own`."""
+        if frozen := [name for name, each in differing.items() if own.frozen_distance(each) > MAX_FROZEN_DISTANCE]:
+            return (
+                f"the frozen parameters or buffers of {_name(frozen)} differ from this peer's. Load the same values on "
+                "all peers, or make these tensors trainable"
+            )
+        if differing:
+            apart = median_low(own.distance(each, origin) for each in differing.values())
+            return (
+                f"the weights of {_name(differing)} differ from this peer's by {apart:.0%} of the distance trained. To "
+                "continue averaging, run the same command again on all peers, with a higher --max-upload or --share "
+                "if possible"
+            )
+        absent = {name: each for name, each in self._entitled.items() if not each.summary.is_final}
+        why = "having paused" if all(each.is_paused for each in absent.values()) else "and may have finished separately"
+        return (
+            f"{_name(absent)} did not take part in the final averaging, {why}. To end on one model, run the same "
+            "command again while they are online too, or with --serve (serve=True) to wait for them. If they will not "
+            "return, keep this peer's model"
+        )
 
     def _is_majority(self, others: int) -> bool:
         """Return whether this peer and `others` voters are a strict majority."""

@@ -17,7 +17,7 @@ from tests.histories.run import run_history
 from tests.histories.timeline import digest
 
 FAST_SEEDS = range(36)
-SLOW_SEEDS = [*range(36, 400), 794, 850, 997]
+SLOW_SEEDS = [*range(36, 400), 794, 850, 997, 1395, 1434, 1438, 1666, 1755, 3168, 3720, 4261]
 """The last ones have found bugs that no earlier seed finds."""
 
 

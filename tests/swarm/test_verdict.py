@@ -37,6 +37,8 @@ def observe(*member_lists: list[Member]) -> Quorum:
 
 
 BEN, CAT, DAN = (record(name) for name in ("ben", "cat", "dan"))
+PAUSED = StateSummary()
+STOPPED = StateSummary(is_done=True)
 
 
 @pytest.mark.parametrize(
@@ -45,10 +47,12 @@ BEN, CAT, DAN = (record(name) for name in ("ben", "cat", "dan"))
         ([], True),
         ([[BEN], [record("ben", model(0.01))]], True),
         ([[BEN], [record("ben", model(0.01), has_left=True)], []], True),
-        ([[BEN], [record("ben", has_left=True)], []], True),
+        ([[BEN], [record("ben", STOPPED, has_left=True)], []], True),
+        ([[BEN, CAT], [record("ben", model()), record("cat", PAUSED, has_left=True)]], True),
         ([[record("ben", model()), record("eve", model(0.3))]], True),
         ([[BEN, CAT, DAN], [BEN, CAT], [record("ben", model())]], True),
         ([[BEN], []], False),
+        ([[BEN], [record("ben", PAUSED, has_left=True)], []], False),
         ([[record("ben", model(0.3))]], False),
         ([[record("ben", model(is_final=False))]], False),
         ([[record("ben", model(frozen=0.1))]], False),
@@ -64,7 +68,7 @@ def test_one_model_is_reported_only_with_a_majority(member_lists: list[list[Memb
 
 
 def test_a_goodbye_no_longer_counts_after_an_absence() -> None:
-    quorum = observe([BEN], [record("ben", has_left=True)])
+    quorum = observe([BEN], [record("ben", STOPPED, has_left=True)])
     assert not quorum.after_absence().judge(model(), ORIGIN).is_one_model
 
 
