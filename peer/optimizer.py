@@ -170,7 +170,7 @@ class Optimizer(torch.optim.Optimizer):
         self._first_lrs: list[float] | None = None
         self.poll()
         if swarm.is_run_over:
-            logger.info("the run is already over, so there is nothing to train; a new run needs a new home")
+            logger.info("the run is complete, so this peer takes no steps; to start a new run, use a new home")
 
     @profiled("step")
     def step(

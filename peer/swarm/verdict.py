@@ -30,6 +30,8 @@ TARGET_DISTANCE = MAX_DISTANCE / 4
 MAX_VOTERS = 1024
 MAX_LISTED = 4
 
+_ADVICE = "To end on one model, run the same command again on all peers, with --serve (in Python, serve=True)"
+
 
 class Outcome(StrEnum):
     """How a peer's part in a run has ended."""
@@ -74,13 +76,8 @@ class Voter:
     presence: Presence
 
     @property
-    def is_paused(self) -> bool:
-        """Whether the peer has left, but has announced that it will return. It keeps its vote."""
-        return self.presence is Presence.WITHDRAWN and not self.summary.is_done
-
-    @property
     def is_excused(self) -> bool:
-        """Whether the peer has stopped without a final model, and therefore has no vote."""
+        """Whether the peer has stopped before the end of the run, and so has no vote. A paused peer keeps its vote."""
         return self.presence is Presence.WITHDRAWN and self.summary.is_done and not self.summary.is_final
 
 
@@ -194,16 +191,13 @@ class Quorum:
         if differing:
             apart = median_low(own.distance(each, origin) for each in differing.values())
             return (
-                f"the weights of {_name(differing)} differ from this peer's by {apart:.0%} of the distance trained. To "
-                "continue averaging, run the same command again on all peers, with a higher --max-upload or --share "
-                "if possible"
+                f"the weights of {_name(differing)} differ from this peer's by {apart:.0%} of the distance trained. "
+                f"{_ADVICE}. If the peers were online together, also raise --max-upload or --share"
             )
-        absent = {name: each for name, each in self._entitled.items() if not each.summary.is_final}
-        why = "having paused" if all(each.is_paused for each in absent.values()) else "and may have finished separately"
+        absent = [name for name, each in self._entitled.items() if not each.summary.is_final]
         return (
-            f"{_name(absent)} did not take part in the final averaging, {why}. To end on one model, run the same "
-            "command again while they are online too, or with --serve (serve=True) to wait for them. If they will not "
-            "return, keep this peer's model"
+            f"{_name(absent)} did not take part in the final averaging. {_ADVICE}. If they will not return, use this "
+            "peer's model"
         )
 
     def _is_majority(self, others: int) -> bool:

@@ -91,6 +91,24 @@ async def test_peers_that_miss_each_other_at_the_end_say_so_until_they_meet_agai
     await assert_one_model(Script(hub, tmp_path / "ann", run), Script(hub, tmp_path / "ben", run))
 
 
+@pytest.mark.parametrize("stopped_round", [2, 5])
+async def test_serving_on_all_peers_repairs_a_run_whose_end_one_of_them_has_missed(
+    tmp_path: Path, stopped_round: int
+) -> None:
+    run = replace(RUN, rounds=5)
+    hub, (ann, ben) = start(tmp_path, "ann ben", run)
+    await ben.reach(stopped_round)
+    ben.swarm.stop()
+    # Ben is expected back only if he has trained until the end.
+    assert await results(ann, ben) == [stopped_round < run.rounds, False]
+    assert not await Script(hub, tmp_path / "ben", run).result
+    ann, ben = (Script(hub, tmp_path / name, run, serve=True) for name in ("ann", "ben"))
+    await ann.until(lambda: ann.phase == ben.phase == "serving")
+    ann.swarm.stop()
+    ben.swarm.stop()
+    await assert_one_model(ann, ben)
+
+
 @pytest.mark.parametrize("run", [RUN, NON_IID], ids=["iid", "non-iid"])
 @pytest.mark.parametrize("paused_round", [3, 14])
 async def test_a_peer_that_is_paused_over_the_end_takes_the_served_model(
