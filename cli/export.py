@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ import click
 
 from peer.daemon.config import Config
 from peer.errors import PeerError
+from peer.membership import member_list
 from peer.net.join_link import PREFIX
 from peer.storage.home import HOME, Home
 from peer.system.cpu import release_freed_memory
@@ -72,8 +74,8 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     is clearly worse than the initial weights is refused.
 
     The output folder contains the weights, configuration and tokenizer in transformers format, as well as a model card
-    and the run's manifest. The daemon does not need to be stopped. To download from a closed run, use --home to select
-    the home folder of an invited peer.
+    and the run's manifest. The daemon does not need to be stopped. To download from an invitation-only run, use your
+    personal link.
     """
     if flags["link"]:
         count = count or DEFAULT_PEERS
@@ -104,6 +106,8 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     if run.lora and (merge or (count and not run.lora.base and run.lora.serve == "always")):
         download_base(run, config, home)
     found = _verified_weights(run, config, home, out, count, flags)
+    if home and (known := member_list.read(home.swarm)):  # Only a peer knows the work of members who have left.
+        found = replace(found, credits=known.credits)
     gc.collect()  # Free the model that measured the loss before another one is built.
     release_freed_memory()
     write_model(found, run, out, merge)
@@ -190,7 +194,7 @@ def _settings(flags: dict[str, Any]) -> tuple[Config, Home | None]:
     home = Home(Path(flags["home"])) if flags["home"] else None
     if flags["link"]:
         if home and not home.path.is_dir():
-            raise click.UsageError(f"Home '{home.path}' does not exist; use an invited peer's home, or omit --home.")
+            raise click.UsageError(f"Home '{home.path}' does not exist; use a peer's home, or omit --home.")
         return Config.of({"model": "", "link": flags["link"], "bootstrap": flags["bootstrap"]}), home
     home = (home or Home(HOME)).or_demo()
     home.check_trained(", or export from a join link")

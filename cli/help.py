@@ -85,6 +85,8 @@ SETTINGS = {
         "--epochs N": "Length of a new run in passes over the corpus, counted across all peers.",
         "--duration TIME": "Duration of a new run, such as 30min, 8h or 2d. The run ends at the first limit reached.",
         "--peers N": "Wait for N peers before training. With --data, the length of a new run is also multiplied by N.",
+        "--invitation-only": "As the organizer, admit only members that you invite with `peer run invite`. This also "
+        "works when you restart a run.",
         "--checkpoint NAME": "Checkpoint to load: latest, best, replaced, a round or a folder.  [default: latest]",
         "--serve": "Keep serving the model to other peers after the run ends.",
     },

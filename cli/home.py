@@ -77,7 +77,6 @@ def resume_command(home: str | None) -> None:
 def id_command(home: str | None) -> None:
     """Print this machine's peer id.
 
-    The organizer of a closed run needs this id to invite you.
     The id is derived from the key stored in the home folder. If no key exists, a new key is generated.
     """
     from peer.identity import Identity

@@ -78,8 +78,8 @@ def load_config(flags: dict[str, Any]) -> tuple[Config, str]:
 def command(**flags: Any) -> None:
     """Join a swarm and train until the run ends or you press Ctrl-C.
 
-    LINK is the run's join link, which is printed by every peer. It identifies the run and lists peers from which the
-    run's definition can be downloaded. Without a link, specify the run with the options below. Unless they
+    LINK is the run's join link, or a personal invitation. It identifies the run, lists some of its peers and admits
+    you, so keep it private. Without a link, specify the run with the options below. Unless they
     select an unmodified preset, they start a new run with you as its organizer, and others need your join link.
 
     A new peer first downloads the current state from another peer. Training continues even if no other peer is

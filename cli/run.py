@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import os
 import shlex
+import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, redirect_stdout
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
@@ -19,7 +20,7 @@ from peer.daemon.config import MODEL, Config, SavedSettings
 from peer.errors import ConfigError
 from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import require_compatible
-from peer.monitoring.status import known_bootstraps
+from peer.monitoring.status import known_bootstraps, read_status
 from peer.net.base import Network
 from peer.net.join_link import JoinLink
 from peer.storage.home import Home
@@ -50,20 +51,20 @@ def command() -> None:
 @click.argument("file", type=click.Path(path_type=Path))
 @model_option(MODEL)
 @settings("run", "init", "lora", "load_in_4bit", "serve_base", "inner", "data", "tokens", "epochs", "duration", "peers")
-@settings("bootstrap", "home")
+@settings("invitation_only", "bootstrap", "home")
 @option("--name", metavar="NAME", help="Name of the run.  [default: the model's name]")
-@option("--closed", is_flag=True, help="Admit only peers that you invite.")
 @activity("creating the run")
-def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **flags: Any) -> None:
+def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> None:
     """Write the manifest of a new run to FILE, signed with your organizer key.
 
     To start from an existing manifest, pass it with --run. The organizer key is required to amend the run
-    and to invite or block peers.
+    and to invite or block peers. Like the join link, FILE admits whoever has it, unless the run is invitation-only.
     """
     config = Config.load(flags)
     with loading_torch():
         from peer.daemon.run_data import pin_corpus, pin_paths, plan_length
         from peer.lm.manifest import Manifest
+        from peer.membership.invitations import require_invitations
         from peer.membership.organizer import create_run
 
     run = Manifest.choose(
@@ -77,7 +78,9 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
     with _new_file(file) as text:
         home.create()
         run = plan_length(replace(config, data=data), run, run.data.corpus, home.cache)
-        run = create_run(pin_corpus(run), home.path, closed or run.closed)
+        run = create_run(pin_corpus(run), home.path)
+        if config.invitation_only:
+            require_invitations(home, run)
         replace(saved, fingerprints=saved.fingerprints | copies).save(home)
         written = run
         if not (tokenizer := run.load_tokenizer()).is_shipped:
@@ -85,15 +88,17 @@ def new(file: Path, data: tuple[str, ...], name: str | None, closed: bool, **fla
             written = replace(run, tokenizer=f"{folder.name}/tokenizer.json")
             click.echo(f"Wrote '{folder}'; keep it next to the manifest.")
         text.write(written.to_toml())
-    access = "only for peers that you invite" if run.closed else "open to any peer that you do not block"
+    access = "only for members that you invite" if config.invitation_only else "for anyone with this file or the link"
     click.echo(f"Wrote '{file}': run {run.run_id} ({run.name}), {access}.")
     click.echo(f"The run {Amendment().describe_end(run.rounds, run.tokens)}.")
     click.echo(f"Your organizer key is '{home.organizer_key}'. Back it up and keep it secret.")
     where = "".join(f" --bootstrap {address}" for address in config.bootstrap)
     where += f" --init {shlex.quote((run.lora and run.lora.base) or str(config.init))}" if config.init else ""
     click.echo(f"Start it:   peer join --run {shlex.quote(str(file))}{where}{home.option}")
-    if config.bootstrap:
-        click.echo(f"Others:     peer join {JoinLink.to(run.run_id, run.organizer, config.bootstrap)}")
+    if config.invitation_only:
+        click.echo(f"Invite:     peer run invite NAME{home.option}")
+    elif config.bootstrap:
+        click.echo(f"Others:     peer join {run.link().via(config.bootstrap)}")
     else:
         click.echo("The command above prints the join link to share with other peers.")
 
@@ -116,16 +121,78 @@ def _new_file(path: Path) -> Iterator[TextIO]:
 _start_over = option("--start-over", is_flag=True, help="Discard earlier amendments if they cannot be found.")
 
 
-@command.command(name="invite", cls=Command)
-@click.argument("peers", nargs=-1, required=True, metavar="PEER-ID...")
+@command.command(
+    name="invite", cls=Command, epilog=examples("peer run invite Ada", "peer run invite --from names.txt > links.tsv")
+)
+@click.argument("names", nargs=-1, metavar="NAME...")
+@option(
+    "--from", "file", type=click.File(encoding="utf-8-sig", errors="replace"), help="A file with one name per line."
+)
 @_start_over
 @_options
-def invite(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
-    """Admit peers to a closed run, or unblock them in an open run.
+def invite(names: tuple[str, ...], file: TextIO | None, start_over: bool, **flags: Any) -> None:
+    """Print a personal join link for each name. A member then only runs `peer join LINK`.
 
-    To get a peer's id, run `peer id` on that peer's machine.
+    Each link admits one peer at a time, and works without you once any peer has received the invitation. Inviting a
+    name again prints the same link, unless you have revoked it. All members see the names, and the dashboard and the
+    model card credit them for their work.
     """
-    _change_access(flags, peers, True, start_over)
+    names += tuple(filter(None, map(str.strip, file or ())))
+    if not names:
+        raise click.UsageError("Specify at least one NAME, or --from FILE.")
+    from peer.membership import invitations
+
+    links: dict[str, JoinLink] = {}
+
+    def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
+        access, issued = invitations.invite(old.access, run, home, names)
+        addresses = _choose_addresses(home, Config.load(flags).bootstrap, connected)
+        links.update({name: link.via(addresses) for name, link in issued.items()})
+        if not access.is_invitation_only:
+            click.echo(f"The shared link also works. To void it: peer run amend --invitation-only{home.option}")
+        return replace(old, access=access)
+
+    with redirect_stdout(sys.stderr):
+        _publish(flags, revise, start_over, f"{counted(len(names), 'member')} invited")
+    for name, link in links.items():
+        click.echo(f"{name}\tpeer join {link}")
+
+
+def _choose_addresses(home: Home, configured: Sequence[str], connected: Sequence[Member]) -> list[str]:
+    """Return the DHT nodes for a new link: the bootstrap node, the organizer's peer, and other reachable peers."""
+    from peer.membership.organizer import own_peer_id
+
+    own = read_status(home).bootstraps[:1] if home.events.exists() else []
+    own_id = own_peer_id(home)
+    others = [each.node for each in connected if each.node and each.is_dialed and each.peer_id != own_id]
+    if not (configured or own or others):
+        raise ConfigError(f"a link needs an address; add --bootstrap, or run your peer first; {home.start_advice}")
+    if not (configured or others):
+        click.echo(
+            "These links contain only this machine's address. To make them work while it is offline, add --bootstrap, "
+            "or repeat this command when other peers are connected."
+        )
+    return [*configured[:1], *own, *configured[1:], *others]
+
+
+@command.command(name="revoke", cls=Command)
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@_start_over
+@_options
+def revoke(names: tuple[str, ...], start_over: bool, **flags: Any) -> None:
+    """Revoke the invitations of members. Their peers stop training within a minute."""
+    from peer.membership.invitations import ORGANIZER
+    from peer.membership.organizer import with_blocked
+
+    def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
+        ids = {name: peer_id for peer_id, name in old.access.members.items() if name != ORGANIZER}
+        if unknown := [name for name in names if name not in ids]:
+            raise ConfigError(f"'{unknown[0]}' has no valid invitation; list them with: peer run show{home.option}")
+        if not old.access.is_invitation_only:
+            click.echo(f"They can return under another id until you run: peer run amend --invitation-only{home.option}")
+        return replace(old, access=with_blocked(old.access, [ids[name] for name in names], is_blocked=True))
+
+    _publish(flags, revise, start_over, f"{counted(len(set(names)), 'invitation')} revoked")
 
 
 @command.command(name="block", cls=Command)
@@ -135,9 +202,19 @@ def invite(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
 def block(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
     """Block peers from the run. Blocked peers stop training within a minute.
 
-    A connected peer can be identified by the first 8 characters of its id.
+    A connected peer can be identified by the first 8 characters of its id. Unless the run is invitation-only, its owner
+    can return under a new id.
     """
-    _change_access(flags, peers, False, start_over)
+    _change_blocked(flags, peers, True, start_over)
+
+
+@command.command(name="unblock", cls=Command)
+@click.argument("peers", nargs=-1, required=True, metavar="PEER-ID...")
+@_start_over
+@_options
+def unblock(peers: tuple[str, ...], start_over: bool, **flags: Any) -> None:
+    """Admit blocked peers again."""
+    _change_blocked(flags, peers, False, start_over)
 
 
 _lr = option("--lr", type=float, metavar="RATE", help="New peak learning rate. The schedule still applies.")
@@ -149,19 +226,21 @@ _finish_in = option("--finish-in", type=int, metavar="ROUNDS", help="Decay the l
 @option("--tokens", metavar="TOTAL", help="New length of the run in tokens, such as 10B. Replaces all other limits.")
 @_lr
 @_finish_in
+@option("--invitation-only/--no-invitation-only", default=None, help="Void the shared join link, or accept it again.")
 @_start_over
 @_options
 def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_over: bool, **flags: Any) -> None:
-    """Extend the run, change its learning rate, or finish it early. The join link stays valid.
+    """Extend the run, change its learning rate, finish it early, or make it invitation-only.
 
     A finished run can also be extended. In that case, the peers resume training when they are restarted.
     """
     _check_ranges(rounds, lr, finish_in)
     tokens = Config.of({"tokens": flags.pop("tokens")}).tokens
     lengths = sum(map(bool, (rounds, tokens, finish_in)))
-    if lengths > 1 or not (lengths or lr):
-        raise ConfigError("specify --lr, or one of --rounds, --tokens and --finish-in")
-    from peer.membership import organizer
+    invitation_only = flags.pop("invitation_only")
+    if lengths > 1 or not (lengths or lr or invitation_only is not None):
+        raise ConfigError("specify --lr, --invitation-only, or one of --rounds, --tokens and --finish-in")
+    from peer.membership import invitations, organizer
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         present = organizer.present_round(home, run, old, connected, strict=bool(finish_in))
@@ -173,8 +252,14 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
             new = organizer.with_rounds(new, run, present, rounds)
         if finish_in:
             new = organizer.with_finish(new, run, present, finish_in, spent)
+        if invitation_only is not None:
+            access = replace(invitations.with_organizer(old.access, home), is_invitation_only=invitation_only)
+            new = replace(new, access=access)
+            if excluded := sum(access.check(each.peer_id) is not None for each in connected):
+                click.echo(f"{counted(excluded, 'connected peer')} will need a link from: peer run invite NAME")
         before, after = (run.lr_factor(each, present, spent) for each in (old, new))
-        click.echo(f"The learning rate at round {present} is now {after:.0%} of its peak (previously {before:.0%}).")
+        if lengths or lr:
+            click.echo(f"The learning rate at round {present} is now {after:.0%} of its peak (was {before:.0%}).")
         return new
 
     _publish(flags, revise, start_over)
@@ -219,22 +304,24 @@ def show(**flags: Any) -> None:
 
     async def work(network: Network) -> list[Member]:
         await store.refresh(network)
-        return [member for member in await network.members(run.run_id, everyone=True) if member.addresses]
+        return await _find_peers(network, run)
 
     if bootstraps or not store.current.version:
         found = client_session(ClientOptions(bootstraps), work)
     else:
         found = []
         logger.info("no bootstrap address is known yet, so only the locally stored amendment is shown")
-    kind = "closed" if run.closed else "open"
-    click.echo(f"run {run.run_id} ({run.name}), {kind}; {counted(len(found), 'peer')} connected")
+    click.echo(f"run {run.run_id} ({run.name}); {counted(len(found), 'peer')} connected")
     click.echo(store.current.describe(run.rounds, run.tokens))
     rounds = {member.peer_id: f"at round {member.round}" for member in found}
     rounds |= {each.peer_id: f"incompatible, uses {each.version}" for each in found if not each.version.is_compatible}
-    for peer_id in sorted({*rounds, *store.current.access.peers}):
+    access = store.current.access
+    listed = sorted({*rounds, *access.invited, *access.blocked})
+    for peer_id in sorted(listed, key=lambda each: access.invited.get(each, "")):
         refusal = store.check(peer_id)
         reason = "" if refusal is None else f", {refusal.reason}"
-        click.echo(f"  {peer_id}  {rounds.get(peer_id, 'not connected')}{reason}")
+        name = f"  ({access.invited[peer_id]})" if peer_id in access.invited else ""
+        click.echo(f"  {peer_id}  {rounds.get(peer_id, 'not connected')}{reason}{name}")
     require_compatible([member for member in found if store.check(member.peer_id) is None])
 
 
@@ -248,18 +335,24 @@ def _check_ranges(rounds: int | None, lr: float | None, finish_in: int | None) -
             raise ConfigError(f"invalid value {value} for {flag}: expected a number from {low} to {high}")
 
 
-def _change_access(flags: dict[str, Any], peers: tuple[str, ...], invite: bool, start_over: bool) -> None:
-    """Invite or block peers."""
-    from peer.membership.organizer import own_peer_id, resolve_peer_id, with_access
+async def _find_peers(network: Network, run: Run) -> list[Member]:
+    """Return all live peers that have the run's join link."""
+    records = await network.members(run.run_id, everyone=True)
+    return [each for each in records if each.addresses and run.check_ticket(each.peer_id, each.ticket) is None]
 
-    def revise(run: Run, home: Home, old: Amendment, members: Sequence[Member]) -> Amendment:
-        connected = {member.peer_id for member in members}
-        ids = {resolve_peer_id(peer, connected | old.access.peers) for peer in peers}
-        if not invite and own_peer_id(home) in ids:
+
+def _change_blocked(flags: dict[str, Any], peers: tuple[str, ...], is_blocked: bool, start_over: bool) -> None:
+    from peer.membership.organizer import own_peer_id, resolve_peer_id, with_blocked
+
+    def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
+        known = {*(each.peer_id for each in connected), *old.access.blocked, *old.access.invited}
+        ids = {resolve_peer_id(peer, known) for peer in peers}
+        if is_blocked and own_peer_id(home) in ids:
             raise ConfigError(f"the local peer cannot be blocked; stop it instead, or run: peer pause{home.option}")
-        return with_access(old, run, ids, invite)
+        return replace(old, access=with_blocked(old.access, ids, is_blocked))
 
-    _publish(flags, revise, start_over, f"{counted(len(set(peers)), 'peer')} {'invited' if invite else 'blocked'}")
+    summary = f"{counted(len(set(peers)), 'peer')} {'blocked' if is_blocked else 'unblocked'}"
+    _publish(flags, revise, start_over, summary)
 
 
 def _publish(
@@ -282,21 +375,21 @@ def _publish(
     store = AmendmentStore(run, home.amendment(run.run_id))
 
     def sign(connected: Sequence[Member], confirmed: bool) -> None:
-        old = organizer.draft_amendment(home, run, store.current, confirmed, start_over)
+        old = organizer.draft_amendment(run, store.current, confirmed, start_over)
         new = revise(run, home, old, connected)
         organizer.sign_and_save(store, new, key)
         terms = new.describe(run.rounds, run.tokens)
         click.echo(f"{summary}. Run {run.run_id[:8]} ({run.name}) {terms}.")
         if old.decay and not new.decay:
             click.echo(f"The early finish at round {old.decay.end} has been canceled.")
-        if not confirmed:
+        if not (confirmed or home.is_running):
             click.echo(
                 "No peer responded, so this change is based on the last saved amendment. If the run was amended "
                 "elsewhere in the meantime, only one of the changes takes effect. Check again when peers are online."
             )
 
     async def work(network: Network) -> bool:
-        connected = [each for each in await network.members(run.run_id, everyone=True) if each.addresses]
+        connected = [each for each in await _find_peers(network, run) if store.check(each.peer_id) is None]
         # Skip the local peer, because it uses the same copy of the amendment as this command.
         others = [each for each in connected if each.peer_id != own_id]
         sign(connected, bool(others) and await store.synchronize(network, others))
@@ -327,4 +420,4 @@ def _resolve_run(flags: dict[str, Any]) -> tuple[Run, Home, list[str]]:
     from peer.lm.manifest import load_run
 
     home = Home(config.home)
-    return load_run(config.run), home, known_bootstraps(home, config.bootstrap)
+    return load_run(config.run).with_secret_of(None), home, known_bootstraps(home, config.bootstrap)

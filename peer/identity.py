@@ -63,7 +63,9 @@ class Identity:
         try:
             key = load_pem_private_key(path.read_bytes(), None)
         except FileNotFoundError:
-            return cls._create(path)
+            identity = cls.generate()
+            identity.save(path)
+            return identity
         except OSError as error:
             raise ConfigError(f"cannot read {path}: {error.strerror}; make it readable, or rename it") from error
         except (ValueError, TypeError, UnsupportedAlgorithm):
@@ -75,16 +77,18 @@ class Identity:
             path.chmod(0o600)
         return cls(key.private_bytes_raw())
 
-    @classmethod
-    def _create(cls, path: Path) -> Identity:
-        identity = cls.generate()
-        pem = identity._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    def save(self, path: Path) -> None:
+        """Write the private key to a file that only its owner can read.
+
+        Raises:
+            ConfigError: If the file cannot be written.
+        """
+        pem = self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             files.write_atomically(path, pem, private=True)
         except OSError as error:
             raise ConfigError(f"cannot write {path}: {error.strerror}; choose another folder with --home") from error
-        return identity
 
     @classmethod
     def generate(cls) -> Identity:

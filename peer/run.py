@@ -8,7 +8,9 @@ of an existing run. The default value of a new field must preserve the previous 
 from __future__ import annotations
 
 import hashlib
+import hmac
 import json
+import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import KW_ONLY, asdict, dataclass, field, replace
@@ -18,11 +20,13 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
+from peer.core.access import NO_TICKET, SECRET_BYTES, make_ticket
 from peer.core.amendment import Amendment
 from peer.core.token_count import MAX_TOKENS, bound_weight
 from peer.core.version import describe_unknown_format
-from peer.errors import ConfigError
+from peer.errors import ConfigError, Refusal
 from peer.identity import SIGNATURE_BYTES, Identity, verify
+from peer.net.join_link import JoinLink
 from peer.optim.inner import ScheduleConfig, amended_lr_factor, check_schedule, lr_factor
 from peer.optim.outer import OuterConfig
 from peer.storage.home import Home
@@ -38,16 +42,20 @@ If a run would otherwise have fewer rounds, the rounds are shortened to reach th
 SIGNED_PREFIX = b"peerloom run v1\0"
 """Domain separation prefix that prevents a signature on another kind of message from being accepted for a run."""
 
-OMITTED: dict[str, Any] = {"init_hash": "", "organizer": "", "signature": "", "closed": False, "task": {}}
+SECRET_PREFIX = b"peerloom secret v1\0"
+
+OMITTED: dict[str, Any] = {"init_hash": "", "organizer": "", "signature": "", "secret": "", "task": {}}
 """Default values that are omitted when writing a file."""
 
 RESTRICTED = "restricted/"
-"""Attachments whose names start with this prefix are served only to peers admitted by the access list."""
+"""Prefix of the attachments that the organizer may withhold. A request for such a file is refused with a reason."""
 
 FetchFile = Callable[[str, int], Awaitable[bytes]]
 """A function that takes an attachment's name and maximum size in bytes and downloads the attachment from a peer."""
 
 _NAME = toml.match("[A-Za-z0-9][A-Za-z0-9._-]{0,63}", "1 to 64 letters, digits, dots, dashes or underscores")
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -62,7 +70,7 @@ class ExchangeConfig:
         equal_weights: Whether to weight all peers equally when averaging, instead of by their throughput. Enable this
             option if slow peers have data that fast peers do not have.
         max_speed: Cap on each peer's self-reported speed (work per second), which determines its averaging weight and
-            its share of a token budget. In an open run, set this cap to the speed of the fastest device that you
+            its share of a token budget. If strangers can join, set this cap to the speed of the fastest device that you
             expect, in order to limit the effect of false reports.
         non_iid: Whether each peer trains on different data, in which case even a delta from an honest partner may
             increase a peer's loss. Deltas are still clipped, but partners are not scored by their effect on the loss.
@@ -111,7 +119,8 @@ class Run:
             another peer before training.
         organizer: Public key of the organizer, who signs the run and its amendments. `Swarm` and `create_run` set it.
         signature: The organizer's signature.
-        closed: Whether participation is restricted to invited peers.
+        secret: The secret of the join link, which admits a peer to a run with an organizer. It is not part of the
+            definition, so it is neither hashed nor sent to other peers.
         implied: Default values that do not affect the run id. For internal use.
 
     Example:
@@ -141,7 +150,7 @@ class Run:
     init_hash: Annotated[str, Field(pattern="^([0-9a-f]{64}){0,2}$")] = ""
     organizer: Annotated[str, Field(pattern="^([0-9a-f]{64})?$")] = ""
     signature: Annotated[str, Field(pattern=f"^([0-9a-f]{{{2 * SIGNATURE_BYTES}}})?$")] = ""
-    closed: bool = False
+    secret: Annotated[str, Field(pattern=f"^([0-9a-f]{{{2 * SECRET_BYTES}}})?$")] = field(default="", repr=False)
     # Default values that are excluded from the hash, keyed by dotted name.
     implied: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
@@ -152,8 +161,6 @@ class Run:
             ConfigError: If a value is invalid.
         """
         run = toml.validate(type(self), self)
-        if run.closed and not run.organizer:
-            raise ConfigError("a closed run needs an organizer; use peer.create_run() or `peer run new --closed`")
         if (run.inner_steps is None) == (run.round_seconds is None):
             raise ConfigError("specify either inner_steps or round_seconds")
         try:
@@ -212,16 +219,47 @@ class Run:
     @property
     def definition_id(self) -> str:
         """The id that this run would have without an organizer."""
-        return replace(self, organizer="", signature="", closed=False).run_id
+        return self.unsigned().run_id
 
     def canonical(self) -> str:
         """Return the JSON text that is hashed, signed and sent to joining peers."""
         return json.dumps(self._definition(), sort_keys=True, separators=(",", ":"), allow_nan=False)
 
-    def sign(self, organizer: Identity, closed: bool = False) -> Self:
-        """Return a copy of this run that is signed by `organizer`."""
-        run = replace(self, organizer=organizer.public_key.hex(), closed=closed).check()
-        return replace(run, signature=organizer.sign(SIGNED_PREFIX + run.canonical().encode()).hex())
+    def sign(self, organizer: Identity) -> Self:
+        """Return a copy of this run that is signed by `organizer`. The same key always gives it the same secret."""
+        run = replace(self, organizer=organizer.public_key.hex()).check()
+        signature = organizer.sign(SIGNED_PREFIX + run.canonical().encode())
+        secret = hashlib.sha256(organizer.sign(SECRET_PREFIX + run.run_id.encode())).digest()[:SECRET_BYTES]
+        return replace(run, signature=signature.hex(), secret=secret.hex())
+
+    def unsigned(self) -> Self:
+        """Return the same definition without an organizer, which is a different run."""
+        return replace(self, organizer="", signature="", secret="")
+
+    def link(self) -> JoinLink:
+        """Return the shared join link, without addresses."""
+        return JoinLink(self.run_id, self.organizer, secret=self.secret if self.organizer else "")
+
+    def ticket(self, peer_id: str) -> bytes:
+        """Return the ticket of a peer (see `peer.core.access`), which is empty if the run has no organizer."""
+        return make_ticket(self.secret if self.organizer else "", peer_id)
+
+    def check_ticket(self, peer_id: str, ticket: bytes) -> Refusal | None:
+        """Return a refusal unless the run has no organizer, or the ticket proves that the peer has the join link."""
+        is_valid = not self.organizer or (bool(ticket) and hmac.compare_digest(ticket, self.ticket(peer_id)))
+        return None if is_valid else NO_TICKET
+
+    def with_secret_of(self, link: JoinLink | None) -> Self:
+        """Return a copy that admits this peer, taking the secret from `link` if this run has none.
+
+        Raises:
+            ConfigError: If the run has an organizer and neither has the secret, as in the manifest of an export.
+        """
+        if self.secret or not self.organizer:
+            return self
+        if link is None or not link.secret or link.run_id != self.run_id:
+            raise ConfigError(f"this manifest does not admit anyone to run {self.name}; join with the run's join link")
+        return replace(self, secret=link.secret)
 
     @property
     def signature_valid(self) -> bool:
@@ -230,7 +268,7 @@ class Run:
         return not key or verify(key, SIGNED_PREFIX + self.canonical().encode(), signature)
 
     def _definition(self) -> dict[str, Any]:
-        return {key: value for key, value in self._stated_values().items() if key != "signature"}
+        return {key: value for key, value in self._stated_values().items() if key not in ("signature", "secret")}
 
     def _stated_values(self) -> dict[str, Any]:
         """Return the run's fields as a dict, excluding None values and the defaults listed in `implied`."""
@@ -288,7 +326,7 @@ class Run:
             if not run.signature_valid:
                 raise ConfigError(
                     "the organizer's signature is invalid because the file was modified; restore the original, or "
-                    "remove the keys 'organizer', 'signature' and 'closed' to start a separate run"
+                    "remove the keys 'organizer', 'signature' and 'secret' to start a separate run"
                 )
             return run
         except ConfigError as error:
@@ -324,6 +362,28 @@ class Run:
                 f"home '{home.path}' belongs to run {owner.run_id} ({owner.name}), not to run {self.run_id} "
                 f"({self.name}); changing any setting creates a new run, which needs its own home"
             )
+
+    def accept_invitation(self, link: JoinLink | None, home: Home) -> Identity:
+        """Return the identity of a home, after replacing it with that of the link if the link is an invitation.
+
+        Raises:
+            ConfigError: If the home belongs to another run or to an organizer, or is in use under another identity.
+        """
+        invited = link and link.identity
+        previous = Identity.load(home.path) if home.identity_key.exists() else None
+        if invited and previous and previous.peer_id != invited.peer_id:
+            self.check_home(home)
+            if home.organizer_key.exists():
+                raise ConfigError(f"home '{home.path}' is an organizer's; to use an invitation, select another --home")
+            if home.is_running:
+                raise ConfigError(f"a peer is running in '{home.path}'; stop it, and then use the invitation")
+            kept = home.identity_key.with_name(f"identity-{previous.peer_id[:8]}.key")
+            with home.checked_access():
+                home.identity_key.rename(kept)
+            logger.info("the invitation gives this peer a new identity; its previous key is now '%s'", kept)
+        if invited and not home.identity_key.exists():
+            invited.save(home.identity_key)
+        return Identity.load(home.path)
 
     def store(self, home: Home) -> None:
         """Save the run to a new home directory so that training can be resumed without the original files.

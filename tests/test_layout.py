@@ -61,6 +61,7 @@ PURE_MODULES = [
     "peer.core",
     "peer.lm.agreement",
     "peer.lm.model_source",
+    "peer.membership.credits",
     "peer.membership.sampling",
     "peer.membership.shards",
     "peer.monitoring.upload",
@@ -78,7 +79,7 @@ PURE_MAY_IMPORT = {
     *PURE_MODULES,
     *("peer.errors", "peer.units", "peer.wire", "torch", "numpy", "cachetools", "pydantic", "__future__"),
     *("base64", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "hashlib", "heapq"),
-    *("itertools", "math", "re", "statistics", "struct", "typing", "warnings", "zlib", "peer.__version__"),
+    *("hmac", "itertools", "math", "re", "statistics", "struct", "typing", "warnings", "zlib", "peer.__version__"),
 }
 
 STRAY = re.compile(

@@ -267,7 +267,7 @@ class Averager:
             if (offer := self._make_offer(exchange, stream.is_relayed)) is None:
                 return
             sent_s = runtime.monotonic()
-            await stream.send(Message(offer=offer), ANSWER_S)
+            await stream.send(Message(offer=offer, ticket=self._members.ticket), ANSWER_S)
             answer = await _receive_answer(stream)
             exchange.rtt_s = self._rtt_s = runtime.monotonic() - sent_s
             self._read_answer(exchange, offer, answer)

@@ -160,7 +160,7 @@ class DeltaQueue:
         if self._unmeasured == MAX_UNMEASURED:
             logger.warning(
                 "harmful partners cannot be recognized, because the parameters have no finite dense gradients "
-                "after the optimizer's step; clear the gradients only after step(), or use a closed run"
+                "after the optimizer's step; clear the gradients only after step(), or use an invitation-only run"
             )
         is_partial = not math.isfinite(slope_before)
         slope = slope_after if is_partial else (slope_before + slope_after) / 2

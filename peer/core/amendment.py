@@ -16,39 +16,10 @@ from typing import Annotated
 
 from pydantic import Field, TypeAdapter
 
+from peer.core.access import AccessList
 from peer.core.token_count import MAX_TOKENS
-from peer.errors import Refusal
 from peer.units import quantity
 from peer.wire.peer_pb2 import AmendmentUpdate
-
-PEER_ID_BYTES = 20
-
-MAX_LISTED_PEERS = 50_000
-"""Maximum length of the access list, chosen so that the list fits in a single message."""
-
-
-@dataclass(frozen=True)
-class AccessRules:
-    """The access list of a run.
-
-    In a closed run, the list contains the ids of the invited peers. In an open run, it contains the ids of the blocked
-    peers.
-    """
-
-    peers: frozenset[str] = frozenset()
-
-    def check(self, peer_id: str, closed: bool) -> Refusal | None:
-        """Return a refusal if the peer is excluded from the run, otherwise None."""
-        if not closed and peer_id in self.peers:
-            detail = f"peer {peer_id} is blocked; the run's organizer can unblock it with: peer run invite {peer_id}"
-            return Refusal("blocked", detail)
-        if closed and peer_id not in self.peers:
-            detail = (
-                f"the run is closed and peer {peer_id} is not invited; the organizer can run: peer run invite {peer_id}"
-            )
-            return Refusal("uninvited", detail)
-        return None
-
 
 MAX_ROUNDS = 10**9
 UNLIMITED_ROUNDS = 10**7
@@ -110,7 +81,7 @@ class Amendment:
     """
 
     version: int = 0
-    access: AccessRules = field(default_factory=AccessRules)
+    access: AccessList = field(default_factory=AccessList)
     rounds: Annotated[int, Field(ge=1, le=MAX_ROUNDS)] | None = None
     lr: Annotated[float, Field(ge=MIN_LR, le=MAX_LR)] | None = None
     decay: Decay | None = None
@@ -132,8 +103,8 @@ class Amendment:
 
     def to_wire(self) -> AmendmentUpdate:
         """Return the unsigned protobuf message."""
-        peers = b"".join(sorted(base64.b32decode(peer.upper()) for peer in self.access.peers))
-        terms = _JSON.dump_json(self, exclude={"version", "access"}, exclude_none=True)
+        peers = b"".join(sorted(base64.b32decode(peer.upper()) for peer in self.access.blocked))
+        terms = _JSON.dump_json(self, exclude={"version": True, "access": {"blocked"}}, exclude_none=True)
         return AmendmentUpdate(version=self.version, peers=peers, terms=terms)
 
     @staticmethod
@@ -143,8 +114,9 @@ class Amendment:
         Raises:
             ValueError: If the terms of the amendment are malformed or out of bounds.
         """
-        peers = frozenset(re.findall(".{32}", base64.b32encode(update.peers).decode().lower()))
-        return replace(_JSON.validate_json(update.terms), version=update.version, access=AccessRules(peers))
+        blocked = frozenset(re.findall(".{32}", base64.b32encode(update.peers).decode().lower()))
+        terms = _JSON.validate_json(update.terms)
+        return replace(terms, version=update.version, access=replace(terms.access, blocked=blocked))
 
     def describe_end(self, manifest_rounds: int, manifest_tokens: int | None) -> str:
         """Return a human-readable description of when the run ends."""
@@ -163,9 +135,7 @@ class Amendment:
             clauses.append(f"final decay from round {self.decay.start}")
         if self.rollback:
             clauses.append(f"rollback to round {self.rollback.round} (weights {self.rollback.sha256[:8]})")
-        if self.access.peers:
-            clauses.append(f"{len(self.access.peers)} on the access list")
-        return ", ".join(clauses)
+        return ", ".join([*clauses, *self.access.describe()])
 
 
 _JSON = TypeAdapter(Amendment)
@@ -174,7 +144,7 @@ _JSON = TypeAdapter(Amendment)
 def signed_content(run_id: str, update: AmendmentUpdate) -> bytes:
     """Return the payload that is covered by the signature of an amendment.
 
-    The payload consists of the run id, the version, the access list's hash, and the terms.
+    The payload consists of the run id, the version, the hash of the blocked ids, and the terms.
     """
     ids = hashlib.sha256(update.peers).digest()
     return b"peerloom amendment v1\0" + run_id.encode() + update.version.to_bytes(8, "big") + ids + update.terms

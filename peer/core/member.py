@@ -17,6 +17,7 @@ class Claims:
         up_bits_per_s: Highest recent upload rate, capped at the user's limit.
         partners: Ids of the peer's current partners.
         state: See `Member.summary`.
+        work: The peer's own work since it first joined the run, in `Run.unit`.
     """
 
     loss: float | None = None
@@ -24,6 +25,7 @@ class Claims:
     up_bits_per_s: float | None = None
     partners: tuple[str, ...] = ()
     state: StateSummary = field(default_factory=StateSummary)
+    work: int = 0
 
 
 @dataclass(frozen=True)
@@ -38,6 +40,7 @@ class Member:
         swarm_size: The peer's estimate of the number of live peers.
         signed: The serialized record, which is kept so that it can be forwarded to other peers.
         version: The peer's version. If the version is incompatible, only the envelope of the record is parsed.
+        ticket: Proof that the peer has the join link (see `peer.core.access`).
     """
 
     run_id: str
@@ -51,6 +54,7 @@ class Member:
     swarm_size: float = 1.0
     signed: bytes = field(default=b"", repr=False, compare=False)
     version: Version = field(default_factory=Version)
+    ticket: bytes = field(default=b"", repr=False)
 
     @property
     def is_dialed(self) -> bool:

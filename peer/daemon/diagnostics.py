@@ -81,7 +81,8 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
     if not (bootstraps := known_bootstraps(home, config.bootstrap)):
         report(Finding("swarm", "warning", "skipped (no known peers); run peer doctor LINK, or pass --bootstrap"))
         return
-    options = ClientOptions(bootstraps, listen=config.listen, port_mapping=config.port_mapping)
+    identity = config.link.identity if config.link else None
+    options = ClientOptions(bootstraps, identity=identity, listen=config.listen, port_mapping=config.port_mapping)
     if not home.is_running:  # The configured port is available only if the daemon is not running.
         options = replace(options, port=config.port, announce=config.announce, ports_of=home.path)
     try:
@@ -170,7 +171,8 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     if not home.is_running:  # The reachability of a running peer is reported by `peer status` instead.
         report(await check_reachability(network, config.port))
 
-    run, own_id = await _find_run(network, config), own_peer_id(home)
+    run = (await _find_run(network, config)).with_secret_of(config.link)
+    own_id = network.peer_id if config.link and config.link.invitation else own_peer_id(home)
     amendments = AmendmentStore(run)
     await amendments.refresh(network)
     known = MemberList(network, run, amendments)
@@ -225,7 +227,7 @@ async def _find_run(network: Network, config: Config) -> Run:
         return run
     assert config.link is not None  # If no link is given, the default model is used and the function returns above.
     with tempfile.TemporaryDirectory(prefix="peer-doctor-") as folder:
-        return await fetch_run_config(network, config.link.run_id, Run, Path(folder), RUN_TIMEOUT_S)
+        return await fetch_run_config(network, config.link, Run, Path(folder), RUN_TIMEOUT_S)
 
 
 def check_run(run: Run, amendments: AmendmentStore, own_id: str, others: int) -> Finding:
@@ -238,9 +240,7 @@ def check_run(run: Run, amendments: AmendmentStore, own_id: str, others: int) ->
         others: Number of other peers in the run.
     """
     name = f"{run.name} {run.run_id}"
-    if run.closed and not own_id:
-        return Finding("run", "error", f"{name} is closed; ask its organizer to invite the id printed by: peer id")
-    if amendments.current.version and (refusal := amendments.check(own_id)) is not None:
+    if (refusal := amendments.check(own_id)) is not None:
         return Finding("run", "error", refusal.detail)
     if not others:
         return Finding("run", "warning", f"no other peer is training {name}, so this peer would train alone")

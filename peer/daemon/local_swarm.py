@@ -88,11 +88,8 @@ def swarm_manifest(
     else:
         run = replace(run, tokens=None, epochs=None)
     return replace(
-        run,
+        run.unsigned(),
         name=f"swarm-{run.name}"[:64],
-        organizer="",  # Remove the organizer, because the local peers are not on any access list.
-        signature="",
-        closed=False,
         rounds=run.rounds if rounds is None else rounds,
         schedule=run.schedule.stretched((rounds or run.rounds) / run.rounds),
         seed=run.seed if seed is None else seed,

@@ -19,7 +19,6 @@ from peer import create_run
 from peer.daemon.config import Config, SavedSettings
 from peer.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
 from peer.errors import ConfigError
-from peer.identity import Identity
 from peer.lm.device import expected_backend
 from peer.lm.download import download_base, download_run
 from peer.lm.host_memory import training_need
@@ -55,7 +54,8 @@ def open_run(
     with ExitStack() as stack:
         with tempfile.TemporaryDirectory(prefix="peer-link-") as folder:
             run, paths = _resolve_run(config, home, Path(folder))
-            stack.enter_context(home.lock(run.run_id, Identity.load(home.path).peer_id))
+            run = run.with_secret_of(config.link)
+            stack.enter_context(home.lock(run.run_id, run.accept_invitation(config.link, home).peer_id))
             fingerprints = saved.fingerprints | _check_unchanged(paths, run, saved, home)
             request = saved.request if config.run == home.manifest else _hash_request(config)
             # Save the settings first, so that the options and data of a stored run are always recorded.
@@ -163,7 +163,8 @@ def _organize(config: Config, run: Manifest, home: Home) -> Manifest:
     """Make the user the organizer of a run that the user has defined, and return any other run unchanged.
 
     The user has not defined a run that is named by a join link, an unmodified preset, or an unmodified manifest that is
-    meant to be shared. Such a manifest was written by peerloom or states that it has no organizer.
+    meant to be shared. Such a manifest was written by peerloom or states that it has no organizer. With
+    --invitation-only, the user organizes a preset or such a manifest too.
     """
     if home.manifest.exists():
         stored = _stored_run(home)
@@ -171,7 +172,7 @@ def _organize(config: Config, run: Manifest, home: Home) -> Manifest:
     table = toml.parse(toml.read(config.run)) if config.run else {}
     is_shared = (table.get("complete") or "organizer" in table) and not any(config.length)
     is_preset = run.model in configs.preset_names() and run.run_id == Manifest.preset(run.model).run_id
-    if is_shared or is_preset or config.link:
+    if config.link or ((is_shared or is_preset) and not config.invitation_only):
         logger.info("this run has no organizer, so nobody can amend it, roll it back or block a peer")
         return run
     return _create_run(run, home)

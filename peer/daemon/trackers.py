@@ -14,6 +14,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -127,7 +128,7 @@ def _log_to_tensorboard(home: Path, run: Manifest, start: EventRecord, records: 
 
     writer: Any = SummaryWriter(home / "tensorboard", purge_step=start["round"] + 1, flush_secs=TENSORBOARD_FLUSH_S)
     with writer:
-        writer.add_text("run", f"```\n{run.to_toml()}\n```", start["round"])
+        writer.add_text("run", f"```\n{replace(run, secret='').to_toml()}\n```", start["round"])
         for record in records:
             for name, value in scalars(record).items():
                 writer.add_scalar(name, value, record["round"])

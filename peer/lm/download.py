@@ -13,6 +13,7 @@ from peer.errors import ConfigError, Unreachable
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.lm.models.hub_download import Limits, current_limits
+from peer.membership.amendment_store import AmendmentStore
 from peer.monitoring.status import known_bootstraps
 from peer.net.base import Network, cancel_tasks
 from peer.net.client import ClientOptions, client_session
@@ -44,17 +45,16 @@ def download_run(link: JoinLink, config: SwarmConfig, folder: Path, home: Home |
         PeerError: If the manifest cannot be downloaded or is invalid.
     """
     logger.info("fetching the definition of run %s from its peers", link.run_id)
+    known_peers = home.path / KNOWN_FILE if home else None
     options = ClientOptions(
-        config.bootstrap, known_peers_file=home.path / KNOWN_FILE if home else None, listen=config.listen
+        config.bootstrap, identity=link.identity, known_peers_file=known_peers, listen=config.listen
     )
-    run = client_session(options, lambda network: fetch_run_config(network, link.run_id, Manifest, folder))
+    run = client_session(options, lambda network: fetch_run_config(network, link, Manifest, folder))
     if run.data.paths:
         raise ConfigError(
             f"run {run.run_id} ({run.name}) refers to the local path {run.data.paths[0]!r}, which is not allowed for "
             "a join link; ask its organizer to create it with: peer run new"
         )
-    if run.organizer != link.organizer:
-        raise ConfigError(f"the link does not match the organizer of run {run.run_id}; ask for a new link")
     return run
 
 
@@ -130,16 +130,9 @@ async def run_metered(limits: Limits, network: Network, download: Work) -> bool:
 
 
 def client_options(run: Manifest, config: SwarmConfig, home: Home | None) -> ClientOptions:
-    """Return the network settings for downloading from a run's peers.
-
-    Raises:
-        ConfigError: If the run is closed and no home is given.
-    """
+    """Return the network settings for downloading from a run's peers, with an invited identity if there is one."""
     bootstraps = config.bootstrap if home is None else known_bootstraps(home, config.bootstrap)
-    if home is None and run.closed:
-        raise ConfigError(
-            f"run {run.run_id} ({run.name}) is closed, so only invited peers can download it; select an invited "
-            "peer's home with --home"
-        )
-    identity = None if home is None or not run.closed else Identity.load(home.path)
+    identity = config.link.identity if config.link else None
+    if home and not identity and AmendmentStore(run, home.amendment(run.run_id)).current.access.is_invitation_only:
+        identity = Identity.load(home.path)
     return ClientOptions(bootstraps, RateLimits(config.max_upload, config.max_download, relay=False), identity)

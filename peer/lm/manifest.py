@@ -255,7 +255,7 @@ class Manifest(Run):
         if any(os.path.exists(folder / name) for name in (WEIGHTS_FILE, CONFIG_FILE)):
             raise ConfigError(f"'{init}' is an adapter; use a complete model, such as one from peer export --merge")
         if os.path.exists(folder / RUN_FILE) and os.path.exists(folder / "config.json"):
-            run = replace(cls.load(folder / RUN_FILE), organizer="", signature="", closed=False, peers=None)
+            run = replace(cls.load(folder / RUN_FILE).unsigned(), peers=None)
             run = replace(run, config=configs.resolve_config(model)) if model else run
             if run.data.paths:
                 raise ConfigError(

@@ -11,6 +11,7 @@ from peer.lm.data import source
 from peer.lm.manifest import Manifest
 from peer.lm.model_source import ModelSource, PeerReport
 from peer.lm.models import hub
+from peer.membership.credits import Credit, credit_rows
 from peer.storage.home import RUN_FILE
 from peer.units import counted
 
@@ -52,7 +53,8 @@ tags: [peerloom, {run.config["model_type"]}]
 - **Weights:** {found}
 - **Validation loss** (nats per token): {found.validation_loss}
 - **Verification:** {_describe_verification(found)}
-{_peer_table(found.peers)}{_4BIT_USAGE if run.is_4bit and not merge else ""}"""
+{_peer_table(found.peers)}{_4BIT_USAGE if run.is_4bit and not merge else ""}\
+{_credit_table(found.credits, run.unit)}"""
 
 
 def describe_data(sources: Sequence[str]) -> str:
@@ -79,4 +81,12 @@ def _peer_table(peers: Sequence[PeerReport]) -> str:
         lines.append(
             f"| `{peer.peer_id}` | {'yes' if peer.agrees else 'no'} | {loss} | {peer.round} | {peer.tokens:,} |"
         )
+    return "\n".join(lines) + "\n"
+
+
+def _credit_table(credits: Sequence[Credit], unit: str) -> str:
+    if not credits:
+        return ""
+    lines = ["", "## Members", "", f"| Name | {unit.capitalize()} (self-reported) | Share |", "|---|---:|---:|"]
+    lines += ["| " + " | ".join(row).replace("_", "\\_") + " |" for row in credit_rows(credits)]
     return "\n".join(lines) + "\n"

@@ -7,6 +7,7 @@ import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,8 @@ def write_model(found: ModelSource, run: Manifest, out: Path, merge: bool = Fals
     Raises:
         ConfigError: If the weights are invalid, or if `out` is already in use or is not writable.
     """
-    texts = {CARD_FILE: model_card(found, run, merge), RUN_FILE: run.to_portable_toml()}
+    manifest = replace(run, secret="").to_portable_toml()  # A published model must not admit its readers to the run.
+    texts = {CARD_FILE: model_card(found, run, merge), RUN_FILE: manifest}
     words = run.load_tokenizer()
     if run.lora is None:
         write_hf_folder(found.weights, run.config, words, out, texts)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from peer.core.state import Tensors
 from peer.core.summary import CLEAR_MARGIN
 from peer.core.validation import Validation, with_margin
+from peer.membership.credits import Credit
 from peer.units import counted
 
 MIN_AGREEING = 3
@@ -71,6 +72,7 @@ class ModelSource:
         recorded: The last validation result that is stored in the checkpoint. It may predate the weights.
         peers: The peers whose models were downloaded. This tuple is empty for a checkpoint.
         asked: Number of peers that were asked for their model, including those that did not send it.
+        credits: The invited members of the run and their work.
     """
 
     weights: Tensors
@@ -80,6 +82,7 @@ class ModelSource:
     recorded: Validation | None = None
     peers: tuple[PeerReport, ...] = ()
     asked: int = 0
+    credits: tuple[Credit, ...] = ()
 
     @property
     def agreeing(self) -> int:

@@ -42,7 +42,7 @@ def report_redistribution(init: Path, serving: Serving | None) -> None:
     if serving is None:
         logger.warning(
             f"every peer of this run downloads the weights of {name} as part of the training state. If you may not "
-            "redistribute them, use a closed run (peer run new --closed), or use --lora with --no-serve-base"
+            "redistribute them, add --invitation-only, or use --lora with --no-serve-base"
         )
     elif serving == "never":
         access = "access to it on the Hub" if is_on_hub else "a copy of it for --init"
@@ -54,5 +54,5 @@ def report_redistribution(init: Path, serving: Serving | None) -> None:
     else:
         logger.warning(
             f"the base model {name} is served to every peer of this run, which is anyone with the join link unless the "
-            "run is closed. If you may not redistribute it, create the run with --no-serve-base"
+            "run is invitation-only. If you may not redistribute it, create the run with --no-serve-base"
         )

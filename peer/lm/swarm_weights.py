@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median_low
 
@@ -281,6 +281,7 @@ def swarm_weights(
     async def fetch(network: Network) -> ModelSource:
         members = MemberList(network, run, is_client=True)
         await members.refresh_amendment()
-        return await WeightsFetcher(run, members, verifier, folder).fetch(count)
+        found = await WeightsFetcher(run, members, verifier, folder).fetch(count)
+        return replace(found, credits=members.credits)
 
     return client_session(options, fetch)

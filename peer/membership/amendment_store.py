@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from peer.core.amendment import MAX_LISTED_PEERS, PEER_ID_BYTES, Amendment, signed_content
+from peer.core.amendment import Amendment, signed_content
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.identity import Identity, verify
 from peer.net.base import Member, Network, Stream, open_request, refuse, wait_for_event
@@ -37,9 +37,9 @@ Gossip delivers an amendment to 98% of the peers. The remaining peers receive it
 """
 
 ANSWER_TIMEOUT_S = 20.0
-"""Per-message timeout in seconds. This is long enough to transfer an access list of 50,000 peers (1 MB)."""
+"""Per-message timeout in seconds. This is long enough to transfer the longest access list (1 MB)."""
 
-_MAX_FILE_BYTES = 2 * MAX_LISTED_PEERS * PEER_ID_BYTES
+_MAX_FILE_BYTES = 2 << 20
 
 
 class AmendmentStore:
@@ -66,9 +66,7 @@ class AmendmentStore:
 
     def check(self, peer_id: str) -> Refusal | None:
         """Return a refusal if the access list excludes the peer, or None if the peer is admitted."""
-        if not self._run.organizer:
-            return None
-        return self.current.access.check(peer_id, self._run.closed)
+        return self.current.access.check(peer_id)
 
     # ------------------------------------------------------------------ other peers
 
@@ -128,13 +126,16 @@ class AmendmentStore:
         # Exclude this peer by address rather than by id, because a client may have the same peer id as the daemon that
         # runs in the same home.
         members = [member for member in found if member.addresses and member.addresses != network.addresses]
+        members = [member for member in members if self._run.check_ticket(member.peer_id, member.ticket) is None]
         chosen = self._random.sample(members, min(count, len(members)))
         return any(await asyncio.gather(*(self._compare(network, member) for member in chosen)))
 
     async def _compare(self, network: Network, member: Member) -> bool:
         """Synchronize the amendment with one member, and return whether both peers now have the same version."""
+        request = self._request()
+        request.ticket = self._run.ticket(network.peer_id)
         with suppress(Unreachable, ProtocolError):
-            async with open_request(network, member, self._request(), ANSWER_TIMEOUT_S) as stream:
+            async with open_request(network, member, request, ANSWER_TIMEOUT_S) as stream:
                 answer = await stream.receive(ANSWER_TIMEOUT_S)
                 if answer is None:
                     return True

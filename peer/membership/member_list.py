@@ -22,6 +22,7 @@ from peer.core.summary import StateSummary
 from peer.core.version import PROTOCOL, Version, describe_skew
 from peer.errors import ConfigError, Refusal
 from peer.membership.amendment_store import AmendmentStore
+from peer.membership.credits import Credit, update_credits
 from peer.membership.sampling import MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
 from peer.net.dht_keys import SwarmSize
@@ -43,11 +44,13 @@ class PeerList:
         time_s: Unix time of the snapshot. The snapshot time and the records' expiry times use the local clock.
         count: Number of other peers.
         peers: Records of all other peers, or a sample of them in a large swarm.
+        credits: The invited members and their work, including this peer and those that are offline.
     """
 
     time_s: float
     count: int
     peers: tuple[Member, ...]
+    credits: tuple[Credit, ...] = ()
 
 
 _JSON = TypeAdapter(PeerList)
@@ -59,7 +62,7 @@ def write(path: Path, known: PeerList) -> None:
     Raises:
         OSError: If the file cannot be written.
     """
-    text = _JSON.dump_json(known, exclude={"peers": {"__all__": {"signed"}}})
+    text = _JSON.dump_json(known, exclude={"peers": {"__all__": {"signed", "ticket"}}})
     # Durability is not required because the file is rewritten every few seconds.
     files.write_atomically(path, text, lasting=False)
 
@@ -101,13 +104,15 @@ class MemberList:
 
     Args:
         network: The network used to publish and read records.
-        run: The run whose members are tracked.
+        run: The run whose members are tracked. Records without a valid ticket are ignored.
         amendments: The store that provides the access list. Members that are denied access are omitted.
         file: Path to which the member list is written for other processes on this machine.
         is_client: If True, include the member whose peer id equals `network.peer_id`. This is needed because a client
             can share the identity of a running peer.
 
     Attributes:
+        ticket: The proof that this peer has the join link. The first message of each stream must carry it.
+        credits: See `PeerList`.
         listeners: Functions that are called whenever records have been read from the DHT.
     """
 
@@ -122,7 +127,11 @@ class MemberList:
         self.amendments = amendments or AmendmentStore(run)
         self.network, self._run, self._file = network, run, file
         self.run_id, self.peer_id = run.run_id, network.peer_id
-        self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0)
+        self.ticket = run.ticket(network.peer_id)
+        self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0, ticket=self.ticket)
+        saved = read(file) if file else None
+        self.credits = saved.credits if saved else ()
+        self._share_with_ticket = 1.0  # of the records in the latest lookup
         self._sample = PeerSample("" if is_client else network.peer_id, runtime.rng())
         self._found: set[str] = set()  # in the latest lookup
         self.listeners: list[Callable[[], None]] = []
@@ -161,7 +170,8 @@ class MemberList:
         """The number of other live members. The value is an estimate if only a sample of the members is tracked."""
         live, admitted = len(self.live), len(self._admitted)
         compatible_share = live / admitted if admitted else 1.0
-        return live if self.knows_all else max(live, round(compatible_share * (self._size.size - 1)))
+        others = self._share_with_ticket * self._size.size - 1
+        return live if self.knows_all else max(live, round(compatible_share * others))
 
     @property
     def record_age_s(self) -> float:
@@ -192,13 +202,16 @@ class MemberList:
         Raises:
             Unreachable: If the member cannot be reached or does not respond within the timeout.
         """
+        message.ticket = self.ticket
         async with open_request(self.network, member, message, timeout_s) as stream:
             return await stream.receive(timeout_s)
 
     async def refresh(self) -> list[Member]:
         """Read a sample of records from the DHT and return the live members."""
-        found = await self.network.members(self.run_id)
-        self._sample.add(found, self.now())
+        records = await self.network.members(self.run_id)
+        found = self._add(records)
+        self._share_with_ticket = len(found) / len(records) if records else self._share_with_ticket
+        self.credits = update_credits(self.credits, self.amendment.access.members, [self._own, *found])
         self._found = {each.peer_id for each in found}
         for listener in self.listeners:
             listener()
@@ -217,7 +230,7 @@ class MemberList:
         """
         # A random sample may miss the compatible members, so read all records in that case.
         if not await self.refresh() and self._admitted and not self.knows_all:
-            self._sample.add(await self.network.members(self.run_id, everyone=True), self.now())
+            self._add(await self.network.members(self.run_id, everyone=True))
         version = _foreign_version(self._admitted)
         if version is not None and (version.protocol > PROTOCOL or not has_checkpoint):
             raise ConfigError(describe_skew(version))
@@ -241,8 +254,13 @@ class MemberList:
     def add_records(self, signed: Sequence[bytes], partner: str) -> None:
         """Validate and add the records received from a partner."""
         records = [self.network.open_record(each) for each in signed[:MAX_PER_PARTNER]]
-        ours = [record for record in records if record is not None and record.run_id == self.run_id]
-        self._sample.add(ours, self.now(), partner)
+        self._add([record for record in records if record is not None and record.run_id == self.run_id], partner)
+
+    def _add(self, records: Sequence[Member], partner: str = "") -> list[Member]:
+        """Add the records that have a valid ticket to the sample, and return them."""
+        valid = [each for each in records if self._run.check_ticket(each.peer_id, each.ticket) is None]
+        self._sample.add(valid, self.now(), partner)
+        return valid
 
     async def publish(self, round: int, shard: int, claims: Claims | None = None) -> bool:
         """Publish this peer's record and return whether the DHT accepted it."""
@@ -314,4 +332,4 @@ class MemberList:
             ahead_s = now_s - self.now()
             peers = tuple(replace(member, expires_s=member.expires_s + ahead_s) for member in self.live)
             with suppress(OSError):  # ignore write errors, such as a full disk
-                await asyncio.to_thread(write, self._file, PeerList(now_s, self.count, peers))
+                await asyncio.to_thread(write, self._file, PeerList(now_s, self.count, peers, self.credits))

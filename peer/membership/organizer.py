@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import shutil
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -13,15 +12,8 @@ from pathlib import Path
 from statistics import median_low
 from typing import TypeVar
 
-from peer.core.amendment import (
-    MAX_LISTED_PEERS,
-    UNLIMITED_ROUNDS,
-    AccessRules,
-    Amendment,
-    Decay,
-    Rollback,
-    next_version,
-)
+from peer.core.access import MAX_BLOCKED, PEER_ID, AccessList
+from peer.core.amendment import UNLIMITED_ROUNDS, Amendment, Decay, Rollback, next_version
 from peer.core.member import Member
 from peer.core.state import all_finite
 from peer.core.token_count import tokens_at_round
@@ -41,12 +33,10 @@ RunT = TypeVar("RunT", bound=Run)
 SHORT_ID = 8
 """Number of characters in the abbreviated peer ids that appear in logs."""
 
-_PEER_ID = re.compile("[a-z2-7]{32}")
-
 logger = logging.getLogger(__name__)
 
 
-def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) -> RunT:
+def create_run(run: RunT, home: str | os.PathLike[str]) -> RunT:
     """Sign a run with the organizer key that is stored in `home`.
 
     The organizer can then manage the run with `peer run invite`, `block`, `amend` and `rollback`. Repeated calls with
@@ -55,29 +45,28 @@ def create_run(run: RunT, home: str | os.PathLike[str], closed: bool = False) ->
     Args:
         run: The run to sign.
         home: The organizer's home folder. A signing key is created in this folder if none exists yet.
-        closed: If True, admit only invited peers. Otherwise, admit any peer that is not blocked.
 
     Returns:
-        The signed run, which has a new id.
+        The signed run, which has a new id. Like the join link, it admits whoever has it.
 
     Raises:
         PeerError: If the run is invalid, or the home folder belongs to another run.
 
     Example:
         ```python
-        run = peer.create_run(peer.Run("my-net", rounds=1000, round_seconds=60), "~/my-net", closed=True)
+        run = peer.create_run(peer.Run("my-net", rounds=1000, round_seconds=60), "~/my-net")
         ```
     """
     folder = Home(os.fspath(home))
     folder.create()
     key = Identity.load(folder.path, folder.organizer_key.name)
-    run = run.sign(key, closed)
+    run = run.sign(key)
     run.check_home(folder)
     store = AmendmentStore(run, folder.amendment(run.run_id))
     if not store.current.version:
         # The first amendment always has version 1, so that recreating the run from a copy of the key does not override
         # later amendments.
-        sign_and_save(store, first_amendment(folder, run), key)
+        sign_and_save(store, Amendment(version=1), key)
     return run
 
 
@@ -103,14 +92,6 @@ def is_organizer(home: Home, run: Run) -> bool:
     with suppress(ConfigError):
         return bool(organizer_key(home, run))
     return False
-
-
-def first_amendment(home: Home, run: Run) -> Amendment:
-    """Return the initial amendment of a run.
-
-    For a closed run, the amendment invites the peer that runs in `home`. All other settings are left unchanged.
-    """
-    return Amendment(1, AccessRules(frozenset([Identity.load(home.path).peer_id] if run.closed else [])))
 
 
 @contextmanager
@@ -153,7 +134,7 @@ def resolve_peer_id(peer: str, known: Collection[str]) -> str:
     Raises:
         ConfigError: If `peer` is neither a full peer id nor a unique prefix of a known id.
     """
-    if _PEER_ID.fullmatch(peer):
+    if PEER_ID.fullmatch(peer):
         return peer
     found = [each for each in known if each.startswith(peer)] if len(peer) >= SHORT_ID else []
     if len(found) == 1:
@@ -164,11 +145,10 @@ def resolve_peer_id(peer: str, known: Collection[str]) -> str:
     )
 
 
-def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, start_over: bool) -> Amendment:
+def draft_amendment(run: Run, known: Amendment, confirmed: bool, start_over: bool) -> Amendment:
     """Return a copy of the newest known amendment, with its version number advanced.
 
     Args:
-        home: The organizer's home folder.
         run: The run to amend.
         known: The newest amendment that was loaded from the home folder or received from a peer.
         confirmed: Whether other peers have confirmed that `known` is the newest amendment. See `next_version`.
@@ -183,20 +163,19 @@ def draft_amendment(home: Home, run: Run, known: Amendment, confirmed: bool, sta
             "a node's address with --bootstrap. If the amendment is permanently lost, add --start-over, which discards "
             "the access list and all other earlier changes"
         )
-    base = known if known.version else first_amendment(home, run)
-    return replace(base, version=next_version(known.version, runtime.time(), confirmed))
+    return replace(known, version=next_version(known.version, runtime.time(), confirmed))
 
 
-def with_access(draft: Amendment, run: Run, peers: Collection[str], invite: bool) -> Amendment:
-    """Return a copy of the draft in which the given peers are invited or blocked.
+def with_blocked(access: AccessList, peers: Collection[str], is_blocked: bool) -> AccessList:
+    """Return a copy of the access list in which the given peers are blocked or unblocked.
 
     Raises:
         ConfigError: If the access list would become too long.
     """
-    listed = draft.access.peers | set(peers) if invite == run.closed else draft.access.peers - set(peers)
-    if len(listed) > MAX_LISTED_PEERS:
-        raise ConfigError(f"the access list would exceed the limit of {MAX_LISTED_PEERS} peers; remove some peers")
-    return replace(draft, access=AccessRules(listed))
+    blocked = access.blocked | set(peers) if is_blocked else access.blocked - set(peers)
+    if len(blocked) > MAX_BLOCKED:
+        raise ConfigError(f"at most {MAX_BLOCKED:,} peers can be blocked; use: peer run amend --invitation-only")
+    return replace(access, blocked=blocked)
 
 
 def with_rounds(draft: Amendment, run: Run, present: int, rounds: int) -> Amendment:
@@ -274,7 +253,7 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
         return rollback.round  # the rollback was requested but has not been applied yet
     if home.is_running and (status := read_status(home)).started and not status.paused:
         return status.round
-    votes = [member.round for member in connected if amendment.access.check(member.peer_id, run.closed) is None]
+    votes = [member.round for member in connected if amendment.access.check(member.peer_id) is None]
     votes += [saved.round] if saved else []
     median = median_low(votes or [0])
     if 2 * sum(abs(vote - median) <= run.exchange.max_lag for vote in votes) > len(votes):

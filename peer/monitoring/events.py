@@ -73,7 +73,7 @@ class Start(Event):
     pid: process id
     version: version of peerloom
     processes: number of training processes that this peer runs (one per GPU)
-    link: join link of the run, which can be passed to `peer join`
+    link: join link of the run, which can be passed to `peer join`; empty if this peer has no link to share
     max_upload: upload limit in bits per second, null if unlimited
     max_download: download limit in bits per second, null if unlimited
     quota: monthly traffic limit in bytes (sent and received), null if unlimited

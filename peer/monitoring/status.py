@@ -196,6 +196,8 @@ class Status:
 
         If the peer is a custom training script, only the join link is returned.
         """
+        if not self.link:
+            return "a personal link from the organizer (peer run invite NAME)"
         return self.link if self.is_library else f"peer join {self.link}"
 
 

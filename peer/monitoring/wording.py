@@ -25,7 +25,7 @@ _REASON_GROUPS = {
     "timed out": ("silent", "late"),
     "too many rounds apart": ("lag",),
     "one model outdated": ("quality", "rollback"),
-    "peer not admitted": ("blocked", "uninvited", "banned", "identity"),
+    "peer not admitted": ("ticket", "blocked", "uninvited", "banned", "identity"),
     "different version": ("protocol",),
     "different run or model": ("run", "init-hash", "shapes"),
     "duplicate peer id": ("self",),

@@ -32,7 +32,7 @@ class ClientOptions(Endpoint):
     Attributes:
         limits: Upload and download rate limits.
         identity: The client's identity. If None, a temporary identity is used. Temporary identities are not admitted to
-            closed runs.
+            invitation-only runs.
         known_peers_file: File in which to save the addresses of discovered DHT nodes. An existing file is not
             overwritten.
         ports_of: Home folder from which to load previously used ports if `port` is 0.

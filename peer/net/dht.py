@@ -27,8 +27,10 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
+from peer.core.access import PEER_ID
 from peer.core.liveness import LIFE_S
 from peer.core.summary import StateSummary
+from peer.core.token_count import MAX_TOKENS
 from peer.core.version import PROTOCOL, Version
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.identity import Identity, peer_id_of, verify
@@ -43,7 +45,7 @@ from peer.wire.peer_pb2 import Record, SignedRecord
 
 ENVELOPE = 2
 _ENVELOPE_FIELDS = frozenset(
-    ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "expires_s", "node", "swarm_size")
+    ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "expires_s", "node", "swarm_size", "ticket")
 )
 """Record fields that every protocol version can read.
 
@@ -59,7 +61,6 @@ _MEASURES = {"loss": 1e4, "tokens_per_s": 1e12, "up_bits_per_s": 1e15}
 """Mapping from each numeric field of `Claims` to its highest plausible value."""
 
 MAX_ROUND = MAX_SWARM_SIZE = 10**9
-_PEER_ID = re.compile(r"[a-z2-7]{32}")
 _RECORD_RUN_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _RELEASE = re.compile(r"[0-9A-Za-z.+!-]{0,32}")
 _PUBLIC_KEY = re.compile("[0-9a-f]{64}")
@@ -84,9 +85,11 @@ def sign_record(member: Member, identity: Identity) -> bytes:
         expires_s=member.expires_s,
         node=member.node,
         swarm_size=member.swarm_size,
+        ticket=member.ticket,
         summary=claims.state.to_wire(),
+        work=min(claims.work, MAX_TOKENS),
         **{name: getattr(claims, name) for name in _MEASURES if _is_plausible(name, getattr(claims, name))},
-        partners=[partner for partner in claims.partners if _PEER_ID.fullmatch(partner)][:MAX_PARTNERS],
+        partners=[partner for partner in claims.partners if PEER_ID.fullmatch(partner)][:MAX_PARTNERS],
     ).SerializeToString()
     signed = SignedRecord(
         record=record, public_key=identity.public_key, signature=identity.sign(RECORD_DOMAIN + record)
@@ -119,7 +122,8 @@ def open_record(data: bytes, envelope_only: bool = False) -> Member:
         record = Record(**{name: getattr(record, name) for name in _ENVELOPE_FIELDS})
     _check(record)
     measures = {name: getattr(record, name) for name in _MEASURES if record.HasField(name)}
-    claims = Claims(**measures, partners=tuple(record.partners), state=StateSummary.from_wire(record.summary))
+    state = StateSummary.from_wire(record.summary)
+    claims = Claims(**measures, partners=tuple(record.partners), state=state, work=min(record.work, MAX_TOKENS))
     addresses = tuple(with_key(signed.public_key, place) for place in record.addresses)
     return Member(
         run_id=record.run_id,
@@ -133,6 +137,7 @@ def open_record(data: bytes, envelope_only: bool = False) -> Member:
         swarm_size=record.swarm_size,
         signed=data,
         version=Version(record.protocol, record.release if _RELEASE.fullmatch(record.release) else ""),
+        ticket=record.ticket,
     )
 
 
@@ -148,7 +153,7 @@ def _check(record: Record) -> None:
         "addresses": len(record.addresses) <= MAX_ADDRESSES,
         "round": record.round <= MAX_ROUND,
         "swarm_size": 1 <= record.swarm_size <= MAX_SWARM_SIZE,
-        "partners": len(record.partners) <= MAX_PARTNERS and all(map(_PEER_ID.fullmatch, record.partners)),
+        "partners": len(record.partners) <= MAX_PARTNERS and all(map(PEER_ID.fullmatch, record.partners)),
         **{name: _is_plausible(name, getattr(record, name)) for name in _MEASURES},
     }
     if invalid := [name for name, is_valid in checks.items() if not is_valid]:

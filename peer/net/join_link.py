@@ -5,15 +5,18 @@ A join link encodes everything needed to join a run:
     peerloom:3vQB7B6MrGQZaxCuFg4oh…
 
 The prefix is followed by a base58 string with a checksum. This string encodes a format version, the run id, the
-organizer's public key if the run has one, and up to three bootstrap addresses. The parser ignores extra characters
-added by chat applications, such as line breaks and quotes.
+keys of a run that has an organizer, and up to three bootstrap addresses. The parser ignores extra characters added by
+chat applications, such as line breaks and quotes.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from itertools import takewhile
+from typing import TYPE_CHECKING
 
 import base58
 
@@ -21,12 +24,17 @@ from peer.core.version import describe_unknown_format
 from peer.errors import ConfigError
 from peer.net.addresses import parse_bootstrap
 
+if TYPE_CHECKING:
+    from peer.identity import Identity
+
 PREFIX = "peerloom:"
 MAX_BOOTSTRAPS = 3
 MAX_CHARACTERS = 2000
 """Maximum length of a join link. The limit allows for three bootstrap addresses with the longest valid host names."""
 
-_VERSION = 2
+_VERSION = 3
+_CONTENT = re.compile(rb".(.{16})(?:\x00|\x01(.{32})|\x02(.{32})(.{16})|\x03(.{32})(.{16})(.{16}))([ -~]*)", re.DOTALL)
+"""The version, the run id, the number of keys, the keys, and the addresses."""
 
 
 @dataclass(frozen=True)
@@ -37,16 +45,28 @@ class JoinLink:
         run_id: The run id, as a string of 32 hexadecimal digits.
         organizer: The organizer's public key in hexadecimal, or an empty string if the run has no organizer.
         bootstraps: Multiaddrs of DHT nodes.
+        secret: The run's secret in hexadecimal (see `peer.core.access`). Without it, the link only names the run.
+        invitation: The seed of an invited member's identity in hexadecimal, or an empty string for a shared link.
     """
 
     run_id: str
     organizer: str = ""
     bootstraps: tuple[str, ...] = ()
+    secret: str = field(default="", repr=False)
+    invitation: str = field(default="", repr=False)
 
-    @classmethod
-    def to(cls, run_id: str, organizer: str, bootstraps: Sequence[str]) -> JoinLink:
-        """Return a run's join link, with at most `MAX_BOOTSTRAPS` addresses."""
-        return cls(run_id, organizer, tuple(dict.fromkeys(bootstraps))[:MAX_BOOTSTRAPS])
+    @property
+    def identity(self) -> Identity | None:
+        """The only identity that this link admits, or None if the link is not an invitation."""
+        from peer.identity import Identity  # Imported lazily because cryptography is slow to load.
+
+        if not self.invitation:
+            return None
+        return Identity(hashlib.sha256(b"peerloom invited identity\0" + bytes.fromhex(self.invitation)).digest())
+
+    def via(self, bootstraps: Sequence[str]) -> JoinLink:
+        """Return a copy with the first `MAX_BOOTSTRAPS` distinct addresses."""
+        return replace(self, bootstraps=tuple(dict.fromkeys(bootstraps))[:MAX_BOOTSTRAPS])
 
     @classmethod
     def parse(cls, text: str) -> JoinLink:
@@ -66,12 +86,14 @@ class JoinLink:
             ) from None
         if data[:1] != bytes([_VERSION]):
             raise ConfigError(describe_unknown_format("the join link"))
-        if not (match := re.fullmatch(rb".(.{16})(?:\x00|\x01(.{32}))([ -~]*)", data, re.DOTALL)):
+        if not (match := _CONTENT.fullmatch(data)):
             raise ConfigError("the join link has invalid content; ask for a new link")
-        run_id, key, addresses = match.groups(b"")
-        return cls(run_id.hex(), key.hex(), tuple(map(parse_bootstrap, addresses.decode().split())))
+        run_id, *keys, addresses = (each for each in match.groups() if each is not None)
+        organizer, secret, invitation = (*(each.hex() for each in keys), "", "", "")[:3]
+        bootstraps = tuple(map(parse_bootstrap, addresses.decode().split()))
+        return cls(run_id.hex(), organizer, bootstraps, secret, invitation)
 
     def __str__(self) -> str:
-        key = bytes.fromhex(self.organizer)
-        data = bytes([_VERSION]) + bytes.fromhex(self.run_id) + bytes([bool(key)]) + key
+        keys = [bytes.fromhex(each) for each in takewhile(bool, (self.organizer, self.secret, self.invitation))]
+        data = bytes([_VERSION]) + bytes.fromhex(self.run_id) + bytes([len(keys)]) + b"".join(keys)
         return PREFIX + base58.b58encode_check(data + " ".join(self.bootstraps).encode()).decode()

@@ -251,7 +251,7 @@ class InternetNetwork:
             raise ConfigError(
                 f"Another daemon at {where} uses this peer's identity. Each daemon needs its own key; rename "
                 f"{self._last_file.with_name(FILE_NAME)} to start with a new identity. If the other daemon has "
-                "just exited, wait a minute."
+                "just exited, wait a minute. An invitation admits only one daemon; ask for a second one."
             )
 
     def open_record(self, signed: bytes) -> Member | None:

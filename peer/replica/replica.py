@@ -436,7 +436,8 @@ class Replica:
         stats = self._last_round
         speed = stats.tokens / stats.seconds if stats and stats.seconds else None
         loss = stats.loss if stats and 0 <= stats.loss < math.inf else None
-        return Claims(loss, 0.0 if self.clock.is_stalled or self.clock.is_done else speed, state=self.summary)
+        is_idle = self.clock.is_stalled or self.clock.is_done
+        return Claims(loss, 0.0 if is_idle else speed, state=self.summary, work=self.state.work)
 
     def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
         """Update the estimate of the swarm's work.
@@ -456,14 +457,15 @@ class Replica:
         self._other_weights = list(weights.values())
         self._max_weight = max((weight for peer_id, weight in weights.items() if peer_id not in idle), default=0.0)
         self._other_peers = peers
-        own_per_s, is_closed = clock.work_per_s, self.run.closed
+        own_per_s = clock.work_per_s
+        is_invitation_only = clock.amendment.access.is_invitation_only
         speeds = {each.peer_id: self.run.exchange.speed(each.claims.tokens_per_s) for each in sample}
         # All peers have to agree on the token count, so it does not depend on whom this peer trusts.
-        max_ratio = math.inf if is_closed else MAX_SPEED_RATIO
+        max_ratio = math.inf if is_invitation_only else MAX_SPEED_RATIO
         clock.others_per_s = combined_speed(own_per_s, list(speeds.values()), peers, max_ratio)
         # Steps that are too large for the swarm do more harm than steps that are too small, so no outlier counts here.
         useful = [0.0 if peer_id in idle else speed for peer_id, speed in speeds.items()]
-        self._confirmed_per_s = combined_speed(own_per_s, useful, peers, math.inf if is_closed else 1.0)
+        self._confirmed_per_s = combined_speed(own_per_s, useful, peers, math.inf if is_invitation_only else 1.0)
         self._min_tokens = median_low([own.tokens, *(tokens_of(each.summary) for each in sample)]), revision
 
     # ------------------------------------------------------------------ saving and replacing the state

@@ -184,7 +184,7 @@ class SwarmPeer:
         self.start_hooks: list[Callable[[], None]] = []
         self.event_hooks: list[Callable[[EventRecord], None]] = [simulation.record_event]
         self._simulation = simulation
-        self._run = replace(world.run, peers=None, organizer="", signature="", closed=False)
+        self._run = replace(world.run.unsigned(), peers=None)
         self._home = home
         self._step_s = link.step_s
         self._thread = simulation.create_process(self.network.peer_id).executor("training")

@@ -122,7 +122,8 @@ class Download:
             skip_frozen=self._layout.skips_frozen,
             snapshot_id=next((each.snapshot_id for each in self.file.sources.values()), 0),
         )
-        async with open_request(self._network, donor, Message(state_request=request), IDLE_TIMEOUT_S) as stream:
+        message = Message(state_request=request, ticket=self._run.ticket(self._network.peer_id))
+        async with open_request(self._network, donor, message, IDLE_TIMEOUT_S) as stream:
             header = (await _expect_answer(stream, SLOW_TIMEOUT_S)).state_header
             self._check(header, donor)
             self.headers[donor.peer_id] = header

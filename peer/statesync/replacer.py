@@ -142,7 +142,7 @@ class StateReplacer:
             if not is_verified and decision.reason != "rollback" and len(view.candidates) == 1:
                 logger.warning(
                     "the model and the round of peer %s cannot be verified, and no other peer confirms them; if you do "
-                    "not trust that peer, use a closed run",
+                    "not trust that peer, use an invitation-only run",
                     donor[:8],
                 )
             if measured is not None:

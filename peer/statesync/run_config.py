@@ -1,8 +1,8 @@
 """Serve and fetch a run's definition so that a join link needs to contain only the run id.
 
 The definition consists of the manifest's canonical text (whose hash is the run id), the organizer's signature if there
-is one, and attachments such as a tokenizer. Unless a file is marked as `peer.run.RESTRICTED`, every peer in the run
-serves it to any caller. The joining peer verifies each file before using it.
+is one, and attachments such as a tokenizer. Every peer serves it to the callers that the run admits. The joining peer
+verifies each file before using it.
 """
 
 from __future__ import annotations
@@ -17,14 +17,17 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from statistics import mode
 from typing import Any, BinaryIO, TypeVar
 
+from peer.core.access import make_ticket
 from peer.core.liveness import is_fresh
 from peer.core.version import PROTOCOL, Version, describe_unknown_format
 from peer.errors import ConfigError, ProtocolError, Refusal, Unreachable
 from peer.identity import SIGNATURE_BYTES
 from peer.membership.member_list import require_compatible
 from peer.net.base import IncomingStream, Member, Network, open_request, refuse
+from peer.net.join_link import JoinLink
 from peer.run import RESTRICTED, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_fragments
 from peer.system import runtime, toml
@@ -37,6 +40,9 @@ MAX_READERS = 8
 
 SEARCH_S, POLL_S = 60.0, 1.0
 """`SEARCH_S` is the timeout for finding a peer that serves the definition. `POLL_S` is the DHT polling interval."""
+
+REFUSED_S = 10.0
+"""Time after which refusals are final. Until then, a new invitation may still be on its way to the peers."""
 
 MIN_TRIES = 8
 """Number of peers that are asked even if `SEARCH_S` has passed, so that a slow peer cannot use up the search."""
@@ -90,26 +96,30 @@ class RunConfigServer:
 
 
 async def fetch_run_config(
-    network: Network, run_id: str, kind: type[RunT], folder: Path, search_s: float = SEARCH_S
+    network: Network, link: JoinLink, kind: type[RunT], folder: Path, search_s: float = SEARCH_S
 ) -> RunT:
     """Download the definition of a run, trying its peers one at a time.
 
     Args:
-        network: The network to use, which must already be started.
-        run_id: The run's id.
+        network: The network to use, which must already be started. For an invitation, it must have the link's identity.
+        link: The run's join link. Its secret is added to the result.
         kind: The class to instantiate, either `Run` or a subclass that interprets the run's task.
         folder: Directory in which attachments are saved, with one subdirectory per peer.
         search_s: Timeout for finding a peer that serves the definition, in seconds.
 
     Raises:
         Unreachable: If no peer sends the definition before the timeout.
-        ConfigError: If this version of peerloom does not support the run or the protocol used by the run's peers.
+        ConfigError: If this version of peerloom does not support the run or the protocol used by the run's peers,
+            or if the link does not admit this peer.
     """
+    if link.organizer and not link.secret:
+        raise ConfigError("this link only names an invitation-only run; ask its organizer for a personal link")
 
     async def ask(member: Member) -> RunT:
+        fetch = partial(_fetch_file, network, member, link)
         try:
             async with asyncio.timeout(DEFINITION_TIMEOUT_S):
-                return await _fetch_from(partial(_fetch_file, network, member), run_id, kind, folder / member.peer_id)
+                return await _fetch_from(fetch, link.run_id, kind, folder / member.peer_id)
         except TimeoutError:
             raise Unreachable("the download is too slow") from None
         except OSError as error:
@@ -121,43 +131,61 @@ async def fetch_run_config(
             versions = f"peer {member.peer_id[:8]} uses {member.version}, but this machine has {Version()}"
             raise ConfigError(f"{versions}: {error}") from error
 
-    return await _ask_peers(network, run_id, "definition", ask, search_s)
+    run = await _ask_peers(network, link, "definition", ask, search_s)
+    if run.organizer != link.organizer:
+        raise ConfigError(f"the link does not match the organizer of run {run.run_id}; ask for a new link")
+    return replace(run, secret=link.secret)
 
 
 async def _ask_peers(
-    network: Network, run_id: str, what: str, ask: Callable[[Member], Awaitable[T]], search_s: float
+    network: Network, link: JoinLink, what: str, ask: Callable[[Member], Awaitable[T]], search_s: float
 ) -> T:
     """Call `ask` on randomly chosen peers until a call succeeds.
 
     Raises:
         Unreachable: If no call succeeds within `search_s` seconds.
-        ConfigError: If only peers with another protocol version were found in that time.
+        ConfigError: If only peers with another protocol version were found in that time, or if the peers keep refusing
+            this one for `REFUSED_S` seconds.
     """
-    end_s, why = runtime.monotonic() + search_s, "none was found"
+    began_s = runtime.monotonic()
+    why = "none was found"
     found: list[Member] = []
-    while runtime.monotonic() < end_s:
-        found, now_s = [each for each in await network.members(run_id) if each.addresses], network.now()
-        # Fetch the full member list, because a sample may not include any of the compatible peers.
-        if found and not (network.swarm_size(run_id).is_counted or any(each.version.is_compatible for each in found)):
-            found = await network.members(run_id, everyone=True)
-        members = [each for each in found if each.addresses and each.version.is_compatible]
+    while runtime.monotonic() < began_s + search_s:
+        found = await _find_peers(network, link)
+        members = [each for each in found if each.version.is_compatible]
         runtime.rng().shuffle(members)
+        refusals = []
         # Peers with stale records are probably offline, so they are tried last.
-        for tries, member in enumerate(sorted(members, key=lambda each: not is_fresh(each, now_s)), start=1):
+        for tries, member in enumerate(sorted(members, key=lambda each: not is_fresh(each, network.now())), start=1):
             try:
                 return await ask(member)
             except (ProtocolError, Unreachable) as error:
                 why = f"{member.peer_id[:8]}: {error}"
-            if tries >= MIN_TRIES and runtime.monotonic() > end_s:
+                if isinstance(error, ProtocolError) and error.reason in ("blocked", "uninvited"):
+                    refusals.append(error.detail)
+            if tries >= MIN_TRIES and runtime.monotonic() > began_s + search_s:
                 break
+        if 2 * len(refusals) > len(members) and runtime.monotonic() > began_s + REFUSED_S:
+            raise ConfigError(f"this link does not admit you to the run; {mode(refusals)}")
         await asyncio.sleep(POLL_S)
     require_compatible(found)
     if network.is_isolated:
         raise Unreachable("the swarm is unreachable; check this machine's connection, or ask for a newer join link")
     raise Unreachable(
-        f"no peer of run {run_id} sent the run's {what} ({why}); try again when peers are online, or ask for a "
+        f"no peer of run {link.run_id} sent the run's {what} ({why}); try again when peers are online, or ask for a "
         "newer join link"
     )
+
+
+async def _find_peers(network: Network, link: JoinLink) -> list[Member]:
+    """Return live peers that have a ticket. All records are read if a sample contains no compatible peer."""
+    for everyone in (False, True):
+        records = await network.members(link.run_id, everyone)
+        found = [each for each in records if each.addresses and each.ticket == make_ticket(link.secret, each.peer_id)]
+        is_complete = not records or network.swarm_size(link.run_id).is_counted
+        if is_complete or any(each.version.is_compatible for each in found):
+            break
+    return found
 
 
 async def _fetch_from(fetch: FetchFile, run_id: str, kind: type[RunT], folder: Path) -> RunT:
@@ -181,7 +209,7 @@ async def _fetch_from(fetch: FetchFile, run_id: str, kind: type[RunT], folder: P
     return run
 
 
-async def _fetch_file(network: Network, member: Member, name: str, max_bytes: int) -> bytes:
+async def _fetch_file(network: Network, member: Member, link: JoinLink, name: str, max_bytes: int) -> bytes:
     """Download a file of the run and return its contents, which are empty if the file does not exist.
 
     Raises:
@@ -189,7 +217,7 @@ async def _fetch_file(network: Network, member: Member, name: str, max_bytes: in
         ProtocolError: If the peer refuses the request or sends invalid data.
     """
     data = io.BytesIO()
-    await _append(network, member, name, data, max_bytes)
+    await _append(network, member, link, name, data, max_bytes)
     return data.getvalue()
 
 
@@ -206,7 +234,7 @@ async def download_attachment(network: Network, run: Run, name: str, size_bytes:
     part = path.with_name(f"{path.name}.part")
 
     async def ask(member: Member) -> None:
-        await _append(network, member, name, file, size_bytes)
+        await _append(network, member, run.link(), name, file, size_bytes)
         if file.tell() < size_bytes:
             raise Unreachable("the peer did not send the complete file")
         if not await asyncio.to_thread(_has_checksum, part, sha256):
@@ -219,7 +247,7 @@ async def download_attachment(network: Network, run: Run, name: str, size_bytes:
         while True:
             begin = file.tell()
             try:
-                return await _ask_peers(network, run.run_id, path.name, ask, SEARCH_S)
+                return await _ask_peers(network, run.link(), path.name, ask, SEARCH_S)
             except Unreachable:
                 if file.tell() <= begin:
                     raise
@@ -231,10 +259,11 @@ def _has_checksum(path: Path, sha256: str) -> bool:
     return False
 
 
-async def _append(network: Network, member: Member, name: str, file: BinaryIO, max_bytes: int) -> None:
+async def _append(network: Network, member: Member, link: JoinLink, name: str, file: BinaryIO, max_bytes: int) -> None:
     """Download the rest of a file from one peer."""
     request = RunRequest(protocol=PROTOCOL, run_id=member.run_id, file=name, offset=file.tell())
-    async with open_request(network, member, Message(run_request=request), IDLE_TIMEOUT_S) as stream:
+    message = Message(run_request=request, ticket=make_ticket(link.secret, network.peer_id))
+    async with open_request(network, member, message, IDLE_TIMEOUT_S) as stream:
         await receive_fragments(stream, file.write, max_bytes - request.offset, FRAGMENT_BYTES)
 
 

@@ -33,6 +33,8 @@ class SwarmConfig:
 
     Attributes:
         link: A join link. The addresses in the link are added to `bootstrap`.
+        invitation_only: Whether to admit only members that the organizer has invited with `peer run invite`. The
+            organizer can also set this option when restarting a run. For other peers, it only verifies the setting.
         bootstrap: Multiaddrs of the DHT nodes that are used to discover other peers.
         rounds: Number of rounds after which the peer leaves the swarm, even if the run has not finished.
         peers: Number of peers to wait for before training starts, overriding `Run.peers`. Once any peer starts
@@ -59,6 +61,7 @@ class SwarmConfig:
     __pydantic_config__ = toml.CHECKED
 
     link: Annotated[JoinLink, BeforeValidator(toml.from_text(JoinLink.parse))] | None = None
+    invitation_only: bool = False
     bootstrap: tuple[Annotated[str, BeforeValidator(toml.from_text(parse_bootstrap))], ...] = ()
     rounds: Annotated[int, Field(ge=1)] | None = None
     peers: Annotated[int, Field(ge=1, le=1000)] | None = None

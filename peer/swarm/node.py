@@ -26,6 +26,7 @@ from functools import partial
 import torch
 
 from peer import __version__
+from peer.core.access import AccessList
 from peer.core.amendment import MAX_ROUNDS, Amendment
 from peer.core.state import all_finite
 from peer.errors import ConfigError, PeerError, Refusal
@@ -139,6 +140,7 @@ class Node:
         await self._connect()
         await self._changed.wait_for(lambda: self.components)  # The script has been loading the model.
         await self.members.refresh_amendment()
+        self._check_invitation_only()
         self._apply_amendment()
         async with background(self._follow_amendments()):
             how = await self._join()
@@ -336,7 +338,7 @@ class Node:
         await self.members.amendments.follow(self.members.network, lambda: self.members.live, self._apply_amendment)
 
     async def _watch_for_duplicates(self) -> None:
-        if is_organizer(self.home, self.run) and not self.run.closed:
+        if is_organizer(self.home, self.run) and not self._access.is_invitation_only:
             await watch_for_duplicates(self.members, self.run.definition_id)
 
     async def _follow_swarm(self) -> None:
@@ -382,9 +384,9 @@ class Node:
 
     @property
     def link(self) -> JoinLink:
-        """The join link, which contains the addresses of this peer and its bootstrap node."""
-        bootstraps = (*self.config.bootstrap[:1], *self.members.network.bootstraps[:1])
-        return JoinLink.to(self.run.run_id, self.run.organizer, bootstraps)
+        """The join link with the addresses of this peer and its bootstrap node, and with the secret if it is shared."""
+        link = self.run.link().via([*self.config.bootstrap[:1], *self.members.network.bootstraps[:1]])
+        return link if self._may_share_link else replace(link, secret="")
 
     async def open(self) -> None:
         """Wait until the peer is available or has stopped, so that the script does not load its model too early."""
@@ -545,9 +547,31 @@ class Node:
 
     def _check_available(self) -> Refusal | None:
         """Return a `Refusal` if this peer is currently excluded by the user's settings or by the access list."""
-        members = self.members
         refusal = self._availability.check(runtime.local_time())
-        return refusal or (members.check_access(members.peer_id) if members.amendments.refreshed else None)
+        if refusal is not None or not self.members.amendments.refreshed:
+            return refusal
+        # An older access list might admit peers that the organizer has since excluded.
+        if self._has_invitation and self.members.peer_id not in self._access.invited:
+            return Refusal("uninvited", "no peer knows of this invitation yet; ask the organizer to start a peer")
+        return self.members.check_access(self.members.peer_id)
+
+    def _check_invitation_only(self) -> None:
+        """Raise `ConfigError` if the user has asked for an invitation-only run, and this run is not one."""
+        if self.config.invitation_only and not (self._access.is_invitation_only or self._has_invitation):
+            raise ConfigError("the run is not invitation-only; the organizer can run: peer run amend --invitation-only")
+
+    @property
+    def _access(self) -> AccessList:
+        return self.members.amendment.access
+
+    @property
+    def _has_invitation(self) -> bool:
+        return self.config.link is not None and bool(self.config.link.invitation)
+
+    @property
+    def _may_share_link(self) -> bool:
+        is_invited = self.members.peer_id in self._access.invited and not is_organizer(self.home, self.run)
+        return not (self._access.is_invitation_only or self._has_invitation or is_invited)
 
     def _check_active(self) -> Refusal | None:
         """Return None if this peer is active, or a `Refusal` to send to other peers if it is not."""
@@ -578,7 +602,9 @@ class Node:
         """Log the `start` event, and the join command unless other peers can use the link that this peer has used."""
         network = self.members.network
         config = self.config
-        if config.link is None or network.is_isolated:
+        if self._access.is_invitation_only and is_organizer(self.home, self.run):
+            logger.info("this run is invitation-only; get a link with: peer run invite NAME%s", self.home.option)
+        elif self._may_share_link and (config.link is None or network.is_isolated):
             why = "Peers" if config.bootstrap else "No bootstrap node was given; peers"
             if network.is_isolated:
                 why = "No bootstrap node is reachable (still retrying), so this peer starts its own swarm; peers"
@@ -604,7 +630,7 @@ class Node:
             how=how,
             addresses=tuple(map(location_of, network.addresses)),
             bootstraps=network.bootstraps,
-            link=str(self.link),
+            link=str(self.link) if self._may_share_link else "",
             pid=os.getpid(),
             version=__version__,
             max_upload=config.max_upload,

@@ -12,7 +12,7 @@ from peer.monitoring.error_alarm import ErrorAlarm
 from peer.monitoring.event_log import EventLog
 from peer.net.base import IncomingStream, refuse, wait_for_event
 from peer.net.limits import FIRST_MESSAGE_TIMEOUT_S, ConnectionLimiter
-from peer.run import RESTRICTED, Run
+from peer.run import Run
 from peer.statesync.run_config import RunConfigServer
 from peer.swarm.components import Components
 from peer.system import runtime
@@ -32,6 +32,7 @@ class RequestServer:
     def __init__(
         self, run: Run, members: MemberList, events: EventLog, check_active: Callable[[], Refusal | None]
     ) -> None:
+        self._run = run
         self._members = members
         self._check_active = check_active
         self._run_config = RunConfigServer(run)
@@ -65,22 +66,20 @@ class RequestServer:
 
     async def _answer(self, stream: IncomingStream, message: Message, components: Components) -> None:
         inactive = self._check_active()
-        is_public = message.HasField("run_request") and not message.run_request.file.startswith(RESTRICTED)
-        if is_public and (inactive is None or inactive.reason == "starting"):
-            # The run definition is public, because a joining peer is not on the access list yet.
-            await self._run_config.serve(stream, message.run_request)
+        if (refusal := self._run.check_ticket(stream.peer_id, message.ticket)) is not None:
+            await refuse(stream, refusal)
         elif message.HasField("amendment_request"):
-            # Amendments are served to all callers, because an invited peer may not have received its invitation yet.
+            # A caller that this peer's access list excludes may bring a newer list, or has to learn why it is excluded.
             await self._members.amendments.serve(stream, message.amendment_request)
         elif (refusal := self._members.check_access(stream.peer_id)) is not None:
             await refuse(stream, refusal)
+        elif message.HasField("run_request") and (inactive is None or inactive.reason == "starting"):
+            await self._run_config.serve(stream, message.run_request)
         elif message.HasField("inquiry"):
             # Answer inquiries even while inactive, because the partner is waiting for the outcome of an exchange.
             await components.averager.answer_inquiry(stream, message.inquiry)
         elif inactive is not None:
             await refuse(stream, inactive)
-        elif message.HasField("run_request"):
-            await self._run_config.serve(stream, message.run_request)
         elif message.HasField("offer"):
             await components.averager.answer_offer(stream, message.offer)
         elif message.HasField("summary_request"):

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from peer.errors import ConfigError
-from peer.identity import Identity
-from peer.membership.organizer import start_or_resume
+from peer.membership.invitations import require_invitations
+from peer.membership.organizer import is_organizer, start_or_resume
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import EventRecord, Stop, TaskInfo
 from peer.net.base import Network
@@ -121,7 +121,10 @@ class Swarm:
 
     @property
     def link(self) -> str:
-        """The link that other peers use to join this run. The link can be used once the optimizer has been created."""
+        """The link that other peers use to join this run. The link can be used once the optimizer has been created.
+
+        It admits whoever has it. In an invitation-only run, and on an invited peer, it only names the run.
+        """
         return str(self.node.wait_for_link())
 
     @property
@@ -131,7 +134,7 @@ class Swarm:
 
     @property
     def peer_id(self) -> str:
-        """The peer id, which an organizer uses to invite or block this peer."""
+        """The peer id, which an organizer uses to block this peer."""
         return self.node.members.peer_id
 
     @property
@@ -282,7 +285,10 @@ class Swarm:
         config, home = self._config, self._home
         use_one_executor_thread(asyncio.get_running_loop())
         home.create()
-        run, identity = await self._resolve_run(), Identity.load(home.path)
+        run = (await self._resolve_run()).with_secret_of(config.link)
+        identity = run.accept_invitation(config.link, home)
+        if config.invitation_only and (is_organizer(home, run) or not run.organizer):
+            await asyncio.to_thread(require_invitations, home, run)
         network = self._network or InternetNetwork(identity, home.path, config.endpoint, config.rate_limits)
         with ExitStack() as stack:
             stack.enter_context(home.lock(run.run_id, network.peer_id))
@@ -315,14 +321,12 @@ class Swarm:
             if (run := Run.load(home.manifest)).run_id == link.run_id:
                 return run
         logger.info("fetching the definition of run %s from its peers", link.run_id)
+        known_peers = home.path / KNOWN_FILE
         options = ClientOptions(
-            self._config.bootstrap, known_peers_file=home.path / KNOWN_FILE, listen=self._config.listen
+            self._config.bootstrap, identity=link.identity, known_peers_file=known_peers, listen=self._config.listen
         )
         async with connect(options) as network:
-            run = await fetch_run_config(network, link.run_id, Run, home.path)
-        if run.organizer != link.organizer:
-            raise ConfigError(f"the link does not match the organizer of run {run.run_id}; ask for a new link")
-        return run
+            return await fetch_run_config(network, link, Run, home.path)
 
 
 def _close_at_exit() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 from statistics import fmean
@@ -243,20 +243,21 @@ def peer_rows(known: PeerList, now_s: float, own: Status | None = None) -> list[
     The statistics of the other peers are self-reported. Rates and partners are shown only if the report is recent.
     """
     me = own.peer_id if own else ""
+    names = {each.peer_id: each.name for each in known.credits} | {me: "you"}
     total = tokens_per_s(known, now_s) + ((own and own.tokens_per_s) or 0.0)
     rows = []
     partners = []
     for member in sorted(known.peers, key=lambda member: (-member.round, member.peer_id)):
         if _is_current(member, known, now_s):
-            rows.append(_row(member, _describe_claims(member.claims, me), me, total))
-            partners += [_name(member.peer_id, me)] if me in member.claims.partners else []
+            rows.append(_row(member, _describe_claims(member.claims, names), names, total))
+            partners += [_name(member.peer_id, names)] if me in member.claims.partners else []
         else:
             state = f"last seen {duration(now_s + LIFE_S - member.expires_s)} ago"
-            rows.append(_row(replace(member, claims=Claims(member.claims.loss)), state, me, total))
+            rows.append(_row(replace(member, claims=Claims(member.claims.loss)), state, names, total))
     if own is not None:
         state = f"exchanging with {', '.join(partners)}" if partners and own.state == "training" else own.state
         claims = Claims(own.loss, own.tokens_per_s, own.up_bits_per_s)
-        rows.insert(0, _row(Member(own.run_id, me, (), own.round, 0, now_s, claims), state, me, total))
+        rows.insert(0, _row(Member(own.run_id, me, (), own.round, 0, now_s, claims), state, names, total))
     return rows
 
 
@@ -271,18 +272,18 @@ def _is_current(member: Member, known: PeerList, now_s: float) -> bool:
     return is_fresh(member, known.time_s) and now_s - known.time_s <= LIFE_S
 
 
-def _describe_claims(claims: Claims, me: str) -> str:
+def _describe_claims(claims: Claims, names: Mapping[str, str]) -> str:
     if claims.partners:
-        return f"exchanging with {', '.join(_name(each, me) for each in claims.partners)}"
+        return f"exchanging with {', '.join(_name(each, names) for each in claims.partners)}"
     if claims.tokens_per_s is None:
         return "first round"
     return "training" if claims.tokens_per_s else "not training"
 
 
-def _row(member: Member, state: str, me: str, total: float) -> tuple[str, ...]:
+def _row(member: Member, state: str, names: Mapping[str, str], total: float) -> tuple[str, ...]:
     claims = member.claims
     return (
-        _name(member.peer_id, me),
+        _name(member.peer_id, names),
         str(member.round),
         "-" if claims.loss is None else f"{claims.loss:.3f}",
         "-" if claims.tokens_per_s is None else throughput(claims.tokens_per_s),
@@ -292,8 +293,8 @@ def _row(member: Member, state: str, me: str, total: float) -> tuple[str, ...]:
     )
 
 
-def _name(peer_id: str, me: str) -> str:
-    return "you" if peer_id == me else peer_id[:SHORT_ID]
+def _name(peer_id: str, names: Mapping[str, str]) -> str:
+    return names.get(peer_id, peer_id[:SHORT_ID])
 
 
 # ------------------------------------------------------------------ curves

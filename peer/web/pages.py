@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from peer.errors import ConfigError, Unreachable
 from peer.membership import member_list
+from peer.membership.credits import credit_rows
 from peer.membership.member_list import MemberList, PeerList
 from peer.monitoring.status import OFFLINE_STATES, TRAINING_STATES, Status
 from peer.net.base import Network
@@ -94,6 +95,7 @@ class HomePage:
             "prompt": SAMPLE_PROMPT,
             "samples": None if status.is_library else self._samples.all,
             "peers": _table(status.unit, peer_rows(known, time.time(), status)),
+            "credits": _credits(status.unit, known),
             "details": details,
         }
 
@@ -118,6 +120,10 @@ def _table(unit: str, rows: list[tuple[str, ...]]) -> Figures:
     return {"columns": columns(unit), "rows": rows[:SHOWN_PEERS], "more": f"and {more:,} more" if more > 0 else ""}
 
 
+def _credits(unit: str, known: PeerList) -> Figures:
+    return {"columns": ("member", unit, "of total"), "rows": credit_rows(known.credits)}
+
+
 def _describe_sample(known: PeerList) -> str:
     return f"estimated from {len(known.peers)} records" if len(known.peers) < known.count else "in the member list"
 
@@ -140,11 +146,11 @@ class RunPage:
     async def run(self) -> None:
         """Periodically read the records of the run's peers until cancelled."""
         run = await self._find_run()
-        members = MemberList(self._network, run)
+        members = MemberList(self._network, run, is_client=True)
         while True:
             await members.refresh_amendment()
             found = await members.refresh()
-            known = PeerList(members.now(), members.count, tuple(found))
+            known = PeerList(members.now(), members.count, tuple(found), members.credits)
             self._figures = {"name": run.name, **self._summarize(known, run.unit, members.expected_rounds)}
             await asyncio.sleep(REFRESH_S)
 
@@ -156,7 +162,7 @@ class RunPage:
         while True:
             with tempfile.TemporaryDirectory(prefix="peer-web-") as folder:
                 try:
-                    return await fetch_run_config(self._network, self._link.run_id, Run, Path(folder))
+                    return await fetch_run_config(self._network, self._link, Run, Path(folder))
                 except Unreachable as error:
                     self._figures["sentence"] = str(error)
 
@@ -183,4 +189,5 @@ class RunPage:
             "progress": round / rounds if rounds else None,
             "curves": {"median of the peers": self._loss.points},
             "peers": _table(unit, peer_rows(known, known.time_s)),
+            "credits": _credits(unit, known),
         }

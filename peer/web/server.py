@@ -170,4 +170,5 @@ def serve_run(link: JoinLink, host: str, port: int | None) -> None:
         ConfigError: If the address cannot be bound.
     """
     with suppress(KeyboardInterrupt):
-        client_session(ClientOptions(link.bootstraps), lambda network: serve(RunPage(network, link), host, port))
+        options = ClientOptions(link.bootstraps, identity=link.identity)
+        client_session(options, lambda network: serve(RunPage(network, link), host, port))

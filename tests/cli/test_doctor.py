@@ -13,6 +13,7 @@ import torch
 from click.testing import CliRunner
 
 from peer.cli.doctor import command
+from peer.core.access import AccessList
 from peer.core.amendment import Amendment
 from peer.daemon import diagnostics
 from peer.daemon.config import Config
@@ -30,7 +31,7 @@ from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.membership.amendment_store import AmendmentStore
-from peer.membership.organizer import create_run, with_access
+from peer.membership.organizer import create_run
 from peer.net.base import BootstrapFailure, IncomingStream, Reachability
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.run_config import RunConfigServer
@@ -139,14 +140,14 @@ async def test_undialable_peer_gets_an_explanation() -> None:
     assert "no relay answers" in found.detail and "--port 7710" in found.detail
 
 
-def test_run_check_requires_other_peers_and_an_invitation_if_closed(tmp_path: Path) -> None:
+def test_run_check_requires_other_peers_and_an_invitation_if_invitation_only(tmp_path: Path) -> None:
     assert check_run(RUN, AmendmentStore(RUN), "", 3).level == "ok"
     assert check_run(RUN, AmendmentStore(RUN), "", 0).level == "warning"
     home = Home(tmp_path)
-    run = create_run(RUN, home.path, closed=True)
+    run = create_run(RUN, home.path)
     access = AmendmentStore(run, home.amendment(run.run_id))
     key = Identity.load(home.path, home.organizer_key.name)
-    access.sign(with_access(Amendment(2), run, [ME.peer_id], True), key)
+    access.sign(Amendment(2, AccessList(invited={ME.peer_id: "me"}, is_invitation_only=True)), key)
     levels = {peer_id: check_run(run, access, peer_id, 3).level for peer_id in (ME.peer_id, OTHER.peer_id, "")}
     assert levels == {ME.peer_id: "ok", OTHER.peer_id: "error", "": "error"}
 

@@ -18,11 +18,8 @@ from peer.cli.export import command
 from peer.cli.home import checkpoints_command as list_checkpoints
 from peer.core.state import State
 from peer.core.validation import Validation
-from peer.daemon.config import Config
 from peer.daemon.run_data import pin_corpus
 from peer.errors import ConfigError
-from peer.identity import Identity
-from peer.lm.download import client_options
 from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm, tokenizer
 from peer.storage import checkpoint
@@ -193,11 +190,6 @@ def test_contradictory_flags_are_refused(tmp_path: Path) -> None:
         export(out, "--bootstrap", BOOTSTRAP)
     with pytest.raises(UsageError, match="--checkpoint cannot be combined"):
         export(out, "--swarm", "2", "--checkpoint", "best")
-
-
-def test_a_closed_run_needs_the_home_of_an_invited_peer() -> None:
-    with pytest.raises(ConfigError, match="an invited peer's home"):
-        client_options(MANIFEST.sign(Identity.generate(), closed=True), Config(), None)
 
 
 def test_missing_bootstrap_or_run_is_an_actionable_error(home: Home, tmp_path: Path) -> None:

@@ -34,10 +34,10 @@ def test_a_library_run_is_inspected_and_amended(tmp_path: Path) -> None:
     page = HomePage(home).figures()
     assert page["samples"] is None
     assert all("images/s" in shown for shown in (invoke("status"), invoke("top"), page["peers"]["columns"]))
-    for line in ("pause", "resume", "checkpoints", "run show", f"run invite {other}", f"run block {other}"):
+    for line in ("pause", "resume", "checkpoints", "run show", f"run unblock {other}", f"run block {other}"):
         invoke(line)
     invoke("run amend --rounds 9")
     invoke("run rollback latest --lr 0.001")
     amendment = AmendmentStore(swarm.run, home.amendment(swarm.run.run_id)).current
-    assert (amendment.rounds, amendment.lr, amendment.access.peers) == (9, 0.001, frozenset([other]))
+    assert (amendment.rounds, amendment.lr, amendment.access.blocked) == (9, 0.001, frozenset([other]))
     assert amendment.rollback and amendment.rollback.round == 3

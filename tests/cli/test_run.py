@@ -57,49 +57,83 @@ def test_a_new_run_has_its_organizers_key_and_a_join_link() -> None:
     data = "hf:a/b@" + "c" * 40
     output = run("new", "a.toml", "--tokens", "1B", "--name", "ours", "--data", data, "--bootstrap", NODE)
     manifest = Manifest.load(Path("a.toml"))
-    assert (manifest.name, manifest.data.text, manifest.closed) == ("ours", data, False)
+    assert (manifest.name, manifest.data.text) == ("ours", data)
     assert manifest.organizer == Identity.load(Path("home"), "organizer.key").public_key.hex()
     link = re.search(r"peer join (peerloom:\w+)", output)
-    assert link and JoinLink.parse(link[1]) == JoinLink(manifest.run_id, manifest.organizer, (NODE,))
+    assert link and JoinLink.parse(link[1]) == JoinLink(manifest.run_id, manifest.organizer, (NODE,), manifest.secret)
     assert f"peer join --run a.toml --bootstrap {NODE} --home home" in output
 
 
-def test_a_closed_run_allows_its_organizers_peer_and_invited_ones() -> None:
-    run("new", "a.toml", "--model", "gpt-nano", "--closed")
-    assert allowed() == [True, False, False]
-    run("invite", BEN, CAT, "--run", "a.toml")
+def invite(*arguments: str, file: str = "a.toml") -> dict[str, str]:
+    """Invite members, and return the peer id in each printed link."""
+    done = CliRunner().invoke(command, ["invite", *arguments, "--run", file, "--home", "home"], catch_exceptions=False)
+    rows = (line.split("\t") for line in done.stdout.splitlines())
+    identities = {name: JoinLink.parse(text).identity for name, text in rows}
+    return {name: identity.peer_id for name, identity in identities.items() if identity}
+
+
+@pytest.fixture
+def offline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Configure a bootstrap node, which links need, but contact nobody."""
+    Home("home").create()
+    Home("home").config.write_text(f'bootstrap = ["{NODE}"]')
+    monkeypatch.setattr("peer.cli.run.known_bootstraps", lambda home, given: [])
+
+
+@pytest.mark.usefixtures("offline")
+def test_fifty_members_get_one_identity_each_until_it_is_revoked() -> None:
+    run("new", "a.toml", "--model", "gpt-nano", "--invitation-only")
+    names = [f"Zoë O'Neil {number}" for number in range(50)]
+    Path("names.txt").write_text("\ufeff" + "\r\n\n".join(names), encoding="utf-8")
+    ids = invite("--from", "names.txt")
+    assert list(ids) == names and len(set(ids.values())) == 50
+    assert allowed() == [True, False, False] and all(stored().check(each) is None for each in ids.values())
+    first = names[0]
+    assert invite(first) == {first: ids[first]}
+    assert f"{ids[first]}  not connected  ({first})\n" in run("show", "--run", "a.toml")
+    run("revoke", first, "--run", "a.toml")
+    renewed = invite(first)[first]
+    assert [stored().check(each) is None for each in (ids[first], renewed, ids[names[1]])] == [False, True, True]
+
+
+@pytest.mark.usefixtures("offline")
+def test_a_run_becomes_invitation_only_later_and_opens_again() -> None:
+    run("new", "a.toml", "--model", "gpt-nano")
+    member = invite("Ada")["Ada"]
     assert allowed() == [True, True, True]
-    run("block", BEN, "--run", "a.toml")
-    assert allowed() == [True, False, True]
+    run("amend", "--invitation-only", "--run", "a.toml")
+    assert allowed() == [True, False, False] and stored().check(member) is None
+    run("amend", "--no-invitation-only", "--run", "a.toml")
+    assert allowed() == [True, True, True]
 
 
-def test_an_open_run_refuses_a_blocked_peer_until_it_is_invited() -> None:
+def test_a_blocked_peer_is_refused_until_it_is_unblocked() -> None:
     run("new", "a.toml", "--model", "gpt-nano")
     assert run("block", BEN, "--run", "a.toml").endswith("with: peer join --run a.toml --home home\n")
     assert allowed() == [True, False, True]
-    run("invite", BEN, "--run", "a.toml")
+    run("unblock", BEN, "--run", "a.toml")
     assert allowed() == [True, True, True]
 
 
 def test_a_lost_access_list_is_only_replaced_on_request(folder: Path) -> None:
-    run("new", "a.toml", "--model", "gpt-nano", "--closed")
-    run("invite", BEN, "--run", "a.toml")
+    run("new", "a.toml", "--model", "gpt-nano")
+    run("block", BEN, "--run", "a.toml")
     for path in (folder / "home").glob("amendment-*"):
         path.unlink()
     with pytest.raises(ConfigError, match=r"so nothing was changed; .* --bootstrap\. If .* --start-over"):
-        run("invite", CAT, "--run", "a.toml")
-    run("block", BEN, "--run", "a.toml", "--start-over")
-    assert allowed() == [True, False, False]
-    run("invite", CAT, "--run", "a.toml")
-    assert allowed() == [True, False, True]
+        run("block", CAT, "--run", "a.toml")
+    run("block", CAT, "--run", "a.toml", "--start-over")
+    assert allowed() == [True, True, False]
 
 
-def test_every_run_of_an_organizer_has_its_own_access_list() -> None:
+@pytest.mark.usefixtures("offline")
+def test_every_run_of_an_organizer_has_its_own_secret_and_invitations() -> None:
     for file in ("a.toml", "b.toml"):
-        run("new", file, "--model", "gpt-nano", "--name", file[0], "--closed")
-    run("invite", BEN, "--run", "a.toml")
-    run("invite", CAT, "--run", "b.toml")
-    assert (allowed("a.toml"), allowed("b.toml")) == ([True, True, False], [True, False, True])
+        run("new", file, "--model", "gpt-nano", "--name", file[0], "--invitation-only")
+    member = invite("Ada")["Ada"]
+    assert invite("Ada", file="b.toml")["Ada"] != member
+    assert [stored(file).check(member) is None for file in ("a.toml", "b.toml")] == [True, False]
+    assert Manifest.load(Path("a.toml")).secret != Manifest.load(Path("b.toml")).secret
 
 
 def test_the_organizers_own_peer_cannot_be_blocked() -> None:
@@ -116,18 +150,10 @@ def test_a_connected_peer_can_be_named_by_the_first_8_characters_of_its_id() -> 
             resolve_peer_id(unclear, known)
 
 
-def test_a_run_from_a_manifest_keeps_its_settings_and_stays_closed(folder: Path) -> None:
+def test_a_run_from_a_manifest_keeps_its_settings(folder: Path) -> None:
     (folder / "draft.toml").write_text('model = "gpt-nano"\nrounds = 7\n')
-    run("new", "a.toml", "--run", "draft.toml", "--closed")
-    assert "only for peers that you invite" in run("new", "b.toml", "--run", "a.toml")
-    manifest = Manifest.load(folder / "b.toml")
-    assert (manifest.rounds, manifest.closed) == (7, True)
-
-
-def test_show_lists_the_access_list_before_the_run_begins() -> None:
-    run("new", "a.toml", "--model", "gpt-nano", "--closed")
-    run("invite", BEN, "--run", "a.toml")
-    assert f"{BEN}  not connected\n" in run("show", "--run", "a.toml")
+    run("new", "a.toml", "--run", "draft.toml")
+    assert Manifest.load(folder / "a.toml").rounds == 7
 
 
 @pytest.mark.slow
@@ -139,7 +165,7 @@ def test_simultaneous_changes_of_the_access_list_are_all_kept() -> None:
         for peer_id in (BEN, CAT)
     ]
     assert [command.wait(DEADLINE_S) for command in commands] == [0, 0]
-    assert stored().current.access.peers == {BEN, CAT}
+    assert stored().current.access.blocked == {BEN, CAT}
 
 
 def test_access_list_is_unchanged_if_it_cannot_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,7 +195,11 @@ def test_file_error_leaves_no_home_behind(folder: Path) -> None:
     ("arguments", "sentence"),
     [
         (["new", "a.toml"], "'a.toml' already exists; choose a new file name"),
-        (["invite", "ben", "--run", "a.toml"], "'ben' is not a peer id .32 letters and digits"),
+        (["invite", "Ada", "--run", "a.toml"], "a link needs an address"),
+        (["invite", "Ada", "Ada", "--run", "a.toml"], "listed twice"),
+        (["invite", "<b>", "--run", "a.toml"], "cannot be a member's name"),
+        (["revoke", "Ada", "--run", "a.toml"], "'Ada' has no valid invitation"),
+        (["block", "ben", "--run", "a.toml"], "'ben' is not a peer id .32 letters and digits"),
         (["amend", "--run", "a.toml"], "specify --lr"),
         (
             ["amend", "--rounds", "20", "--finish-in", "2", "--run", "a.toml"],
@@ -179,7 +209,7 @@ def test_file_error_leaves_no_home_behind(folder: Path) -> None:
         (["amend", "--rounds", "1", "--run", "a.toml"], "too few for warm-up"),
         (["amend", "--finish-in", "2", "--run", "a.toml"], "the current round is unknown"),
         (["rollback", "best", "--run", "a.toml"], "there is no checkpoint"),
-        (["invite", BEN], "home 'home' has no run; specify a manifest with --run"),
+        (["invite", "Ada"], "home 'home' has no run; specify a manifest with --run"),
         (["block", BEN, "--run", "plain.toml"], "has no organizer; create a signed run: peer run new FILE"),
         (["block", BEN, "--run", "foreign.toml"], "only the organizer of run .* set --home"),
     ],
@@ -233,7 +263,7 @@ def test_amendments_accumulate_and_an_extension_cancels_an_early_finish() -> Non
             run("amend", *arguments, "--run", "a.toml")
     assert "canceled" in run("amend", "--rounds", "30", "--run", "a.toml")
     amendment = stored().current
-    assert (amendment.last_round(10), amendment.lr, amendment.access.peers) == (30, 0.5, frozenset({BEN}))
+    assert (amendment.last_round(10), amendment.lr, amendment.access.blocked) == (30, 0.5, frozenset({BEN}))
 
 
 def test_a_rollback_keeps_its_checkpoint_and_later_changes_start_from_its_round() -> None:

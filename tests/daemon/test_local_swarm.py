@@ -98,9 +98,9 @@ def test_a_shorter_swarm_has_a_shorter_warm_up_and_decay() -> None:
         assert getattr(short.schedule, key) == pytest.approx(getattr(whole.schedule, key) / whole.rounds)
 
 
-def test_peers_of_a_local_swarm_need_no_invitation_to_a_closed_run(tmp_path: Path) -> None:
-    closed = Manifest.preset("gpt-nano").sign(Identity.generate(), closed=True)
-    (tmp_path / "run.toml").write_text(closed.to_toml())
+def test_peers_of_a_local_swarm_need_no_link_to_an_organized_run(tmp_path: Path) -> None:
+    signed = Manifest.preset("gpt-nano").sign(Identity.generate())
+    (tmp_path / "run.toml").write_text(signed.to_toml())
     assert swarm_manifest("", 4, file=tmp_path / "run.toml") == swarm_manifest("gpt-nano", 4)
 
 

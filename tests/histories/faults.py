@@ -206,7 +206,7 @@ class Amend(Fault):
         home = machine.home
         store = AmendmentStore(world.run, home.amendment(world.run.run_id))
         try:
-            draft = organizer.draft_amendment(home, world.run, store.current, confirmed=True, start_over=False)
+            draft = organizer.draft_amendment(world.run, store.current, confirmed=True, start_over=False)
             amendment = self._revise(world, home, draft)
             organizer.sign_and_save(store, amendment, organizer.organizer_key(home, world.run))
         except ConfigError as error:

@@ -204,8 +204,8 @@ def test_a_parameter_that_is_unfrozen_later_is_reported(tmp_path: Path) -> None:
 
 
 def test_a_home_is_refused_for_another_run_or_model(tmp_path: Path) -> None:
-    run = peer.create_run(replace(RUN, task={"betas": (0.9, None), "note": "'''\n"}), tmp_path, closed=True)
-    assert peer.create_run(replace(RUN, task=run.task), tmp_path, closed=True) == run
+    run = peer.create_run(replace(RUN, task={"betas": (0.9, None), "note": "'''\n"}), tmp_path)
+    assert peer.create_run(replace(RUN, task=run.task), tmp_path) == run
     run.store(Home(tmp_path))
     assert peer.Run.load(tmp_path / "run.toml").run_id == run.run_id
     with pytest.raises(peer.PeerError, match="belongs to run"), open_swarm(tmp_path):

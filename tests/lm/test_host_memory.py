@@ -21,7 +21,6 @@ from peer.lm.host_memory import export_need, training_need
 from peer.lm.lora import LoraConfig
 from peer.lm.manifest import Manifest
 from peer.lm.models.tokenizer import load_tokenizer
-from peer.net.join_link import JoinLink
 from peer.simulation.memory_network import MemoryNetwork
 from peer.storage.home import Home
 from peer.units import size
@@ -112,7 +111,7 @@ async def test_the_plan_the_doctor_and_the_export_state_the_need(
     network = MemoryNetwork(swarm.hub, "doctor")
     await network.start(lambda stream: stream.close())
     findings: list[Finding] = []
-    link = JoinLink.to(run.run_id, run.organizer, ())
+    link = run.link()
     await check_swarm(network, Config(home=tmp_path / "new", link=link, model="", device="cpu"), findings.append)
     await swarm.stop()
     need = f"needs about {size(training_need(run, CPU).total_bytes)}"

@@ -203,7 +203,7 @@ def test_edited_token_budget_overrides_the_epochs() -> None:
     lora_run(tiny())
     options = f"--init '{BASE}' --data {CORPUS} --home home"
     invoke(f"run new a.toml --lora 4 {options}")
-    edited = replace(Manifest.load(Path("a.toml")), tokens=768, organizer="", signature="")
+    edited = replace(Manifest.load(Path("a.toml")).unsigned(), tokens=768)
     Path("a.toml").write_text(edited.to_toml())
     invoke(f"run new b.toml --run a.toml {options}")
     assert edited.epochs and Manifest.load(Path("b.toml")).tokens == 768
@@ -249,26 +249,26 @@ def test_command_printed_by_run_new_starts_the_run(options: str) -> None:
 
 
 @pytest.mark.realtime
-def test_a_joiner_of_a_closed_run_gets_the_base_once_invited(
+def test_a_joiner_of_an_invitation_only_run_gets_the_base_once_invited(
     processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lora_run(tiny())
     Path("own.txt").write_text(CORPUS.read_text().lower())
-    invoke(f"run new ft.toml --init '{BASE}' --lora 4 --data {CORPUS} --duration 15min --closed --home ann")
+    invoke(f"run new ft.toml --init '{BASE}' --lora 4 --data {CORPUS} --duration 15min --invitation-only --home ann")
     processes.start("ann", "join", "--run", "ft.toml", "--init", BASE, "--home", "ann", "--no-lan")
     processes.until(lambda: processes.events("ann", "start"))
-    link, run = processes.events("ann", "start")[0]["link"], Manifest.load(Path("ft.toml"))
+    run = Manifest.load(Path("ft.toml"))
+    shared = run.link().via(processes.events("ann", "start")[0]["bootstraps"])
     monkeypatch.setenv("HF_ASSETS_CACHE", str(processes.folder / "elsewhere"))
     monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(processes.folder / "elsewhere"))
-    monkeypatch.setattr(run_config, "SEARCH_S", 3.0)
-    peer_id = invoke("id --home ben")
-    with pytest.raises(Unreachable, match="invite"):
-        download_base(run, Config.of({"link": link}), Home("ben"))
-    invoke(f"run invite {peer_id} --run ft.toml --home ann")
+    with pytest.raises(ConfigError, match="invitation-only"):
+        download_base(run, Config.of({"link": str(shared)}), Home("ben"))
+    link = invoke("run invite Ben --run ft.toml --home ann").split()[-1]
     processes.start("ben", "join", link, "--data", "own.txt", "--home", "ben", "--no-lan")
     processes.until(lambda: processes.events("ben", "exchange"))
     processes.stop("ben")
-    invoke(f"export out {link} --home ben")
+    invoke(f"export out {link}")
+    assert "| Ben | " in Path("out/README.md").read_text()
     assert json.loads(invoke("eval out --home ben --json"))["run_id"] == run.run_id
 
 

@@ -74,8 +74,8 @@ def create_run(init: str, *options: str) -> Manifest:
         (FOLDER, "public", "--lora 4", "always", "with --no-serve-base"),
         (FOLDER, "public", "--lora 4 --no-serve-base", "never", "with --serve-base"),
         (ON_HUB, "public", "", None, ""),
-        (ON_HUB, "gated", "", None, "--closed"),
-        (FOLDER, "public", "", None, "--closed"),
+        (ON_HUB, "gated", "", None, "--invitation-only"),
+        (FOLDER, "public", "", None, "--invitation-only"),
     ],
 )
 def test_the_signed_manifest_records_the_choice_and_the_organizer_is_told(

@@ -17,7 +17,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peer.core.amendment import AccessRules, Amendment, Rollback
+from peer.core.access import AccessList
+from peer.core.amendment import Amendment, Rollback
 from peer.core.member import Claims
 from peer.core.state import Tensors
 from peer.core.summary import StateSummary
@@ -39,7 +40,7 @@ from tests.support.messages import collect_messages
 
 pytestmark = pytest.mark.virtual
 
-ORGANIZED = replace(RUN, organizer="00" * 32)
+ORGANIZED = replace(RUN, organizer="00" * 32, secret="11" * 16)
 TEXT = np.frombuffer(b"Call me Ishmael. Some years ago, ", np.uint8).astype(np.uint16)
 BATCH = torch.from_numpy(TEXT.astype(np.int64))[None]
 
@@ -173,9 +174,9 @@ async def test_missing_peers_are_an_error_with_the_reason() -> None:
 async def test_blocked_peers_are_not_asked_and_a_blocked_client_is_refused() -> None:
     hub = MemoryHub()
     ann, ben = await serve(hub, ORGANIZED, ann=honest(0), ben=honest(1))
-    amendment = Amendment(access=AccessRules(frozenset({"ann"})))
+    amendment = Amendment(access=AccessList(frozenset({"ann"})))
     assert agreeing(await fetch(hub, run=ORGANIZED, amendment=amendment)) == {"ben"}
-    ben.members.amendments.current = Amendment(1, AccessRules(frozenset({"client"})))
+    ben.members.amendments.current = Amendment(1, AccessList(frozenset({"client"})))
     with pytest.raises(Unreachable, match="blocked"):
         await fetch(hub, run=ORGANIZED, amendment=amendment)
     assert ann.served == 0

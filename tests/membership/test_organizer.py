@@ -58,7 +58,7 @@ async def test_a_finished_run_is_extended_retuned_and_finished_early_and_an_offl
 ) -> None:
     home = Home(tmp_path / "ann")
     definition = tiny_run(rounds=2, schedule=ScheduleConfig("constant", 0, 0, 0.1), outer=OuterConfig(max_lr_scale=1))
-    run = create_run(definition, home.path, closed=False)
+    run = create_run(definition, home.path)
     swarm, store, key = (
         MemorySwarm(tmp_path, run),
         AmendmentStore(run, home.amendment(run.run_id)),

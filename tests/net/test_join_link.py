@@ -18,24 +18,26 @@ NEAR = f"/ip4/203.0.113.5/tcp/7700/p2p/{KEY}"
 FAR = f"/dns/{'.'.join(['a' * 61] * 4)}/tcp/65535/p2p/{OLD_KEY}"
 SIX = f"/ip6/2001:db8::5/tcp/1/p2p/{KEY}"
 RUN_ID, ORGANIZER = "00" + "5a" * 15, "c3" * 32
-LINK = JoinLink(RUN_ID, ORGANIZER, (NEAR,))
+SECRET, INVITATION = "00" * 15 + "20", "41" * 16
+LINK = JoinLink(RUN_ID, ORGANIZER, (NEAR,), SECRET, INVITATION)
 
 
-@pytest.mark.parametrize("organizer", ["", ORGANIZER])
+@pytest.mark.parametrize("keys", range(4))
 @pytest.mark.parametrize("bootstraps", [(), (NEAR,), (FAR, SIX, NEAR)], ids=len)
-def test_join_link_round_trips(organizer: str, bootstraps: tuple[str, ...]) -> None:
-    link = JoinLink(RUN_ID, organizer, bootstraps)
+def test_join_link_round_trips(keys: int, bootstraps: tuple[str, ...]) -> None:
+    organizer, secret, invitation = [*(ORGANIZER, SECRET, INVITATION)[:keys], "", "", ""][:3]
+    link = JoinLink(RUN_ID, organizer, bootstraps, secret, invitation)
     assert JoinLink.parse(str(link)) == link
 
 
 def test_join_link_is_short_and_alphanumeric() -> None:
-    assert len(str(LINK)) < 200 and len(str(JoinLink(RUN_ID, "", (NEAR,)))) < 160
+    assert len(str(LINK)) < 250 and len(str(JoinLink(RUN_ID, "", (NEAR,)))) < 160
     assert str(LINK).removeprefix(PREFIX).isalnum()
 
 
 def test_join_link_holds_the_first_distinct_bootstraps() -> None:
     others = [NEAR.replace("7700", str(port)) for port in range(1, 9)]
-    assert JoinLink.to(RUN_ID, "", [NEAR, NEAR, *others]).bootstraps == (NEAR, *others)[:MAX_BOOTSTRAPS]
+    assert JoinLink(RUN_ID).via([NEAR, NEAR, *others]).bootstraps == (NEAR, *others)[:MAX_BOOTSTRAPS]
 
 
 @pytest.mark.parametrize(

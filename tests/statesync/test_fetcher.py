@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from peer.core.amendment import AccessRules, Amendment, Rollback
+from peer.core.access import AccessList
+from peer.core.amendment import Amendment, Rollback
 from peer.core.state import hash_frozen
 from peer.core.validation import Validation
 from peer.errors import ConfigError
@@ -46,7 +47,7 @@ pytestmark = pytest.mark.virtual
 KEPT = 11
 """Number of blocks that have arrived when a download is interrupted."""
 
-ORGANIZED = replace(RUN, organizer="00" * 32)
+ORGANIZED = replace(RUN, organizer="00" * 32, secret="11" * 16)
 
 
 @pytest.fixture
@@ -307,7 +308,7 @@ async def test_a_restarted_joiner_keeps_the_blocks_that_are_still_valid(
     if change in ("donor has left", "much later"):
         hub.kill("ann")
     if change == "donor is blocked":
-        joiner.members.amendments.current = Amendment(1, AccessRules(frozenset({"ann"})))
+        joiner.members.amendments.current = Amendment(1, AccessList(frozenset({"ann"})))
     elif change == "much later":
         ben.state.round = 13 + MAX_GAP_LAGS * LAG
     elif change == "rollback":

@@ -10,12 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from peer.core.access import make_ticket
 from peer.core.member import Member
 from peer.errors import ConfigError, Unreachable
 from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.lm.models import tokenizer
 from peer.net.base import IncomingStream, Serve
+from peer.net.join_link import JoinLink
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.statesync.run_config import MAX_READERS, RunConfigServer, fetch_run_config, parse_run_config
 from peer.system import runtime, toml
@@ -28,10 +30,13 @@ PRESET = Manifest.preset("gpt-nano")
 ORGANIZER = Identity(bytes(32))
 
 
-async def start_peer(hub: MemoryHub, name: str, run_id: str, serve: Serve) -> None:
+async def start_peer(hub: MemoryHub, name: str, link: JoinLink, serve: Serve) -> None:
     network = MemoryNetwork(hub, name)
     await network.start(serve)
-    assert await network.publish(Member(run_id, name, network.addresses, 0, 0, runtime.time() + 3600))
+    ticket = make_ticket(link.secret, name)
+    assert await network.publish(
+        Member(link.run_id, name, network.addresses, 0, 0, runtime.time() + 3600, ticket=ticket)
+    )
 
 
 def serve_with(server: RunConfigServer) -> Serve:
@@ -51,23 +56,23 @@ def serve_text(text: bytes) -> Serve:
     return serve
 
 
-async def fetch(hub: MemoryHub, run_id: str, folder: Path, search_s: float = 60.0) -> Manifest:
-    return await fetch_run_config(await start_client(hub, "new"), run_id, Manifest, folder, search_s)
+async def fetch(hub: MemoryHub, link: JoinLink, folder: Path, search_s: float = 60.0) -> Manifest:
+    return await fetch_run_config(await start_client(hub, "new"), link, Manifest, folder, search_s)
 
 
 @pytest.mark.parametrize(
     "run",
     [
         PRESET.with_optimizer("lordo"),
-        replace(Manifest.preset("gpt-125m"), init_hash="cd" * 32).sign(ORGANIZER, closed=True),
+        replace(Manifest.preset("gpt-125m"), init_hash="cd" * 32).sign(ORGANIZER),
         replace(PRESET, config=PRESET.config | {"n_layer": 1}, model="gpt2"),
     ],
-    ids=["lordo", "closed", "config"],
+    ids=["lordo", "organized", "config"],
 )
 async def test_a_fetched_definition_equals_the_served_run(run: Manifest, tmp_path: Path) -> None:
     hub = MemoryHub()
-    await start_peer(hub, "ann", run.run_id, serve_with(RunConfigServer(run)))
-    assert await fetch(hub, run.run_id, tmp_path) == run
+    await start_peer(hub, "ann", run.link(), serve_with(RunConfigServer(run)))
+    assert await fetch(hub, run.link(), tmp_path) == run
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b'{"config": 1, "tokenizer": "bytes"}', b"[" * 100_000])
@@ -79,64 +84,64 @@ def test_unknown_format_is_refused_with_advice(text: bytes) -> None:
 async def test_the_runs_own_tokenizer_is_served_too(tmp_path: Path) -> None:
     tokenizer.load_tokenizer("bytes").save(tmp_path / "home")
     run, hub = replace(PRESET, tokenizer=str(tmp_path / "home" / tokenizer.FILE)), MemoryHub()
-    await start_peer(hub, "ann", run.run_id, serve_with(RunConfigServer(run)))
-    found = await fetch(hub, run.run_id, tmp_path)
+    await start_peer(hub, "ann", run.link(), serve_with(RunConfigServer(run)))
+    found = await fetch(hub, run.link(), tmp_path)
     assert found.run_id == run.run_id
     assert found.tokenizer == str(tmp_path / "ann" / tokenizer.FILE)
     assert (tmp_path / "ann" / tokenizer.SETTINGS).is_file()
     with pytest.raises(ConfigError, match="this machine cannot write"):  # which is not blamed on the peer
-        await fetch(hub, run.run_id, tmp_path / "missing")
+        await fetch(hub, run.link(), tmp_path / "missing")
 
 
 async def test_dishonest_and_dead_peers_are_skipped(tmp_path: Path) -> None:
     hub, other = MemoryHub(), replace(PRESET, seed=1)
-    await start_peer(hub, "dead", PRESET.run_id, refuse_calls)
+    await start_peer(hub, "dead", PRESET.link(), refuse_calls)
     hub.kill("dead")
-    await start_peer(hub, "false", PRESET.run_id, serve_text(other.canonical().encode()))
-    await start_peer(hub, "flood", PRESET.run_id, serve_text(bytes(toml.LIMIT_BYTES + 1)))
-    await start_peer(hub, "empty", PRESET.run_id, serve_text(b""))
-    await start_peer(hub, "stray", PRESET.run_id, serve_with(RunConfigServer(other)))
+    await start_peer(hub, "false", PRESET.link(), serve_text(other.canonical().encode()))
+    await start_peer(hub, "flood", PRESET.link(), serve_text(bytes(toml.LIMIT_BYTES + 1)))
+    await start_peer(hub, "empty", PRESET.link(), serve_text(b""))
+    await start_peer(hub, "stray", PRESET.link(), serve_with(RunConfigServer(other)))
     with pytest.raises(Unreachable, match=f"no peer of run {PRESET.run_id} sent the run's definition"):
-        await fetch(hub, PRESET.run_id, tmp_path, search_s=0.5)
-    await start_peer(hub, "true", PRESET.run_id, serve_with(RunConfigServer(PRESET)))
-    assert await fetch(hub, PRESET.run_id, tmp_path) == PRESET
+        await fetch(hub, PRESET.link(), tmp_path, search_s=0.5)
+    await start_peer(hub, "true", PRESET.link(), serve_with(RunConfigServer(PRESET)))
+    assert await fetch(hub, PRESET.link(), tmp_path) == PRESET
 
 
 async def test_a_run_without_its_organizers_signature_is_refused(tmp_path: Path) -> None:
     hub, signed = MemoryHub(), PRESET.sign(ORGANIZER)
-    stolen = replace(PRESET, name="stolen", organizer=signed.organizer, signature=signed.signature)
+    stolen = replace(signed, name="stolen")
     for name, run in (("none", replace(stolen, signature="")), ("copied", stolen), ("ann", signed)):
-        await start_peer(hub, name, run.run_id, serve_with(RunConfigServer(run)))
+        await start_peer(hub, name, run.link(), serve_with(RunConfigServer(run)))
     with pytest.raises(Unreachable, match="the run is not signed by the organizer named in its definition"):
-        await fetch(hub, stolen.run_id, tmp_path, search_s=0.5)
-    assert await fetch(hub, signed.run_id, tmp_path) == signed
+        await fetch(hub, stolen.link(), tmp_path, search_s=0.5)
+    assert await fetch(hub, signed.link(), tmp_path) == signed
 
 
 async def test_many_streams_of_one_reader_count_once(tmp_path: Path) -> None:
     hub, server = MemoryHub(), RunConfigServer(PRESET)
-    await start_peer(hub, "ann", PRESET.run_id, serve_with(server))
+    await start_peer(hub, "ann", PRESET.link(), serve_with(server))
     server._readers += ["eve"] * MAX_READERS
-    assert await fetch(hub, PRESET.run_id, tmp_path) == PRESET
+    assert await fetch(hub, PRESET.link(), tmp_path) == PRESET
     server._readers += [f"ben{number}" for number in range(MAX_READERS - 1)]
     with pytest.raises(Unreachable, match="busy serving the run's definition"):
-        await fetch(hub, PRESET.run_id, tmp_path, search_s=0.1)
+        await fetch(hub, PRESET.link(), tmp_path, search_s=0.1)
 
 
 async def test_run_that_needs_another_version_ends_the_search_with_advice(tmp_path: Path) -> None:
     text = json.dumps(json.loads(PRESET.canonical()) | {"version": 2}).encode()
     run_id, hub = hashlib.sha256(text).hexdigest()[:32], MemoryHub()
-    await start_peer(hub, "ann", run_id, serve_text(text))
+    await start_peer(hub, "ann", JoinLink(run_id), serve_text(text))
     with pytest.raises(ConfigError, match="version 2 is in a format unknown to peerloom"):
-        await fetch(hub, run_id, tmp_path)
+        await fetch(hub, JoinLink(run_id), tmp_path)
 
 
 async def test_a_slow_peer_does_not_use_up_the_search(tmp_path: Path) -> None:
     hub = MemoryHub()
     for name in ("eve", "mal", "oscar"):
-        await start_peer(hub, name, PRESET.run_id, lambda stream: asyncio.sleep(19))
-    await start_peer(hub, "ann", PRESET.run_id, serve_with(RunConfigServer(PRESET)))
+        await start_peer(hub, name, PRESET.link(), lambda stream: asyncio.sleep(19))
+    await start_peer(hub, "ann", PRESET.link(), serve_with(RunConfigServer(PRESET)))
     for _ in range(5):  # the peers are asked in random order
-        assert await fetch(hub, PRESET.run_id, tmp_path, search_s=10) == PRESET
+        assert await fetch(hub, PRESET.link(), tmp_path, search_s=10) == PRESET
 
 
 async def test_peer_that_trickles_bytes_is_skipped(tmp_path: Path) -> None:
@@ -146,6 +151,6 @@ async def test_peer_that_trickles_bytes_is_skipped(tmp_path: Path) -> None:
         await stream.receive(20)
 
     hub = MemoryHub()
-    await start_peer(hub, "eve", PRESET.run_id, trickle)
+    await start_peer(hub, "eve", PRESET.link(), trickle)
     with pytest.raises(Unreachable, match="incomplete fragment"):
-        await fetch(hub, PRESET.run_id, tmp_path, search_s=0.1)
+        await fetch(hub, PRESET.link(), tmp_path, search_s=0.1)

@@ -77,9 +77,8 @@ class FakeDonor:
     async def publish(self, round: int, age_s: float = 0.0, tokens_per_s: float | None = None, **claims: Any) -> None:
         """Publish a record for the given round, backdated by `age_s`."""
         expires_s = runtime.time() + LIFE_S - age_s
-        member = Member(
-            self.run.run_id, self.name, self.network.addresses, round, 0, expires_s, Claims(None, tokens_per_s)
-        )
+        member = Member(self.run.run_id, self.name, self.network.addresses, round, 0, expires_s)
+        member = replace(member, claims=Claims(None, tokens_per_s), ticket=self.run.ticket(self.name))
         await self.network.publish(member.with_summary(replace(self.replica.summary, round=round, **claims)))
 
     async def serve(self, stream: IncomingStream) -> None:

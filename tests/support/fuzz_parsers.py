@@ -21,7 +21,8 @@ from hypothesis import strategies as st
 from peer.averaging.codec import CODECS
 from peer.averaging.delta import SlicedModel
 from peer.averaging.negotiation import check_answer, check_offer
-from peer.core.amendment import AccessRules, Amendment, signed_content
+from peer.core.access import AccessList
+from peer.core.amendment import Amendment, signed_content
 from peer.core.summary import StateSummary
 from peer.core.token_count import partner_pull
 from peer.core.version import PROTOCOL
@@ -130,9 +131,10 @@ ADDRESSES = tuple(
         "/ip4/203.0.113.5/tcp/7700/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN",
     )
 )
-LINK = b"\2" + bytes(range(16)) + b"\1" + ME.public_key + ADDRESSES[-1]
+LINK = b"\3" + bytes(range(16)) + b"\3" + ME.public_key + bytes(range(32)) + ADDRESSES[-1]
 RUN = Manifest.preset("gpt-nano")
-ORGANIZED, INVITED = RUN.sign(ME, closed=True), Amendment(3, AccessRules(frozenset({ME.peer_id})), rounds=20)
+ORGANIZED = RUN.sign(ME)
+INVITED = Amendment(3, AccessList(frozenset({ME.peer_id}), {ME.peer_id: "Ada"}, is_invitation_only=True), rounds=20)
 CHANGE = INVITED.to_wire()
 CHANGE.signature = ME.sign(signed_content(ORGANIZED.run_id, CHANGE))
 LLAMA = """{"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 2, "vocab_size": 257,

@@ -11,7 +11,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from peer.identity import Identity
+from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.membership import member_list
 from peer.optim.inner import ScheduleConfig
@@ -103,27 +103,21 @@ def test_noise_from_the_peer_with_the_highest_work_weight_is_not_exported(swarm:
     assert all(torch.equal(weights[name], weight) for name, weight in saved.state.weights.items())
 
 
-@pytest.mark.parametrize("closed", [False, True])
-def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, closed: bool) -> None:
+@pytest.mark.parametrize("is_invitation_only", [False, True])
+def test_the_join_link_fetches_the_model(swarm: ProcessSwarm, is_invitation_only: bool) -> None:
     run = replace(swarm.manifest, round_seconds=3600.0, exchange=replace(swarm.manifest.exchange, per_round=0))
     run = replace(run, inner=replace(run.inner, lr=1e-9))
     home = Home(swarm.folder / "ann")
     swarm.run.write_text(run.to_toml())
-    if closed:
-        unsigned, swarm.run = swarm.run, swarm.folder / "closed.toml"
-        where = ("--bootstrap", swarm.bootstrap, "--home", home.path)
-        run_peer("run", "new", swarm.run, "--run", unsigned, "--closed", *where)
-    swarm.join("ann")
+    swarm.join("ann", *(["--invitation-only"] if is_invitation_only else []))
     swarm.until(lambda: swarm.events("ann", "start"))
     link = swarm.events("ann", "start")[0]["link"]
-    if closed:  # with the identity of an invited peer whose daemon is running
-        swarm.join("ben")
-        swarm.until(lambda: swarm.events("ben", "pause"))
-        run_peer("run", "invite", Identity.load(swarm.folder / "ben").peer_id, "--home", home.path)
+    if is_invitation_only:  # with the identity of a member whose daemon is running
+        link = run_peer("run", "invite", "Ben", "--home", home.path).stdout.split()[-1]
+        swarm.start("ben", "join", link, "--device", "cpu", "--home", swarm.folder / "ben")
         swarm.until(lambda: swarm.events("ben", "start"))
-    run_peer(
-        "export", swarm.folder / "out", link, "--swarm", "1", *(("--home", swarm.folder / "ben") if closed else ())
-    )
+    run_peer("export", swarm.folder / "out", link, "--swarm", "1")
+    assert not Manifest.load(swarm.folder / "out" / "run.toml").secret
     weights = AutoModelForCausalLM.from_pretrained(swarm.folder / "out").state_dict()
     initial = causal_lm.trained_parameters(causal_lm.build_model(run.config, run.seed))
     assert all(torch.allclose(weights[name], weight, rtol=1e-6, atol=1e-7) for name, weight in initial.items())

@@ -7,10 +7,10 @@ import re
 import signal
 import sys
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from peer.identity import Identity
 from peer.lm.manifest import Manifest
 from peer.membership import member_list
 from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, children, run_peer
@@ -65,28 +65,30 @@ def test_a_daemon_without_a_reachable_bootstrap_starts_a_swarm_that_others_join_
     assert Manifest.load(swarm.folder / "ben" / "run.toml").run_id == swarm.manifest.run_id
 
 
-def test_an_organizer_starts_a_closed_run_invites_a_peer_and_blocks_it(swarm: ProcessSwarm) -> None:
-    ann, ben, closed = swarm.folder / "ann", swarm.folder / "ben", swarm.folder / "closed.toml"
-    ben_id = Identity.load(ben).peer_id
-    made = run_peer("run", "new", closed, "--run", swarm.run, "--closed", "--bootstrap", swarm.bootstrap, "--home", ann)
-    (link,) = re.findall(r"peer join (peerloom:\w+)", made.stdout)
-    swarm.run = closed
-    swarm.join("ann")
-    swarm.until(lambda: swarm.events("ann", "round"))
+def test_invitations_work_without_the_organizer_admit_one_peer_each_and_can_be_revoked(swarm: ProcessSwarm) -> None:
+    ann = swarm.folder / "ann"
+    swarm.join("ann", "--invitation-only")
+    swarm.until(lambda: swarm.events("ann", "start"))
+    assert not swarm.events("ann", "start")[0]["link"]
+    printed = run_peer("run", "invite", "Ben", "Cat Lee", "--home", ann).stdout
+    links = dict(re.findall(r"(.+)\tpeer join (\S+)\n", printed))
 
-    swarm.start("ben", "join", link, "--device", "cpu", "--home", ben)
-    swarm.until(lambda: swarm.events("ben", "pause"))
-    assert swarm.events("ben", "pause")[0]["reason"] == "uninvited"
-    assert Manifest.load(ben / "run.toml").run_id == Manifest.load(closed).run_id
+    def join(name: str, link: str) -> Any:
+        return swarm.start(name, "join", link, "--device", "cpu", "--home", swarm.folder / name)
 
-    assert "1 peer invited" in run_peer("run", "invite", ben_id, "--home", ann).stdout
+    join("ben", links["Ben"])
     swarm.wait_for_exchanges("ann", "ben")
-    assert f"{ben_id}  at round" in run_peer("run", "show", "--home", ann).stdout
+    swarm.stop("ann")
+    join("cat", links["Cat Lee"])
+    swarm.wait_for_exchanges("cat")
+    assert join("twin", links["Ben"]).wait(DEADLINE_S) == 1
+    assert not swarm.events("twin", "start")
+    assert re.search(r"at round \d+  \(Cat Lee\)", run_peer("run", "show", "--home", ann).stdout)
 
-    assert "1 peer blocked" in run_peer("run", "block", ben_id, "--home", ann).stdout
-    swarm.until(lambda: len(swarm.events("ben", "pause")) == 2)
-    swarm.until(lambda: swarm.events("ann", "round")[-1]["peers"] == 0)
-    assert "the run is closed" in run_peer("status", "--home", ben).stdout
+    assert "1 invitation revoked" in run_peer("run", "revoke", "Ben", "--home", ann).stdout
+    swarm.until(lambda: swarm.events("ben", "pause"))
+    swarm.until(lambda: swarm.events("cat", "round")[-1]["peers"] == 0)
+    assert "revoked" in run_peer("status", "--home", swarm.folder / "ben").stdout
 
 
 def test_an_organizer_finishes_a_run_early_and_extends_it_while_no_peer_is_online(swarm: ProcessSwarm) -> None:

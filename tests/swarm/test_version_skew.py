@@ -57,13 +57,13 @@ async def test_a_join_link_waits_for_a_compatible_peer_and_then_names_both_versi
     memory: MemorySwarm, other: Version, side: str
 ) -> None:
     announce(memory, "eve", other)
-    fetch = partial(fetch_run_config, await start_client(memory.hub, "new"), RUN.run_id, Manifest, memory.folder)
+    fetch = partial(fetch_run_config, await start_client(memory.hub, "new"), RUN.link(), Manifest, memory.folder)
     with pytest.raises(ConfigError) as caught:
         await fetch()
     assert_names_both(caught.value, other, side)
     fetching = asyncio.create_task(fetch())
     await asyncio.sleep(10)
-    await start_peer(memory.hub, "ann", RUN.run_id, serve_with(RunConfigServer(RUN)))
+    await start_peer(memory.hub, "ann", RUN.link(), serve_with(RunConfigServer(RUN)))
     assert (await fetching).run_id == RUN.run_id
 
 
@@ -73,7 +73,7 @@ async def test_peers_of_other_versions_stop_neither_a_training_peer_nor_its_join
     for number in range(5):
         announce(memory, f"eve{number}", replace(NEWER, protocol=NEWER.protocol + number))
     assert await memory.members("ann").refresh() == []
-    await fetch_run_config(await start_client(memory.hub, "new"), memory.run.run_id, Manifest, memory.folder)
+    await fetch_run_config(await start_client(memory.hub, "new"), memory.run.link(), Manifest, memory.folder)
     await memory.join_and_exchange("ben")
     assert [member.peer_id for member in memory.members("ben").live] == ["ann"]
     assert {end.reason for end in (await memory.stop()).values()} == {"signal"}

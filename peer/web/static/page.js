@@ -59,11 +59,12 @@ function show(figures) {
   for (const [id, part] of Object.entries({
     curves: figures.curves, figures: figures.tiles, samples: figures.samples?.length, write: figures.samples,
     peers: figures.peers, divergence: figures.divergence?.length, traffic: figures.traffic, details: figures.details,
-    alarms: figures.alarms?.length,
+    alarms: figures.alarms?.length, credits: figures.credits?.rows.length,
   })) find(`#${id}`).hidden = !part;
   find("#alarms").replaceChildren(...(figures.alarms ?? []).map((text) => make("li", text)));
   if (figures.tiles) showTiles(figures);
   if (figures.peers) showPeers(figures.peers);
+  if (figures.credits) showTable("#credits", figures.credits);
   for (const id of ["traffic", "details"]) {
     const pairs = (figures[id] ?? []).flatMap(([label, text]) => [make("dt", label), make("dd", text)]);
     find(`#${id} dl`).replaceChildren(...pairs);
@@ -87,13 +88,17 @@ function progress(bar, share) {
   bar.value = share ?? 0;
 }
 
-function showPeers(peers) {
-  find("#peers thead tr").replaceChildren(...peers.columns.map((name) => make("th", name, { scope: "col" })));
-  find("#peers tbody").replaceChildren(...peers.rows.map((cells) => {
+function showTable(section, table) {
+  find(`${section} thead tr`).replaceChildren(...table.columns.map((name) => make("th", name, { scope: "col" })));
+  find(`${section} tbody`).replaceChildren(...table.rows.map((cells) => {
     const row = make("tr");
     row.append(...cells.map((text) => make("td", text)));
     return row;
   }));
+}
+
+function showPeers(peers) {
+  showTable("#peers", peers);
   write(find("#more"), peers.more);
   find("#claims").hidden = !shown.details;
 }

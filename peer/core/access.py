@@ -1,0 +1,82 @@
+"""Who may take part in a run that has an organizer.
+
+A peer is admitted if it passes two checks:
+
+1. It has a *ticket*, which proves that it knows the secret in the run's join link. A ticket is valid only for one peer
+   id, which TLS and the signature of a record authenticate. It is therefore useless to anyone who sees it.
+2. The organizer's *access list* does not exclude it.
+
+An *invitation* is a join link that also contains an identity key, so it admits one peer by construction.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from pydantic import Field
+
+from peer.errors import Refusal
+
+SECRET_BYTES = 16
+TICKET_BYTES = 16
+
+MAX_BLOCKED = 20_000
+MAX_INVITED = 2_000
+"""Limits on the access list, chosen so that it fits in a single message."""
+
+PEER_ID = re.compile("[a-z2-7]{32}")
+NAME = re.compile(r"\w[\w .'@+-]{0,63}")
+"""A member's name. It contains nothing that a terminal, a web page or a Markdown table would interpret."""
+
+NO_TICKET = Refusal("ticket", "this run admits only peers that have its join link; ask its organizer for the link")
+
+_PeerId = Annotated[str, Field(pattern=f"^{PEER_ID.pattern}$")]
+_Name = Annotated[str, Field(pattern=f"^{NAME.pattern}$")]
+
+
+def make_ticket(secret: str, peer_id: str) -> bytes:
+    """Return a peer's ticket (HMAC-SHA256), given the run's secret in hexadecimal. Without a secret, it is empty."""
+    if not secret:
+        return b""
+    return hmac.digest(bytes.fromhex(secret), b"peerloom ticket v1\0" + peer_id.encode(), "sha256")[:TICKET_BYTES]
+
+
+@dataclass(frozen=True)
+class AccessList:
+    """The peers that the organizer has invited or blocked.
+
+    Attributes:
+        blocked: Ids of the peers that are excluded, including those whose invitations have been revoked.
+        invited: The name of each invited member, keyed by peer id.
+        is_invitation_only: Whether the shared join link is void, so that only invited peers are admitted.
+    """
+
+    blocked: frozenset[str] = frozenset()
+    invited: Annotated[Mapping[_PeerId, _Name], Field(max_length=MAX_INVITED)] = field(default_factory=dict)
+    is_invitation_only: bool = False
+
+    @property
+    def members(self) -> dict[str, str]:
+        """The names of the members whose invitations are valid, keyed by peer id."""
+        return {peer_id: name for peer_id, name in self.invited.items() if peer_id not in self.blocked}
+
+    def check(self, peer_id: str) -> Refusal | None:
+        """Return a refusal if the list excludes a peer, or None otherwise."""
+        if peer_id in self.blocked and peer_id in self.invited:
+            return Refusal("blocked", "the organizer has revoked this invitation; ask for a new one")
+        if peer_id in self.blocked:
+            return Refusal("blocked", f"this peer is blocked; the organizer can run: peer run unblock {peer_id}")
+        if self.is_invitation_only and peer_id not in self.invited:
+            detail = "this run is invitation-only; ask its organizer for a personal link, and join with that link"
+            return Refusal("uninvited", detail)
+        return None
+
+    def describe(self) -> list[str]:
+        """Return one clause for each way in which the list differs from an empty one."""
+        counts = {"invited": len(self.members), "blocked": len(self.blocked)}
+        clauses = [f"{count} {what}" for what, count in counts.items() if count]
+        return ["invitation-only", *clauses] if self.is_invitation_only else clauses

@@ -1,0 +1,68 @@
+"""Issue personal invitations. `peer.core.access` explains how they admit a peer."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+from collections.abc import Sequence
+from dataclasses import replace
+
+from peer.core.access import MAX_INVITED, NAME, SECRET_BYTES, AccessList
+from peer.errors import ConfigError
+from peer.identity import Identity
+from peer.membership import organizer
+from peer.membership.amendment_store import AmendmentStore
+from peer.net.join_link import JoinLink
+from peer.run import Run
+from peer.storage.home import Home
+
+ORGANIZER = "organizer"
+"""The name under which the organizer's own peer is invited."""
+
+
+def invite(access: AccessList, run: Run, home: Home, names: Sequence[str]) -> tuple[AccessList, dict[str, JoinLink]]:
+    """Return the access list with the given members added, and a link without addresses for each of them.
+
+    A link derives from the organizer's key and the name, so inviting a member again gives the same link unless that
+    link has been revoked.
+
+    Raises:
+        ConfigError: If a name is invalid or repeated, if the list is full, or if `home` lacks the organizer's key.
+    """
+    key = organizer.organizer_key(home, run)
+    invited = dict(with_organizer(access, home).invited)
+    links: dict[str, JoinLink] = {}
+    for name in names:
+        if not NAME.fullmatch(name) or name == ORGANIZER:
+            raise ConfigError(f"{name[:80]!r} cannot be a member's name; use up to 64 letters, digits, spaces or .'@+-")
+        if name in links:
+            raise ConfigError(f"'{name}' is listed twice; each peer needs its own name, such as '{name} 2'")
+        for attempt in itertools.count():
+            signature = key.sign(f"peerloom invitation v1\0{run.run_id} {attempt} {name}".encode())
+            links[name] = replace(run.link(), invitation=hashlib.sha256(signature).digest()[:SECRET_BYTES].hex())
+            if (identity := links[name].identity) and identity.peer_id not in access.blocked:
+                invited[identity.peer_id] = name
+                break
+    if len(invited) > MAX_INVITED:
+        raise ConfigError(f"a run can have at most {MAX_INVITED:,} invitations; invite fewer members")
+    return replace(access, invited=invited), links
+
+
+def with_organizer(access: AccessList, home: Home) -> AccessList:
+    """Return the access list with an invitation for the organizer's own peer, which runs in `home`."""
+    return replace(access, invited={Identity.load(home.path).peer_id: ORGANIZER, **access.invited})
+
+
+def require_invitations(home: Home, run: Run) -> None:
+    """Make a run invitation-only in the organizer's home. The peer in that home passes the amendment on.
+
+    Raises:
+        ConfigError: If `home` lacks the organizer's key or the latest amendment.
+    """
+    key = organizer.organizer_key(home, run)
+    with organizer.amendment_lock(home):
+        store = AmendmentStore(run, home.amendment(run.run_id))
+        access = replace(with_organizer(store.current.access, home), is_invitation_only=True)
+        if access != store.current.access:
+            draft = organizer.draft_amendment(run, store.current, confirmed=False, start_over=False)
+            organizer.sign_and_save(store, replace(draft, access=access), key)
