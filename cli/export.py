@@ -67,8 +67,8 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     """Export a model in transformers format to the new folder OUT.
 
     By default, a checkpoint of the local peer is exported. If a join link (LINK) is given, the model is instead
-    downloaded from the peers of the corresponding run. Their models are compared, and the average or the best of those
-    that agree is exported.
+    downloaded from the peers of the corresponding run. Their models are compared, and a robust average of those that
+    agree is exported.
 
     The validation loss is measured first. An untrained or unverified model is written with a warning, and a model that
     is clearly worse than the initial weights is refused.

@@ -11,8 +11,8 @@ from peer.core.validation import Validation, with_margin
 from peer.membership.credits import Credit
 from peer.units import counted
 
-MIN_AGREEING = 3
-"""Number of peers that must agree on a model whose loss cannot be measured."""
+MIN_PEERS = 3
+"""Number of peers that must send their models for one dishonest peer to be outvoted."""
 
 MIN_IMPROVEMENT = 0.001
 """Relative improvement over the baseline loss below which a model counts as untrained."""
@@ -110,14 +110,19 @@ class ModelSource:
             )
         elif self.round == 0:
             found.append("this model is untrained: it has not completed a round; export it again later")
+        believed = " and ".join(each.peer_id[:8] for each in self.peers if each.agrees)
         if self.peers and 2 * self.agreeing <= self.asked:
             found.append(
-                f"this model is unverified: it has no majority, with {self.agreeing} of the "
-                f"{counted(self.asked, 'peer')} that were asked; try again, or ask more peers with --swarm"
+                f"this model is unverified: it has no majority among the {counted(self.asked, 'peer')} that were "
+                f"asked, so the export had to believe {believed}; try again, or ask more peers with --swarm"
             )
-        if not (measured or self.recorded) and self.agreeing < MIN_AGREEING:
-            few = f", and fewer than {MIN_AGREEING} peers agree on it" if self.peers else ""
-            found.append(f"this model is unverified: its loss was not measured{few}; export it with --data FILE")
+        elif 0 < len(self.peers) < MIN_PEERS:
+            found.append(
+                f"this model is unverified: fewer than {MIN_PEERS} peers sent their models, so the export had to "
+                f"believe {believed}; use it only if you trust them"
+            )
+        if not (measured or self.recorded or self.peers):
+            found.append("this model is unverified: its loss was not measured; export it with --data FILE")
         return found
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""Download the models of randomly chosen peers, compare them, and return the model that they agree on.
+"""Download the models of randomly chosen peers, compare them, and return their robust average.
 
 What a peer reports about itself can exclude that peer, but never makes it more likely to be chosen.
 """
@@ -14,7 +14,7 @@ from statistics import median_low
 from peer.core.member import Member
 from peer.core.state import Tensors, state_of
 from peer.errors import ConfigError, ProtocolError, Unreachable
-from peer.lm.agreement import average, find_agreement, relative_distance
+from peer.lm.agreement import average, find_agreement, median_shares, relative_distance
 from peer.lm.manifest import Manifest
 from peer.lm.model_source import Measurement, ModelSource, PeerReport
 from peer.lm.verification import Verifier
@@ -87,34 +87,31 @@ class _Comparison:
         self.measurements.append(measurement)
 
     @property
-    def losses(self) -> list[float | None]:
-        """The measured loss of each candidate."""
-        return [each.loss if each else None for each in self.measurements]
-
-    @property
     def agreeing(self) -> list[int]:
-        """Indices of the candidates that agree, with the lowest loss first."""
-        return find_agreement(self.distances, self.losses)
+        """Indices of the candidates that agree."""
+        return find_agreement(self.distances)
 
-    def select(self, asked: int) -> ModelSource:
-        """Return the average of the models that agree, or the best of them if it has a lower loss."""
+    def combine(self, asked: int) -> ModelSource:
+        """Return the geometric median of the models that agree.
+
+        Raises:
+            ConfigError: If the result is clearly worse than the baseline, although none of the models is.
+        """
         agreeing = self.agreeing
         weights = self.candidates[agreeing[0]].weights
         measurement = self.measurements[agreeing[0]]
         origin = "the model of 1 peer"
         if len(agreeing) > 1:
-            mean = average([self.candidates[index].weights for index in agreeing])
-            of_mean = self.verifier.measure(mean) if self.verifier else None
-            spread = max(self.distances[one][other] for one in agreeing for other in agreeing)
-            group = f"{len(agreeing)} peers whose weights differ by up to {spread:.2%}"
-            origin = f"the best model of {group}"
-            if measurement is None or of_mean is None or of_mean.loss <= measurement.loss:
-                weights = mean
-                measurement = of_mean
-                origin = f"the average of {group}"
+            distances = [[self.distances[one][other] for other in agreeing] for one in agreeing]
+            weights = average([self.candidates[index].weights for index in agreeing], median_shares(distances))
+            measurement = self.verifier.measure(weights) if self.verifier else None
+            spread = max(map(max, distances))
+            origin = f"the average of {len(agreeing)} peers whose weights differ by up to {spread:.2%}"
+        if measurement and measurement.is_broken:
+            raise ConfigError(f"{origin} is unusable; try again later, or export the checkpoint of a peer")
         reports = [
-            PeerReport(each.peer_id, each.round, each.tokens, loss, index in agreeing)
-            for index, (each, loss) in enumerate(zip(self.candidates, self.losses, strict=True))
+            PeerReport(each.peer_id, each.round, each.tokens, measured.loss if measured else None, index in agreeing)
+            for index, (each, measured) in enumerate(zip(self.candidates, self.measurements, strict=True))
         ]
         has_majority = 2 * len(agreeing) > len(reports)
         round = median_low(each.round for each in reports if has_majority or each.agrees)
@@ -146,7 +143,7 @@ class WeightsFetcher:
         self._downloads: dict[asyncio.Task[_Candidate], str] = {}
 
     async def fetch(self, count: int) -> ModelSource:
-        """Return the model that a majority of the sampled peers agrees on, or else the best-supported model.
+        """Return the robust average of a majority of the sampled peers, or else that of the largest group.
 
         Peers are asked until at least `count` of them agree and form a majority, until 2 × `count` + 1 models have been
         downloaded, or until no peer is left.
@@ -162,7 +159,7 @@ class WeightsFetcher:
                 download.cancel()
             await asyncio.gather(*self._downloads, return_exceptions=True)
         if self._comparison.candidates:
-            return await asyncio.to_thread(self._comparison.select, len(self._asked))
+            return await asyncio.to_thread(self._comparison.combine, len(self._asked))
         if broken := self._comparison.broken:
             raise ConfigError(
                 f"the weights from {counted(len(broken), 'peer')} are clearly worse than an untrained model; try again "

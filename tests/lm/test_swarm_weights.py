@@ -119,31 +119,23 @@ def assert_honest(found: ModelSource) -> None:
 # ---------------------------------------------------------------- honest peers
 
 
-async def test_without_data_the_result_is_the_equal_weight_mean() -> None:
+async def test_the_result_for_honest_peers_is_about_their_mean() -> None:
     hub = MemoryHub()
     ann, *_ = await serve(hub, ann=honest(0), ben=honest(1), cat=honest(2))
     await ann.publish(10, work_weight=1e9)
     found = await fetch(hub, measure=False)
-    torch.testing.assert_close(flat(found.weights), torch.stack([flat(honest(seed)) for seed in range(3)]).mean(0))
+    mean = torch.stack([flat(honest(seed)) for seed in range(3)]).mean(0)
+    assert (flat(found.weights) - mean).norm() < 0.02 * (flat(honest(0)) - mean).norm()
     assert (found.round, agreeing(found), found.warnings) == (10, {"ann", "ben", "cat"}, [])
 
 
-@pytest.mark.parametrize("kind", ["average", "best"])
-async def test_the_lower_loss_of_the_average_and_the_best_model_is_exported(kind: str) -> None:
-    models = [with_noise(trained(), 0.03, seed) if kind == "average" else trained(18 + seed) for seed in range(3)]
-    mean = {name: torch.stack([each[name] for each in models]).mean(0) for name in trained()}
-    expected = min(mean, *models, key=loss_of)
-    assert (expected is mean) == (kind == "average")
+async def test_the_exported_model_is_measured_and_described() -> None:
     hub = MemoryHub()
-    await serve(hub, **dict(zip(("ann", "ben", "cat"), models, strict=True)))
+    await serve(hub, ann=honest(0), ben=honest(1), cat=honest(2))
     found = await fetch(hub)
-    torch.testing.assert_close(flat(found.weights), flat(expected))
-    assert found.measurement and found.measurement.loss == pytest.approx(loss_of(expected), rel=1e-5)
+    assert found.measurement and found.measurement.loss == pytest.approx(loss_of(found.weights), rel=1e-5)
     card = model_card(found, RUN, merge=False)
-    assert all(
-        fact in card
-        for fact in (f"{found.measurement.loss:.4f} on a sentence", kind, f"{found.agreeing} of 3", "`ben`")
-    )
+    assert all(fact in card for fact in (f"{found.measurement.loss:.4f} on a sentence", "3 of 3", "`ben`"))
     assert "Warning" not in card
 
 
@@ -188,13 +180,13 @@ async def test_blocked_peers_are_not_asked_and_a_blocked_client_is_refused() -> 
 @pytest.mark.parametrize(
     ("models", "round", "measure", "warning"),
     [
-        (lambda: [trained()], 10, True, ""),
-        (lambda: [trained()] * 2, 10, False, "fewer than 3 peers agree"),
+        (lambda: [trained()], 10, True, "believe peer0"),
+        (lambda: [trained()] * 2, 10, False, "fewer than 3 peers"),
         (lambda: [initial_weights(0)] * 3, 10, True, "untrained"),
         (lambda: [trained()] * 3, 0, False, "untrained"),
         (lambda: [trained(), initial_weights(5)], 10, True, "no majority"),
     ],
-    ids=["measured", "two unmeasured", "initial weights", "round 0", "tie"],
+    ids=["one", "two unmeasured", "initial weights", "round 0", "tie"],
 )
 async def test_an_untrained_or_unverifiable_model_has_a_warning(
     models: Callable[[], list[Tensors]], round: int, measure: bool, warning: str
@@ -202,7 +194,7 @@ async def test_an_untrained_or_unverifiable_model_has_a_warning(
     hub = MemoryHub()
     await serve(hub, RUN, round, **{f"peer{number}": each for number, each in enumerate(models())})
     found = await fetch(hub, measure=measure)
-    assert torch.equal(flat(found.weights), flat(models()[0]))
+    assert any(torch.equal(flat(found.weights), flat(each)) for each in models())
     assert len(found.warnings) == bool(warning) and all(warning in each for each in found.warnings)
     assert all(each in model_card(found, RUN, merge=False) for each in found.warnings)
 
@@ -236,6 +228,21 @@ async def test_a_nearby_model_with_the_lowest_loss_does_not_win() -> None:
     hub = MemoryHub()
     await serve(hub, eve=trained(22), ann=honest(0), ben=honest(1))
     assert agreeing(await fetch(hub)) == {"ann", "ben"}
+
+
+@pytest.mark.parametrize("peers", [1, 2])
+async def test_a_model_that_agrees_and_has_the_lowest_loss_gets_no_more_than_its_share(peers: int) -> None:
+    models = {f"peer{seed}": with_noise(trained(), 0.02, seed) for seed in range(peers)}
+    mean = torch.stack([flat(each) for each in models.values()]).mean(0)
+    direction = {name: trained(30)[name] - each for name, each in trained().items()}
+    spread = (flat(models["peer0"]) - flat(trained())).norm()
+    eve = {name: each + 1.5 * spread / flat(direction).norm() * direction[name] for name, each in trained().items()}
+    hub = MemoryHub()
+    await serve(hub, eve=eve, **models)
+    found = await fetch(hub)
+    assert "eve" in agreeing(found) and found.measurement and loss_of(eve) < found.measurement.loss
+    assert (flat(found.weights) - mean).norm() <= 1.01 * (flat(eve) - mean).norm() / (peers + 1)
+    assert ["eve" in each for each in found.warnings] == [True] * (peers == 1)
 
 
 async def test_a_minority_that_claims_a_rollback_is_not_preferred() -> None:
@@ -307,7 +314,7 @@ def test_one_peer_with_arbitrary_claims_and_weights_does_not_change_the_result(
     found = asyncio.run(export())
     assert_honest(found)
     assert found.round == 10
-    assert not found.warnings or (peers == 2 and not measure)
+    assert bool(found.warnings) == (len(found.peers) < 3)
 
 
 def trickle(pause_s: float) -> Fault:
@@ -330,7 +337,7 @@ async def test_a_failing_peer_does_not_hold_up_the_export(kind: str, peers: int)
     began_s = runtime.monotonic()
     found = await fetch(hub, count=peers + 1)
     assert runtime.monotonic() - began_s < 30  # virtual seconds
-    assert eve.served and found.agreeing == peers and not found.warnings
+    assert eve.served and found.agreeing == peers and bool(found.warnings) == (peers < 3)
 
 
 async def test_a_slow_peer_is_awaited_if_it_is_the_only_one_but_not_forever() -> None:
