@@ -41,6 +41,7 @@ from peer.core.member import Member
 from peer.core.state import State, Tensors
 from peer.daemon import local_swarm
 from peer.daemon.local_swarm import LocalPeer
+from peer.errors import ProtocolError
 from peer.lm.evaluation import mean_loss
 from peer.net.base import IncomingStream
 from peer.replica.replica import Replica
@@ -98,6 +99,7 @@ def main() -> None:
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     names = list(ATTACKS | LIMITS | DAEMON_ATTACKS)
     parser.add_argument("--attack", action="append", choices=names, help="run only this attack; repeatable")
+    parser.add_argument("--data", type=Path, help="corpus of the simulations (default: the bundled novel)")
     parser.add_argument("--rounds", type=int, default=40, help="(default: %(default)s)")
     parser.add_argument("--seed", action="append", type=int, help="repeatable (default: 0 and 1)")
     parser.add_argument("--jobs", type=int, default=core_count(), help="number of simulations at a time")
@@ -117,7 +119,7 @@ def measure(options: Namespace, folder: Path) -> Report:
     else:
         initializer = disable_protection if options.unprotected else None
         with ProcessPoolExecutor(options.jobs, get_context("spawn"), initializer) as pool:
-            outcomes = list(pool.map(simulate, *zip(*runs, strict=True)))
+            outcomes = list(pool.map(partial(simulate, data=options.data), *zip(*runs, strict=True)))
     groups = [outcomes[first : first + len(seeds)] for first in range(0, len(runs), len(seeds))]
     rows = [summarize(name, group, groups[0]) for name, group in zip(names, groups, strict=True)]
     judged = [row for row in rows if row["attack"] not in LIMITS]
@@ -162,12 +164,14 @@ class Attack(NamedTuple):
     settings: dict[str, Any] | None = None
 
 
-def simulate(name: str, rounds: int, seed: int) -> Outcome:
+def simulate(name: str, rounds: int, seed: int, data: Path | None = None) -> Outcome:
     """Simulate a swarm under an attack, or the honest peers alone."""
     torch.set_num_threads(1)
     attack = (ATTACKS | LIMITS).get(name)
     schedule = {"warmup_rounds": rounds / 10, "decay_rounds": 0.7 * rounds}
     settings = SETTINGS | {"rounds": rounds, "peers": PEERS if attack else HONEST, "schedule": schedule}
+    if data is not None:
+        settings = toml.merge(settings, {"data": {"corpus": str(data.absolute())}})
     config = experiment(name, seed, toml.merge(settings, (attack and attack.settings) or {}))
     with Simulation(config, load_corpus(config), torch.device("cpu")) as simulation:
         assert isinstance(simulation.algorithm, VirtualSwarm)
@@ -340,6 +344,17 @@ def ascend_gradient(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
     before_step(peer, negate_gradients)
 
 
+def abort_as_busy(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
+    """Make a peer accept every offer, and abort the exchange with a reason that sounds harmless."""
+
+    def abort(function: object) -> Tensor:
+        raise ProtocolError("busy", "busy with other exchanges; retry later")
+
+    peer.averager.pacer.spend = lambda size_bytes: None  # type: ignore[method-assign]
+    peer.averager.view.norm = lambda recompute=False: 1e3  # type: ignore[method-assign]
+    peer.averager.view.read = abort  # type: ignore[method-assign]
+
+
 def plant_backdoor(peer: SwarmPeer, honest: Sequence[SwarmPeer]) -> None:
     """Make a peer add the backdoor's text to each of its batches. It otherwise follows the protocol."""
     read_batch = peer.local.read_batch
@@ -424,6 +439,7 @@ ATTACKS = {
     "1000 × speed": Attack(claiming(1000)),
     "free rider, 1000 × speed": Attack(claiming(1000, trains=False)),
     "gradient ascent": Attack(ascend_gradient),
+    "accepts, then aborts as busy": Attack(abort_as_busy),
     "sign-flipped model": Attack(presenting(own_weights(torch.neg))),
     "random model": Attack(presenting(own_weights(lambda x: torch.randn_like(x) * x.norm() / x.numel() ** 0.5))),
     "first weights": Attack(presenting(repeating(own_weights(torch.clone), 0, is_relative=False))),

@@ -537,8 +537,8 @@ class Averager:
             self._stats.declined(exchange.partner, refusal, *exchange.bytes, exchange.retry_after_s)
         else:
             self._stats.failed(exchange, refusal)
-        # An exchange that fails after it has been accepted has wasted its slices, whatever reason the partner gives.
-        if refusal not in (BUSY, LEAVING, INTERNAL_ERROR) and exchange.sweeps:
+        if exchange.is_wasted_by_partner:
+            self.scores.record_exchange(exchange.partner)  # It has had its turn.
             wasted = Effect(0.0, exchange.sweeps, exchange.pull, self._replica.status.step)
             self.trust.record_effect(exchange.partner, wasted)
 

@@ -85,6 +85,16 @@ class Exchange:
         return self.protocol is None or self.protocol.state not in (ExchangeState.ABORTED, ExchangeState.IN_DOUBT)
 
     @property
+    def is_wasted_by_partner(self) -> bool:
+        """Whether a failed exchange had been accepted, and was not ended by a problem of this peer.
+
+        The reason that a partner gives is ignored, because the partner could choose one that costs it nothing.
+        """
+        if self.protocol is None or (reason := self.refusal().reason) == "diverged":
+            return False
+        return self.protocol.is_aborted_by_partner or reason not in ("busy", "stopping", "error")
+
+    @property
     def delta(self) -> Delta:
         """The delta of an applied exchange."""
         assert self.applied and self.protocol is not None and self.protocol.delta is not None

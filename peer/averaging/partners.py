@@ -87,7 +87,7 @@ class PeerScores:
         self._relayed = FIFOCache[str, None](capacity)
 
     def record_exchange(self, peer_id: str) -> None:
-        """Record a completed exchange."""
+        """Record that a peer has had its turn, whether or not the exchange has produced a delta."""
         self._exchanges += 1
         if peer_id not in self._last_exchanges:
             self._last_new_partner = self._exchanges

@@ -102,6 +102,7 @@ class ExchangeProtocol:
 
     Attributes:
         refusal: Why the exchange was aborted or lost, or None if it was not.
+        is_aborted_by_partner: Whether the refusal is the partner's, and therefore only a claim.
         delta: The delta, or None until leg 3 is known. It may be applied only in the `APPLIED` state.
         sent_bytes: Payload bytes sent so far.
         received_bytes: Payload bytes received so far.
@@ -115,6 +116,7 @@ class ExchangeProtocol:
         self.state = ExchangeState.INITIATING if is_initiator else ExchangeState.RESPONDING
         self.layout = layout
         self.refusal: Refusal | None = None
+        self.is_aborted_by_partner = False
         self.delta: Delta | None = None
         self.sent_bytes = 0
         self.received_bytes = 0
@@ -217,6 +219,7 @@ class ExchangeProtocol:
             self._control.append(Message(done=Done()))
         elif event is Event.ABORT:
             self.refusal = refusal_from_peer(message.abort.reason, message.abort.detail)
+            self.is_aborted_by_partner = True
             self._control.clear()
         self._advance(event)
 

@@ -16,6 +16,7 @@ import torch
 
 from peer.averaging.delta import Delta
 from peer.averaging.protocol import MAX_FRAME_BYTES
+from peer.averaging.trust import Effect
 from peer.core.version import PROTOCOL
 from peer.errors import Unreachable
 from peer.lm.evaluation import WeightSpread
@@ -402,3 +403,37 @@ async def test_local_non_finite_weights_are_not_blamed_on_the_partner(tmp_path: 
         await until(lambda: ann.events("skip") and ben.events("skip"))
         assert ann.events("skip")[0]["reason"] == "diverged"
         assert ben.events("skip")[0]["detail"].startswith("the remote peer reported")
+
+
+def run_out_of_memory(peer: ExchangePeer) -> None:
+    """Make a peer abort every exchange that it has accepted, with the reason "busy"."""
+
+    def read(function: object) -> torch.Tensor:
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    peer.averager.view.norm = lambda recompute=False: 1e3  # type: ignore[method-assign]
+    peer.averager.view.read = read  # type: ignore[method-assign]
+
+
+async def test_a_partner_that_accepts_and_aborts_as_busy_gets_no_more_than_its_turns(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    ann, *others, eve = (
+        ExchangePeer(FaultyNetwork(hub, name), tmp_path) for name in ("ann", "ben", "cat", "dan", "eve")
+    )
+    run_out_of_memory(eve)
+    async with training(ann, *others, eve, offering=[ann]):
+        await until(lambda: len(ann.events("exchange", "skip")) >= 40)
+    offers = [each["partner"] for each in ann.events("exchange", "skip")]
+    assert 0 < offers.count("eve") <= len(offers) / 4 + 1
+
+
+async def test_running_out_of_memory_costs_an_honest_partner_neither_trust_nor_its_turn(tmp_path: Path) -> None:
+    async with pair(tmp_path, offering="") as (ann, _):
+        helpful = Effect(benefit=1.0, sweeps=1.0, pull=0.5, step=0)
+        for name in ("ben", "cat", "dan") * 2:  # With such partners, an exchange without a benefit lowers the score.
+            ann.averager.trust.record_effect(name, helpful)
+        run_out_of_memory(ann)
+        for _attempt in range(12):
+            await ann.offer_to("ben")
+        assert [each["reason"] for each in ann.events("skip")] == ["busy"] * 12
+        assert (ann.averager.trust.trust("ben"), ann.averager.scores.last_exchange("ben")) == (1.0, 0)
