@@ -121,7 +121,10 @@ def test_exchanges_adapt_to_a_slow_lossy_connection(tmp_path: Path) -> None:
         others = [event for event in since(fast, "exchange", with_slow[0]["time"]) if event["partner"] != slow_id]
         assert 3 * sum(event["bytes_sent"] for event in with_slow) < sum(event["bytes_sent"] for event in others)
         assert slow.events_of("exchange")[-1]["up_bits_per_s"] < 0.4e6
-        rounds = since(slow, "round", slow.events_of("exchange")[6]["time"])
+        settled = slow.events_of("exchange")[6]["time"]
+        # The token bucket allows bursts, so the rate of a few seconds says little.
+        swarm.wait(lambda: sum(event["seconds"] for event in since(slow, "round", settled)) >= 40, DEADLINE_S)
+        rounds = since(slow, "round", settled)
         firsts = {event["partner"]: event for event in reversed(slow.events_of("exchange"))}.values()  # may end late
         planned = [event for event in since(slow, "exchange", rounds[0]["time"]) if event not in firsts]
         sent_bytes = sum(event["bytes_sent"] for event in planned if event["time"] <= rounds[-1]["time"])
