@@ -24,7 +24,7 @@ from peer.core import fingerprint
 from peer.core.member import Member
 from peer.errors import ProtocolError
 from peer.identity import Identity
-from peer.lm.agreement import average, find_agreement, relative_distance
+from peer.lm.agreement import average, find_agreement, median_shares, relative_distance
 from peer.lm.data.sampler import heldout_batches
 from peer.lm.data.token_files import Corpus
 from peer.lm.evaluation import mean_loss
@@ -174,8 +174,10 @@ def train(lies: Lies, noise: float) -> Outcome:
     batches = list(heldout_batches(world.corpus.heldout, 16, 64, 64))
     models = [copied(peer.weights) for peer in world.peers]
     losses = [mean_loss(load_weights(world.model, each), batches, CPU) for each in models]
-    agreeing = find_agreement([[relative_distance(one, other) for other in models] for one in models], losses)
-    exported = load_weights(world.model, average([models[index] for index in agreeing]))
+    distances = [[relative_distance(one, other) for other in models] for one in models]
+    agreeing = find_agreement(distances)
+    shares = median_shares([[distances[one][other] for other in agreeing] for one in agreeing])
+    exported = load_weights(world.model, average([models[index] for index in agreeing], shares))
     steps = [peer.replica.state.step for peer in honest]
     return Outcome(steps, losses[:HONEST], max(round_ends_s), mean_loss(exported, batches, CPU))
 
