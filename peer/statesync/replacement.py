@@ -279,7 +279,9 @@ def _compare(view: SwarmView, donor: str, measured: Validation | None) -> Decisi
         standard = None if view.is_non_iid or view.needs_state else own.validation
         if standard and measured and is_better(standard, measured, CLEAR_MARGIN):
             return keep("worse", f"the final model is clearly worse: {_describe(measured, standard)}")
-        return Decision("replace", "final", "most peers have ended on this model", claimed.round, claimed.age_s)
+        # The holders may have ended their loops early. Going back to their round would resume training on their model.
+        round = max(claimed.round, own.round) if own.is_done else claimed.round
+        return Decision("replace", "final", "most peers have ended on this model", round, claimed.age_s)
     claimed = replace(claimed, validation=measured)
     view = replace(view, others={**view.others, donor: claimed})
     round, age_s = _vote(view, measured, donor)

@@ -155,6 +155,8 @@ class StateReplacer:
             # A token count reported by a single peer must not be able to exhaust the token budget.
             is_trusted = decision.reason == "final" or (decision.reason == "ahead" and not clock.budget)
             state.tokens = claimed.tokens if is_trusted else vote_on_tokens(view, decision.round)
+            if decision.reason == "final" and view.own.is_done:
+                state.tokens = max(state.tokens, view.own.tokens)
             self.replace_state(state)
         elif decision.action == "rejoin":
             replica.set_round(decision.round, vote_on_tokens(view, decision.round), decision.age_s)
