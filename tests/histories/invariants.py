@@ -9,7 +9,7 @@ from itertools import combinations, permutations
 from typing import NamedTuple
 
 from peer.errors import ConfigError
-from tests.histories.faults import Error, FullDisk
+from tests.histories.faults import Error, FullDisk, Pause
 from tests.histories.history import History, Life
 from tests.histories.world import InjectedError
 
@@ -267,7 +267,11 @@ def _remembers(history: History, life: Life, other: Life) -> bool:
 
 
 def _has_said_goodbye(history: History, life: Life, others: list[Life]) -> bool:
-    """Return whether a peer was stopped while all the others could see it."""
+    """Return whether a peer was stopped while all the others could see it. A paused peer has announced its return."""
+    resumed_s = max((time_s for time_s, _ in life.logged("resume")), default=life.started_s)
+    pauses_s = [each.at_s for each in history.faults if isinstance(each, Pause) and each.peer == life.peer]
+    if any(resumed_s <= at_s < life.ended_s for at_s in pauses_s):
+        return False
     since_s = life.ended_s - 1.0
     return life.ending == "stopped" and all(history.contact_s(life, each, since_s, life.ended_s) for each in others)
 

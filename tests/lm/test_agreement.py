@@ -29,12 +29,16 @@ def test_a_majority_agrees_within_three_diameters_of_the_honest_models(
 
 
 @given(ANYWHERE)
-def test_one_of_three_peers_moves_the_result_no_farther_than_the_fermat_point(eve: tuple[float, float]) -> None:
+def test_one_of_three_peers_moves_the_result_by_at_most_half_the_distance_between_the_others(
+    eve: tuple[float, float],
+) -> None:
     points = torch.tensor([eve, (-0.1, 0.0), (0.1, 0.0)], dtype=torch.float64)
     points = points[find_agreement(torch.cdist(points, points).tolist())]
     shares = median_shares(torch.cdist(points, points).tolist())
     x, y = average([{"weight": each} for each in points], shares)["weight"].tolist()
-    assert math.hypot(max(0.0, abs(x) - 0.1), y) <= 1.02 * 0.1 * math.tan(math.radians(30))
+    # Three models give their Fermat point. If Eve is closer to one honest model than the other is, two may remain.
+    limit = 1.02 * 0.1 * math.tan(math.radians(30)) if len(points) == 3 else 0.1 + 1e-9
+    assert math.hypot(max(0.0, abs(x) - 0.1), y) <= limit
 
 
 @pytest.mark.parametrize(
