@@ -106,7 +106,8 @@ def command(out: Path, count: int | None, merge: bool, **flags: Any) -> None:
     if run.lora and (merge or (count and not run.lora.base and run.lora.serve == "always")):
         download_base(run, config, home)
     found = _verified_weights(run, config, home, out, count, flags)
-    if home and (known := member_list.read(home.swarm)):  # Only a peer knows the work of members who have left.
+    # Only a peer of the run knows the work of members who have left.
+    if home and home.amendment(run.run_id).exists() and (known := member_list.read(home.swarm)) and known.credits:
         found = replace(found, credits=known.credits)
     gc.collect()  # Free the model that measured the loss before another one is built.
     release_freed_memory()

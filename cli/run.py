@@ -185,12 +185,12 @@ def revoke(names: tuple[str, ...], start_over: bool, **flags: Any) -> None:
     from peer.membership.organizer import with_blocked
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
-        ids = {name: peer_id for peer_id, name in old.access.members.items() if name != ORGANIZER}
-        if unknown := [name for name in names if name not in ids]:
+        revoked = {peer_id: name for peer_id, name in old.access.members.items() if name in {*names} - {ORGANIZER}}
+        if unknown := [name for name in names if name not in revoked.values()]:
             raise ConfigError(f"'{unknown[0]}' has no valid invitation; list them with: peer run show{home.option}")
         if not old.access.is_invitation_only:
             click.echo(f"They can return under another id until you run: peer run amend --invitation-only{home.option}")
-        return replace(old, access=with_blocked(old.access, [ids[name] for name in names], is_blocked=True))
+        return replace(old, access=with_blocked(old.access, revoked, is_blocked=True))
 
     _publish(flags, revise, start_over, f"{counted(len(set(names)), 'invitation')} revoked")
 
@@ -393,7 +393,9 @@ def _publish(
         # Skip the local peer, because it uses the same copy of the amendment as this command.
         others = [each for each in connected if each.peer_id != own_id]
         sign(connected, bool(others) and await store.synchronize(network, others))
-        return await store.synchronize(network)
+        # A peer that the new amendment excludes would confirm it, and then keep it from the others.
+        admitted = [each for each in connected if store.check(each.peer_id) is None]
+        return bool(admitted) and await store.synchronize(network, admitted)
 
     if not bootstraps:
         sign((), False)

@@ -253,8 +253,14 @@ class Run:
         """Return a copy that admits this peer, taking the secret from `link` if this run has none.
 
         Raises:
-            ConfigError: If the run has an organizer and neither has the secret, as in the manifest of an export.
+            ConfigError: If the run has an organizer and neither has the secret, as in the manifest of an export, or if
+                they have different secrets.
         """
+        if link and link.run_id == self.run_id and len({link.secret, self.secret} - {""}) > 1:
+            raise ConfigError(
+                "this link and the one used before have different secrets, so one of them is forged; get the link to "
+                f"run {self.name} from its organizer, and use a new --home"
+            )
         if self.secret or not self.organizer:
             return self
         if link is None or not link.secret or link.run_id != self.run_id:
@@ -382,6 +388,8 @@ class Run:
                 home.identity_key.rename(kept)
             logger.info("the invitation gives this peer a new identity; its previous key is now '%s'", kept)
         if invited and not home.identity_key.exists():
+            with home.checked_access():
+                files.write_atomically(home.invited, b"")
             invited.save(home.identity_key)
         return Identity.load(home.path)
 

@@ -152,7 +152,7 @@ class Daemon:
     def _explain_end_of_run(self) -> None:
         home = self._home.option
         if checkpoint.newest(self._home.path) is None:
-            link = self._config.link or self.swarm.link
+            link = "LINK" if self._run.organizer else self._config.link or self.swarm.link  # may be personal
             logger.info(f"this run has finished. Download its model with: peer export FOLDER {link}{home}")
         else:
             logger.info(

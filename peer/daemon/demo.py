@@ -64,7 +64,7 @@ def fall_back_to_demo(config: Config, options: Mapping[str, Any]) -> Config:
         return config
     names = ", ".join(each.name for each in datasets)
     is_service = os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
-    must_wait = config.run is not None or bool(config.bootstrap) or is_service
+    must_wait = config.run is not None or bool(config.bootstrap) or config.invitation_only or is_service
     logger.info("looking up %s on the Hugging Face Hub", names)
     try:
         while (problem := _probe_hub(datasets)) and must_wait:

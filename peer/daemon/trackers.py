@@ -11,6 +11,7 @@ import logging
 import netrc
 import os
 import queue
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -145,6 +146,7 @@ def _log_to_wandb(project: str, home: Path, run: Manifest, start: EventRecord, r
     settings = wandb.Settings(
         init_timeout=WANDB_INIT_TIMEOUT_S, login_timeout=1, console="off", silent=True, disable_git=True
     )
+    del sys.argv[1:]  # W&B would upload the arguments, which may include the join link.
     config = {"run": json.loads(run.canonical()), "peer": {name: start[name] for name in _START_FIELDS}}
     name, group = start["peer_id"][:8], start["run_id"]
     init = partial(wandb.init, project=project, dir=home, name=name, group=group, config=config, settings=settings)

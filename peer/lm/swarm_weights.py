@@ -35,6 +35,9 @@ POLL_S = 1.0
 SEARCH_S = 20.0
 """Timeout, in seconds, for the DHT search. After this time, the peers found so far are used."""
 
+AMENDMENT_PEERS = 64
+"""Number of peers that are asked for the access list. Those that it excludes would withhold it."""
+
 MAX_FAILURES = 64
 """Number of failed downloads after which no more peers are asked."""
 
@@ -277,7 +280,9 @@ def swarm_weights(
 
     async def fetch(network: Network) -> ModelSource:
         members = MemberList(network, run, is_client=True)
-        await members.refresh_amendment()
+        await members.amendments.synchronize(network, count=AMENDMENT_PEERS)
+        if options.identity and options.identity.peer_id not in members.amendment.access.invited:
+            raise Unreachable("no peer has sent an access list that contains your invitation; try again later")
         found = await WeightsFetcher(run, members, verifier, folder).fetch(count)
         return replace(found, credits=members.credits)
 

@@ -161,7 +161,7 @@ def draft_amendment(run: Run, known: Amendment, confirmed: bool, start_over: boo
         raise ConfigError(
             f"the amendment of run {run.run_id} is not in this home, and no peer sent it, so nothing was changed; pass "
             "a node's address with --bootstrap. If the amendment is permanently lost, add --start-over, which discards "
-            "the access list and all other earlier changes"
+            "all earlier changes, so that the shared link admits everyone again"
         )
     return replace(known, version=next_version(known.version, runtime.time(), confirmed))
 

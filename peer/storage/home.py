@@ -74,6 +74,7 @@ class Home:
     def __init__(self, path: str | Path) -> None:
         self.path = files.expand_user(path)
         self.identity_key = self.path / "identity.key"
+        self.invited = self.path / "invited"  # exists if the identity is that of an invitation
         self.checkpoints = self.path / "checkpoints"
         self.events = self.path / "events.jsonl"
         self.config = self.path / "config.toml"

@@ -566,7 +566,7 @@ class Node:
 
     @property
     def _has_invitation(self) -> bool:
-        return self.config.link is not None and bool(self.config.link.invitation)
+        return self.home.invited.exists()
 
     @property
     def _may_share_link(self) -> bool:

@@ -109,6 +109,13 @@ async def test_the_manifest_of_an_export_admits_nobody(tmp_path: Path) -> None:
     assert swarm.run.secret not in swarm.run.canonical()
 
 
+def test_a_forged_secret_does_not_outlast_the_genuine_link(tmp_path: Path) -> None:
+    run = OrganizedSwarm(tmp_path).run
+    assert replace(run, secret="").with_secret_of(run.link()) == run
+    with pytest.raises(ConfigError, match="forged"):
+        replace(run, secret="00" * 16).with_secret_of(run.link())
+
+
 async def test_the_shared_link_is_void_once_the_organizer_restarts_with_invitations(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
     swarm.join(swarm.organizer, home=swarm.home)
@@ -140,7 +147,11 @@ async def test_a_member_waits_until_a_peer_knows_of_its_invitation(tmp_path: Pat
     invitations.require_invitations(swarm.home, swarm.run)
     ada = swarm.join_with(swarm.invite("Ada"))
     await asyncio.sleep(60)
-    assert swarm.events(ada, "pause") and not swarm.events(ada, "start")
+    swarm.daemons[ada].stop()
+    await swarm.lives[ada]
+    swarm.join(ada)  # A restart needs no link.
+    await asyncio.sleep(60)
+    assert len(swarm.events(ada, "pause")) == 2 and not swarm.events(ada, "start")
     swarm.join(swarm.organizer, home=swarm.home)
     await swarm.until(lambda: swarm.events(ada, "exchange"))
     assert {each["partner"] for each in swarm.events(ada, "exchange")} == {swarm.organizer}
