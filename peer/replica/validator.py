@@ -40,7 +40,7 @@ Losses on training data are only used to compare two models locally.
 
 _ADVICE = {
     "overfitting": "the model is overfitting its training data; check the dataset, add more data, or end the run",
-    "loss-spike": "check the data and the learning rate, and in an open run, the partners",
+    "loss-spike": "check the data and the learning rate, and whether a partner is distrusted",
 }
 
 logger = logging.getLogger(__name__)
