@@ -82,6 +82,7 @@ def test_invitations_work_without_the_organizer_admit_one_peer_each_and_can_be_r
     join("cat", links["Cat Lee"])
     swarm.wait_for_exchanges("cat")
     assert join("twin", links["Ben"]).wait(DEADLINE_S) == 1
+    del swarm.processes["twin"]  # its failure is expected
     assert not swarm.events("twin", "start")
     assert re.search(r"at round \d+  \(Cat Lee\)", run_peer("run", "show", "--home", ann).stdout)
 
