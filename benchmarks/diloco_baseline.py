@@ -141,7 +141,7 @@ def check_averages(peers: Sequence[EmulatedPeer]) -> None:
 def join(run: Manifest, home: Home, host: str, number: int, peers: int, bootstrap: str) -> None:
     """Train the whole run on one shard."""
     home.create()
-    trainer, _ = set_up_training(Config(home=home.path), run, home, TaskInfo())
+    trainer, *_ = set_up_training(Config(home=home.path), run, home, TaskInfo())
     state = state_of(trainer.model)
     replica = Replica(run, state, trainer.inner)
     replica.set_shard(number % run.shards)

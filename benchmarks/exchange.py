@@ -60,7 +60,7 @@ GRPC_PREFIX_BYTES = 5
 HOME_BITS_PER_TOKEN = 130
 
 SUMMARY = Summary(
-    round=500, age_s=6e4, dataset="0" * 16, loss=3.0, loss_round=499, tokens=10**9, init_hash="0" * 16, work_weight=5e4
+    round=500, dataset="0" * 16, loss=3.0, loss_round=499, tokens=10**9, init_hash="0" * 16, work_weight=5e4
 )
 """The state of a peer in the middle of a run, which determines the size of its offers."""
 

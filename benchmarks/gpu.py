@@ -372,7 +372,7 @@ def measure_training(model: str, backend: Backend, folder: Path) -> dict[str, An
     on_cuda = device.type == "cuda"
     if on_cuda:
         torch.cuda.reset_peak_memory_stats(device)
-    trainer, _ = set_up_training(Config(home=folder, device=str(device)), run, Home(folder), TaskInfo())
+    trainer, *_ = set_up_training(Config(home=folder, device=str(device)), run, Home(folder), TaskInfo())
     peer = LocalPeer(replace(run, inner_steps=10**6, round_seconds=None), trainer)
     ours = run.tokens_per_step / seconds_per_call(peer.train, device)
     peer.replica.end_round()

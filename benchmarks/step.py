@@ -187,7 +187,7 @@ def time_steps(run: Manifest, pairs: int, folder: Path) -> dict[str, Any]:
         return float(memory.peak_bytes / 1e9)
 
     run = replace(run, shards=1, data=replace(run.data, corpus=("moby-dick",)))
-    trainer, _ = set_up_training(Config(home=folder, device="cpu"), run, Home(folder), TaskInfo())
+    trainer, *_ = set_up_training(Config(home=folder, device="cpu"), run, Home(folder), TaskInfo())
     peer = LocalPeer(replace(run, inner_steps=10**6, round_seconds=None), trainer)
     step = peer.train
     trainer.gradients.micro_batch = run.data.batch

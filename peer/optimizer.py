@@ -100,6 +100,9 @@ class Optimizer(torch.optim.Optimizer):
             ensure that trained weights are never replaced by worse weights. If omitted, this peer trusts
             the progress reported by other peers. If all peers use the same validation set, set ``eval_fn.dataset`` to
             the name of that dataset so that peers can compare their losses.
+        private_eval_fn: Like `eval_fn`, but on data that other peers cannot know, such as a few training batches that
+            were drawn at random. It must use the same data in every call. If provided, it replaces `eval_fn` in
+            judging another peer's weights, which that peer could have fitted to a public validation set.
         offload: Whether to offload the outer optimizer's state (one copy of the parameters) to the CPU.
         share_frozen: Whether to include frozen parameters in checkpoints and downloads. Set to False if every peer
             loads the frozen parameters itself, as with the base model of a LoRA adapter. In that case, the frozen
@@ -130,6 +133,7 @@ class Optimizer(torch.optim.Optimizer):
         optimizer: torch.optim.Optimizer,
         *,
         eval_fn: EvalFn | None = None,
+        private_eval_fn: EvalFn | None = None,
         offload: bool | Offload = False,
         share_frozen: bool = True,
     ) -> None:
@@ -155,6 +159,7 @@ class Optimizer(torch.optim.Optimizer):
         swarm.info.parameters = sum(each.numel() for each in model.parameters())
         replica.state_hooks.append(self._collect_extra_state)
         validator = Validator(replica, eval_fn, self._node.events.write, lambda: in_eval_mode(model), swarm.home)
+        validator.private_eval_fn = private_eval_fn
         validator.default_dataset = swarm.peer_id
         validator.epoch = lambda: swarm.info.epoch(state.tokens)
         try:

@@ -69,6 +69,7 @@ PURE_MODULES = [
     "peer.statesync.blocks",
     "peer.statesync.donors",
     "peer.statesync.quantization",
+    "peer.statesync.recovery",
     "peer.statesync.replacement",
     "peer.storage.retention",
     "peer.swarm.verdict",

@@ -597,9 +597,11 @@ class Averager:
         """Return the free slices in order of preference.
 
         Exchanges with a distrusted partner leave the order unchanged, so a random order keeps them from repeating.
+        The final averaging is so regular that it also needs one, or each partner might always get the same slices.
         """
         free = self._free_slices(except_for)
-        return free if self.trust.is_trusted(partner) else self._random.sample(free, len(free))
+        is_in_turn = self.trust.is_trusted(partner) and not self._replica.status.is_done
+        return free if is_in_turn else self._random.sample(free, len(free))
 
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
         """Change the number of tokens that an exchange has taken from the bucket."""

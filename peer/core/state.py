@@ -16,7 +16,7 @@ from peer.errors import OutOfMemory
 Tensors = dict[str, Tensor]
 """Mapping from parameter names to tensors, in the order in which the model defines them."""
 
-SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "started_s", "origin")
+SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "origin")
 """Names of the fields of `State` that are stored as JSON."""
 
 _OUT_OF_MEMORY = (
@@ -53,7 +53,6 @@ class State:
             never sent to other peers.
         validation: The latest validation result, which may predate the current weights.
         generation: Identifier of the latest rollback that was applied to this state, or 0 if there was none.
-        started_s: Unix time at which this model started training, according to the local clock.
         tokens: Estimated total work that all peers have contributed to this model.
         origin: Projection of the initial weights (see `peer.core.fingerprint`), from which the distance trained is
             measured.
@@ -73,7 +72,6 @@ class State:
     extra: dict[str, Any] = field(default_factory=dict)
     validation: Validation | None = None
     generation: int = 0
-    started_s: float = 0.0
     tokens: int = 0
     origin: Sequence[float] = ()
     unshared: Tensors = field(default_factory=dict)

@@ -7,7 +7,7 @@ and to select the states that are worth downloading (`peer.statesync.replacement
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from peer.core.fingerprint import Fingerprint, Projection, parse_projection
@@ -17,11 +17,7 @@ from peer.errors import ProtocolError, Refusal
 from peer.wire.peer_pb2 import Summary
 
 CLEAR_MARGIN = 0.10
-"""Relative difference in validation loss above which one model counts as clearly worse than another.
-
-Models whose losses differ by more than this margin are not averaged, and the worse model is excluded from the vote on
-the round number.
-"""
+"""Relative difference in loss above which one model is clearly worse than another, so that they are not averaged."""
 
 CLOCK_TOLERANCE = 1.05
 MAX_ROUND = 10**9
@@ -36,7 +32,6 @@ class StateSummary:
     Attributes:
         round: Number of completed rounds.
         generation: See `peer.core.state.State`.
-        age_s: Time in seconds since this model started training, including pauses.
         validation: The latest validation result, if any.
         weights: Status of the weights. The status is "initial" before any significant training, "missing" if the
             weights are unavailable or not finite, and "trained" otherwise.
@@ -50,7 +45,6 @@ class StateSummary:
 
     round: int = 0
     generation: int = 0
-    age_s: float = 0.0
     validation: Validation | None = None
     weights: WeightsStatus = "trained"
     tokens: int = 0
@@ -72,9 +66,7 @@ class StateSummary:
 
     def to_wire(self) -> Summary:
         """Return the protobuf message."""
-        message = Summary(
-            round=self.round, generation=self.generation, age_s=self.age_s, untrained=self.weights != "trained"
-        )
+        message = Summary(round=self.round, generation=self.generation, untrained=self.weights != "trained")
         message.tokens, message.init_hash, message.work_weight = self.tokens, self.init_hash, self.work_weight
         message.done = self.is_done
         message.final = self.is_final
@@ -92,7 +84,7 @@ class StateSummary:
         Raises:
             ProtocolError: If a value is out of range.
         """
-        in_range = all(0 <= value < 1e30 for value in (message.age_s, abs(message.loss)))  # False for NaN
+        in_range = abs(message.loss) < 1e30  # False for NaN
         if not in_range or max(message.round, message.loss_round) > MAX_ROUND or len(message.dataset) > 64:
             raise ProtocolError("malformed", "the state summary has values out of range")
         validation = Validation(message.loss, message.loss_round, message.dataset) if message.dataset else None
@@ -105,7 +97,6 @@ class StateSummary:
         return cls(
             round=message.round,
             generation=message.generation,
-            age_s=message.age_s,
             validation=validation,
             weights=weights,
             tokens=tokens,
@@ -133,13 +124,9 @@ class RoundLimits:
         """Return whether peers at these rounds can average their weights."""
         return abs(one - other) <= self.max_lag
 
-    def max_round(self, age_s: float) -> int:
-        """Return the highest round that a model of this age can have reached."""
-        return int(CLOCK_TOLERANCE * age_s / self.min_round_s) + self.max_lag + 1
-
-    def min_age_s(self, round: int) -> float:
-        """Return the minimum age of a model at this round."""
-        return max(0, round - self.max_lag) * self.min_round_s / CLOCK_TOLERANCE
+    def max_rounds(self, seconds: float) -> int:
+        """Return the most rounds by which a peer can advance in some time."""
+        return int(CLOCK_TOLERANCE * seconds / self.min_round_s) + self.max_lag + 1
 
 
 def check_partner(one: StateSummary, other: StateSummary) -> Refusal | None:
@@ -159,25 +146,13 @@ def have_different_inits(one: StateSummary, other: StateSummary) -> bool:
     return bool(one.init_hash and other.init_hash) and one.init_hash != other.init_hash
 
 
-def are_comparable(one: Validation | None, other: Validation | None) -> bool:
-    """Return whether both losses exist and were measured on the same validation set."""
-    return one is not None and other is not None and one.dataset == other.dataset
-
-
-def is_better(one: Validation | None, other: Validation | None, margin: float) -> bool:
-    """Return whether the losses are comparable and the first is lower by more than the relative margin."""
-    if one is None or other is None:
-        return False
-    return one.dataset == other.dataset and with_margin(one.loss, margin) < other.loss
-
-
 def outclasses(one: Validation | None, other: Validation | None) -> bool:
-    """Return whether the first model is clearly better than the second model.
+    """Return whether the first model is clearly better than the second model on the same validation set.
 
     If the loss of the second model was measured in an earlier round, that loss is assumed to have since decreased in
     inverse proportion to the round number.
     """
-    if one is None or other is None:
+    if one is None or other is None or one.dataset != other.dataset:
         return False
     progress = min(1.0, (other.round + 1) / (one.round + 1))
-    return is_better(one, replace(other, loss=progress * other.loss), CLEAR_MARGIN)
+    return with_margin(one.loss, CLEAR_MARGIN) < progress * other.loss

@@ -122,7 +122,7 @@ class Daemon:
 
     def _train(self) -> None:
         info = self.swarm.info
-        self.trainer, eval_fn = set_up_training(self._config, self._run, self._home, info, self._workers)
+        self.trainer, eval_fn, private_fn = set_up_training(self._config, self._run, self._home, info, self._workers)
         with closing(self.trainer) as trainer:
             if trainer.device.type == "cpu":
                 lower_priority()
@@ -131,6 +131,7 @@ class Daemon:
                 trainer.model,
                 trainer.inner,
                 eval_fn=eval_fn,
+                private_eval_fn=private_fn,
                 offload=trainer.offload,
                 share_frozen=not self._run.lora,
             )

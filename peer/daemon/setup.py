@@ -6,7 +6,8 @@ The model, its initial weights and the data are loaded without contacting other 
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+from collections.abc import Sequence
+from contextlib import closing, suppress
 from dataclasses import asdict, replace
 from threading import Thread
 
@@ -25,10 +26,11 @@ from peer.lm.manifest import Manifest
 from peer.lm.models import causal_lm
 from peer.lm.multi_gpu import DataParallelGradients, WorkerGroup, WorkerTask
 from peer.lm.placement import free_gpu_bytes, place_state
-from peer.lm.trainer import Trainer, ValidationSet
+from peer.lm.trainer import PrivateSample, Trainer, ValidationSet
 from peer.monitoring.events import TaskInfo
 from peer.storage import checkpoint
 from peer.storage.home import Home
+from peer.system import runtime
 from peer.system.cpu import avoid_fragmentation, keep_freed_memory, release_freed_memory
 from peer.system.gpu_usage import installed_gpus
 from peer.system.progress import activity
@@ -40,6 +42,7 @@ The size depends only on the run, so that validation losses are comparable acros
 """
 
 CORPUS_SIZE_WAIT_S = 5.0
+SAMPLE_WAIT_S = 60.0
 NEW_WAIT_S, RESUMED_WAIT_S = 5.0, 30.0
 """Time, in seconds, to wait for the validation set when starting without and with a checkpoint."""
 
@@ -49,11 +52,11 @@ logger = logging.getLogger(__name__)
 @activity("loading the model and the data")
 def set_up_training(
     config: Config, run: Manifest, home: Home, info: TaskInfo, workers: WorkerGroup | None = None
-) -> tuple[Trainer, ValidationSet]:
+) -> tuple[Trainer, ValidationSet, PrivateSample]:
     """Build the model and open the data, recording their properties in `info`.
 
     Returns:
-        The trainer and the validation set.
+        The trainer, the validation set, and the data on which other peers' weights are judged.
 
     Raises:
         ConfigError: If the device, the model or the data cannot be used, or if the machine has too little memory.
@@ -98,7 +101,7 @@ def set_up_training(
         lambda: _validation_windows(reader if data.validation == data.train else loader.open(data.validation), length),
     )
     validation_set.windows(RESUMED_WAIT_S if checkpoint.newest(home.path) else NEW_WAIT_S)
-    return trainer, validation_set
+    return trainer, validation_set, PrivateSample(trainer, lambda: _private_windows(loader, data.validation))
 
 
 def _validation_windows(reader: Mixture, length: int) -> Ints:
@@ -107,8 +110,25 @@ def _validation_windows(reader: Mixture, length: int) -> Ints:
     Raises:
         ConfigError: If the data is too small to provide a validation set.
     """
-    count = min(MAX_SEQUENCES, max(MIN_SEQUENCES, VALIDATION_TOKENS // length))
+    count = _count_sequences(length)
     return next(heldout_batches(reader.heldout(count * length + 1, length + 1), length, count, count))
+
+
+def _private_windows(loader: SourceLoader, sources: Sequence[str]) -> Ints:
+    """Return token ids of shape (sequences, length + 1) from a secret position in the training split.
+
+    Raises:
+        Cancelled: If the data does not arrive within `SAMPLE_WAIT_S`.
+    """
+    random = runtime.rng()
+    shard, epoch = random.randrange(loader.shards), random.randrange(2**31)
+    end_s = runtime.monotonic() + SAMPLE_WAIT_S
+    with closing(loader.open(sources)) as reader:
+        return reader.sample(shard, epoch, _count_sequences(loader.length), lambda: runtime.monotonic() > end_s)
+
+
+def _count_sequences(length: int) -> int:
+    return min(MAX_SEQUENCES, max(MIN_SEQUENCES, VALIDATION_TOKENS // length))
 
 
 def _initial_model(config: Config, run: Manifest, home: Home) -> nn.Module:

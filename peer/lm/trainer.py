@@ -6,6 +6,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
+from functools import cache
 from threading import Thread
 from typing import TYPE_CHECKING, Any
 
@@ -73,7 +74,6 @@ class Trainer:
         offloaded = [weights[name] for name in self.offload.get("inner", ())]
         self.inner = PartwiseOptimizer(run.inner.build(weights, run.seed), self._weights, offloaded)
         self.cursor = Cursor()
-        self.last_batch: Ints | None = None
         self._failed_updates = self._revision = 0
         self._reset_scaler()
 
@@ -90,7 +90,7 @@ class Trainer:
         began_s, info = runtime.monotonic(), self._info
         cursor = self.cursor if self.cursor.shard == optimizer.shard else self.cursor.moved(optimizer.shard)
         try:
-            self.last_batch, cursor = self._reader.read(cursor, self._run.data.batch, is_cancelled)
+            batch, cursor = self._reader.read(cursor, self._run.data.batch, is_cancelled)
         except Cancelled:
             return
         info.data_wait_s += runtime.monotonic() - began_s
@@ -98,7 +98,7 @@ class Trainer:
             self._revision = revision
             self.gradients.begin()
             self._reset_scaler()
-        loss = self.gradients.accumulate(self.last_batch, scale=self._scaler.get_scale())
+        loss = self.gradients.accumulate(batch, scale=self._scaler.get_scale())
         self.gradients.wait_for_forward()
         info.micro_batch, info.bad_rows = self.gradients.micro_batch, self._reader.bad_rows
         if loss is not None:
@@ -170,7 +170,7 @@ class ValidationSet:
     The data is read in a background thread so that a remote source does not delay training.
 
     Args:
-        trainer: The trainer. Its most recent batch is used as a substitute until the validation set is available.
+        trainer: The trainer, whose model is evaluated.
         read: Function that returns token ids of shape (sequences, length + 1). The call is retried if it raises
             `Unreachable`.
         retry_s: Minimum time between two read attempts, in seconds.
@@ -183,15 +183,9 @@ class ValidationSet:
         self._start_reading()
 
     def __call__(self) -> Iterator[float]:
-        """Yield one loss per batch.
-
-        The losses are weighted so that their mean equals the mean loss over all labeled tokens.
-        """
-        windows = self._trainer.last_batch if self._windows is None else self._windows
-        if windows is not None:
-            count = min(len(windows), max(MIN_VALIDATION_BATCHES, windows.size // VALIDATION_BATCH_TOKENS))
-            for batch in (windows[first::count].copy() for first in range(count)):
-                yield self._trainer.gradients.loss(batch) * count_labels(batch) * count / count_labels(windows)
+        """Yield one loss per batch, or nothing until the data is available."""
+        if self._windows is not None:
+            yield from _batch_losses(self._trainer, self._windows)
 
     @property
     def dataset(self) -> str:
@@ -219,3 +213,32 @@ class ValidationSet:
             if self.error is None:
                 logger.warning("the validation loss cannot be measured: %s", error)
             self.error = error
+
+
+class PrivateSample:
+    """Computes losses on training data that other peers cannot predict, for use as a trainer's ``private_eval_fn``.
+
+    Args:
+        trainer: The trainer, whose model is evaluated.
+        read: Function that returns token ids of shape (sequences, length + 1). It is called when the first loss is
+            needed, and again each time until it succeeds.
+    """
+
+    def __init__(self, trainer: Trainer, read: Callable[[], Ints]) -> None:
+        self._trainer = trainer
+        self._read = cache(read)
+
+    def __call__(self) -> Iterator[float]:
+        """Yield one loss per batch, or nothing if the data is unavailable."""
+        try:
+            windows = self._read()
+        except (Cancelled, PeerError):
+            return
+        yield from _batch_losses(self._trainer, windows)
+
+
+def _batch_losses(trainer: Trainer, windows: Ints) -> Iterator[float]:
+    """Yield one loss per batch, weighted so that their mean equals the mean loss over all labeled tokens."""
+    count = min(len(windows), max(MIN_VALIDATION_BATCHES, windows.size // VALIDATION_BATCH_TOKENS))
+    for batch in (windows[first::count].copy() for first in range(count)):
+        yield trainer.gradients.loss(batch) * count_labels(batch) * count / count_labels(windows)

@@ -119,7 +119,6 @@ class Replica:
         self.limits = self.clock.limits
         self.queue = StepQueue(self.lock)
         state.origin = project_weights(state.weights)
-        state.started_s = self.clock.unix_time()
         state.anchor = {name: self._place("anchor", name, each.detach()) for name, each in state.weights.items()}
         self._scratch = Scratch(state.weights)
         self.weights_status: WeightsStatus = "initial" if run.init_hash in ("", state.init_hash) else "missing"
@@ -409,7 +408,6 @@ class Replica:
         return StateSummary(
             round=state.round,
             generation=state.generation,
-            age_s=self.clock.age_s,
             validation=state.validation,
             weights=self.weights_status,
             tokens=state.tokens,
@@ -545,10 +543,8 @@ class Replica:
         self.load_state(replace(state, step=own.step, work=own.work, shard=own.shard, extra=own.extra))
         self.set_round(state.round, state.tokens)
 
-    def set_round(self, round: int, tokens: int, age_s: float | None = None) -> None:
-        """Set the round, the token count and optionally the age of the model, without changing the weights."""
-        if age_s is not None:
-            self.state.started_s = self.clock.unix_time() - age_s
+    def set_round(self, round: int, tokens: int) -> None:
+        """Set the round and the token count, without changing the weights."""
         self.clock.set_round(round, tokens)
         self.revision += 1
         self._reopen()

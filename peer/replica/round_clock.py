@@ -51,7 +51,7 @@ class RoundClock:
     """
 
     def __init__(self, run: Run, state: State, now: Callable[[], float] | None = None) -> None:
-        self.now, self.unix_time = now or runtime.monotonic, now or runtime.time
+        self.now = now or runtime.monotonic
         self.limits = RoundLimits(run.exchange.max_lag, run.round_seconds or MIN_STEP_S * (run.inner_steps or 1))
         self.amendment = Amendment()
         self.others_per_s = self.step_s = 0.0
@@ -94,7 +94,6 @@ class RoundClock:
                 state.round, due_s = min(state.round + missed, max(state.round, self.rounds)), due_s + missed * round_s
             if self._began_s - due_s < MAX_LATE_ROUNDS * round_s:
                 self._due_s = min(due_s + round_s, self._due_s)
-        state.started_s = min(state.started_s, self.unix_time() - self.limits.min_age_s(state.round))
 
     def set_round(self, round: int, tokens: int) -> None:
         """Set the round and the token count."""
@@ -144,11 +143,9 @@ class RoundClock:
         """The token budget after amendments, or None if the run has no token budget."""
         return self.amendment.budget(self._run.tokens)
 
-    @property
-    def age_s(self) -> float:
-        """Time since the training of this model began, in seconds."""
-        # Apply a lower bound, because the system clock can jump backward.
-        return max(self.unix_time() - self._state.started_s, self.limits.min_age_s(self.round))
+    def progress_at(self, round: int, tokens: int) -> float:
+        """Return the fraction of the run that is complete at a round and a token count."""
+        return max(round / self.amendment.last_round(self._run.rounds), tokens / (self.budget or math.inf))
 
     @property
     def work_per_s(self) -> float:

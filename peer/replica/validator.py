@@ -34,8 +34,7 @@ EvalFn = Callable[[], float | Tensor | Iterable[float | Tensor]]
 The function yields nothing while the data is unavailable.
 
 The function may have a ``dataset`` attribute that identifies its data. Peers compare their losses only if the losses
-were measured on the same data. While the function is falling back to training data, this attribute is an empty string.
-Losses on training data are only used to compare two models locally.
+were measured on the same data. While the data is unavailable, this attribute is an empty string.
 """
 
 _ADVICE = {
@@ -65,6 +64,7 @@ class Validator:
 
     Attributes:
         epoch: Function that returns the number of completed passes over the data, used for logging.
+        private_eval_fn: Like `eval_fn`, but on data that other peers cannot know. It defaults to `eval_fn`.
         default_dataset: Dataset identifier used if `eval_fn` has no ``dataset`` attribute.
         min_cost_s: Minimum time that a measurement counts against `VALIDATION_SHARE`. A simulated one takes no time.
     """
@@ -81,6 +81,7 @@ class Validator:
         self.replica, self.eval_fn, self.monitor = replica, eval_fn, ValidationMonitor()
         self.epoch: Callable[[], float | None] = lambda: None
         self._log, self._eval_mode, self._now = log, eval_mode, replica.clock.now
+        self.private_eval_fn: EvalFn | None = None
         self.default_dataset = "shared"
         self.min_cost_s = 0.0
         self._alarms = frozenset[str]()
@@ -97,7 +98,7 @@ class Validator:
         return (self._now() - self._ended_s) * VALIDATION_SHARE >= max(self._took_s, self.min_cost_s)
 
     @profiled("validate")
-    def _batch_losses(self, cancelled: Callable[[], bool]) -> list[float]:
+    def _batch_losses(self, eval_fn: EvalFn, cancelled: Callable[[], bool]) -> list[float]:
         """Return the model's loss on each validation batch.
 
         Raises:
@@ -107,7 +108,7 @@ class Validator:
         # The autocast cache may hold outdated copies of the weights.
         torch.clear_autocast_cache()
         with self._eval_mode(), torch.no_grad():
-            result: Any = [] if self.eval_fn is None else self.eval_fn()
+            result: Any = eval_fn()
             # Reject other return types, such as a (loss, accuracy) tuple.
             if not isinstance(result, Real | Tensor | np.ndarray | list | Iterator):
                 raise ConfigError(f"eval_fn returned a {type(result).__name__}; return only the loss")
@@ -118,25 +119,45 @@ class Validator:
                 losses.append(float(loss.mean() if isinstance(loss, Tensor | np.ndarray) else loss))
         return losses
 
-    def measure(self, tensors: Mapping[str, Tensor], cancelled: Callable[[], bool] = bool) -> Validation | None:
+    @property
+    def can_compare(self) -> bool:
+        """Whether this peer has a function with which to measure the loss of another peer's model."""
+        return (self.private_eval_fn or self.eval_fn) is not None
+
+    def measure(self, cancelled: Callable[[], bool] = bool) -> Validation | None:
         """Return the validation loss, which may be non-finite, or None if no data is available.
 
         Args:
-            tensors: Tensors that temporarily replace the model's parameters and buffers of the same names. If this
-                mapping is not empty, the caller must hold the weights lock.
             cancelled: Function called after each batch. If it returns True, the measurement is canceled.
 
         Raises:
             Cancelled: If `cancelled` returns True.
-            OutOfMemory: If there is too little memory. The model has its own tensors again, and a warning is logged.
+            OutOfMemory: If there is too little memory. A warning is logged.
         """
-        if self.eval_fn is None:
-            return None
         began_s, dataset = self._now(), self.dataset
+        loss = self._mean_loss(self.eval_fn, {}, cancelled)
+        self._ended_s = self._now()
+        self._took_s = self._ended_s - began_s
+        return None if loss is None or dataset != self.dataset else Validation(loss, self.replica.clock.round, dataset)
+
+    def measure_privately(self, tensors: Mapping[str, Tensor], cancelled: Callable[[], bool] = bool) -> float | None:
+        """Return the loss of `private_eval_fn`, which is infinite instead of NaN, or None if no data is available.
+
+        `tensors` temporarily replace the model's parameters and buffers of the same names. If there are any, the caller
+        must hold the weights lock. The errors are those of `measure`, after which the model has its own tensors again.
+        """
+        loss = self._mean_loss(self.private_eval_fn or self.eval_fn, tensors, cancelled)
+        return loss if loss is None or math.isfinite(loss) else math.inf
+
+    def _mean_loss(
+        self, eval_fn: EvalFn | None, tensors: Mapping[str, Tensor], cancelled: Callable[[], bool]
+    ) -> float | None:
+        if eval_fn is None:
+            return None
         own = self.replica.state.model_tensors
         try:
             with activity("measuring the validation loss"), _swap_tensors(own, tensors, self.folder):
-                losses = self._batch_losses(cancelled)
+                losses = self._batch_losses(eval_fn, cancelled)
         except (RuntimeError, MemoryError, OutOfMemory) as error:
             if not is_out_of_memory(error):
                 raise
@@ -144,11 +165,7 @@ class Validator:
             problem = str(error) if isinstance(error, OutOfMemory) else advice
             logger.warning("the validation loss cannot be measured: %s", problem)
             raise OutOfMemory(problem) from None
-        self._ended_s = self._now()
-        self._took_s = self._ended_s - began_s
-        if not losses or dataset != self.dataset:
-            return None
-        return Validation(sum(losses) / len(losses), self.replica.clock.round, dataset)
+        return sum(losses) / len(losses) if losses else None
 
     def validate(self, training_loss: float = math.nan, cancelled: Callable[[], bool] = bool) -> bool:
         """Measure and log the validation loss. If the loss is not finite, the weights are discarded.
@@ -157,7 +174,7 @@ class Validator:
             Whether a finite loss was measured.
         """
         try:
-            validation = self.measure({}, cancelled) if self.dataset else None
+            validation = self.measure(cancelled) if self.dataset else None
         except (Cancelled, OutOfMemory):
             return False
         if validation is None:
@@ -173,7 +190,7 @@ class Validator:
         if self.replica.run.exchange.non_iid or not self.dataset:
             return None
         try:
-            if (validation := self.measure({}, cancelled)) is not None:
+            if (validation := self.measure(cancelled)) is not None:
                 return MeasuredModel(temporary_copy(self.replica.state.weights, self.folder), validation)
         except OutOfMemory as error:
             logger.warning("the result of the final averaging will not be checked: %s", error)
@@ -187,7 +204,7 @@ class Validator:
         No gradients are computed during the final averaging, so a harmful partner cannot be recognized any earlier.
         """
         with suppress(OutOfMemory):
-            after = self.measure({}, cancelled)
+            after = self.measure(cancelled)
             if after is None or after.loss <= with_margin(before.validation.loss, TOLERANCE):
                 return
             self.replica.restore_weights(before.weights)

@@ -1,25 +1,23 @@
-"""Selection of the peers from which to download state, based on their published records."""
+"""The order in which the holders of a model are asked for it, and the backoff from those whose state was rejected."""
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from statistics import median, median_high
+
+from cachetools import FIFOCache
 
 from peer.core.member import Member
 
-
-def median_round(members: Sequence[Member], round: int) -> int:
-    """Return the lower median of the other live peers' round numbers, or `round` if there are no such peers."""
-    rounds = sorted(member.round for member in members)
-    return rounds[(len(rounds) - 1) // 2] if rounds else round
+MAX_REJECTED = 1024
+MAX_BACKOFF_S = 86_400.0
 
 
 def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Member]:
     """Return the reachable donors, sorted by round number in descending order.
 
     A round above the median counts as the median, so a peer cannot attract all joining peers by overstating its round.
-    Donors that are far ahead of the median round are ranked last.
 
     Ties are broken by a hash of `own_id` and the donor's id, so that joining peers are distributed evenly among the
     donors. A donor is penalized by `max_lag` rounds if its upload rate is less than half of the median rate. The same
@@ -27,21 +25,38 @@ def rank_donors(members: Iterable[Member], own_id: str, max_lag: int) -> list[Me
     """
     donors = [member for member in members if member.addresses]
     rates = [member.claims.up_bits_per_s for member in donors if member.claims.up_bits_per_s is not None]
-    slow, max_round = median(rates) / 2 if rates else 0.0, median_round(donors, 0) + 2 * max_lag + 1
+    slow = median(rates) / 2 if rates else 0.0
     top = median_high([member.round for member in donors] or [0])
 
-    def rank(member: Member) -> tuple[bool, int, int]:
+    def rank(member: Member) -> tuple[int, int]:
         rate = member.claims.up_bits_per_s
         is_slow = rate is not None and rate < slow
         penalty = max_lag * (is_slow + (not member.is_dialed))
-        return member.round > max_round, penalty - min(member.round, top), _tie_break(member, own_id)
+        return penalty - min(member.round, top), zlib.crc32(f"{own_id} {member.peer_id}".encode())
 
     return sorted(donors, key=rank)
 
 
-def _most_advanced_first(members: Iterable[Member], own_id: str) -> list[Member]:
-    return sorted(members, key=lambda member: (-member.round, _tie_break(member, own_id)))
+class Rejections:
+    """The donors whose states have been rejected. The backoff limits the downloads that a false summary can cause."""
 
+    def __init__(self) -> None:
+        self._known = FIFOCache[str, tuple[int, float]](MAX_REJECTED)  # number of rejections, end of the backoff
 
-def _tie_break(member: Member, own_id: str) -> int:
-    return zlib.crc32(f"{own_id} {member.peer_id}".encode())
+    def count(self, donor: str) -> int:
+        """Return how often a donor's state has been rejected."""
+        return self._known.get(donor, (0, 0.0))[0]
+
+    def is_resting(self, donor: str, now_s: float) -> bool:
+        """Return whether a donor's backoff is still in effect."""
+        return donor in self._known and now_s < self._known[donor][1]
+
+    def add(self, donors: Iterable[str], now_s: float, first_backoff_s: float) -> None:
+        """Record a rejection. The backoff doubles with each one."""
+        for donor in donors:
+            count = self.count(donor)
+            self._known[donor] = count + 1, now_s + min(first_backoff_s * 2 ** min(count, 30), MAX_BACKOFF_S)
+
+    def clear(self) -> None:
+        """Forget all rejections."""
+        self._known.clear()

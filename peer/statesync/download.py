@@ -129,7 +129,7 @@ class Download:
             self.headers[donor.peer_id] = header
             if not self._can_mix:
                 origin = (donor.peer_id, header.snapshot_id)
-                others = {each for each in self.file.sources.values() if (each.donor, each.snapshot_id) != origin}
+                others = self.file.find_blocks(lambda each: (each.donor, each.snapshot_id) != origin)
                 await asyncio.to_thread(self.file.discard, others)
             await self._request_blocks(stream, donor)
 

@@ -1,14 +1,10 @@
-"""Decide which donors contribute to a download, and keep the partial download in the home folder.
-
-Blocks of several donors form a *mixture*. A poor mixture does not reveal which donor is at fault, so it counts against
-nobody. The state is then completed from one donor at a time, and each of those is judged by its own blocks alone.
-"""
+"""Download a model from several of its holders at once, and keep the partial download in the home folder."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -17,18 +13,19 @@ from cachetools import FIFOCache
 
 from peer.core.member import Member
 from peer.core.state import State
-from peer.core.summary import check_partner
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Skip, StateDownload
 from peer.net.base import cancel_tasks
+from peer.replica.replica import Replica
 from peer.statesync.blocks import BlockLayout
-from peer.statesync.download import WINDOW, Download
-from peer.statesync.replacer import StateReplacer
+from peer.statesync.download import Download
 from peer.statesync.state_file import StateFile, file_bytes
+from peer.statesync.witnesses import Witnesses
 from peer.storage.home import Home
 from peer.system import files, runtime
+from peer.system.tasks import background
 from peer.units import counted, duration, rate, size
 
 MAX_CONCURRENT = 3
@@ -46,10 +43,14 @@ MAX_DOUBLINGS = 4
 MAX_GAP_LAGS = 4
 """A donor's stored blocks are discarded once the swarm is this many times `max_lag` rounds past the newest of them."""
 
+CHECK_S = 5.0
+"""Interval at which new blocks are checked against the witnesses, which keep training in the meantime."""
+
 MAX_MISMATCHES = 8
 PROGRESS_S = 2.0
 
 _INVALID_STATE = ("malformed", "non-finite", "init-hash", "oversized", "shapes")
+_OUTLIER = ProtocolError("outlier", "its weights differ from those of the other peers")
 
 logger = logging.getLogger(__name__)
 
@@ -59,37 +60,42 @@ class Candidate(NamedTuple):
 
     Attributes:
         donor: The donor whose round and identity the state carries.
-        helpers: Peer ids of the other donors that took part. If there are any, the state is a mixture.
+        sources: Peer ids of all donors whose blocks the state contains.
+        is_confirmed: See `Witnesses.is_confirmed`.
         seconds: Duration of the download.
     """
 
     state: State
     donor: Member
-    helpers: frozenset[str]
+    sources: frozenset[str]
+    is_confirmed: bool
     seconds: float
 
 
 class StateFetcher:
     """Downloads states into `Home.download`.
 
+    Args:
+        reject: Function that is called with the id of a donor that has sent an invalid state.
+
     Attributes:
-        can_mix: Whether the blocks of several donors may be combined. The caller clears this after a poor mixture.
-        busy_donors: Number of donors that have declined because they were busy. The caller resets this number.
+        busy_donors: Number of donors that may succeed later. The caller resets this number.
         downloaded: Fraction of the state that is present, rounded down to 0.01, or None unless a download is running.
         mismatches: Maps the ids of recent donors to a description of how their models differ from the local model.
     """
 
-    def __init__(self, members: MemberList, replacer: StateReplacer, home: Home, events: EventLog) -> None:
+    def __init__(
+        self, members: MemberList, replica: Replica, home: Home, events: EventLog, reject: Callable[[str], None]
+    ) -> None:
         self._members = members
-        self._replacer = replacer
-        self._replica = replacer.replica
-        self._run = replacer.replica.run
+        self._replica = replica
+        self._run = replica.run
+        self._reject = reject
         self._home = home
         self._events = events
         self._file: StateFile | None = None
         self._first = ""
         self._timeouts = 0
-        self.can_mix = True
         self.busy_donors = 0
         self.downloaded: float | None = None
         self.mismatches = FIFOCache[str, str](MAX_MISMATCHES)
@@ -106,18 +112,25 @@ class StateFetcher:
             if self._home.download.exists():
                 await asyncio.to_thread(self._home.download.unlink)
 
-    async def fetch(self, donors: list[Member]) -> Candidate | None:
-        """Return a state from the donors, which are given in order of preference, or None if all of them fail.
+    async def fetch(self, donors: Sequence[Member], holders: Sequence[Member], can_mix: bool) -> Candidate | None:
+        """Return a state from the donors, or None if all of them fail.
+
+        Args:
+            donors: The peers to download from, in order of preference.
+            holders: All peers that hold this model, against which the download is checked.
+            can_mix: Whether the blocks of several donors may be combined.
 
         Raises:
             ConfigError: If the download cannot be stored.
         """
         remaining = list(donors)
+        witnesses = Witnesses(self._members, holders)
+        began_s = runtime.monotonic()
         while remaining:
             layout = self._choose_layout(remaining[0])
             try:
-                if (candidate := await self._attempt(remaining, layout)) is not None:
-                    return candidate
+                if (found := await self._attempt(remaining, layout, witnesses, can_mix)) is not None:
+                    return Candidate(*found, witnesses.is_confirmed, runtime.monotonic() - began_s)
             except OSError as error:
                 self._file = None
                 advice = files.disk_error_advice(error, self._home.path, file_bytes(layout))
@@ -135,20 +148,6 @@ class StateFetcher:
         has_frozen = bool(own.fixed) and first.summary.init_hash == own.init_hash[:16]
         return BlockLayout.of(own, is_exact=is_over, skips_frozen=has_frozen)
 
-    def _can_combine(self, first: Member, other: Member) -> bool:
-        """Return whether two donors report models that could also be averaged."""
-        is_near = self._replica.clock.limits.are_near(first.round, other.round)
-        is_same_model = first.summary.init_hash == other.summary.init_hash
-        return is_near and is_same_model and check_partner(first.summary, other.summary) is None
-
-    def _concurrency(self, first: Member, file: StateFile) -> int:
-        """Return the number of donors to use at once. A peer that cannot check a mixture trusts as few as possible."""
-        can_measure = self._replacer.view().can_measure and not self._run.exchange.non_iid
-        if not can_measure or first.summary.validation is None:
-            return 1
-        missing = len(file.layout.blocks) - len(file.sources)
-        return max(1, min(MAX_CONCURRENT, missing // WINDOW))
-
     async def _open(self, first: Member, layout: BlockLayout) -> StateFile:
         """Return the partial download of a donor's model, without outdated blocks and those of blocked peers."""
         model = f"{self._run.run_id} {first.summary.init_hash!a} {first.summary.generation}"
@@ -159,54 +158,64 @@ class StateFetcher:
         max_gap = MAX_GAP_LAGS * self._run.exchange.max_lag
         recent = {source.donor for source in file.sources.values() if abs(source.round - first.round) <= max_gap}
         usable = {donor for donor in recent if self._members.check_access(donor) is None}
-        await asyncio.to_thread(file.discard, {each for each in file.sources.values() if each.donor not in usable})
+        await asyncio.to_thread(file.discard, file.find_blocks(lambda source: source.donor not in usable))
         return file
 
     # ------------------------------------------------------------------ downloading
 
-    async def _attempt(self, remaining: list[Member], layout: BlockLayout) -> Candidate | None:
-        """Download the model of the first donor, and remove the donors that fail from `remaining`."""
+    async def _attempt(
+        self, remaining: list[Member], layout: BlockLayout, witnesses: Witnesses, can_mix: bool
+    ) -> tuple[State, Member, frozenset[str]] | None:
+        """Return the first fields of a `Candidate`, or remove at least one donor that has failed from `remaining`."""
         first = remaining[0]
         self._first = first.peer_id
         began_s = runtime.monotonic()
-        view = self._replacer.view()
-        # The weights of a rollback cannot be verified, and an exact copy has only one original.
-        can_mix = self.can_mix and not layout.is_exact and view.own.generation == view.generation
-        group = [first, *(each for each in remaining[1:] if can_mix and self._can_combine(first, each))]
         file = await self._open(first, layout)
         if file.sources and not file.is_complete:
             logger.info("continuing a download: %d of %d blocks are intact", len(file.sources), len(layout.blocks))
-        progress = partial(self._on_fragment, ProgressLog(layout.size_bytes))
+        progress = partial(self._on_fragment, ProgressLog(layout.size_bytes), witnesses)
         download = Download(self._members.network, self._run, file, progress, can_mix)
-        waiting = iter(group)
-        count = self._concurrency(first, file)
-        workers = [asyncio.create_task(self._work(download, waiting, remaining)) for _ in range(count)]
-        try:
-            for worker in asyncio.as_completed(workers):
-                if await worker:
-                    break
-            else:
-                return None
-        finally:
-            await cancel_tasks(workers)
-            self.downloaded = None
-        working = [each for each in group if each in remaining]
-        donor = next(each for each in working if each.peer_id in download.headers)
-        # A donor that outruns the preferred one must not escape the comparison with it.
-        helpers = frozenset((file.donors | {working[0].peer_id}) - {donor.peer_id})
+        async with background(self._keep_checking(file, witnesses)):
+            is_complete = await self._complete(download, remaining, MAX_CONCURRENT if can_mix else 1)
+        await witnesses.check(file)
+        for outlier in [each for each in remaining if each.peer_id in witnesses.outliers]:
+            remaining.remove(outlier)
+            self._report_failure(outlier, _OUTLIER)
+        donor = next((each for each in remaining if each.peer_id in download.headers), None)
+        if not (is_complete and file.is_complete) or donor is None:
+            return None
         try:
             state = await asyncio.to_thread(download.state, donor)
             self._check_init_hash(state)
         except ProtocolError as error:
-            self.can_mix = self.can_mix and not helpers
-            if not helpers:
-                remaining.remove(donor)
-                await self.delete()
-                self._report_failure(donor, error)
+            suspects = file.donors | {donor.peer_id}
+            await self.delete()
+            if len(suspects) > 1:  # Witnesses do not cover the frozen parameters, so nobody can be blamed yet.
+                return await self._attempt(remaining, layout, witnesses, can_mix=False)
+            remaining.remove(donor)
+            self._report_failure(donor, error)
             return None
         took_s = runtime.monotonic() - began_s
         self._events.write(StateDownload(donor.peer_id, state.round, download.received_bytes, took_s, len(file.donors)))
-        return Candidate(state, donor, helpers, took_s)
+        return state, donor, frozenset(file.donors)
+
+    async def _keep_checking(self, file: StateFile, witnesses: Witnesses) -> None:
+        while True:
+            await asyncio.sleep(CHECK_S)
+            await witnesses.check(file)
+
+    async def _complete(self, download: Download, remaining: list[Member], count: int) -> bool:
+        """Download from `count` donors at a time, and return whether the file has been completed."""
+        waiting = iter(list(remaining))
+        workers = [asyncio.create_task(self._work(download, waiting, remaining)) for _ in range(count)]
+        try:
+            for worker in asyncio.as_completed(workers):
+                if await worker:
+                    return True
+            return False
+        finally:
+            await cancel_tasks(workers)
+            self.downloaded = None
 
     async def _work(self, download: Download, waiting: Iterator[Member], remaining: list[Member]) -> bool:
         """Use one waiting donor after another, and return whether the file has been completed."""
@@ -219,8 +228,8 @@ class StateFetcher:
                 return True
             except TimeoutError:
                 self._timeouts = min(self._timeouts + 1, MAX_DOUBLINGS)
-                if not self._replacer.view().needs_state:
-                    self._replacer.policy.reject(donor.peer_id, runtime.monotonic())
+                if self._replica.status.weights == "trained":
+                    self._reject(donor.peer_id)
                 late = f"the download did not finish within {duration(timeout_s)}"
                 self._report_failure(donor, Unreachable(f"{late}; one of the two connections is too slow"))
             except Unreachable as error:
@@ -229,7 +238,7 @@ class StateFetcher:
                 self._report_failure(donor, error)
                 is_distrusted = error.reason in _INVALID_STATE or self._members.check_access(donor.peer_id)
                 if is_distrusted and not file.is_complete:
-                    file.discard({source for source in file.sources.values() if source.donor == donor.peer_id})
+                    file.discard([index for index, source in file.sources.items() if source.donor == donor.peer_id])
             remaining.remove(donor)
         return False
 
@@ -242,18 +251,20 @@ class StateFetcher:
 
     def _report_failure(self, donor: Member, error: ProtocolError | Unreachable) -> None:
         if isinstance(error, ProtocolError):
-            self.busy_donors += error.reason == "busy"
+            self.busy_donors += error.reason in ("busy", _OUTLIER.reason)
             if error.reason == "shapes":
                 self.mismatches[donor.peer_id] = error.detail
                 logger.warning("cannot train with peer %s: %s", donor.peer_id[:8], error.detail)
             if error.reason in _INVALID_STATE:
-                self._replacer.policy.reject(donor.peer_id, runtime.monotonic())
+                self._reject(donor.peer_id)
         self._events.write(Skip(donor.peer_id, "failed", "state-sync", str(error)))
 
-    def _on_fragment(self, log: ProgressLog, donor: Member, done_bytes: int) -> None:
-        """Log the progress, and stop a donor that the organizer has blocked or rolled back since it was chosen."""
+    def _on_fragment(self, log: ProgressLog, witnesses: Witnesses, donor: Member, done_bytes: int) -> None:
+        """Log the progress, and stop a donor that has been contradicted, blocked or rolled back."""
         log.update(donor, done_bytes)
         self.downloaded = (100 * done_bytes // log.size_bytes) / 100
+        if donor.peer_id in witnesses.outliers:
+            raise ProtocolError(_OUTLIER.reason, _OUTLIER.detail)
         if (refusal := self._members.check_access(donor.peer_id)) is not None:
             raise ProtocolError(refusal.reason, refusal.detail)
         order = self._members.amendment.rollback

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from peer.core.state import State
@@ -23,8 +24,9 @@ from peer.replica.weights_view import WeightsView
 from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import Source, StateFile
 from peer.statesync.transfer import FRAGMENT_BYTES, IDLE_TIMEOUT_S, SLOW_TIMEOUT_S, check_request
+from peer.statesync.witnesses import sketch_blocks
 from peer.system import files, runtime
-from peer.wire.peer_pb2 import BlockHeader, Fragment, Message, StateHeader, StateRequest, TensorEntry
+from peer.wire.peer_pb2 import BlockHeader, Fragment, Message, StateHeader, StateRequest, TensorEntry, WitnessRequest
 
 MAX_READERS = 8
 """Maximum number of peers that download at the same time. Further requests are refused as "busy"."""
@@ -130,6 +132,19 @@ class StateServer:
         if summary.round == 0 and self._replica.clock.fraction < FIRST_ROUND:
             summary = replace(summary, weights="initial")
         await stream.send(Message(summary=summary.to_wire()), IDLE_TIMEOUT_S)
+
+    async def serve_witness(self, stream: Stream, request: WitnessRequest) -> None:
+        """Send the sketch of some blocks of the live state (see `peer.statesync.witnesses`).
+
+        Raises:
+            Unreachable: If the connection to the caller is lost.
+            ProtocolError: If the request is invalid, or if the device runs out of memory.
+        """
+        state = self._replica.state
+        layout = BlockLayout.of(state, request.exact, request.skip_frozen)
+        async with self._encoding_lock:
+            sketch = await asyncio.to_thread(sketch_blocks, layout, partial(self._read, layout, state), request)
+        await stream.send(Message(witness_response=sketch.to_wire()), IDLE_TIMEOUT_S)
 
     async def run(self) -> None:
         """Free an unused snapshot periodically until cancelled. Cancellation ends all downloads in progress."""

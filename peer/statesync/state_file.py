@@ -10,7 +10,7 @@ import errno
 import os
 import struct
 import zlib
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 from threading import Lock
 from typing import BinaryIO, NamedTuple
@@ -51,6 +51,7 @@ class StateFile:
 
     Attributes:
         sources: The source of each stored block, keyed by the block's index. The dictionary is replaced on each change.
+        unchecked: Indices of the blocks that have been written, and not passed to `mark_checked` since.
     """
 
     def __init__(self, path: Path, layout: BlockLayout, model: str = "") -> None:
@@ -60,6 +61,7 @@ class StateFile:
         self._seed = zlib.crc32(f"{model} {layout}".encode())
         self._table_bytes = _ENTRY_BYTES * len(layout.blocks)
         self._lock = Lock()
+        self.unchecked = frozenset[int]()
         path.touch(0o600)
         found = path.stat()
         free_bytes = files.free_bytes(path.parent)
@@ -93,12 +95,28 @@ class StateFile:
                     file.write(part)
                 file.seek(index * _ENTRY_BYTES)
                 file.write(packed + checksum)
+            self.unchecked |= {index}
             self.sources = self.sources | {index: source}
 
-    def discard(self, sources: Collection[Source]) -> None:
-        """Mark the blocks of some sources as missing."""
+    def read(self, index: int) -> BlockValues:
+        """Return the values of a stored block."""
+        with self.path.open("rb") as file:
+            parts = (bytearray(os.pread(file.fileno(), size, position)) for position, size in self._ranges(index))
+            block = self.layout.blocks[index]
+            return [[torch.frombuffer(next(parts), dtype=torch.float32) for _ in each.offsets] for each in block]
+
+    def mark_checked(self, indices: Collection[int]) -> None:
+        """Remove some blocks from `unchecked`."""
+        with self._lock:
+            self.unchecked = self.unchecked.difference(indices)
+
+    def find_blocks(self, is_wanted: Callable[[Source], bool]) -> set[int]:
+        """Return the indices of the stored blocks that have certain sources."""
+        return {index for index, source in self.sources.items() if is_wanted(source)}
+
+    def discard(self, unwanted: Collection[int]) -> None:
+        """Mark the blocks with the given indices as missing."""
         with self._lock, self.path.open("r+b") as file:
-            unwanted = {index for index, source in self.sources.items() if source in sources}
             self.sources = {index: source for index, source in self.sources.items() if index not in unwanted}
             for index in unwanted:
                 file.seek(index * _ENTRY_BYTES)

@@ -2,7 +2,7 @@
 
 This module carries out the decisions made by `peer.statesync.replacement` in the following steps:
 
-    records in the DHT ─► current summaries ─► download ─► measure both models ─► save the old state ─► replace
+    records ─► vote on current summaries ─► download ─► measure both models ─► save the old state ─► replace
 
 `peer.statesync.fetcher` performs the download, and `peer.statesync.replacer` the last three steps.
 """
@@ -10,15 +10,16 @@ This module carries out the decisions made by `peer.statesync.replacement` in th
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 
 from peer.core.liveness import LIFE_S, is_fresh
 from peer.core.member import Member
 from peer.core.state import State, describe_mismatch, shapes_of
-from peer.core.summary import StateSummary, have_different_inits
+from peer.core.summary import StateSummary
 from peer.core.validation import ValidationMonitor
 from peer.errors import ConfigError, ProtocolError, Unreachable
 from peer.membership.member_list import MemberList
@@ -26,18 +27,26 @@ from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import Skip, StateDecision
 from peer.optim.outer import reset_to_anchor
 from peer.replica.round_clock import STALL_S
-from peer.statesync.donors import rank_donors
+from peer.statesync.donors import Rejections, rank_donors
 from peer.statesync.fetcher import Candidate, StateFetcher
-from peer.statesync.replacement import Decision, RecoveryPolicy, find_final_holders
+from peer.statesync.recovery import RecoveryPolicy
+from peer.statesync.replacement import Decision, Group, find_final_holders, find_groups
 from peer.statesync.replacer import StateReplacer
+from peer.statesync.witnesses import MIN_WITNESSES
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from peer.system import runtime
 from peer.units import counted, duration
 from peer.wire.peer_pb2 import Message, SummaryRequest
 
-MAX_DONORS = 8
-"""Maximum number of peers queried per search."""
+MAX_VOTERS = 16
+"""Number of peers whose current summaries decide. In a larger swarm, they are a secret random sample."""
+
+MAX_DOWNLOADS = 6
+"""Maximum number of states that a peer considers before it starts training."""
+
+MIN_BACKOFF_S = 20.0
+"""Shortest backoff from a rejected donor. It gives the other peers time to read this peer's record and to follow it."""
 
 SUMMARY_TIMEOUT_S = 15.0
 """Timeout for peers to send their current state summaries, in seconds."""
@@ -81,17 +90,18 @@ class StateSync:
     ) -> None:
         self._members, self._replacer, self._home, self._events = members, replacer, home, events
         self._replica, self._run, self._suspend_exchanges = replacer.replica, replacer.replica.run, suspend_exchanges
-        self.fetcher = StateFetcher(members, replacer, home, events)
+        self.fetcher = StateFetcher(members, self._replica, home, events, lambda donor: self._reject([donor]))
         self.is_busy = False
         self._recovery = RecoveryPolicy()
         self._generation = 0
         self._pause_s = FIRST_PAUSE_S
         self._next_s = self._download_s = 0.0
-        self._end_stage = 0  # 1 once most other peers have completed the run, and 2 once their model is final
-        # Time until which donors are ignored unless they are most of the swarm.
-        self._minority_s = 0.0
+        self._rejections = Rejections()
+        self._voters: list[Member] = []  # of the latest vote
+        self._stage = (0, False, False, False)  # A change outdates all rejections and delays (see `_update_stage`).
         # Use a separate generator so that the training script's global random state is not affected.
         self._random = runtime.rng()
+        self._secret = self._random.randbytes(16)
 
     # ------------------------------------------------------------------ checkpoints
 
@@ -164,9 +174,6 @@ class StateSync:
     def _checked_state(self, loaded: checkpoint.LoadedCheckpoint) -> State:
         """Check that a checkpoint matches the model, and return its state.
 
-        The round number is capped at the highest value that is plausible given the elapsed training time. This check
-        works even if the system clock has changed.
-
         Raises:
             ConfigError: If the checkpoint belongs to a different model.
         """
@@ -177,12 +184,7 @@ class StateSync:
         )
         if mismatch := describe_mismatch(*layouts):
             raise ConfigError(f"checkpoint '{loaded.path}' is from another model: {mismatch}; use another home folder")
-        state, age_s = loaded.state, max(0.0, loaded.time - loaded.state.started_s)
-        round = min(state.round, self._replica.limits.max_round(age_s))
-        if round < state.round:
-            message = "checkpoint '%s' is labeled round %d, which is implausible after %s of training; using round %d"
-            logger.warning(message, loaded.path, state.round, duration(age_s), round)
-        return replace(state, round=round, started_s=min(state.started_s, runtime.time() - age_s))
+        return loaded.state
 
     async def _restore(self, state: State, source: str, reason: str, why: str) -> None:
         """Resume training from a state that is stored locally."""
@@ -199,7 +201,6 @@ class StateSync:
         order = self._members.amendment.rollback
         if order is None or order.generation <= max(self._generation, self._replica.status.generation):
             return
-        self._pause_s, self._next_s = FIRST_PAUSE_S, 0.0
         logger.info("the organizer has rolled the run back to round %d", order.round)
         if self._home.rollback.exists():
             try:
@@ -243,23 +244,24 @@ class StateSync:
     async def catch_up(self) -> bool:
         """Look for a better state before training starts, and return whether a donor's state was adopted."""
         await self._follow_rollback()
-        for _ in range(MAX_DONORS + 2):  # The first download may be a mixture.
-            if (candidate := await self._wait_for_donor()) is None:
+        has_vote = not self._replacer.view().needs_state
+        is_replaced = False
+        for _ in range(MAX_DOWNLOADS):
+            if (candidate := await self._wait_for_donor(has_vote)) is None:
                 break
-            decision = await self._consider(candidate, is_returning=True)
-            if decision.action == "replace":
-                return True
-            if not (self._replacer.view().needs_state or decision.reason == "mixed"):
+            is_replaced |= (await self._consider(candidate, has_vote)).action == "replace"
+            # A new peer considers both sides of a tie.
+            if has_vote or (is_replaced and not find_groups(self._replacer.view(self._voters, has_vote))):
                 break
-        return False
+        return is_replaced
 
-    async def _wait_for_donor(self) -> Candidate | None:
+    async def _wait_for_donor(self, has_vote: bool) -> Candidate | None:
         """Download a state before training. A peer that has no trained weights waits for busy donors."""
         pause_s, began_s = FIRST_PAUSE_S, runtime.monotonic()
-        while (candidate := await self.fetch(is_waiting=True)) is None and self._replacer.view().needs_state:
+        while (candidate := await self.fetch(True, has_vote)) is None and self._replacer.view().needs_state:
             if runtime.monotonic() - began_s >= min(BUSY_S * self.fetcher.busy_donors, MAX_BUSY_S):
                 break
-            logger.info("all %d donors are serving other peers; retrying shortly", self.fetcher.busy_donors)
+            logger.info("%d donors cannot serve this peer yet; retrying shortly", self.fetcher.busy_donors)
             # Add jitter so that waiting peers do not all retry at the same time.
             await asyncio.sleep(pause_s * self._random.uniform(0.5, 1.5))
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
@@ -284,18 +286,10 @@ class StateSync:
         revision = self._replica.status.revision
         await self._follow_rollback()
         live = self._extrapolate_members()
-        view = self._replacer.view(live)
-        stage = 2 if find_final_holders(view) else int(self.has_missed_end)
-        if stage > self._end_stage:  # The last downloads cannot wait for the time budget.
-            self._pause_s = FIRST_PAUSE_S
-            self._next_s = 0.0
-        self._end_stage = stage
-        # If two models have different initial weights, up-to-date summaries are needed to determine which model is
-        # ahead.
-        if not (self._choose_donors(live) or any(have_different_inits(view.own, each.summary) for each in live)):
+        self._update_stage(live)
+        if not self._choose_donors(live)[0]:
             self._pause_s = FIRST_PAUSE_S
             if live:
-                self.fetcher.can_mix = True
                 await self.fetcher.delete()
         elif runtime.monotonic() >= self._next_s:
             try:
@@ -308,48 +302,53 @@ class StateSync:
             self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
         return self._replica.status.revision != revision
 
-    async def fetch(self, is_waiting: bool = False) -> Candidate | None:
-        """Download a state from the best available donors, resuming a partial download if possible.
-
-        If this peer has trained weights, donors that are a minority of the swarm cannot keep it from training. Their
-        downloads also have a separate time budget, so they cannot keep it from following the majority either.
+    async def fetch(self, is_waiting: bool = False, has_vote: bool = True) -> Candidate | None:
+        """Hold a vote, and download the swarm's model if it is not this peer's. A partial download is resumed.
 
         Args:
             is_waiting: Whether training waits for the result.
+            has_vote: See `SwarmView`.
 
         Returns:
-            The state and its donors, or None if no donor provided a state.
+            The state and its donors, or None if no download is needed or no donor has provided a state.
 
         Raises:
             ConfigError: If the download cannot be stored, and training waits for it because it has no other weights.
         """
         self.fetcher.busy_donors = 0
-        await self._members.refresh()
-        members = await self._update_summaries(self._choose_donors(self._extrapolate_members(), is_waiting))
-        count, began_s = len(self._find_donors(members, is_waiting)), runtime.monotonic()
-        is_minority = 2 * count <= len(members) and not self._replacer.view().needs_state
-        if is_minority and (is_waiting or began_s < self._minority_s):
+        donors, holders = self._choose_donors(await self._ask_voters(), has_vote)
+        if not donors:
             return None
-        if not (donors := self._choose_donors(members, is_waiting)):
-            return None
+        # Without witnesses, a rejected mixture does not reveal who is at fault, so the donors are then tried singly.
+        can_mix = len(holders) > MIN_WITNESSES or not any(self._rejections.count(each.peer_id) for each in holders)
         try:
-            candidate = await self.fetcher.fetch(donors)
+            candidate = await self.fetcher.fetch(donors, holders, can_mix)
         except ConfigError as error:
             if is_waiting and self._replica.status.weights != "trained":
                 raise
             self._events.write(Skip(None, "failed", "state-sync", str(error)))
             await self.fetcher.delete()  # This peer's own checkpoints are more important.
             candidate = None
-        if is_minority:
-            self._minority_s = began_s + (runtime.monotonic() - began_s) / DOWNLOAD_SHARE
-        elif candidate is not None:
+        if candidate is not None:
             self._download_s = candidate.seconds
             if not is_waiting:  # A download before training has not used any training time.
                 self._next_s = runtime.monotonic() + candidate.seconds * (1 / DOWNLOAD_SHARE - 1)
         return candidate
 
-    def _find_donors(self, members: list[Member], is_returning: bool) -> dict[str, int]:
-        return self._replacer.find_donors(members, self._download_s / DOWNLOAD_SHARE, is_returning)
+    def _update_stage(self, live: list[Member]) -> None:
+        """End all delays after a rollback and at the end of the run, whose last downloads cannot wait."""
+        view = self._replacer.view(live)
+        stage = view.generation, view.own.is_done, self.has_missed_end, bool(find_final_holders(view))
+        if any(new > old for new, old in zip(stage, self._stage, strict=True)):
+            self._rejections.clear()
+            self._pause_s = FIRST_PAUSE_S
+            self._next_s = 0.0
+        self._stage = stage
+
+    def _reject(self, donors: Iterable[str], is_certain: bool = True) -> None:
+        lag_s = self._run.exchange.max_lag * self._replica.status.round_s
+        backoff_s = max(MIN_BACKOFF_S, 2 * lag_s, self._download_s / DOWNLOAD_SHARE)
+        self._rejections.add(donors, runtime.monotonic(), backoff_s if is_certain else 0.0)
 
     def _extrapolate_members(self) -> list[Member]:
         """Return the live members, with their round numbers extrapolated to the current time.
@@ -359,9 +358,8 @@ class StateSync:
         """
 
         def advance(member: Member) -> Member:
-            summary, age_s = member.summary, max(0.0, self._members.now() + LIFE_S - member.expires_s)
-            round = self._round_after(member.round, age_s, member)
-            return member.with_summary(replace(summary, round=round, age_s=summary.age_s + age_s))
+            age_s = max(0.0, self._members.now() + LIFE_S - member.expires_s)
+            return member.with_summary(replace(member.summary, round=self._round_after(member.round, age_s, member)))
 
         return list(map(advance, self._members.live))
 
@@ -373,38 +371,46 @@ class StateSync:
         round_s = member.claims.tokens_per_s and self._run.round_seconds
         return max(start, min(start + round(seconds / round_s), self._replica.status.rounds)) if round_s else start
 
-    def _choose_donors(self, members: list[Member], is_returning: bool = False) -> list[Member]:
-        """Return the donors in order of preference.
+    def _choose_donors(self, members: list[Member], has_vote: bool = True) -> tuple[list[Member], list[Member]]:
+        """Return the peers to download from in order of preference, and all holders of their model.
 
-        If a download is incomplete, its donor is listed first. Donors whose records are stale or whose states were
-        previously rejected are listed last.
+        The donor of an incomplete download is listed first, and donors that have been rejected before are listed last.
         """
-        rejections = self._find_donors(members, is_returning)
-        begun = self.fetcher.donor
-        now_s = self._members.now()
 
-        def order(donor: Member) -> tuple[bool, bool, int]:
-            return donor.peer_id != begun, not is_fresh(donor, now_s), rejections[donor.peer_id]
+        def order(donor: Member) -> tuple[int, bool]:
+            return self._rejections.count(donor.peer_id), donor.peer_id != self.fetcher.donor
 
-        donors = [member for member in members if member.peer_id in rejections]
-        return sorted(rank_donors(donors, self._members.peer_id, self._run.exchange.max_lag), key=order)[:MAX_DONORS]
+        for group in find_groups(self._replacer.view(members, has_vote)):
+            holders = [each for each in members if each.peer_id in group.holders]
+            ready = [each for each in holders if not self._rejections.is_resting(each.peer_id, runtime.monotonic())]
+            if donors := rank_donors(ready, self._members.peer_id, self._run.exchange.max_lag):
+                return sorted(donors, key=order), holders
+        return [], []
 
-    async def _update_summaries(self, first: list[Member]) -> list[Member]:
-        """Refresh the summaries of several members, starting with the given ones, and return the live members.
+    async def _ask_voters(self) -> list[Member]:
+        """Return the voters with their current summaries, because records can be stale or belong to dead peers.
 
-        DHT records can be several seconds old and may belong to peers that have already left. Members that cannot be
-        reached are omitted.
+        The sample is the same in each call, so that a minority cannot wait for a lucky one. A silent voter still
+        counts for as long as its record is fresh, unless this peer has no weights to lose.
         """
-        live, now_s = self._extrapolate_members(), self._members.now()
-        members = list({member.peer_id: member for member in (*first, *self._random.sample(live, len(live)))}.values())
-        # Query peers with fresh records first, so that offline peers do not use up the limited number of requests.
-        members.sort(key=lambda member: not is_fresh(member, now_s))
+
+        def order(member: Member) -> tuple[bool, bytes]:
+            lot = hashlib.sha256(self._secret + member.peer_id.encode()).digest()
+            return not is_fresh(member, self._members.now()), lot
+
+        await self._members.refresh()
+        asked = sorted(self._members.live, key=order)[:MAX_VOTERS]
         began_s = runtime.monotonic()
-        answers = await self._request_summaries(members[:MAX_DONORS])
+        answers = await self._request_summaries(asked)
         # If the requests took a long time, the earliest responses are outdated and must be requested again.
         if runtime.monotonic() - began_s > max(1.0, self._replica.status.round_s):
             answers = await self._request_summaries(answers)
-        return answers + members[MAX_DONORS:]
+        silent = {each.peer_id for each in asked} - {each.peer_id for each in answers}
+        fresh = [each for each in self._extrapolate_members() if is_fresh(each, self._members.now())]
+        if not self._replacer.view().needs_state:
+            answers += [replace(each, addresses=()) for each in fresh if each.peer_id in silent]
+        self._voters = answers
+        return answers
 
     async def _request_summaries(self, members: list[Member]) -> list[Member]:
         request = Message(summary_request=SummaryRequest())
@@ -421,44 +427,66 @@ class StateSync:
 
     # ------------------------------------------------------------------ measuring and replacing
 
-    async def _consider(self, candidate: Candidate, is_returning: bool = False) -> Decision:
-        """Validate a downloaded state, apply the replacement rule, and delete the download unless it is still used."""
-        donor, replica = candidate.donor.peer_id, self._replica
-        await self._members.refresh()
-        view = self._replacer.view([candidate.donor, *await self._update_summaries([candidate.donor])], is_returning)
+    async def _consider(self, candidate: Candidate, has_vote: bool = True) -> Decision:
+        """Repeat the vote, apply the replacement rule to a downloaded state, and delete the download."""
+        donor, replica = candidate.donor, self._replica
+        voters = [donor, *await self._ask_voters()]  # The donor may have left, but its model is still here.
         viewed_s = replica.clock.now()
         max_wait_s = 2 * replica.status.step_s + max(STALL_S, self._run.exchange.max_lag * replica.status.round_s)
+        group = self._find_group(candidate, voters, has_vote)
 
         def consider(cancelled: Callable[[], bool]) -> Decision:
+            if group is None:
+                return Decision("keep", "outvoted", "the swarm has changed during the download")
             # If the training loop has paused since the download, the state keeps its round and is replaced again.
             began_s = replica.clock.now()
             since_s = viewed_s if began_s - viewed_s <= max_wait_s else began_s
-            decision = self._replacer.consider(candidate.state, donor, view, cancelled, candidate.helpers)
+            decision = self._replacer.consider(candidate.state, group, candidate.is_confirmed, cancelled)
             # On a slow device, the swarm may complete further rounds while this peer evaluates and saves the models.
-            round = self._round_after(decision.round, replica.clock.now() - since_s, candidate.donor)
-            if decision.action != "keep" and round > decision.round:
+            round = self._round_after(replica.clock.round, replica.clock.now() - since_s, donor)
+            if decision.action != "keep" and round > replica.clock.round:
                 replica.set_round(round, replica.state.tokens)
-            outcome = {
-                "replace": f"continuing at round {round} with",
-                "rejoin": f"moving to the swarm's round {round} without adopting",
-                "keep": "rejected",
-            }[decision.action]
-            others = f" and {counted(len(candidate.helpers), 'other')}" if candidate.helpers else ""
-            detail = f"{outcome} the weights of peer {donor[:8]}{others}: {decision.detail}"
-            is_replaced = decision.action == "replace"
-            self._events.write(StateDecision(replica.clock.round, donor, is_replaced, decision.reason, detail))
+            return decision
+
+        def consider_and_log(cancelled: Callable[[], bool]) -> Decision:
+            decision = consider(cancelled)
+            self._log_decision(decision, candidate, group)
             return decision
 
         try:
             with self._suspend_exchanges():
-                decision = await replica.queue.run(consider)
-        except asyncio.CancelledError:
-            # The job may still adopt what it has measured, so no later download may write to the same file.
+                decision = await replica.queue.run(consider_and_log)
+        finally:
+            # A cancelled job may still adopt what it has measured, so no later download may write to the same file.
             await self.fetcher.delete()
-            raise
-        if decision.reason == "mixed":
-            self.fetcher.can_mix = False
-        else:
-            self.fetcher.can_mix |= decision.action == "replace"
-            await self.fetcher.delete()
+        if decision.action == "keep" and decision.reason != "unmeasured":
+            suspects = group.holders if group and candidate.is_confirmed else candidate.sources
+            self._reject(suspects, is_certain=candidate.is_confirmed or len(suspects) == 1)
         return decision
+
+    def _find_group(self, candidate: Candidate, voters: list[Member], has_vote: bool) -> Group | None:
+        """Return the group from which a state has come, if that group still wins the vote."""
+        state = candidate.state
+        for group in find_groups(self._replacer.view(voters, has_vote)):
+            is_same_model = state.generation == group.summary.generation
+            is_same_model &= state.init_hash.startswith(group.summary.init_hash)
+            if is_same_model and candidate.donor.peer_id in group.holders:
+                return group
+        return None
+
+    def _log_decision(self, decision: Decision, candidate: Candidate, group: Group | None) -> None:
+        donor = candidate.donor.peer_id
+        round = self._replica.clock.round
+        outcome = {
+            "replace": f"continuing at round {round} with",
+            "rejoin": f"moving to the swarm's round {round} without adopting",
+            "keep": "rejected",
+        }[decision.action]
+        others = f" and {counted(len(helpers), 'other')}" if (helpers := candidate.sources - {donor}) else ""
+        detail = f"{outcome} the weights of peer {donor[:8]}{others}: {decision.detail}"
+        if decision.reason == "worse" and group and group.is_majority and not self._replacer.view().needs_state:
+            detail += ". Most peers hold the worse model, and they do not follow a minority"
+            if self._run.organizer:
+                detail += "; the organizer can make them continue from a checkpoint with `peer run rollback`"
+            detail += ". To use their model anyway, join with a new --home"
+        self._events.write(StateDecision(round, donor, decision.action == "replace", decision.reason, detail))

@@ -154,7 +154,7 @@ class Ending:
             await self._compare_records()
             if self._quorum.has_agreed(replica.summary, replica.status.origin) and not self._awaits_rollback:
                 break
-            max_round = first_round + replica.limits.max_round(runtime.monotonic() - began_s)
+            max_round = first_round + replica.limits.max_rounds(runtime.monotonic() - began_s)
             rounds = [min(round, max_round) for round in self._find_training_rounds()]
             # It is progress if the slowest or the fastest peer completes a round, or if a peer takes its last step.
             # Each stage counts once, which bounds the wait.

@@ -48,7 +48,7 @@ def test_valid_offer_is_accepted(changes: dict[str, Any]) -> None:
         ({"slices": [1, SLICES]}, "malformed"),
         ({"max_slices": 0}, "malformed"),
         ({"max_slices": 4}, "malformed"),
-        (summary(age_s=math.nan), "malformed"),
+        (summary(loss=math.nan), "malformed"),
         (summary(init_hash=""), "malformed"),
         (summary(init_hash="other"), "init-hash"),
         (summary(generation=1), "rollback"),

@@ -32,6 +32,7 @@ from peer.replica.replica import Replica
 from peer.replica.validator import Validator
 from peer.replica.weights_view import WeightsView
 from peer.run import Run
+from peer.statesync.replacement import Group
 from peer.statesync.replacer import StateReplacer
 from peer.storage import checkpoint
 from tests.support.memory_swarm import MemorySwarm, real_time_run, saved_state
@@ -292,13 +293,12 @@ def test_a_donors_state_is_adopted_only_after_it_has_been_measured(optimizer: st
     donor = Peer(optimizer, seed=8)
     donor.replica.set_round(50, 0)
     served = on_host(donor.replica.capture())
-    summary = replace(donor.replica.summary, age_s=86_400.0)
+    group = Group(frozenset({"ben", "cat"}), donor.replica.summary, is_majority=True)
     actions = []
 
     def prepare() -> tuple[Peer, Callable[[], object]]:
         peer = Peer(optimizer, offloaded)
-        view = replace(peer.replacer.view(), others={"ben": summary})
-        return peer, lambda: actions.append(peer.replacer.consider(replace(served), "ben", view).action)
+        return peer, lambda: actions.append(peer.replacer.consider(replace(served), group).action)
 
     assert set(outcomes(prepare)) == {"before"}
     assert actions[0] == actions[-1] == "replace" and set(actions[1:-1]) == {"keep"}

@@ -16,7 +16,7 @@ from tests.histories.world import InjectedError
 MAX_DIVERGENCE = 0.06
 """Largest distance between two copies of one model, relative to the distance trained."""
 
-BETTER = 0.1
+BETTER = 0.05
 """A peer that can measure the loss may refuse a final model whose loss is this much higher than that of its own."""
 
 NOTICE_S = 20.0
@@ -137,9 +137,10 @@ def remaining_peers_agree(history: History) -> Iterator[str]:
         if _have_failed_to_merge(history, one, other):
             yield f"{one.name} and {other.name} have stayed, but are {_divergence(history, one, other):.0%} apart"
     vanished = [life for life in last_lives if life not in stayed and not _has_said_goodbye(history, life, stayed)]
-    if len(vanished) < len(stayed):
+    agreeing = [life for life in stayed if not any(_has_kept_better(history, life, other) for other in stayed)]
+    if len(vanished) + len(stayed) < 2 * len(agreeing):
         yield from (
-            f"{life.name} has stayed, but does not report one model" for life in stayed if not life.is_one_model
+            f"{life.name} has stayed, but does not report one model" for life in agreeing if not life.is_one_model
         )
 
 
@@ -223,13 +224,14 @@ def _are_equal(history: History, one: Life, other: Life) -> bool:
 
 def _have_failed_to_merge(history: History, one: Life, other: Life) -> bool:
     """Return whether two models differ, other than because a peer has kept a better one and has reported no success."""
+    is_excused = _has_kept_better(history, one, other) or _has_kept_better(history, other, one)
+    return not (_are_equal(history, one, other) or is_excused)
 
-    def has_kept_better(life: Life, partner: Life) -> bool:
-        assert life.model is not None and partner.model is not None
-        is_better = history.plan.task.loss(partner.model) > (1 + BETTER) * history.plan.task.loss(life.model)
-        return is_better and history.plan.validation != "none" and not life.is_one_model
 
-    return not (_are_equal(history, one, other) or has_kept_better(one, other) or has_kept_better(other, one))
+def _has_kept_better(history: History, life: Life, partner: Life) -> bool:
+    assert life.model is not None and partner.model is not None
+    is_better = history.plan.task.loss(partner.model) > (1 + BETTER) * history.plan.task.loss(life.model)
+    return is_better and history.plan.validation != "none" and not life.is_one_model
 
 
 def _is_clearly_worse(progress: float, reference: float) -> bool:

@@ -263,7 +263,6 @@ SUMMARIES = st.builds(
     StateSummary,
     round=UINT64,
     generation=st.just(0) | UINT64,
-    age_s=st.floats(),
     validation=st.none() | st.builds(Validation, st.floats(), UINT64, st.text()),
     weights=st.sampled_from(["missing", "initial", "trained"]),
     tokens=UINT64,

@@ -158,7 +158,7 @@ def test_a_non_finite_gradient_leaves_the_weights_finite() -> None:
 
 
 @pytest.mark.parametrize("error", [Unreachable("offline"), ConfigError("too short")])
-def test_only_an_unreachable_validation_set_is_retried_and_the_last_batch_is_the_fallback(error: Exception) -> None:
+def test_only_an_unreachable_validation_set_is_retried(error: Exception) -> None:
     def read() -> Ints:
         if not is_online:
             raise error
@@ -166,9 +166,9 @@ def test_only_an_unreachable_validation_set_is_retried_and_the_last_batch_is_the
 
     trainer, windows, is_online = LocalPeer(tiny()).train().trainer, np.arange(85).reshape(5, 17), False
     validation = ValidationSet(trainer, read, retry_s=0.0)
-    assert validation.windows(60) is None and trainer.last_batch is not None
+    assert validation.windows(60) is None and not list(validation())
     is_online, is_retried = True, isinstance(error, Unreachable)
     validation.windows(60)
     assert bool(validation.dataset) == is_retried
-    expected = trainer.gradients.loss(windows if is_retried else trainer.last_batch)
-    assert np.mean(list(validation())) == pytest.approx(expected)
+    losses = list(validation())
+    assert np.mean(losses) == pytest.approx(trainer.gradients.loss(windows)) if is_retried else not losses

@@ -17,9 +17,10 @@ RUN = Run("test", rounds=10, inner_steps=1)
 def test_other_weights_are_evaluated_and_local_weights_restored_even_if_cancelled() -> None:
     weight, other = torch.zeros(2), {"w": torch.tensor([1.0, 3.0])}
     validator = Validator(ManualReplica(RUN, {"w": weight}, 7), lambda: iter(weight), print)
-    assert validator.measure(other) == Validation(2.0, 7, validator.dataset)
+    assert validator.measure_privately(other) == 2.0
+    assert validator.measure() == Validation(0.0, 7, validator.dataset)
     with pytest.raises(Cancelled):
-        validator.measure(other, iter([False, True]).__next__)
+        validator.measure_privately(other, iter([False, True]).__next__)
     assert not weight.any()
 
 
@@ -28,8 +29,7 @@ def test_buffers_of_another_shape_and_expanded_buffers_get_their_own_storage_bac
     buffers = replica.state.buffers = {"grown": torch.ones(2), "expanded": torch.ones(1).expand(3)}
     places = [each.data_ptr() for each in buffers.values()]
     validator = Validator(replica, lambda: sum(float(each.sum()) for each in buffers.values()), print)
-    measured = validator.measure({"grown": torch.ones(5), "expanded": torch.arange(3.0) * 2})
-    assert measured is not None and measured.loss == 11
+    assert validator.measure_privately({"grown": torch.ones(5), "expanded": torch.arange(3.0) * 2}) == 11
     assert [each.data_ptr() for each in buffers.values()] == places
     assert [each.tolist() for each in buffers.values()] == [[1, 1], [1, 1, 1]]
 
@@ -46,7 +46,7 @@ def test_validation_takes_between_one_and_two_percent_of_the_training_time(round
     for _ in range(3600 // round_s):
         replica.now_s += round_s
         if validator.is_due:
-            validator.measure({})
+            validator.measure()
     assert 36 <= replica.now_s - 3600 <= 72
 
 

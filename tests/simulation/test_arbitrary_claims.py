@@ -199,7 +199,7 @@ def check(lies: Lies, noise: float) -> None:
 FASTEST = {"Record.tokens_per_s": 1e9} | dict.fromkeys(
     ("Record.summary.work_weight", "Offer.summary.work_weight", "Answer.work_weight"), 1e15
 )
-FINISHED = {"Record.round": 40, "Record.summary.tokens": 10**15, "Record.summary.age_s": 1e9}
+FINISHED = {"Record.round": 40, "Record.summary.tokens": 10**15}
 BEST = {"Record.summary.dataset": "shared", "Record.summary.loss": 0.0, "Record.summary.loss_round": 40}
 
 

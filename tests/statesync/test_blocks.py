@@ -93,5 +93,5 @@ def test_blocks_of_another_model_or_a_discarded_source_are_missing(tmp_path: Pat
     file = fill(path, LAYOUT)
     assert not StateFile(path, LAYOUT, "other").sources
     assert not StateFile(path, replace(LAYOUT, is_exact=True), "model").sources
-    file.discard({file.sources[2]})
+    file.discard({2})
     assert StateFile(path, LAYOUT, "model").sources.keys() == set(range(len(LAYOUT.blocks))) - {2}

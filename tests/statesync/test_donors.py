@@ -1,4 +1,4 @@
-"""Ranking of donors, and selection of the peers near the median round."""
+"""Ranking of donors."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ def test_a_donor_does_not_attract_all_joiners_by_overstating_its_round() -> None
     assert sum(rank_donors(members, f"joiner{k}", 3)[0].round == 12 for k in range(200)) < 60
 
 
-def test_reachable_donors_are_asked_most_advanced_first_unless_far_ahead_of_all_others() -> None:
-    members = [*at_rounds(2**60, 9, 10, 2), replace(BEN, round=8, addresses=())]
-    assert [member.round for member in rank_donors(members, "me", 3)] == [10, 9, 2, 2**60]
+def test_reachable_donors_are_asked_most_advanced_first() -> None:
+    members = [*at_rounds(9, 10, 2, 10), replace(BEN, round=8, addresses=())]
+    assert [member.round for member in rank_donors(members, "me", 3)] == [10, 10, 9, 2]
 
 
 def test_joiners_spread_over_donors_that_are_equally_advanced() -> None:

@@ -17,16 +17,18 @@ import torch
 
 from peer.core.access import AccessList
 from peer.core.amendment import Amendment, Rollback
+from peer.core.fingerprint import SIZE
 from peer.core.state import hash_frozen
 from peer.core.validation import Validation
 from peer.errors import ConfigError
+from peer.net.base import Stream
 from peer.run import Run
 from peer.simulation.memory_network import MemoryHub
 from peer.statesync.download import OVERDUE_S
 from peer.statesync.fetcher import MAX_GAP_LAGS
 from peer.statesync.server import MAX_READERS
 from peer.system import runtime
-from peer.wire.peer_pb2 import Message
+from peer.wire.peer_pb2 import Message, WitnessResponse, WitnessRequest
 from tests.support.fake_donor import (
     LAG,
     RUN,
@@ -36,6 +38,7 @@ from tests.support.fake_donor import (
     blocks_by_donor,
     die_after,
     is_state_of,
+    stall,
     start_donors,
 )
 from tests.support.joiner import BLOCK_ELEMENTS, BLOCKS, Joiner
@@ -79,7 +82,9 @@ async def start_trained(hub: MemoryHub, run: Run = RUN, **rounds: int) -> list[F
 
 
 def blamed(joiner: Joiner) -> set[str]:
-    return set(joiner.replacer.policy._rejected)
+    return {
+        name for name in ("ann", "ben", "cat", "eve") if joiner.sync._rejections.is_resting(name, runtime.monotonic())
+    }
 
 
 # ---------------------------------------------------------------- several donors
@@ -131,23 +136,18 @@ async def test_the_blocks_of_a_donor_that_leaves_are_kept(hub: MemoryHub, tmp_pa
     assert joiner.network.fragments == BLOCKS and not blamed(joiner)
 
 
-@pytest.mark.parametrize("why", ["no eval_fn", "non-iid", "rollback", "finished", "another model"])
-async def test_one_donor_is_used_if_a_mixture_cannot_be_checked(hub: MemoryHub, tmp_path: Path, why: str) -> None:
-    run = replace(RUN, exchange=replace(RUN.exchange, non_iid=why == "non-iid"))
-    round = RUN.rounds if why == "finished" else 12
-    donors = await start_trained(hub, run, ann=round, ben=round, cat=round)
-    joiner = Joiner(hub, tmp_path, run=run)
-    if why == "no eval_fn":
-        joiner.replacer.validator.eval_fn = None
-    for donor in donors:
-        donor.state.generation = 7 * (why == "rollback")
-        donor.state.init_hash = donor.name if why == "another model" else donor.state.init_hash
-    if why == "rollback":
-        joiner.replica.clock.amendment = Amendment(7, rollback=Rollback(7, 5, "0" * 64))
-    found = await joiner.fetch()
-    (donor,) = (each for each in donors if each.served)
-    is_exact = all(torch.equal(found.state.weights[name], each) for name, each in donor.state.weights.items())
-    assert is_exact if why == "finished" else is_state_of(found.state, donor)
+async def test_a_finished_model_is_downloaded_exactly(hub: MemoryHub, tmp_path: Path) -> None:
+    (ann,) = await start_trained(hub, ann=RUN.rounds)
+    found = await Joiner(hub, tmp_path).fetch()
+    assert all(torch.equal(found.state.weights[name], each) for name, each in ann.state.weights.items())
+
+
+async def test_only_the_holders_of_the_swarms_model_are_asked(hub: MemoryHub, tmp_path: Path) -> None:
+    eve, fay, *honest = await start_trained(hub, eve=12, fay=90, ann=12, ben=12, cat=12)
+    eve.state.init_hash = "another"
+    found = await Joiner(hub, tmp_path).fetch()
+    assert not eve.served and not fay.served
+    assert "?" not in blocks_by_donor(found.state, *honest)
 
 
 async def test_twenty_joiners_spread_over_the_donors(hub: MemoryHub, tmp_path: Path) -> None:
@@ -173,21 +173,50 @@ async def test_twenty_joiners_spread_over_the_donors(hub: MemoryHub, tmp_path: P
 # ---------------------------------------------------------------- garbage
 
 
+@pytest.mark.parametrize("can_measure", [True, False])
 @pytest.mark.parametrize("is_first", [False, True], ids=["helper", "first donor"])
-@pytest.mark.parametrize("error", [math.nan, 1.5, 100.0], ids=["NaN", "beats no training in a mixture", "noise"])
-async def test_garbage_neither_wins_nor_gets_honest_donors_blamed(
-    hub: MemoryHub, tmp_path: Path, is_first: bool, error: float
+@pytest.mark.parametrize("attack", ["NaN", "better than no training", "noise", "one weight per block", "momentum"])
+async def test_one_donor_of_three_poisons_nothing_and_gets_nobody_blamed(
+    hub: MemoryHub, tmp_path: Path, is_first: bool, attack: str, can_measure: bool
 ) -> None:
-    rounds = {"eve": 12, "ann": 11} if is_first else {"eve": 11, "ann": 12, "ben": 12}
-    eve, *honest = await start_trained(hub, RUN, **rounds)
-    for weight in eve.state.weights.values():
-        weight += error
+    eve, *honest = await start_trained(hub, RUN, eve=12 if is_first else 11, ann=12, ben=12 - is_first)
+    for donor in (eve, *honest):
+        donor.state.anchor = {name: weight - 0.01 for name, weight in donor.state.weights.items()}
+    for name, weight in eve.state.weights.items():
+        if attack == "one weight per block":
+            weight.view(-1)[::BLOCK_ELEMENTS] += 10
+        elif attack != "momentum":
+            weight += {"NaN": math.nan, "noise": 100.0}.get(attack, 0.1)
+        eve.state.anchor[name] = weight - (1.0 if attack == "momentum" else 0.01)
+    eve.fault = uplink(0.1)
     joiner = Joiner(hub, tmp_path)
+    if not can_measure:
+        joiner.replacer.validator.eval_fn = None
     assert await joiner.catch_up()
     assert eve.served and "?" not in blocks_by_donor(joiner.replica.state, *honest)
-    assert blamed(joiner) == ({"eve"} if is_first or math.isnan(error) else set())
-    assert joiner.network.fragments <= (3 if is_first else 2) * BLOCKS
+    assert blamed(joiner) <= {"eve"}
+    assert joiner.network.fragments <= 2 * BLOCKS + 3
     assert not joiner.home.download.exists()
+
+
+@pytest.mark.parametrize("lie", ["silence", "garbage", "a copy of another witness"])
+async def test_a_dishonest_witness_does_not_hold_up_a_download(hub: MemoryHub, tmp_path: Path, lie: str) -> None:
+    eve, *honest = await start_trained(hub, eve=11, ann=12, ben=12)
+    eve.fault = stall
+
+    async def testify(stream: Stream, request: WitnessRequest) -> None:
+        if lie == "silence":
+            await asyncio.sleep(1000)
+        elif lie == "garbage":
+            await stream.send(Message(witness_response=WitnessResponse(weights=[1e9] * SIZE, anchor=[-1e9] * SIZE)), 1)
+        else:
+            await honest[0].server.serve_witness(stream, request)
+
+    eve.server.serve_witness = testify  # type: ignore[method-assign]
+    joiner = Joiner(hub, tmp_path)
+    async with asyncio.timeout(60):  # in virtual time
+        assert await joiner.catch_up()
+    assert "?" not in blocks_by_donor(joiner.replica.state, *honest)
 
 
 async def test_a_donor_cannot_spoil_one_mixture_after_another(hub: MemoryHub, tmp_path: Path) -> None:
@@ -203,21 +232,8 @@ async def test_a_donor_cannot_spoil_one_mixture_after_another(hub: MemoryHub, tm
     eve.fault = serve_only_mixtures
     joiner = Joiner(hub, tmp_path)
     assert await joiner.catch_up()
-    assert [event["reason"] for event in joiner.events("state-decision")] == ["mixed", "untrained"]
+    assert [event["reason"] for event in joiner.events("state-decision")] == ["worse", "untrained"]
     assert blocks_by_donor(joiner.replica.state, ann) == {"ann": BLOCKS} and not blamed(joiner)
-
-
-async def test_a_donor_gains_nothing_by_outrunning_the_first_one(hub: MemoryHub, tmp_path: Path) -> None:
-    ann, eve = await start_trained(hub, ann=12, eve=11)
-    for weight in eve.state.weights.values():
-        weight += 0.9  # better than no training
-    eve.state.validation = Validation(1.9, 11, "its own")
-    eve.fault = uplink(0.0)
-    ann.fault = lambda donor, message: asyncio.sleep(1)
-    joiner = Joiner(hub, tmp_path)
-    assert await joiner.catch_up()
-    assert [event["donor"] for event in joiner.events("state-sync")] == ["eve", "ann"]
-    assert is_state_of(joiner.replica.state, ann)
 
 
 async def test_a_trained_peer_does_not_blame_the_first_donor_for_a_helpers_blocks(
@@ -229,7 +245,7 @@ async def test_a_trained_peer_does_not_blame_the_first_donor_for_a_helpers_block
     joiner = Joiner(hub, tmp_path)
     joiner.replica.weights_status = "trained"
     assert await joiner.catch_up()
-    assert [event["reason"] for event in joiner.events("state-decision")] == ["mixed", "no-worse"]
+    assert [event["reason"] for event in joiner.events("state-decision")] == ["no-worse"]
     assert "?" not in blocks_by_donor(joiner.replica.state, *honest) and not blamed(joiner)
 
 
@@ -302,8 +318,11 @@ async def test_a_download_resumes_after_kill_9_without_fetching_a_block_again(hu
 async def test_a_restarted_joiner_keeps_the_blocks_that_are_still_valid(
     hub: MemoryHub, tmp_path: Path, change: str
 ) -> None:
-    ann, ben = await start_donors(hub, ORGANIZED, ann=12, ben=11)
+    (ann,) = await start_trained(hub, ORGANIZED, ann=12)
     await interrupt_download(hub, tmp_path, ORGANIZED)
+    ben = FakeDonor(hub, "ben", 2, 11, ORGANIZED)
+    if change != "nothing":
+        await ben.start()
     joiner = Joiner(hub, tmp_path, run=ORGANIZED)
     if change in ("donor has left", "much later"):
         hub.kill("ann")

@@ -18,7 +18,6 @@ from tests.support.fake_donor import (
     EndOfStream,
     FakeDonor,
     Fault,
-    blocks_by_donor,
     is_state_of,
     refuse_calls,
     stall,
@@ -108,6 +107,7 @@ async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_as
     hub = MemoryHub()
     eve, ben = await start_donors(hub, eve=12, ben=11)
     eve.fault = fault
+    ben.fault = lambda donor, message: asyncio.sleep(1)  # Otherwise, it is done before the fault has been noticed.
     joiner = Joiner(hub, tmp_path)
     found = await joiner.fetch()
     assert found.donor.peer_id == "ben" and is_state_of(found.state, ben)
@@ -116,23 +116,13 @@ async def test_an_invalid_state_is_refused_with_the_reason_and_the_next_donor_as
     assert skip["detail"].startswith(detail)
 
 
-async def test_trickling_donor_times_out(tmp_path: Path) -> None:
+async def test_a_sole_donor_that_trickles_times_out(tmp_path: Path) -> None:
     hub = MemoryHub()
-    eve, ben = await start_donors(hub, eve=12, ben=11)
+    (eve,) = await start_donors(hub, eve=12)
     eve.fault = lambda donor, message: asyncio.sleep(19)  # just within the timeout of each message
-    found = await Joiner(hub, tmp_path).fetch()
-    assert found.donor.peer_id == "ben" and blocks_by_donor(found.state, eve, ben) == {"eve": 7, "ben": BLOCKS - 7}
-
-
-async def test_a_donor_with_an_implausible_round_is_not_asked(tmp_path: Path) -> None:
-    hub = MemoryHub()
-    eve, ben, _ = await start_donors(hub, eve=12, ben=11, cat=10)
-    eve.state.round = 10**9
-    await eve.publish(10**9)
     joiner = Joiner(hub, tmp_path)
-    found = await joiner.fetch()
-    assert is_state_of(found.state, ben)
-    assert eve.served == 0
+    assert not await joiner.catch_up()
+    assert "too slow" in joiner.events("skip")[0]["detail"]
 
 
 async def test_the_records_of_dead_peers_do_not_hide_the_last_live_one(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ def a_state(seed: int = 0, round: int = 0, step: int = 0) -> State:
     }
     extra = {"data": {"shard": seed, "places": [(1, 0.25), None], 7: "seven"}}
     state = State(tensors(), tensors(), inner, round, step, 5, 6, "ab12", extra=extra)
-    return replace(state, validation=Validation(2.5, round, "set"), generation=seed, started_s=1e9)
+    return replace(state, validation=Validation(2.5, round, "set"), generation=seed)
 
 
 def assert_equal(one: State, other: State) -> None:

@@ -59,8 +59,7 @@ def test_without_free_memory_the_own_weights_wait_on_disk(tmp_path: Path, monkey
 
     replica = ManualReplica(Run("test", rounds=10, inner_steps=1), {"w": weight})
     validator = Validator(replica, evaluate, print, folder=tmp_path)
-    measured = validator.measure({"w": torch.full((1000,), 3.0)})
-    assert measured is not None and measured.loss == 3
+    assert validator.measure_privately({"w": torch.full((1000,), 3.0)}) == 3
     before = validator.remember_model()
     assert before is not None
     weight.mul_(5)

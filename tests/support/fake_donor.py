@@ -88,6 +88,8 @@ class FakeDonor:
         if message.HasField("summary_request"):
             await self.server.serve_summary(stream)
             return
+        if message.HasField("witness_request"):
+            await self.server.serve_witness(stream, message.witness_request)
         if not message.HasField("state_request"):
             return
         self.served += 1

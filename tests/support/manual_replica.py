@@ -10,17 +10,14 @@ from peer.core.state import State, Tensors
 from peer.replica.replica import Replica
 from peer.run import Run
 
-AGE_S = 86_400.0
-
 
 class ManualReplica(Replica):
-    """A replica whose weights count as trained for a day. Its clock reads `now_s`."""
+    """A replica whose weights count as trained. Its clock reads `now_s`."""
 
     def __init__(self, run: Run, weights: Tensors, rounds: float = 0.0, init_hash: str = "same") -> None:
         self.now_s = 0.0
         optimizer = torch.optim.SGD(weights.values())
         super().__init__(run, State(weights, init_hash=init_hash), optimizer, now=lambda: self.now_s)
-        self.state.started_s = -AGE_S
         self.weights_status = "trained"
         self.move_to(rounds)
 

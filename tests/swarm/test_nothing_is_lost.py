@@ -47,7 +47,7 @@ def saved_state(swarm: MemorySwarm, name: str, which: str = "latest") -> State:
 async def start_donor(swarm: MemorySwarm, state: State) -> FakeDonor:
     """Serve a state as the peer "eve", which does not train."""
     donor = FakeDonor(swarm.hub, "eve", 0, state.round, swarm.run)
-    vars(donor.state).update(vars(state), started_s=donor.state.started_s)
+    vars(donor.state).update(vars(state))
     await donor.start()
     return donor
 
@@ -58,7 +58,7 @@ async def test_joiner_that_trained_alone_adopts_the_model_of_returning_peers(swa
     await swarm.join("new", rounds=1)
     slow, trained = saved_state(swarm, "new"), saved_state(swarm, "ann")
     assert slow.validation and trained.validation
-    slow = replace(slow, round=round, validation=replace(slow.validation, round=round), started_s=0.0)
+    slow = replace(slow, round=round, validation=replace(slow.validation, round=round))
     checkpoint.save(swarm.folder / "new", slow, RUN.run_id)
 
     donor = await start_donor(swarm, slow)
@@ -95,14 +95,12 @@ async def test_harmful_momentum_is_not_adopted_with_good_weights(swarm: MemorySw
     assert losses(swarm, "ben")[-1] < before
 
 
-async def test_an_edited_round_moves_neither_its_own_peer_nor_the_others(swarm: MemorySwarm) -> None:
+async def test_a_sole_partner_with_an_edited_round_does_not_end_the_run(swarm: MemorySwarm) -> None:
     swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
     await swarm.join("ann", rounds=3)
     edited = replace(saved_state(swarm, "ann"), round=4965)
-    checkpoint.save(swarm.folder / "ben", edited, swarm.run.run_id)
-    assert (await swarm.join("ben", rounds=1)).round < 1000
     assert edited.validation
-    await start_donor(swarm, replace(edited, validation=replace(edited.validation, loss=0.1)))  # with a false age, too
+    await start_donor(swarm, replace(edited, validation=replace(edited.validation, loss=0.1)))
     assert (await swarm.join("ann", rounds=1)).round == 4
 
 
@@ -263,19 +261,15 @@ async def test_slow_joiner_at_a_later_round_adopts_the_model_of_returning_daemon
         assert max(later) < 1.1 * trained
 
 
-@pytest.mark.parametrize("forged_age_s", [0.0, 1e6])
-async def test_a_daemon_with_an_edited_checkpoint_returns_to_the_round_of_the_others(
-    swarm: MemorySwarm, forged_age_s: float
-) -> None:
+async def test_a_daemon_with_an_edited_checkpoint_returns_to_the_round_of_the_others(swarm: MemorySwarm) -> None:
     swarm.run = replace(RUN, inner_steps=None, round_seconds=8.0)
     honest = ("ann", "ben", "cat")
     await swarm.join_and_exchange(*honest)
     await swarm.join("eve", rounds=3)
     state = saved_state(swarm, "eve")
-    edited = replace(state, round=4965, started_s=state.started_s - forged_age_s)
+    edited = replace(state, round=4965)
     checkpoint.save(swarm.folder / "eve", edited, swarm.run.run_id)
     exchanges = len(swarm.events("eve", "exchange"))
     swarm.join("eve")
     await swarm.until(lambda: len(swarm.events("eve", "exchange")) >= exchanges + 10)
     assert max(end.round for end in (await swarm.stop()).values()) < 1000
-    assert forged_age_s or any("is labeled round 4965" in each for each in swarm.messages)

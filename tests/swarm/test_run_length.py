@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from peer.cli import run as run_commands
 from peer.core.amendment import Amendment
 from peer.core.member import Claims, Member
-from peer.core.summary import RoundLimits, StateSummary
+from peer.core.summary import StateSummary
 from peer.core.token_count import combined_speed
 from peer.daemon.plan import PlanReporter
 from peer.errors import ConfigError
@@ -25,7 +25,6 @@ from peer.membership.member_list import MemberList
 from peer.membership.organizer import with_finish, with_rounds, with_tokens
 from peer.optim.inner import ScheduleConfig
 from peer.simulation.memory_network import MemoryNetwork
-from peer.statesync.replacement import SwarmView, vote_on_tokens
 from tests.support.join_command import start
 from tests.support.manual_replica import ManualReplica
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
@@ -125,11 +124,6 @@ def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
     assert combined_speed(100, [1e12], 1) == 1000
     assert combined_speed(100, [1e12], 1, max_ratio=math.inf) == 1e12
     assert combined_speed(100, [100, 1, 1, 1, 1], 5) == pytest.approx(104)
-    honest = StateSummary(10, age_s=100, tokens=1000)
-    view = SwarmView(honest, {"liar": replace(honest, tokens=10**15)}, 0, RoundLimits(2, 1))
-    assert vote_on_tokens(view, 12) == 1200
-    rolled_back = replace(view, others={"liar": replace(honest, tokens=10**15, generation=1)}, generation=1)
-    assert vote_on_tokens(rolled_back, 5) == 500
 
 
 @pytest.mark.parametrize("claimed", [128.0, 12_800.0])
@@ -150,13 +144,6 @@ def test_peers_with_different_gpus_agree_on_the_speed_of_the_swarm() -> None:
     speeds = [150e3] * 5 + [60e3] * 4 + [20e3] * 11
     for at, own in enumerate(speeds):
         assert own + combined_speed(own, speeds[:at] + speeds[at + 1 :], 19) == pytest.approx(sum(speeds))
-
-
-def test_token_count_decreases_only_in_a_rollback() -> None:
-    grown, early = StateSummary(1000, tokens=63_000), StateSummary(500, tokens=3000)
-    others = {"organizer": replace(early, generation=1), "ben": grown}
-    assert vote_on_tokens(SwarmView(grown, others, 1, RoundLimits(2, 1)), 500) == 3000
-    assert vote_on_tokens(SwarmView(grown, {"slow": early, "slower": early}, 0, RoundLimits(2, 1)), 500) == 63_000
 
 
 def test_a_short_duration_keeps_a_warm_up() -> None:

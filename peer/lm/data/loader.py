@@ -92,6 +92,10 @@ class Mixture:
             self._log_outages()
         return np.array(windows, np.int64), Cursor(cursor.shard, places, owed)
 
+    def sample(self, shard: int, epoch: int, count: int, given_up: Callable[[], bool] = never) -> Ints:
+        """Return the first windows that a shard reads in an epoch. See `read` for the shape and the errors."""
+        return self.read(Cursor(shard, dict.fromkeys(self._parts, DataCursor(epoch))), count, given_up)[0]
+
     def heldout(self, tokens: int, min_tokens: int) -> Tokens:
         """Return about ``tokens`` validation tokens, drawn from the sources in proportion to their weights.
 
