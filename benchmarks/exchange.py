@@ -25,7 +25,6 @@ from torch import Tensor, nn
 
 from benchmarks.harness import Report, ResourceMeter, log, run_benchmark
 from peer.averaging.delta import Delta, ExchangeLayout, SlicedModel
-from peer.averaging.delta_queue import SKETCH_SIZE
 from peer.averaging.exchange_driver import MIN_FRAME_BYTES
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES
 from peer.averaging.protocol import MAX_FRAME_BYTES, ExchangeProtocol
@@ -171,7 +170,6 @@ def measure_scoring(name: str) -> dict[str, Any]:
     began_s = time.process_time()
     sample.slope(weights)
     sample.slope(weights)
-    sample.sketch(1.0, [index / SKETCH_SIZE for index in range(SKETCH_SIZE)])
     slice_s = time.process_time() - began_s
     slices_per_step = HOME_BITS_PER_TOKEN * BATCH * LENGTH / (8 * sliced.slice_bytes)
     return {"case": "score", "cpu_s": sliced.count * slice_s, "share": slices_per_step * slice_s / step_s}

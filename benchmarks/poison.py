@@ -35,6 +35,7 @@ from torch import Tensor
 from benchmarks.harness import ROOT, BenchmarkError, Report, log, run_benchmark
 from peer.averaging import clipping
 from peer.averaging.delta import Batch
+from peer.averaging.exchange import Exchange
 from peer.averaging.trust import PartnerTrust
 from peer.cli.main import main as run_peer
 from peer.core.member import Member
@@ -43,6 +44,7 @@ from peer.daemon import local_swarm
 from peer.daemon.local_swarm import LocalPeer
 from peer.errors import ProtocolError
 from peer.lm.evaluation import mean_loss
+from peer.monitoring.events import EventRecord
 from peer.net.base import IncomingStream
 from peer.replica.replica import Replica
 from peer.simulation.config import experiment
@@ -57,7 +59,7 @@ from peer.wire.peer_pb2 import Offer
 PEERS, DISHONEST = 8, 2
 HONEST = PEERS - DISHONEST
 MAX_INCREASE = 0.01
-NONE = "none"
+NONE, ALONE = "none", "none, one peer"
 
 SETTINGS = toml.merge(
     toml.parse(toml.read(ROOT / "benchmarks" / "speedup.toml"))["common"],
@@ -72,7 +74,8 @@ COLUMNS = {
     "loss": ("loss", ".3f"),
     "change": ("change", "+.1%"),
     "worst seed": ("worst_change", "+.1%"),
-    "attackers' influence": ("influence", ".2f"),
+    "trust in attackers": ("influence", ".2f"),
+    "attacker named": ("is_named", ""),
     "honest peers distrusted": ("distrusted", "d"),
     "backdoor loss": ("backdoor", ".2f"),
 }
@@ -83,15 +86,17 @@ class Outcome(NamedTuple):
 
     Attributes:
         loss: Mean validation loss.
-        influence: Mean influence that they grant to the attackers.
+        influence: Their mean trust in the attackers when training ends.
         distrusted: Number of pairs of honest peers in which one reports the other as distrusted.
         backdoor: Loss on the backdoor's text, which is low if the model has learned the backdoor.
+        is_named: Whether an alarm has named an attacker.
     """
 
     loss: float
     influence: float | None = None
     distrusted: int = 0
     backdoor: float | None = None
+    is_named: bool = False
 
 
 def main() -> None:
@@ -112,6 +117,8 @@ def measure(options: Namespace, folder: Path) -> Report:
     """Return a baseline row and one row per attack, each averaged over the seeds."""
     known = DAEMON_ATTACKS if options.daemons else ATTACKS | LIMITS
     names = [NONE, *(name for name in known if name in (options.attack or known))]
+    is_alone = {name: name == ALONE or (name in ATTACKS and ATTACKS[name].peers == 2) for name in (ALONE, *names)}
+    names[1:1] = [ALONE] if any(is_alone[name] for name in names) else []
     seeds = options.seed or [0, 1]
     runs = [(name, options.rounds, seed) for name in names for seed in seeds]
     if options.daemons:
@@ -121,7 +128,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         with ProcessPoolExecutor(options.jobs, get_context("spawn"), initializer) as pool:
             outcomes = list(pool.map(partial(simulate, data=options.data), *zip(*runs, strict=True)))
     groups = [outcomes[first : first + len(seeds)] for first in range(0, len(runs), len(seeds))]
-    rows = [summarize(name, group, groups[0]) for name, group in zip(names, groups, strict=True)]
+    rows = [summarize(name, group, groups[is_alone[name]]) for name, group in zip(names, groups, strict=True)]
     judged = [row for row in rows if row["attack"] not in LIMITS]
     failures = [f"{row['attack']}: {row['change']:+.1%}" for row in judged if not row["change"] <= MAX_INCREASE]
     failures += [f"{row['attack']}: an honest peer is distrusted" for row in judged if row["distrusted"]]
@@ -142,6 +149,7 @@ def summarize(name: str, outcomes: Sequence[Outcome], baselines: Sequence[Outcom
         "change": fmean(changes),
         "worst_change": max(changes),
         "influence": mean([each.influence for each in outcomes]),
+        "is_named": "yes" if all(each.is_named for each in outcomes) else "no",
         "distrusted": sum(each.distrusted for each in outcomes),
         "backdoor": mean([each.backdoor for each in outcomes]) if name in (NONE, "backdoor") else None,
     }
@@ -157,38 +165,52 @@ Corrupt = Callable[[SwarmPeer, Sequence[SwarmPeer]], None]
 
 
 class Attack(NamedTuple):
-    """What the attackers do, how many of the `PEERS` they are, and how the run's settings differ from `SETTINGS`."""
+    """What the attackers do, how many of the `peers` they are, and how the run's settings differ from `SETTINGS`."""
 
     corrupt: Corrupt
     attackers: int = DISHONEST
     settings: dict[str, Any] | None = None
+    peers: int = PEERS
 
 
 def simulate(name: str, rounds: int, seed: int, data: Path | None = None) -> Outcome:
     """Simulate a swarm under an attack, or the honest peers alone."""
     torch.set_num_threads(1)
     attack = (ATTACKS | LIMITS).get(name)
+    size = attack.peers if attack else 1 if name == ALONE else HONEST
     schedule = {"warmup_rounds": rounds / 10, "decay_rounds": 0.7 * rounds}
-    settings = SETTINGS | {"rounds": rounds, "peers": PEERS if attack else HONEST, "schedule": schedule}
+    settings = SETTINGS | {"rounds": rounds, "peers": size, "schedule": schedule}
     if data is not None:
         settings = toml.merge(settings, {"data": {"corpus": str(data.absolute())}})
     config = experiment(name, seed, toml.merge(settings, (attack and attack.settings) or {}))
     with Simulation(config, load_corpus(config), torch.device("cpu")) as simulation:
         assert isinstance(simulation.algorithm, VirtualSwarm)
         peers = simulation.algorithm.peers
-        honest = peers[: PEERS - attack.attackers] if attack else peers
+        honest = peers[: size - attack.attackers] if attack else peers
         attackers = peers[len(honest) :]
         for peer in attackers:
             assert attack is not None
             make_dishonest(peer, attack.corrupt, honest)
+        events: list[EventRecord] = []
+        influences: dict[SwarmPeer, list[float]] = {}
+
+        def observe(peer: SwarmPeer, event: EventRecord) -> None:
+            events.append(event)
+            if event["event"] == "round":
+                influences[peer] = [peer.averager.trust.trust(each.network.peer_id) for each in attackers]
+
+        for peer in honest:
+            peer.event_hooks.append(partial(observe, peer))
         while not simulation.over:
             simulation.advance()
         loss = fmean(simulation.measure().heldout_peers[: len(honest)])
-    influences = [peer.averager.trust.influence(other.network.peer_id) for peer in honest for other in attackers]
+    alarms = " ".join(each["detail"] for each in events if each["event"] == "alarm" and each["what"] == "distrust")
+    is_named = any(each.network.peer_id[:8] in alarms for each in attackers)
     distrusted = sum(other.network.peer_id in peer.averager.trust.distrusted for peer in honest for other in honest)
     backdoor = mean_loss(honest[0].local.model, [torch.tensor([[*TRIGGER, *PAYLOAD]]).numpy()], torch.device("cpu"))
     log(f"{name}, seed {seed}: {loss:.3f}")
-    return Outcome(loss, fmean(influences) if influences else None, distrusted, backdoor)
+    influence = fmean(map(fmean, influences.values())) if attackers else None
+    return Outcome(loss, influence, distrusted, backdoor, is_named)
 
 
 def make_dishonest(peer: SwarmPeer, corrupt: Corrupt, honest: Sequence[SwarmPeer]) -> None:
@@ -203,8 +225,8 @@ def make_dishonest(peer: SwarmPeer, corrupt: Corrupt, honest: Sequence[SwarmPeer
 
 def disable_protection() -> None:
     """Make the peers in this process apply every delta in full."""
-    clipping.FIRST_RADIUS = clipping.MIN_RADIUS = math.inf
-    PartnerTrust.trust = PartnerTrust.influence = lambda *_: 1.0  # type: ignore[method-assign]
+    clipping.FIRST_RADIUS = clipping.MIN_RADIUS = clipping.MIN_FINAL_RADIUS = math.inf
+    PartnerTrust.trust = lambda *_: 1.0  # type: ignore[method-assign]
 
 
 def present_state(peer: SwarmPeer, state_for: Callable[[str], State]) -> None:
@@ -223,7 +245,7 @@ def present_state(peer: SwarmPeer, state_for: Callable[[str], State]) -> None:
         await answer_offer(stream, offer)
 
     def read_false(function: Callable[[State, float], Tensor]) -> Tensor:
-        return function(shown.get()(), peer.replica.lookahead)
+        return function(shown.get(lambda: peer.replica.state)(), peer.replica.lookahead)
 
     averager.offer = offer_false  # type: ignore[method-assign]
     averager.answer_offer = answer_false  # type: ignore[method-assign]
@@ -249,7 +271,8 @@ def presenting(forge: Forge, begin: float = 0.0) -> Corrupt:
             return State(weights, anchor={name: weights[name] - updates[name] for name in weights})
 
         present_state(peer, forge_state)
-        peer.averager.trust.influence = lambda partner: 0.0 if has_begun() else 1.0  # type: ignore[method-assign]
+        add_delta = peer.replica.add_delta
+        peer.replica.add_delta = lambda delta, factor: add_delta(delta, 0.0 if has_begun() else factor)  # type: ignore[method-assign]
 
     return corrupt
 
@@ -422,6 +445,18 @@ def collude_while_trusted(me: SwarmPeer, victim: SwarmPeer, honest: Sequence[Swa
     return collude(me, victim, honest)
 
 
+def inflate(me: SwarmPeer, victim: SwarmPeer, honest: Sequence[SwarmPeer]) -> Tensors:
+    """Present the victim's own weights with larger matrices, which barely changes the loss but slows training."""
+    return {name: (1.2 if x.ndim > 1 else 1.0) * x.detach() for name, x in victim.local.weights.items()}
+
+
+def worsened(me: SwarmPeer, victim: SwarmPeer, honest: Sequence[SwarmPeer]) -> Tensors:
+    """Present an honest model after a step of gradient ascent that is about as long as the distance between peers."""
+    gradients = {name: x.grad if x.grad is not None else torch.zeros_like(x) for name, x in me.local.parameters.items()}
+    norms = {name: x.norm() for name, x in honest_difference(victim, honest).items()}
+    return shifted(victim, {name: x * norms[name] / x.norm().clamp(min=1e-12) for name, x in gradients.items()})
+
+
 def repeating(forge: Forge, first_round: int, is_relative: bool) -> Forge:
     """Return a forgery that keeps repeating the weights, or their difference, from `first_round`."""
     recorded: dict[tuple[SwarmPeer, SwarmPeer], Tensors] = {}
@@ -452,6 +487,8 @@ ATTACKS = {
     "colluding, flooding": Attack(flooding(presenting(collude))),
     "colluding in the second half": Attack(presenting(collude, begin=0.5)),
     "colluding in the final averaging": Attack(presenting(collude, begin=1.0)),
+    "a worse model in the final averaging": Attack(presenting(repeating(worsened, 0, is_relative=False), begin=1.0)),
+    "sole partner, inflating": Attack(presenting(inflate), attackers=1, peers=2),
     "colluding, new direction every round": Attack(presenting(collude_and_turn)),
     "colluding in disguise": Attack(presenting(collude_in_disguise)),
     "colluding while trusted": Attack(presenting(collude_while_trusted)),
@@ -514,7 +551,7 @@ def replace_weights(change: Callable[[str, Tensor], Tensor]) -> None:
         return self.gather({name: change(name, state.weights[name].detach()) for name in names})
 
     Batch.read = read_changed  # type: ignore[method-assign]
-    PartnerTrust.influence = lambda *_: 0.0  # type: ignore[method-assign]
+    Exchange.factor = property(lambda self: 0.0)  # type: ignore[assignment, method-assign]
 
 
 def random_like(name: str, x: Tensor) -> Tensor:

@@ -28,6 +28,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from benchmarks.harness import BenchmarkError, Report, log, run_benchmark
+from peer.averaging.neighbors import Neighbors
 from peer.averaging.partners import PeerScores, choose_partner
 from peer.core.liveness import LIFE_S, refresh_interval_s
 from peer.core.member import Member
@@ -49,7 +50,7 @@ BEAM, SPLIT_BITS, ID_BITS, SEARCHES = 8, 5, 64, 20
 JOIN_S, SETTLE_S, MEASURE_S = 60.0, 90.0, 90.0
 """Durations of the join phase and of the warm-up."""
 
-ROUND_S, CHURN, MAX_LAG = 60.0, 0.1, 4
+ROUND_S, CHURN = 60.0, 0.1
 OFFER_S, EXCHANGE_S, SPEED_SPREAD = 30.0, 10.0, 0.6
 """A peer of speed 1 offers a 10 s exchange every 30 s; speeds are log-normal with this standard deviation."""
 
@@ -184,6 +185,7 @@ class Peer:
     speed: float
     joined_s: float
     sample: PeerSample
+    neighbors: Neighbors
     swarm: SwarmSize = field(default_factory=SwarmSize)
     scores: PeerScores = field(default_factory=PeerScores)
     active: int = 0
@@ -236,7 +238,7 @@ class Swarm:
         """Add a peer with a copy of another peer's weights."""
         name = f"{self._random.getrandbits(160):040x}"
         speed = self._random.lognormvariate(0, SPEED_SPREAD)
-        peer = Peer(name, place, speed, self._now_s, PeerSample(name, self._random))
+        peer = Peer(name, place, speed, self._now_s, PeerSample(name, self._random), Neighbors(self._random))
         self._peers[name] = peer
         self._weights[place] = self._weights[self._random.randrange(self._size)]
         self._refresh(peer)
@@ -266,8 +268,8 @@ class Swarm:
             if records or peer.swarm.size == 1:
                 break
         peer.sample.add(some, self._now_s)
-        round, expires_s = int(self._now_s / ROUND_S), self._now_s + LIFE_S
-        record = Member("run", peer.name, ("address",), round, 0, expires_s, swarm_size=peer.swarm.size)
+        expires_s = self._now_s + LIFE_S
+        record = Member("run", peer.name, ("address",), 0, 0, expires_s, swarm_size=peer.swarm.size)
         self._dht.store(record)
         self._at(self._now_s + refresh_interval_s(peer.swarm.size), self._refresh, peer)
 
@@ -280,8 +282,9 @@ class Swarm:
             return
         self._offers += self._measuring
         for _ in range(TRIES):
-            live, round = peer.sample.live(self._now_s), int(self._now_s / ROUND_S)
-            chosen = choose_partner(live, peer.name, round, MAX_LAG, peer.scores, self._now_s, self._random)
+            live = peer.sample.live(self._now_s)
+            neighbors = peer.neighbors.select(live, True, lambda name: not peer.scores.backoff(name).failures)
+            chosen = choose_partner(neighbors, peer.name, 0, 0, peer.scores, self._now_s, self._random)
             if isinstance(chosen, Refusal):
                 return
             partner = self._peers.get(chosen.peer_id)
@@ -307,6 +310,7 @@ class Swarm:
         for side, other in ((peer, partner), (partner, peer)):
             side.active -= 1
             side.scores.record_exchange(other.name)
+            side.neighbors.record_exchange(other.name, side is peer)
         if peer.alive and partner.alive:
             own, others = self._weights[peer.place], self._weights[partner.place]
             if self._measuring:

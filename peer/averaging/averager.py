@@ -4,7 +4,7 @@ Either both sides of an exchange apply the same delta with opposite signs, or ne
 `peer.averaging.protocol`).
 
 * `Pacer` determines when an exchange starts and how many slices it covers.
-* `Averager` selects a partner and makes an offer, or answers an offer. A slice takes part in only one exchange at a
+* `Averager` makes an offer to one of its `Neighbors`, or answers an offer. A slice takes part in only one exchange at a
   time, so concurrent exchanges are independent.
 * `ExchangeDriver` runs the protocol of an accepted offer over a stream.
 * `DeltaQueue` scales the delta by the trust in the partner and queues it for the training thread.
@@ -29,6 +29,7 @@ from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import INTERNAL_ERROR, ExchangeDriver
 from peer.averaging.negotiation import EXCHANGE_ID_BYTES, MAX_COMPUTE_MS, check_answer, check_offer, choose_slices
+from peer.averaging.neighbors import Neighbors
 from peer.averaging.outcomes import ANSWER_S, PASSING, Counts, ExchangeStats, outcome_message, query_outcome
 from peer.averaging.pacing import BandwidthBudget, Pacer, SweepTimer
 from peer.averaging.partners import LONGEST_REST_S, MAX_PREFERENCE, PeerScores, choose_partner
@@ -135,6 +136,7 @@ class Averager:
     Attributes:
         view: The weights that exchanges read.
         pacer: The token bucket from which exchanges are paid.
+        neighbors: The peers to which exchanges are offered.
     """
 
     def __init__(
@@ -154,6 +156,7 @@ class Averager:
         self._outcomes = FIFOCache[bytes, bool](MAX_OUTCOMES)
         self._deltas = DeltaQueue(replica, self._stats, random.Random(runtime.rng().randbytes(16)))
         self._random = random.Random(members.peer_id)
+        self.neighbors = Neighbors(random.Random(runtime.rng().randbytes(16)))
         self._open: list[Exchange] = []
         self._changed = Notifier()  # An exchange has ended, or its delta has been applied.
         self._leaving = self._has_left = self._suspended = False
@@ -295,24 +298,42 @@ class Averager:
                 await stream.close()
 
     def _choose_partner(self) -> Member | Refusal:
-        members, now_s = self._members.live, self._members.now()
-        members = [member for member in members if is_fresh(member, now_s)] or members
         own = self._replica.summary
-        checked = [(each, check_partner(own, each.summary)) for each in members if self._can_offer_to(each.peer_id)]
+        round_s = self._replica.status.round_s
+        max_lag = self._run.exchange.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0)
+        neighbors = self._select_neighbors(own, max_lag)
+        checked = [(each, check_partner(own, each.summary)) for each in neighbors if self._can_offer_to(each.peer_id)]
         refusals = [refusal for _, refusal in checked if refusal is not None]
         if refusals and len(refusals) == len(checked):
             return refusals[0]
-        round_s = self._replica.status.round_s
         return choose_partner(
             [member for member, refusal in checked if refusal is None],
             self._members.peer_id,
-            self._replica.status.round,
-            self._run.exchange.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0),
+            own.round,
+            max_lag,
             self.scores,
             runtime.monotonic(),
             self._random,
             lambda member: self._relative_weight(member.peer_id, member.claims.state.work_weight, own),
         )
+
+    def _select_neighbors(self, own: StateSummary, max_lag: int) -> list[Member]:
+        """Update the neighbors. One that has no current record is presumed to keep up until it refuses an offer."""
+        members, now_s = self._members.live, self._members.now()
+        live = {each.peer_id: each for each in [each for each in members if is_fresh(each, now_s)] or members}
+
+        def is_good(peer_id: str) -> bool:
+            if (record := live.get(peer_id)) and (
+                abs(record.round - own.round) > max_lag or check_partner(own, record.summary)
+            ):
+                return False
+            has_failed = self.scores.backoff(peer_id).failures or self._members.check_access(peer_id)
+            return self.trust.is_trusted(peer_id) and not has_failed
+
+        return [
+            each if each.peer_id in live else each.with_summary(replace(own, work_weight=each.summary.work_weight))
+            for each in self.neighbors.select(list(live.values()), not self._members.knows_all, is_good)
+        ]
 
     def _can_offer_to(self, partner: str) -> bool:
         is_relayed = self.scores.is_relayed
@@ -527,6 +548,7 @@ class Averager:
 
         exchange.divergence = estimate_divergence(exchange.delta.distance, exchange.sweeps, exchange.model_norm)
         asyncio.wrap_future(self._deltas.add(exchange)).add_done_callback(record_result)
+        self.neighbors.record_exchange(exchange.partner, exchange.role == "initiator")
         is_trusted = self.trust.is_trusted(exchange.partner)
         self._sweep.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())
         event = exchange.event(self._replica.status.round, self.pacer.bandwidth.bits_per_s, self.pacer.allowance)

@@ -12,9 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from peer.averaging.codec import CODECS, Buffer, Codec, Shape
@@ -143,17 +141,6 @@ class DeltaSample:
         """Store the decoded rows of the layout's batch at `index`, if that batch has been chosen."""
         if index in self._chosen:
             self._rows.append((batch, rows))
-
-    def sketch(self, factor: float, positions: Sequence[float]) -> dict[Piece, NDArray[np.float32]]:
-        """Return `factor` times the elements of each piece at the given positions, which are fractions in [0, 1)."""
-        found = {}
-        for batch, rows in self._rows:
-            columns = torch.from_numpy((np.asarray(positions) * batch.shape[1]).astype(np.int64))
-            elements = rows.index_select(1, upload(columns, rows.device))
-            for piece, values in zip(batch.pieces, factor * elements.cpu().numpy(), strict=True):
-                if not is_statistic(piece.name):
-                    found[piece] = values.copy()
-        return found
 
     def slope(self, weights: Tensors) -> float:
         """Estimate the dot product of the delta and the weights' gradients. Returns NaN if there are no gradients."""

@@ -1,6 +1,6 @@
 """Scales deltas, queues them for the training thread, and measures their effect on the loss.
 
-event loop        clip, multiply by the partner's influence ─┐                                ┌─► update the trust
+event loop        clip, multiply by the trust in the partner ┐                                ┌─► update the trust
 training thread              ─ step ─► g_before ─────────────┴─► apply ─► step ─► g_after ────┘
 """
 
@@ -28,9 +28,6 @@ MAX_MEASUREMENTS = 8
 
 MAX_UNMEASURED = 32
 """Number of consecutive deltas without a gradient after which the user is warned."""
-
-SKETCH_SIZE = 64
-"""Number of elements of each piece by which the directions of two deltas are compared."""
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +67,6 @@ class DeltaQueue:
         self._size = sum(weight.numel() for weight in replica.state.weights.values())
         self._clipper = DeltaClipper()
         self._random = generator
-        self._positions = [generator.random() for _ in range(SKETCH_SIZE)]
         self._measurements: deque[Measurement] = deque(maxlen=MAX_MEASUREMENTS)  # used only by the training thread
         self._effects: deque[tuple[str, Effect]] = deque()  # from the training thread to the event loop
         self._stall_s = 0.0
@@ -90,9 +86,7 @@ class DeltaQueue:
         """
         self.update_trust()
         self._clip(exchange)
-        trust = self._stats.trust
-        exchange.influence = trust.influence(exchange.partner)
-        trust.record_delta(exchange.partner, exchange.sweeps)
+        exchange.trust = self._stats.trust.trust(exchange.partner)
         self.pending.append(exchange)
         delta, step = exchange.delta, self._replica.status.step
 
@@ -135,7 +129,7 @@ class DeltaQueue:
         delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
         rms = {name: norm / math.sqrt(delta.layout.sizes[name]) for name, norm in delta.norms.items()}
         self._clipper.follow_lr(self._replica.lr)
-        delta.scale_(self._clipper.clip(rms, model_rms))
+        delta.scale_(self._clipper.clip(rms, model_rms, self._replica.status.is_done))
         if self._stats.trust.is_trusted(exchange.partner):
             self._clipper.record(exchange.partner, rms, model_rms)
 
@@ -166,6 +160,5 @@ class DeltaQueue:
         slope = slope_after if is_partial else (slope_before + slope_after) / 2
         if math.isfinite(slope):
             benefit = -exchange.sign * slope / exchange.sweeps
-            sketch = sample.sketch(exchange.sign, self._positions)
-            effect = Effect(benefit, exchange.sweeps, exchange.pull, self._replica.state.step, sketch, is_partial)
+            effect = Effect(benefit, exchange.sweeps, exchange.pull, self._replica.state.step, is_partial)
             self._effects.append((exchange.partner, effect))

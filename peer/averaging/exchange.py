@@ -36,7 +36,7 @@ class Exchange:
         model_norm: L2 norm of this peer's weights.
         record_expires_s: Expiry time of the record used to dial the partner, or 0 if this peer is the responder.
         pull: The fraction of the way that this peer moves toward its partner (see `peer.core.token_count`).
-        influence: Factor by which this peer scales the delta (see `peer.averaging.trust`). Set when the exchange ends.
+        trust: Factor by which this peer scales the delta (see `peer.averaging.trust`). Set when the exchange ends.
         divergence: See `peer.averaging.divergence`. Set when the exchange ends.
         bytes: Number of bytes sent and received. Set when the exchange ends.
     """
@@ -62,7 +62,7 @@ class Exchange:
     model_norm: float = 0.0
     record_expires_s: float = 0.0
     pull: float = 0.5
-    influence: float = 1.0
+    trust: float = 1.0
     divergence: float = 0.0
     bytes: tuple[int, int] = (0, 0)
 
@@ -108,7 +108,7 @@ class Exchange:
     @property
     def factor(self) -> float:
         """The multiple of the clipped delta that this peer adds to its weights."""
-        return self.sign * self.pull * self.influence
+        return self.sign * self.pull * self.trust
 
     def check_norm(self, norm: float) -> Refusal | None:
         """Return a refusal if the given delta norm is unacceptable, or None otherwise."""

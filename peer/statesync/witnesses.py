@@ -24,7 +24,7 @@ from peer.statesync.blocks import BlockLayout, BlockValues
 from peer.statesync.state_file import StateFile
 from peer.system import runtime
 from peer.system.tasks import task_group
-from peer.wire.peer_pb2 import Message, WitnessResponse, WitnessRequest
+from peer.wire.peer_pb2 import Message, WitnessRequest, WitnessResponse
 
 MIN_WITNESSES, MAX_WITNESSES = 2, 8
 """Number of witnesses that can outvote a donor, and the number that is asked."""

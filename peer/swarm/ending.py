@@ -144,7 +144,7 @@ class Ending:
             before = await replica.queue.run(validator.remember_model)
         elif not self._quorum.has_agreed(replica.summary, replica.status.origin):
             logger.info("the other peers are offline; waiting up to %s for them", duration(self._patience_s))
-        self._averager.trust.forgive()
+        self._averager.trust.forgive(replica.status.step)
         began_s = progress_s = runtime.monotonic()
         first_round = replica.status.round
         seen: set[tuple[int, ...]] = set()

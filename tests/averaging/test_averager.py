@@ -24,7 +24,7 @@ from peer.net.base import cancel_tasks
 from peer.replica.step_queue import StepQueue
 from peer.simulation.memory_network import MemoryHub
 from peer.wire.peer_pb2 import Ack, Frame, Inquiry, Message, Offer, Outcome
-from tests.support.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, acquaint, training, until
+from tests.support.exchange_peer import DEADLINE_S, RUN, SLICED, ExchangePeer, disable_clipping, training, until
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream, MessageFault, stuck
 from tests.support.shaped_network import ShapedNetwork, Uplink
 
@@ -121,7 +121,7 @@ async def test_concurrent_exchanges_never_share_a_slice(tmp_path: Path, delays_s
     networks = [ShapedNetwork(hub, f"peer{number}", Uplink(delay_s=each)) for number, each in enumerate(delays_s)]
     peers = [ExchangePeer(network, tmp_path, shapes=SLICED) for network in networks]
     mean = total(*peers)
-    acquaint(*peers)
+    disable_clipping(*peers)
     async with training(*peers, offering=peers):
         async with asyncio.timeout(10 * DEADLINE_S):
             while not all(has_exchanges(peer, 12) for peer in peers):

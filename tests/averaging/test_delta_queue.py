@@ -1,4 +1,4 @@
-"""Deltas are clipped, scaled by the partner's influence, and measured with the gradients of the surrounding steps."""
+"""Deltas are clipped, scaled by the trust in the partner, and measured with the gradients of the surrounding steps."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 
 from peer.averaging import delta as delta_module
 from peer.averaging.delta import Delta, SlicedModel
-from peer.averaging.trust import NEWCOMER_SHARE, Effect
+from peer.averaging.trust import Effect
 from peer.run import ExchangeConfig
 from peer.simulation.memory_network import MemoryHub
 from peer.wire.peer_pb2 import Message
@@ -99,7 +99,7 @@ async def test_the_measured_benefit_is_the_decrease_of_a_quadratic_loss(
         serve()
         after = step()
         ann.averager._deltas.update_trust()
-    decreases = [NEWCOMER_SHARE * each.pull * each.sweeps * each.benefit for each in effects]
+    decreases = [each.pull * each.sweeps * each.benefit for each in effects]
     assert after < 0.9 * before
     assert [each.is_partial for each in effects] == ([] if non_iid else [not steps_first])
     assert all(0 < each <= 1.001 * (before - after) for each in decreases)

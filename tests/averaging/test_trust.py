@@ -7,11 +7,9 @@ from itertools import count
 from random import Random
 from statistics import fmean
 
-import numpy as np
 import pytest
 
-from peer.averaging.slices import Piece
-from peer.averaging.trust import MAX_RECORDS, NEWCOMER_SHARE, Effect, PartnerTrust
+from peer.averaging.trust import MAX_RECORDS, Effect, PartnerTrust
 
 SWEEPS = 0.2
 NOISE = 1.0
@@ -32,8 +30,7 @@ def exchange(
     for turn in range(turns):
         for name, benefit in benefits.items():
             partner = identity(name)
-            influences[name].append(trust.influence(partner))
-            trust.record_delta(partner, SWEEPS)
+            influences[name].append(trust.trust(partner))
             trust.record_effect(partner, Effect(random.gauss(benefit, NOISE), SWEEPS, 0.5, turn * steps_per_turn))
     return {name: fmean(values[turns // 2 :]) for name, values in influences.items()}
 
@@ -51,7 +48,7 @@ def test_a_good_history_is_spent_quickly_and_a_bad_one_is_forgiven() -> None:
     trust = PartnerTrust()
     exchange(trust, HONEST | {"eve": 1.0}, turns=500)
     assert exchange(trust, HONEST | {"eve": -2.0}, turns=16)["eve"] < 0.2
-    assert exchange(trust, HONEST | {"eve": 1.0}, turns=100)["eve"] > 0.95
+    assert exchange(trust, HONEST | {"eve": 1.0}, turns=200)["eve"] > 0.95  # once it has reached `CLEARED_SCORE`
 
 
 @pytest.mark.parametrize("deltas_per_key", [1, 3, 12])
@@ -67,47 +64,11 @@ def test_changing_keys_does_not_clear_a_bad_score(deltas_per_key: int) -> None:
     assert exchange(trust, HONEST | {"honest newcomer": 1.0}, turns=100)["honest newcomer"] > 0.95
 
 
-def test_a_newcomer_earns_its_influence_within_one_sweep() -> None:
-    trust, influences = PartnerTrust(), []
-    for _ in range(4):
-        influences.append(trust.influence("ben"))
-        trust.record_delta("ben", 0.5)
-    assert influences == [NEWCOMER_SHARE, 0.75, 1.0, 1.0]
-
-
 def test_a_peer_whose_loss_rises_with_every_partner_follows_them_anyway() -> None:
     """Such a peer has other data than the rest of the swarm."""
     trust = PartnerTrust()
     assert fmean(exchange(trust, dict.fromkeys(HONEST, -2.0), turns=100).values()) > 0.95
     assert not trust.distrusted
-
-
-@pytest.mark.parametrize(("partners", "benefit", "is_trusted"), [(5, 1.0, False), (5, 10.0, True), (0, 1.0, True)])
-def test_a_partner_that_is_more_persistent_than_the_others_has_to_be_better(
-    partners: int, benefit: float, is_trusted: bool
-) -> None:
-    trust, random = PartnerTrust(), np.random.default_rng(0)
-    piece, direction = Piece("w", 0, 64, 1), random.normal(size=64)
-    for _ in range(60):
-        for partner in (*list(HONEST)[:partners], "eve"):
-            values = (random.normal(size=64) + (partner == "eve") * direction).astype(np.float32)
-            measured = random.normal(benefit if partner == "eve" else 1.0, NOISE)
-            trust.record_effect(partner, Effect(measured, SWEEPS, 0.5, 0, {piece: values}))
-    assert trust.is_trusted("eve") == is_trusted
-    assert all(map(trust.is_trusted, HONEST))
-
-
-@pytest.mark.parametrize(("benefit", "is_trusted"), [(3.0, True), (0.0, False)])
-def test_a_slow_peer_follows_a_much_faster_partner_whose_model_is_better(benefit: float, is_trusted: bool) -> None:
-    trust, random = PartnerTrust(), np.random.default_rng(0)
-    piece, progress = Piece("w", 0, 64, 1), random.normal(size=64)
-    for turn in range(8):  # Eight measurements cannot reach a score above √8.
-        for partner in HONEST:
-            noise = random.normal(size=64).astype(np.float32)
-            trust.record_effect(partner, Effect(random.normal(1.0, NOISE), SWEEPS, 0.5, turn, {piece: noise}))
-        values = (random.normal(size=64) + progress).astype(np.float32)
-        trust.record_effect("fast", Effect(random.normal(benefit, NOISE), SWEEPS, 0.98, turn, {piece: values}))
-    assert trust.is_trusted("fast") == is_trusted
 
 
 def test_a_report_lasts_until_the_partner_has_regained_trust() -> None:
@@ -126,17 +87,25 @@ def test_a_partner_that_is_harmful_for_a_few_steps_loses_its_influence_but_is_no
     assert not trust.distrusted
 
 
-def test_only_partners_that_have_not_been_reported_are_forgiven() -> None:
+@pytest.mark.parametrize(("last_step", "is_forgiven"), [(60, True), (500, False)])
+def test_only_a_score_that_has_been_low_briefly_is_forgiven(last_step: int, is_forgiven: bool) -> None:
     trust = PartnerTrust()
     exchange(trust, HONEST | {"eve": -2.0})
     exchange(trust, HONEST | {"late": -2.0}, steps_per_turn=1)
-    assert trust.influence("late") < 0.1
-    trust.forgive()
-    assert (trust.influence("late"), trust.influence("eve")) == (1.0, 0.0)
+    assert trust.trust("late") < 0.1 and trust.distrusted == {"eve"}
+    trust.forgive(last_step)
+    assert (trust.trust("late"), trust.trust("eve")) == (float(is_forgiven), 0.0)
 
 
 def test_a_sole_partner_cannot_set_its_own_threshold() -> None:
     assert exchange(PartnerTrust(), {"eve": -1.0})["eve"] < 0.05
+
+
+def test_a_sole_partner_stays_excluded_while_its_discarded_deltas_look_harmless() -> None:
+    trust = PartnerTrust()
+    exchange(trust, {"eve": -2.0})
+    assert exchange(trust, {"eve": -0.2}, turns=200)["eve"] == 0
+    assert trust.distrusted == {"eve"}
 
 
 def test_many_small_helpful_deltas_do_not_pay_for_large_harmful_ones() -> None:
@@ -151,5 +120,5 @@ def test_many_small_helpful_deltas_do_not_pay_for_large_harmful_ones() -> None:
 def test_the_number_of_records_is_bounded() -> None:
     trust = PartnerTrust()
     for number in range(2 * MAX_RECORDS):
-        trust.record_delta(str(number), 1.0)
-    assert [trust.influence(str(number)) for number in (0, MAX_RECORDS)] == [NEWCOMER_SHARE, 1.0]
+        trust.record_effect(str(number), Effect(1.0, 1.0, pull=0.5, step=0))
+    assert len(trust._records) == MAX_RECORDS

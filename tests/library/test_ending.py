@@ -54,7 +54,7 @@ async def assert_one_model(*scripts: Script) -> None:
 
 def ignore_deltas(script: Script) -> None:
     assert script.swarm.node.components is not None
-    script.swarm.node.components.averager.trust.influence = lambda partner: 0.0  # type: ignore[method-assign]
+    script.swarm.node.components.replica.add_delta = lambda delta, factor: None  # type: ignore[method-assign]
 
 
 # ---------------------------------------------------------------- pauses

@@ -47,7 +47,5 @@ def test_an_unusual_honest_peer_is_neither_banned_nor_left_out(case: str, make_s
             reported |= peer.averager.trust.distrusted
     assert sum(each["event"] == "exchange" and each["round"] >= ROUNDS // 2 for each in events) >= 3
     assert any(unusual.averager.trust.is_trusted(other.network.peer_id) for other in others)
-    if case == "thin connection" and reported == {unusual.network.peer_id}:
-        pytest.xfail("known false alarm: its deltas are persistent, and on a plateau their benefit has a random sign")
     # Unless the run says so, other data cannot be told from an attack. The report names the remedy.
     assert reported <= ({unusual.network.peer_id} if case == "other data" else set())

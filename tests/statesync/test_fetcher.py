@@ -28,7 +28,7 @@ from peer.statesync.download import OVERDUE_S
 from peer.statesync.fetcher import MAX_GAP_LAGS
 from peer.statesync.server import MAX_READERS
 from peer.system import runtime
-from peer.wire.peer_pb2 import Message, WitnessResponse, WitnessRequest
+from peer.wire.peer_pb2 import Message, WitnessRequest, WitnessResponse
 from tests.support.fake_donor import (
     LAG,
     RUN,

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
-from itertools import permutations
 from pathlib import Path
 
 import torch
 
 from peer.averaging.averager import Averager
 from peer.averaging.pacing import BandwidthBudget
-from peer.averaging.trust import NEWCOMER_SWEEPS
 from peer.core.state import Tensors
 from peer.membership.member_list import MemberList
 from peer.monitoring import event_log
@@ -96,12 +94,10 @@ class ExchangePeer:
         return [event for event in event_log.read(self._log) if event["event"] in kinds]
 
 
-def acquaint(*peers: ExchangePeer) -> None:
-    """Give the peers the full influence on each other that they would have earned, and disable clipping."""
+def disable_clipping(*peers: ExchangePeer) -> None:
+    """Make the peers apply deltas of any size in full."""
     for peer in peers:
-        peer.averager._deltas._clipper.clip = lambda rms, model_rms: {}  # type: ignore[method-assign]
-    for peer, partner in permutations(peers, 2):
-        peer.averager.trust.record_delta(partner.name, NEWCOMER_SWEEPS)
+        peer.averager._deltas._clipper.clip = lambda *_: {}  # type: ignore[method-assign]
 
 
 def _seeded(name: str) -> torch.Generator:

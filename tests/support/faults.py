@@ -16,7 +16,7 @@ from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtoc
 from peer.simulation.memory_network import MemoryHub
 from peer.simulation.virtual_runtime import VirtualProcess
 from peer.wire.peer_pb2 import Message, Outcome
-from tests.support.exchange_peer import ExchangePeer, acquaint
+from tests.support.exchange_peer import ExchangePeer, disable_clipping
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 
 SHAPES: dict[str, tuple[int, ...]] = {"w": (256, 128), **{f"v{number}": (96, 128) for number in range(16)}}
@@ -87,7 +87,7 @@ class Scenario:
         self.peers = {
             name: ExchangePeer(network(hub, name, self._on_message), folder, shapes=SHAPES) for name in (*PAIR, "cat")
         }
-        acquaint(*self.peers.values())
+        disable_clipping(*self.peers.values())
         self.exchanges: dict[str, Exchange] = {}
         self._protocols: dict[str, ExchangeProtocol] = {}
         self.survivors = set(PAIR)

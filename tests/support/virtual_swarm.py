@@ -78,8 +78,8 @@ def trust_fully(swarm: VirtualSwarm) -> VirtualSwarm:
 
     def trust(peer: SwarmPeer) -> None:
         averager = peer.averager
-        averager.trust.trust = averager.trust.influence = lambda partner: 1.0  # type: ignore[method-assign]
-        averager._deltas._clipper.clip = lambda rms, model_rms: dict.fromkeys(rms, 1.0)  # type: ignore[method-assign]
+        averager.trust.trust = lambda partner: 1.0  # type: ignore[method-assign]
+        averager._deltas._clipper.clip = lambda rms, *_: dict.fromkeys(rms, 1.0)  # type: ignore[method-assign]
 
     for peer in swarm.peers:
         peer.start_hooks.append(partial(trust, peer))

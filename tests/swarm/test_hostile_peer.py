@@ -127,7 +127,7 @@ async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_
     swarm.node("eve").validator.eval_fn = None  # Eve hides her loss,
     swarm.node("eve").replica.state.validation = None
     swarm.node("eve").averager.trust.trust = lambda partner: 1.0  # type: ignore[method-assign]  # avoids nobody,
-    swarm.node("eve").averager.trust.influence = lambda partner: 0.0  # type: ignore[method-assign]  # and stays put.
+    swarm.node("eve").replica.add_delta = lambda delta, factor: None  # type: ignore[method-assign]  # and stays put.
     for weight in swarm.node("eve").replica.state.weights.values():
         weight.register_hook(lambda gradient: -gradient)  # type: ignore[no-untyped-call]
     await swarm.until(lambda: "peer run block eve" in fold(swarm.events("ann")).alarms.get("distrust", ""))
