@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 from statistics import median_low
 from typing import TYPE_CHECKING
@@ -97,6 +98,7 @@ def _foreign_version(members: Sequence[Member]) -> Version | None:
 
 
 TICK_S = 1.0
+MAX_TICKETS = 1024
 
 
 class MemberList:
@@ -131,7 +133,7 @@ class MemberList:
         self._own = Member(run.run_id, network.peer_id, (), 0, 0, 0.0, ticket=self.ticket)
         saved = read(file) if file else None
         self.credits = saved.credits if saved else ()
-        self._share_with_ticket = 1.0  # of the records in the latest lookup
+        self._has_ticket = lru_cache(MAX_TICKETS)(lambda peer_id, ticket: run.check_ticket(peer_id, ticket) is None)
         self._sample = PeerSample("" if is_client else network.peer_id, runtime.rng())
         self._found: set[str] = set()  # in the latest lookup
         self.listeners: list[Callable[[], None]] = []
@@ -170,8 +172,7 @@ class MemberList:
         """The number of other live members. The value is an estimate if only a sample of the members is tracked."""
         live, admitted = len(self.live), len(self._admitted)
         compatible_share = live / admitted if admitted else 1.0
-        others = self._share_with_ticket * self._size.size - 1
-        return live if self.knows_all else max(live, round(compatible_share * others))
+        return live if self.knows_all else max(live, round(compatible_share * (self._size.size - 1)))
 
     @property
     def record_age_s(self) -> float:
@@ -208,9 +209,8 @@ class MemberList:
 
     async def refresh(self) -> list[Member]:
         """Read a sample of records from the DHT and return the live members."""
-        records = await self.network.members(self.run_id)
-        found = self._add(records)
-        self._share_with_ticket = len(found) / len(records) if records else self._share_with_ticket
+        self._size.is_member = self._is_member
+        found = self._add(await self.network.members(self.run_id))
         self.credits = update_credits(self.credits, self.amendment.access.members, [self._own, *found])
         self._found = {each.peer_id for each in found}
         for listener in self.listeners:
@@ -258,7 +258,7 @@ class MemberList:
 
     def _add(self, records: Sequence[Member], partner: str = "") -> list[Member]:
         """Add the records that have a valid ticket to the sample, and return them."""
-        valid = [each for each in records if self._run.check_ticket(each.peer_id, each.ticket) is None]
+        valid = [each for each in records if self._has_ticket(each.peer_id, each.ticket)]
         self._sample.add(valid, self.now(), partner)
         return valid
 
@@ -317,6 +317,9 @@ class MemberList:
     @property
     def _size(self) -> SwarmSize:
         return self.network.swarm_size(self.run_id)
+
+    def _is_member(self, record: Member) -> bool:
+        return self._has_ticket(record.peer_id, record.ticket) and self.check_access(record.peer_id) is None
 
     def _next_expiry(self) -> float:
         """Return the expiry time of a new record.

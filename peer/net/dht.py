@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import heapq
 import math
 import random
 import re
@@ -307,9 +308,8 @@ class Dht:
             if not (read := await self._read(run_id, swarm.next_keys(self._random), thorough)):
                 break
             swarm.record_read([record for records in read for record in records], len(read), self.now())
-            found = [
-                record for records in read for record in self._random.sample(records, min(MAX_PER_KEY, len(records)))
-            ]
+            shuffled = [self._random.sample(records, len(records)) for records in read]
+            found = [each for records in shuffled for each in heapq.nlargest(MAX_PER_KEY, records, swarm.is_member)]
             is_done = thorough if swarm.is_counted else bool(found)
         if everyone and found:
             # Read additional keys, because some peers may have a larger estimate of the swarm size.

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from statistics import median
 from typing import Protocol, TypeVar
 
@@ -66,10 +66,15 @@ def key_of(peer_id: str, swarm_size: float) -> int:
 
 
 class SwarmSize:
-    """Estimates the number of live peers, including this peer, and selects the DHT keys to read."""
+    """Estimates the number of live peers, including this peer, and selects the DHT keys to read.
+
+    Attributes:
+        is_member: Function that returns whether a record counts. Anyone can store records under a run's keys.
+    """
 
     def __init__(self) -> None:
         self.size = FIRST_SIZE
+        self.is_member: Callable[[Member], bool] = lambda record: True
 
     def next_keys(self, random: Random) -> list[int]:
         """Return the distinct keys to read next."""
@@ -85,7 +90,9 @@ class SwarmSize:
         larger number of keys, that number is used in place of K. If all of the keys that were read are empty, K is too
         large. In that case, the caller should read again immediately unless the estimate has reached 1.
         """
-        estimates = [record.swarm_size for record in records if record.addresses and is_fresh(record, now_s)]
+        estimates = [
+            each.swarm_size for each in records if each.addresses and is_fresh(each, now_s) and self.is_member(each)
+        ]
         if not estimates:
             self.size = max(1.0, self.size / 8)
             return

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
@@ -97,6 +97,7 @@ class MemoryNetwork:
         self._hub = hub
         self._peer_id = peer_id
         self.transferred_bytes = self.relayed_bytes = 0
+        self._sizes = defaultdict[str, SwarmSize](SwarmSize)
         self._serve: Serve | None = None
         self._serving: set[asyncio.Future[None]] = set()
 
@@ -161,8 +162,9 @@ class MemoryNetwork:
 
     def swarm_size(self, run_id: str) -> SwarmSize:
         """Return the number of peers on the hub."""
-        size = SwarmSize()
-        size.size = self._hub.swarm_size or max(1, sum(run == run_id for run, _ in self._hub.records))
+        size = self._sizes[run_id]
+        records = (record for (run, _), record in self._hub.records.items() if run == run_id)
+        size.size = self._hub.swarm_size or max(1, sum(map(size.is_member, records)))
         return size
 
     def open_record(self, signed: bytes) -> Member | None:
