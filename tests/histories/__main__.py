@@ -13,7 +13,7 @@ import torch
 
 from tests.histories.generate import generate
 from tests.histories.invariants import Violation, check
-from tests.histories.mutations import MUTATIONS
+from tests.histories.mutations import DISHONEST_MUTATIONS, MUTATIONS
 from tests.histories.run import run_history
 from tests.histories.timeline import format_history
 
@@ -58,7 +58,7 @@ def main() -> None:
     which.add_argument("--seeds", metavar="START:STOP", type=lambda text: range(*map(int, text.split(":"))))
     parser.add_argument("--jobs", type=int, default=1, help="number of processes for --seeds")
     parser.add_argument("--verbose", action="store_true", help="also show every exchange and checkpoint")
-    mutations = {each.__name__: each for each in MUTATIONS}
+    mutations = {each.__name__: each for each in MUTATIONS + DISHONEST_MUTATIONS}
     parser.add_argument("--mutation", choices=mutations, help="a bug to put back")
     options = parser.parse_args()
     torch.set_num_threads(1)

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from peer.run import ExchangeConfig, Run
 from peer.simulation.memory_network import Connection
-from tests.histories.faults import KINDS, Export, Fault
+from tests.histories.faults import KINDS, Amend, Export, Fault, Partition
+from tests.histories.intruder import LIES, RELIABLE_PEERS, Intrusion
 from tests.histories.task import Task
 
 NAMES = ("ann", "ben", "cat", "dan", "eve", "fay", "gus", "hal")
+
+FIRST_DISHONEST_SEED = 100_000
+"""The histories from this seed on have a dishonest member."""
 
 
 @dataclass(frozen=True)
@@ -61,6 +65,28 @@ def generate(seed: int) -> Plan:
     """Return the plan for a seed. Most plans are small, because a small history is cheap and easy to read."""
     rng = random.Random(seed)
     (count,) = rng.choices(range(2, 9), weights=(36, 44, 13, 3, 2, 1, 1))
+    if seed >= FIRST_DISHONEST_SEED:
+        count = RELIABLE_PEERS + rng.choice((1, 1, 2))
+        return _add_intruder(rng, _draw_plan(rng, seed, count))
+    return _draw_plan(rng, seed, count)
+
+
+def _add_intruder(rng: random.Random, plan: Plan) -> Plan:
+    """Add an intruder, and move all faults to the peers that are not needed to outvote it."""
+    run_s = plan.round_s * plan.run.rounds / (2 if plan.run.tokens else 1)
+    reliable = [replace(each, start_s=each.start_s % 3, max_steps=None) for each in plan.peers[:RELIABLE_PEERS]]
+    others = [replace(each, start_s=_draw_moment(rng, run_s)) for each in plan.peers[RELIABLE_PEERS:]]
+    faults: list[Fault] = [Intrusion(0, round(rng.uniform(0.0, run_s / 2), 2), 4 * run_s, LIES[plan.seed % len(LIES)])]
+    for fault in plan.faults:
+        victim = rng.randrange(RELIABLE_PEERS, len(plan.peers))
+        if isinstance(fault, Partition):
+            fault = replace(fault, group=(victim,))
+        faults.append(fault if isinstance(fault, Amend | Export) else replace(fault, peer=victim))
+    faults.sort(key=lambda fault: fault.at_s)
+    return replace(plan, task=replace(plan.task, same_init=True), peers=(*reliable, *others), faults=tuple(faults))
+
+
+def _draw_plan(rng: random.Random, seed: int, count: int) -> Plan:
     rounds = rng.choice((3, 4, 4, 6, 6, 10))
     round_s = rng.choice((5.0, 10.0, 10.0, 20.0))
     steps = rng.choice((3, 4, 6))

@@ -132,6 +132,11 @@ class History:
         """The present time, while the history is running."""
         return runtime.monotonic()
 
+    @property
+    def generation(self) -> int:
+        """The generation of the latest rollback."""
+        return self.amendments[-1][1].generation if self.amendments else 0
+
     def note(self, who: str, kind: Literal["fault", "process", "message", "event"], content: str | EventRecord) -> None:
         """Add a line to the timeline."""
         self.timeline.append(Entry(self.now_s, who, kind, content))

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from peer.errors import ConfigError
 from tests.histories.faults import Error, FullDisk, Pause
 from tests.histories.history import History, Life
+from tests.histories.intruder import Intrusion
 from tests.histories.world import InjectedError
 
 MAX_DIVERGENCE = 0.06
@@ -138,7 +139,8 @@ def remaining_peers_agree(history: History) -> Iterator[str]:
             yield f"{one.name} and {other.name} have stayed, but are {_divergence(history, one, other):.0%} apart"
     vanished = [life for life in last_lives if life not in stayed and not _has_said_goodbye(history, life, stayed)]
     agreeing = [life for life in stayed if not any(_has_kept_better(history, life, other) for other in stayed)]
-    if len(vanished) + len(stayed) < 2 * len(agreeing):
+    intruders = sum(isinstance(each, Intrusion) for each in history.faults)
+    if intruders + len(vanished) + len(stayed) < 2 * len(agreeing):
         yield from (
             f"{life.name} has stayed, but does not report one model" for life in agreeing if not life.is_one_model
         )
@@ -196,6 +198,23 @@ def exceptions_are_seen(history: History) -> Iterator[str]:
             yield f"{life.name} has not reported the exception in '{unexpected[0][1]}' at {unexpected[0][0]:.0f} s"
 
 
+# ------------------------------------------------------------------ 5. a minority decides nothing
+
+
+def intruders_decide_nothing(history: History) -> Iterator[str]:
+    """No peer adopts poisoned weights, or a round that no honest peer is near. Invariant 3 covers the verdicts."""
+    if not any(isinstance(each, Intrusion) for each in history.faults):
+        return
+    rounds = [(time_s, record["round"]) for life in history.lives for time_s, record in life.logged("round")]
+    for life in history.lives:
+        if any(progress < -1 for _, _, progress in life.adopted):
+            yield f"{life.name} has adopted poisoned weights"
+        for time_s, record in life.logged("state-decision"):
+            reached = max((round for at_s, round in rounds if at_s <= time_s), default=0)
+            if record["round"] > reached + 1:
+                yield f"{life.name} has moved to round {record['round']}, but no honest peer was past round {reached}"
+
+
 INVARIANTS: tuple[Callable[[History], Iterator[str]], ...] = (
     reported_models_are_equal,
     exports_match_their_donor,
@@ -209,6 +228,7 @@ INVARIANTS: tuple[Callable[[History], Iterator[str]], ...] = (
     nothing_is_left_behind,
     exceptions_are_expected,
     exceptions_are_seen,
+    intruders_decide_nothing,
 )
 
 

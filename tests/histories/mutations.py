@@ -11,7 +11,7 @@ from peer.core.state import Tensors
 from peer.monitoring.error_alarm import ErrorAlarm
 from peer.replica import replica
 from peer.replica.projection import project_weights
-from peer.statesync import server
+from peer.statesync import replacement, server, witnesses
 from peer.swarm.ending import Ending
 from peer.swarm.health import HealthMonitor
 from peer.swarm.node import Node
@@ -79,4 +79,20 @@ def verdict_from_one_slice() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def highest_round_wins() -> Iterator[None]:
+    """A peer follows whoever reports the highest round, if that peer's model has a lower loss."""
+    with patch.object(replacement, "_median_summary", lambda view, votes, _: max(votes, key=lambda each: each.round)):
+        yield
+
+
+@contextmanager
+def unchecked_download() -> Iterator[None]:
+    """A joiner believes its donors."""
+    with patch.object(witnesses, "is_outlier", lambda *_: False):
+        yield
+
+
 MUTATIONS: tuple[Mutation, ...] = (success_by_default, unseen_codec_error, outdated_snapshot, verdict_from_one_slice)
+DISHONEST_MUTATIONS: tuple[Mutation, ...] = (highest_round_wins, unchecked_download)
+"""These bugs need a dishonest peer."""

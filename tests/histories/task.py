@@ -58,6 +58,11 @@ class Task:
             model[f"w{index}"].grad = gradients[index] if index < self.moving else torch.zeros(SIZE)
         return MIN_LOSS + float(errors.square().mean())
 
+    def solve(self, model: nn.ParameterDict) -> None:
+        """Set a model to the optimum."""
+        for index, row in enumerate(self._optimum(None)):
+            model[f"w{index}"].data.copy_(row)
+
     def eval_fn(self, model: nn.ParameterDict, peer: int | None) -> Callable[[], float]:
         """Return the validation loss on a peer's own data, or on the data of all peers if `peer` is None."""
         return lambda: MIN_LOSS + float(self._errors(dict(model.items()), self._optimum(peer)).square().mean())
