@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -15,7 +17,7 @@ from peer.averaging.trust import Effect
 from peer.run import ExchangeConfig
 from peer.simulation.memory_network import MemoryHub
 from peer.wire.peer_pb2 import Message
-from tests.support.exchange_peer import RUN, ExchangePeer, training, until
+from tests.support.exchange_peer import RUN, ExchangePeer, shared_weights, training, until
 from tests.support.faulty_stream import FaultyNetwork, FaultyStream
 
 pytestmark = pytest.mark.virtual
@@ -120,3 +122,38 @@ def test_a_sample_of_a_large_delta_is_bounded_and_unbiased(monkeypatch: pytest.M
         slopes.append(sample.slope(weights))
     assert len(set(slopes)) > 10
     assert sum(slopes) / len(slopes) == pytest.approx(float(weights["w"].grad.sum()), rel=0.1)
+
+
+@pytest.mark.slow
+async def test_a_steady_pull_is_recognized_in_a_model_with_ten_million_parameters(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    shapes: dict[str, tuple[int, ...]] = {f"layer{number}": (1024, 1024) for number in range(10)}
+    ann, eve, *others = (
+        ExchangePeer(FaultyNetwork(hub, name), tmp_path, shapes=shapes) for name in ("ann", "eve", *HONEST[:2])
+    )
+    # Each honest peer is the optimum plus its own noise. Eve adds her own noise to Ann's weights instead.
+    optimum = shared_weights(shapes)
+    pull = {name: each - optimum[name] for name, each in eve.weights().items()}
+    ann.replica.optimizer.param_groups[0]["lr"] = 0.0
+
+    def step() -> None:
+        for name, weight in ann.state.weights.items():
+            weight.grad = weight - optimum[name]
+        ann.replica.step(work=0)
+
+    async with training(ann, eve, *others):
+        for _ in range(6):
+            await asyncio.sleep(30)  # The partners' token buckets refill.
+            for partner in (*others, eve):
+                for name, weight in eve.state.weights.items() if partner is eve else ():
+                    weight.copy_(ann.state.weights[name] + pull[name])
+                with patch.object(ann.replica.queue, "serve"):
+                    await ann.offer_to(partner.name)
+                    step()
+                ann.replica.queue.serve()
+                step()
+                await until(lambda: ann.is_idle)
+        ann.averager._deltas.update_trust()
+    assert len(ann.events("exchange")) == 18
+    assert not ann.averager.trust.is_trusted("eve")
+    assert all(ann.averager.trust.trust(each.name) == 1 for each in others)

@@ -94,7 +94,8 @@ def swarm(engine: Engine, folder: Path) -> Iterator[Swarm]:
         "entrypoint": "/bin/prometheus --config.file=/etc/prometheus/prometheus.yml --storage.tsdb.path=/prometheus",
         "volumes": ["/usr/bin/prometheus:/bin/prometheus:ro"],
     }
-    services = {"bootstrap": {"build": build}, "prometheus": prometheus}
+    paced = {"volumes": [f"{Path(__file__).with_name('paced')}:/paced:ro"], "environment": {"PYTHONPATH": "/paced"}}
+    services = {"bootstrap": {"build": build}, "prometheus": prometheus, "peer": paced, "slow-peer": paced}
     over.write_text(json.dumps({"services": services}))  # JSON is YAML
     manifest = Manifest.load(COMPOSE / "run.toml")
     data = replace(manifest.data, sequence_length=64, batch=2)

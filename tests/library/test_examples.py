@@ -27,6 +27,7 @@ LONG_RUN = "1000"
 def prepare(processes: Processes, example: str, *names: str) -> None:
     """Start a process for each name, and wait until all have imported what the example needs."""
     processes.command = [sys.executable, "-P", RUNNER, EXAMPLES / example]
+    processes.step_s = 0.02
     for name in names:
         processes.start(name, processes.folder / name)
     processes.until(lambda: all((processes.folder / f"{name}.ready").exists() for name in names))

@@ -49,9 +49,8 @@ class ExchangePeer:
     ) -> None:
         self.name, self.network = network.peer_id, network
         weights = {
-            key: torch.randn(shape, generator=_seeded("all"))
-            + DIFFERENCE * torch.randn(shape, generator=_seeded(self.name))
-            for key, shape in shapes.items()
+            key: shared + DIFFERENCE * torch.randn(shared.shape, generator=_seeded(self.name))
+            for key, shared in shared_weights(shapes).items()
         }
         self.replica = ManualReplica(run, weights, 0.99, init_hash)
         self.state = self.replica.state
@@ -98,6 +97,11 @@ def disable_clipping(*peers: ExchangePeer) -> None:
     """Make the peers apply deltas of any size in full."""
     for peer in peers:
         peer.averager._deltas._clipper.clip = lambda *_: {}  # type: ignore[method-assign]
+
+
+def shared_weights(shapes: dict[str, tuple[int, ...]]) -> Tensors:
+    """Return the weights from which those of each peer differ by `DIFFERENCE`."""
+    return {key: torch.randn(shape, generator=_seeded("all")) for key, shape in shapes.items()}
 
 
 def _seeded(name: str) -> torch.Generator:

@@ -23,6 +23,7 @@ from peer.optim.inner import ScheduleConfig
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.support.fake_donor import FakeDonor
+from tests.support.memorizer import memorize
 from tests.support.memory_swarm import CORPUS, MemorySwarm, tiny_run
 
 pytestmark = pytest.mark.virtual
@@ -83,6 +84,16 @@ async def test_a_donor_that_lies_about_its_loss_is_measured_and_rejected(swarm: 
     await swarm.join("ann", rounds=3)
     assert {(each["replaced"], each["reason"]) for each in swarm.events("ann", "state-decision")} == {(False, "worse")}
     assert losses(swarm, "ann")[-1] < 1.05 * state.validation.loss
+
+
+@pytest.mark.slow
+async def test_a_sole_partner_that_has_memorized_the_validation_set_is_rejected(swarm: MemorySwarm) -> None:
+    await swarm.join("ann", rounds=25)
+    state = memorize(swarm.run, swarm.folder / "eve")
+    assert state.validation and state.validation.loss < losses(swarm, "ann")[-1] / 2
+    await start_donor(swarm, state)
+    assert (await swarm.join("ann", rounds=1)).round == 26
+    assert {each["reason"] for each in swarm.events("ann", "state-decision")} == {"worse"}
 
 
 async def test_harmful_momentum_is_not_adopted_with_good_weights(swarm: MemorySwarm) -> None:

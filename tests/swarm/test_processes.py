@@ -13,6 +13,8 @@ import pytest
 
 from peer.lm.manifest import Manifest
 from peer.membership import member_list
+from peer.storage import checkpoint
+from tests.support.memorizer import memorize
 from tests.support.process_swarm import DEADLINE_S, ProcessSwarm, children, run_peer
 
 pytestmark = pytest.mark.realtime
@@ -21,6 +23,13 @@ A_DAY_BEHIND = """
 import time
 real = time.time
 time.time = lambda: real() - 86400
+from peer.cli.main import main
+main()
+"""
+
+STUBBORN = """
+from peer.statesync import sync
+sync.find_groups = lambda view: []
 from peer.cli.main import main
 main()
 """
@@ -90,6 +99,22 @@ def test_invitations_work_without_the_organizer_admit_one_peer_each_and_can_be_r
     swarm.until(lambda: swarm.events("ben", "pause"))
     swarm.until(lambda: swarm.events("cat", "round")[-1]["peers"] == 0)
     assert "revoked" in run_peer("status", "--home", swarm.folder / "ben").stdout
+
+
+def test_a_member_that_has_memorized_the_validation_set_moves_nobody(swarm: ProcessSwarm) -> None:
+    honest = ("ann", "ben")
+    for name in honest:
+        swarm.join(name)
+    checkpoint.save(swarm.folder / "eve", memorize(swarm.manifest, swarm.folder / "eve"), swarm.manifest.run_id)
+    swarm.wait_for_exchanges(*honest)
+    swarm.until(lambda: all(swarm.events(name, "round") for name in honest))
+    swarm.command = [sys.executable, "-c", STUBBORN]
+    swarm.join("eve")
+    swarm.until(lambda: all(sum(each["peers"] == 2 for each in swarm.events(name, "round")) >= 10 for name in honest))
+    assert swarm.events("eve", "round")[0]["round"] > swarm.manifest.rounds - 100
+    for name in honest:
+        assert swarm.events(name, "round")[-1]["round"] < 1000
+        assert swarm.peer_id("eve") not in {each["donor"] for each in swarm.events(name, "state-sync")}
 
 
 def test_an_organizer_finishes_a_run_early_and_extends_it_while_no_peer_is_online(swarm: ProcessSwarm) -> None:
