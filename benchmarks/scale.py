@@ -188,7 +188,7 @@ class Peer:
     neighbors: Neighbors
     swarm: SwarmSize = field(default_factory=SwarmSize)
     scores: PeerScores = field(default_factory=PeerScores)
-    active: int = 0
+    partners: list[str] = field(default_factory=list)  # of the open exchanges
     alive: bool = True
 
 
@@ -278,19 +278,22 @@ class Swarm:
         if not peer.alive:
             return
         self._at(self._now_s + self._random.expovariate(peer.speed / OFFER_S), self._offer, peer)
-        if peer.active >= MAX_ACTIVE:
+        if len(peer.partners) >= MAX_ACTIVE:
             return
         self._offers += self._measuring
         for _ in range(TRIES):
             live = peer.sample.live(self._now_s)
             neighbors = peer.neighbors.select(live, True, lambda name: not peer.scores.backoff(name).failures)
-            chosen = choose_partner(neighbors, peer.name, 0, 0, peer.scores, self._now_s, self._random)
+            peer.scores.record_neighbors(neighbors)
+            # A daemon's concurrent exchanges with one partner cover different slices, but this model has only one.
+            free = [each for each in neighbors if each.peer_id not in peer.partners]
+            chosen = choose_partner(free, peer.name, 0, 0, peer.scores, self._now_s, self._random)
             if isinstance(chosen, Refusal):
                 return
             partner = self._peers.get(chosen.peer_id)
             if partner is None:
                 peer.scores.record_failure(chosen.peer_id, self._now_s, chosen.expires_s)
-            elif partner.active >= MAX_ACTIVE:
+            elif len(partner.partners) >= MAX_ACTIVE:
                 peer.scores.record_busy(chosen.peer_id, self._now_s)
             else:
                 self._found += self._measuring
@@ -301,14 +304,14 @@ class Swarm:
         records = partner.sample.select(self._now_s)
         self._sent_along += len(records) * self._measuring
         peer.sample.add(records, self._now_s, partner.name)
-        peer.active += 1
-        partner.active += 1
+        peer.partners.append(partner.name)
+        partner.partners.append(peer.name)
         self._at(self._now_s + EXCHANGE_S / min(peer.speed, partner.speed), self._end_exchange, peer, partner)
 
     def _end_exchange(self, peer: Peer, partner: Peer) -> None:
         """Average two peers' weights, unless one has died."""
         for side, other in ((peer, partner), (partner, peer)):
-            side.active -= 1
+            side.partners.remove(other.name)
             side.scores.record_exchange(other.name)
             side.neighbors.record_exchange(other.name, side is peer)
         if peer.alive and partner.alive:

@@ -302,6 +302,7 @@ class Averager:
         round_s = self._replica.status.round_s
         max_lag = self._run.exchange.max_lag + (int(self._members.record_age_s / round_s) if round_s else 0)
         neighbors = self._select_neighbors(own, max_lag)
+        self.scores.record_neighbors(neighbors)
         checked = [(each, check_partner(own, each.summary)) for each in neighbors if self._can_offer_to(each.peer_id)]
         refusals = [refusal for _, refusal in checked if refusal is not None]
         if refusals and len(refusals) == len(checked):

@@ -84,6 +84,7 @@ class PeerScores:
         self._exchanges = 0
         self._last_new_partner = 0
         self._last_exchanges = FIFOCache[str, int](capacity)
+        self._neighbors_since = FIFOCache[str, int](capacity)
         self._relayed = FIFOCache[str, None](capacity)
 
     def record_exchange(self, peer_id: str) -> None:
@@ -92,6 +93,11 @@ class PeerScores:
         if peer_id not in self._last_exchanges:
             self._last_new_partner = self._exchanges
         self._last_exchanges[peer_id] = self._exchanges
+
+    def record_neighbors(self, neighbors: Sequence[Member]) -> None:
+        """Let each new neighbor begin to wait for its first turn."""
+        for each in neighbors:
+            self._neighbors_since.setdefault(each.peer_id, self._exchanges)
 
     def record_route(self, peer_id: str, is_relayed: bool) -> None:
         """Record whether the most recent connection to a peer required a relay."""
@@ -110,9 +116,11 @@ class PeerScores:
     def exchanges_since(self, peer_id: str) -> int:
         """Return the number of exchanges completed since the last exchange with the given peer.
 
-        Peers without an exchange take turns as if they were one peer, so new identities bring no additional turns.
+        Without any exchange, a neighbor has waited since it became one, and all other peers take turns as if they were
+        one peer. New identities therefore bring no additional turns.
         """
-        return self._exchanges - (self.last_exchange(peer_id) or self._last_new_partner)
+        first = self._neighbors_since.get(peer_id, self._last_new_partner)
+        return self._exchanges - (self.last_exchange(peer_id) or first)
 
     def reset_failures(self, peer_id: str) -> None:
         """Reset the failure and offense counts of a peer after a completed exchange."""
