@@ -249,9 +249,9 @@ class StateSync:
         for _ in range(MAX_DOWNLOADS):
             if (candidate := await self._wait_for_donor(has_vote)) is None:
                 break
+            is_tied = len(find_groups(self._replacer.view(self._voters, has_vote))) > 1
             is_replaced |= (await self._consider(candidate, has_vote)).action == "replace"
-            # A new peer considers both sides of a tie.
-            if has_vote or (is_replaced and not find_groups(self._replacer.view(self._voters, has_vote))):
+            if has_vote or (is_replaced and not is_tied):  # A new peer considers both sides of a tie.
                 break
         return is_replaced
 

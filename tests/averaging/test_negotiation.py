@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from peer.averaging.negotiation import MAX_COMPUTE_MS, check_answer, check_norm, check_offer, choose_slices
 from peer.core.summary import StateSummary
+from peer.core.validation import Validation
 from peer.core.version import PROTOCOL
 from peer.wire.peer_pb2 import Answer, Offer, Summary
 
@@ -48,7 +49,7 @@ def test_valid_offer_is_accepted(changes: dict[str, Any]) -> None:
         ({"slices": [1, SLICES]}, "malformed"),
         ({"max_slices": 0}, "malformed"),
         ({"max_slices": 4}, "malformed"),
-        (summary(loss=math.nan), "malformed"),
+        (summary(validation=Validation(math.nan, 10, "set")), "malformed"),
         (summary(init_hash=""), "malformed"),
         (summary(init_hash="other"), "init-hash"),
         (summary(generation=1), "rollback"),

@@ -18,7 +18,7 @@ MAX_DIVERGENCE = 0.06
 """Largest distance between two copies of one model, relative to the distance trained."""
 
 BETTER = 0.05
-"""A peer that can measure the loss may refuse a final model whose loss is this much higher than that of its own."""
+"""A peer may refuse a final model whose loss is this much higher than that of its own."""
 
 NOTICE_S = 20.0
 """Time in which two peers that can reach each other must have noticed each other."""
@@ -251,7 +251,7 @@ def _have_failed_to_merge(history: History, one: Life, other: Life) -> bool:
 def _has_kept_better(history: History, life: Life, partner: Life) -> bool:
     assert life.model is not None and partner.model is not None
     is_better = history.plan.task.loss(partner.model) > (1 + BETTER) * history.plan.task.loss(life.model)
-    return is_better and history.plan.validation != "none" and not life.is_one_model
+    return is_better and not life.is_one_model
 
 
 def _is_clearly_worse(progress: float, reference: float) -> bool:

@@ -60,7 +60,8 @@ async def test_four_peers_train_and_exchange_until_the_run_is_over(tmp_path: Pat
 
 async def test_a_daemon_measures_the_benefit_of_its_partner(swarm: MemorySwarm) -> None:
     await swarm.join_and_exchange("ann", "ben")
-    await swarm.until(lambda: swarm.node("ann").averager.trust._records["ben"].mean_benefit)
+    records = swarm.node("ann").averager.trust._records
+    await swarm.until(lambda: "ben" in records and records["ben"].mean_benefit)
     await swarm.stop()
 
 
