@@ -225,7 +225,7 @@ def make_dishonest(peer: SwarmPeer, corrupt: Corrupt, honest: Sequence[SwarmPeer
 
 def disable_protection() -> None:
     """Make the peers in this process apply every delta in full."""
-    clipping.FIRST_RADIUS = clipping.MIN_RADIUS = clipping.MIN_FINAL_RADIUS = math.inf
+    clipping.FIRST_RADIUS = clipping.MIN_RADIUS = math.inf
     PartnerTrust.trust = lambda *_: 1.0  # type: ignore[method-assign]
 
 

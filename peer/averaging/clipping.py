@@ -29,12 +29,6 @@ FIRST_RADIUS = 1 / 4
 MIN_RADIUS = 1 / 32
 """The radius for a tensor's first delta and the smallest radius, as fractions of the RMS of the model."""
 
-MIN_FINAL_RADIUS = 1 / 4096
-"""The smallest radius during the final averaging.
-
-Honest peers converge, so the radius shrinks with their distances until a partner that stays away no longer matters.
-"""
-
 
 class DeltaClipper:
     """Tracks the radius of each tensor."""
@@ -44,22 +38,20 @@ class DeltaClipper:
         self._recent = defaultdict[str, FIFOCache[str, float]](lambda: FIFOCache(MAX_PARTNERS))
         self._peak_lr = 0.0
 
-    def clip(self, rms: Mapping[str, float], model_rms: float, is_final: bool = False) -> dict[str, float]:
+    def clip(self, rms: Mapping[str, float], model_rms: float) -> dict[str, float]:
         """Return the factor in (0, 1] by which each tensor of a delta is multiplied.
 
         Args:
             rms: RMS of the delta of each tensor, keyed by name.
             model_rms: RMS of all of this peer's weights.
-            is_final: Whether this peer has taken its last step.
         """
-        min_radius = MIN_FINAL_RADIUS if is_final else MIN_RADIUS
-        ratios = {name: value / self._radius(name, model_rms, min_radius) for name, value in rms.items()}
+        ratios = {name: value / self._radius(name, model_rms) for name, value in rms.items()}
         return {name: 1 / max(1.0, ratio, ratio * ratio / FAR_RADII) for name, ratio in ratios.items()}
 
     def record(self, partner: str, rms: Mapping[str, float], model_rms: float) -> None:
         """Record the RMS of each tensor of a delta, limited to the radius. A delta thus at most doubles a radius."""
         for name, value in rms.items():
-            limited = min(value, self._radius(name, model_rms, MIN_RADIUS))
+            limited = min(value, self._radius(name, model_rms))
             self._recent[name].pop(partner, None)  # so that `follow_lr` visits the partners from oldest to newest
             self._recent[name][partner] = limited
 
@@ -72,8 +64,8 @@ class DeltaClipper:
                 recent.update({partner: rms * lr / self._peak_lr for partner, rms in recent.items()})
             self._peak_lr = lr
 
-    def _radius(self, name: str, model_rms: float, min_radius: float) -> float:
+    def _radius(self, name: str, model_rms: float) -> float:
         model_rms = model_rms or 1.0
         if not (recent := self._recent[name]):
             return FIRST_RADIUS * model_rms
-        return max(MAX_RATIO * median_low(recent.values()), min_radius * model_rms)
+        return max(MAX_RATIO * median_low(recent.values()), MIN_RADIUS * model_rms)

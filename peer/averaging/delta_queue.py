@@ -129,7 +129,7 @@ class DeltaQueue:
         delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
         rms = {name: norm / math.sqrt(delta.layout.sizes[name]) for name, norm in delta.norms.items()}
         self._clipper.follow_lr(self._replica.lr)
-        delta.scale_(self._clipper.clip(rms, model_rms, self._replica.status.is_done))
+        delta.scale_(self._clipper.clip(rms, model_rms))
         if self._stats.trust.is_trusted(exchange.partner):
             self._clipper.record(exchange.partner, rms, model_rms)
 

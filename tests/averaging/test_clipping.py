@@ -66,11 +66,3 @@ def test_the_radius_follows_the_warm_up_but_not_the_decay() -> None:
     for lr in (1e-3, 1e-5):
         clipper.follow_lr(lr)
         assert 0.5 * clipper.clip({"w": 0.5}, MODEL_RMS)["w"] == pytest.approx(MAX_RATIO * 0.2)
-
-
-def test_a_partner_that_stays_away_stops_mattering_once_the_others_have_converged() -> None:
-    clipper = DeltaClipper()
-    for partner in HONEST:
-        applied(clipper, partner, w=1e-4)
-    assert clipper.clip({"w": 0.02}, MODEL_RMS) == {"w": 1.0}
-    assert clipper.clip({"w": 0.02}, MODEL_RMS, is_final=True)["w"] < 0.001
