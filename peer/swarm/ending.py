@@ -109,7 +109,7 @@ class Ending:
     async def run(self) -> None:
         """Run the final averaging, and log the verdict.
 
-        Returns early, without final weights, if the run is extended or the weights are replaced or become non-finite.
+        Returns early, without final weights, if the run is amended or the weights are replaced or become non-finite.
         """
         replica = self._replica
         with activity("running the final averaging"):
@@ -164,7 +164,9 @@ class Ending:
                 if rounds:
                     await self._follow_round(median_low(rounds))
             await asyncio.sleep(self._interval_s)
-        await replica.queue.run(finalize)
+        # Other peers count a final model as a vote, so it must not be taken back for an amendment that they know of.
+        if not await self._members.refresh_amendment():
+            await replica.queue.run(finalize)
 
     async def _collect_votes(self) -> None:
         """Stay until the peers that are online hold this model too, or have stopped making progress toward it."""
