@@ -138,6 +138,8 @@ class Ending:
                 replica.finalize()
 
         await self._members.refresh()
+        if await self._members.refresh_amendment():  # This also tells the others of this peer's amendment.
+            return
         before = None
         if self._find_online():
             self._announce()
