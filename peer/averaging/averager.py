@@ -363,6 +363,9 @@ class Averager:
         if not (count := min(1 + self.pacer.affordable_slices, len(free), quota)):
             exchange.declined = BUSY
             return None
+        if self._replica.status.is_done:
+            # Without steps in between, exchanges are so regular that each partner might always get the same half.
+            count = self._random.randint(math.ceil(count / 2), count)
         exchange.slices = free[: 2 * count]  # Let the responder choose from twice as many slices as needed.
         return Offer(
             protocol=PROTOCOL,
@@ -620,11 +623,9 @@ class Averager:
         """Return the free slices in order of preference.
 
         Exchanges with a distrusted partner leave the order unchanged, so a random order keeps them from repeating.
-        The final averaging is so regular that it also needs one, or each partner might always get the same slices.
         """
         free = self._free_slices(except_for)
-        is_in_turn = self.trust.is_trusted(partner) and not self._replica.status.is_done
-        return free if is_in_turn else self._random.sample(free, len(free))
+        return free if self.trust.is_trusted(partner) else self._random.sample(free, len(free))
 
     def _reserve(self, exchange: Exchange, size_bytes: float) -> None:
         """Change the number of tokens that an exchange has taken from the bucket."""
