@@ -110,9 +110,11 @@ class StateReplacer:
             return Decision("keep", "non-finite", "the loss of that model is not finite")
         if self.validator.can_compare and own_loss is None and not view.needs_state:
             return Decision("keep", "unmeasured", "no data is available yet to compare the two models")
-        # An honest swarm can be worse than the initial weights, for example if it has overfitted.
-        is_exempt = self.replica.run.exchange.non_iid or (view.needs_state and is_confirmed and group.is_majority)
-        losses = None if donor_loss is None or own_loss is None or is_exempt else Losses(own_loss, donor_loss)
+        losses = None if donor_loss is None or own_loss is None else Losses(own_loss, donor_loss)
+        # A higher loss is to be expected on different data, and from an honest swarm that has overfitted.
+        is_excused = self.replica.run.exchange.non_iid or (view.needs_state and is_confirmed and group.is_majority)
+        if losses and losses.donor > losses.own and is_excused:
+            losses = None
         decision = decide_replacement(view, group, losses)
         if decision.action == "replace" and donor_loss is not None:
             self._check_anchor(state, with_margin(donor_loss, CLEAR_MARGIN), cancelled)
