@@ -42,7 +42,7 @@ ZERO_TRUST_SCORE, FULL_TRUST_SCORE = -2.0, -0.5
 """Between these scores, the trust in a partner grows linearly from 0 to 1."""
 
 SUSPICIOUS_SCORE = -1.0
-MAX_SUSPICION = 6.0
+MAX_SUSPICION = 16.0
 MIN_SUSPICIOUS_STEPS = 64
 """A partner's suspicion is the amount by which its score is below `SUSPICIOUS_SCORE`, summed over sweeps (a CUSUM).
 
