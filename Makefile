@@ -27,7 +27,7 @@ PYTEST := $(BIN)/pytest --no-loadscope-reorder
 # The oldest protoc that pyproject.toml supports. Newer runtimes accept its output, but not vice versa.
 PROTOC := grpcio-tools==1.70.0 setuptools<81
 
-.PHONY: swarm install test test-fast test-all test-virtual test-realtime gpu lint site docs wire lock clean
+.PHONY: swarm install test test-fast test-all gpu lint site docs wire lock clean
 
 swarm: $(VENV)/installed
 	@$(BIN)/peer swarm $(ARGS)
@@ -40,14 +40,9 @@ test: $(VENV)/installed-dev
 test-fast: $(VENV)/installed-dev
 	$(PYTEST) -n 2 --dist loadscope -m 'not slow'
 
+# Real daemons keep training while a test waits for them, so they would slow down the tests that only compute.
 test-all: lint
-	@$(MAKE) --no-print-directory -j 2 test-realtime test-virtual
-
-# These tests need no real clock, so they take the CPU time that the real-time tests leave while they wait.
-test-virtual: $(VENV)/installed-dev
-	nice -n 15 $(PYTEST) -n 2 --dist worksteal -m 'not realtime' --hypothesis-profile=full
-
-test-realtime: $(VENV)/installed-dev
+	$(PYTEST) -n 2 --dist worksteal -m 'not realtime' --hypothesis-profile=full
 	$(PYTEST) -n 4 --dist loadgroup -m 'realtime and not serial'
 	$(PYTEST) -m serial
 
