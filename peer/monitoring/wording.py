@@ -31,7 +31,7 @@ _REASON_GROUPS = {
     "duplicate peer id": ("self",),
     "invalid data": ("malformed", "oversized", "checksum", "truncated", "replayed"),
     "weights not finite": ("non-finite", "diverged"),
-    "weights too far apart": ("proportion",),
+    "weights too far apart": ("proportion", "outlier"),
     "internal error": ("error",),
     "state download failed": ("state-sync",),
 }

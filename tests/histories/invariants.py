@@ -243,7 +243,7 @@ def _are_equal(history: History, one: Life, other: Life) -> bool:
 
 
 def _have_failed_to_merge(history: History, one: Life, other: Life) -> bool:
-    """Return whether two models differ, other than because a peer has kept a better one and has reported no success."""
+    """Return whether two models differ, other than because a peer has kept a better one and has said so."""
     is_excused = _has_kept_better(history, one, other) or _has_kept_better(history, other, one)
     return not (_are_equal(history, one, other) or is_excused)
 
@@ -251,7 +251,7 @@ def _have_failed_to_merge(history: History, one: Life, other: Life) -> bool:
 def _has_kept_better(history: History, life: Life, partner: Life) -> bool:
     assert life.model is not None and partner.model is not None
     is_better = history.plan.task.loss(partner.model) > (1 + BETTER) * history.plan.task.loss(life.model)
-    return is_better and not life.is_one_model
+    return is_better and bool(not life.is_one_model or life.logged("state-decision", reason="worse"))
 
 
 def _is_clearly_worse(progress: float, reference: float) -> bool:
