@@ -52,6 +52,7 @@ sweeps on a fast connection.
 """
 
 LASTING_SHARE = 1 / 8
+"""Fraction of this peer's steps for which a score must have been low to carry over into the final averaging."""
 
 CLEARED_SCORE = 2.0
 """Score that a reported partner has to reach. Deltas that are not applied look harmless, so 0 would prove nothing."""
