@@ -1,7 +1,8 @@
 """Streams between peers over gRPC, using the Peer service of proto/peer.proto.
 
-Each stream is one call of the Talk method on a dedicated TLS 1.3 connection. Both sides authenticate with their
-identity keys (see `peer.identity`).
+Each stream is one call of the Talk method on a TLS 1.3 connection. Both sides authenticate with their identity keys
+(see `peer.identity`). A connection carries one stream at a time, so that concurrent streams neither share a congestion
+window nor fail together. It is reused once that stream has ended cleanly.
 
 This module serializes messages itself instead of leaving that to gRPC, so it can determine their size without
 serializing them twice. HTTP/2 and TLS add about 0.2% overhead to large frames. Reads and writes run in separate
@@ -15,8 +16,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import resource
-from collections.abc import Awaitable
-from typing import Any
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
@@ -53,8 +56,14 @@ MAX_MESSAGE_BYTES = 4 << 20
 MAX_INCOMING_MESSAGE_BYTES = (1 << 20) + 4096
 """Maximum size of a message that the server accepts, in bytes. Clients never send more than one frame per message."""
 
-HANDSHAKE_TIMEOUT_S, IDLE_S = 10, 30
+HANDSHAKE_TIMEOUT_S, IDLE_S = 10, 60
 """Timeouts in seconds: `HANDSHAKE_TIMEOUT_S` for the handshake, and `IDLE_S` for idle connections."""
+
+REUSE_S = 0.75 * IDLE_S
+"""Time for which a client reuses an idle connection. After that, the server might be about to close it."""
+
+MAX_IDLE_CONNECTIONS = 16
+"""Number of idle connections that a client keeps, which is enough for all of its neighbors."""
 
 LINGER_S = 2.0
 """Time, in seconds, to wait for sent messages to be delivered when a stream is closed."""
@@ -190,12 +199,22 @@ class _GrpcStream:
 
 
 class OutboundStream(_GrpcStream):
-    """The client end of a stream. This end owns the underlying connection."""
+    """The client end of a stream. This end owns the underlying connection.
 
-    def __init__(self, channel: Any, siblings: set[OutboundStream], limits: RateLimits) -> None:
+    If the stream ends cleanly, the connection is passed to `keep`. Otherwise, or without `keep`, it is closed.
+    """
+
+    def __init__(
+        self,
+        channel: Any,
+        siblings: set[OutboundStream],
+        limits: RateLimits,
+        keep: Callable[[Any], Awaitable[None]] | None = None,
+    ) -> None:
         super().__init__(channel.stream_stream(f"/{SERVICE}/{METHOD}")(), limits)
         self._channel = channel
         self._siblings = siblings
+        self._keep = keep
         self._closing: asyncio.Task[None] | None = None
         siblings.add(self)
 
@@ -219,6 +238,9 @@ class OutboundStream(_GrpcStream):
                     await asyncio.wait({self._reading})
                 while await call.read() is not _EOF:
                     pass
+            if self._keep is not None and self._channel is not None:
+                channel, self._channel = self._channel, None
+                await self._keep(channel)
         except (TimeoutError, *_FAILURES):
             pass
         finally:
@@ -232,7 +254,8 @@ class OutboundStream(_GrpcStream):
         if self._call is not None:
             self._call.cancel()
         await self.cancel_pending()
-        await self._channel.close()
+        if self._channel is not None:
+            await self._channel.close()
         # gRPC closes the connection once all references to the call have been released.
         self._call = self._reading = self._writing = None
 
@@ -281,6 +304,41 @@ def _max_connections() -> int:
     return 2**15 if files == resource.RLIM_INFINITY else min(2**15, files // 2)
 
 
+class _IdleConnection(NamedTuple):
+    address: str
+    channel: Any
+    since_s: float
+
+
+class _ConnectionPool:
+    """The `MAX_IDLE_CONNECTIONS` connections that have become idle most recently."""
+
+    def __init__(self) -> None:
+        self._idle: list[_IdleConnection] = []
+        self._capacity = MAX_IDLE_CONNECTIONS
+
+    async def put(self, address: str, channel: Any) -> None:
+        self._idle.append(_IdleConnection(address, channel, time.time()))  # A monotonic clock omits a system sleep.
+        await self._trim()
+
+    async def take(self, address: str) -> Any | None:
+        """Remove and return a working connection to an address, if there is one."""
+        while found := [each for each in self._idle if each.address == address]:
+            self._idle.remove(idle := found[-1])
+            if time.time() - idle.since_s < REUSE_S and idle.channel.get_state() is grpc.ChannelConnectivity.READY:
+                return idle.channel
+            await idle.channel.close()
+        return None
+
+    async def close(self) -> None:
+        self._capacity = 0
+        await self._trim()
+
+    async def _trim(self) -> None:
+        while len(self._idle) > self._capacity:
+            await self._idle.pop(0).channel.close()
+
+
 class GrpcTransport:
     """A gRPC server for incoming streams and a client for outgoing streams, both subject to the same rate limits."""
 
@@ -292,6 +350,7 @@ class GrpcTransport:
         self._options = _SMALL_WINDOW if self._limits.limits_download else []
         self._server: grpc.aio.Server | None = None
         self._outbound: set[OutboundStream] = set()
+        self._pool = _ConnectionPool()
         self._serving: set[asyncio.Task[None]] = set()
 
     async def start(self, serve: Serve, port: int = 0, relay: Any = None, listen: str | None = None) -> None:
@@ -334,13 +393,15 @@ class GrpcTransport:
         """Return this peer's address as "KEY@host:port", using the server's port if `port` is not given."""
         return with_key(self._public_key, format_address(host, port or self.port))
 
-    async def dial(self, address: str, timeout_s: float) -> OutboundStream:
-        """Open a stream to "KEY@host:port".
+    async def dial(self, address: str, timeout_s: float, reuse: bool = True) -> OutboundStream:
+        """Open a stream to "KEY@host:port". If `reuse` is False, the connection ends with the stream.
 
         Raises:
             Unreachable: If the peer does not respond or has the wrong key.
         """
-        return OutboundStream(await self.connect(address, timeout_s), self._outbound, self._limits)
+        channel = await self._pool.take(address) or await self.connect(address, timeout_s)
+        keep = partial(self._pool.put, address) if reuse else None
+        return OutboundStream(channel, self._outbound, self._limits, keep)
 
     async def connect(self, address: str, timeout_s: float) -> Any:
         """Return a gRPC channel to "KEY@host:port" on a dedicated connection.
@@ -372,6 +433,7 @@ class GrpcTransport:
         server, self._server = self._server, None
         for stream in list(self._outbound):
             await stream.abort()
+        await self._pool.close()
         await cancel_tasks(self._serving, STOP_S)
         if server is not None:
             await server.stop(STOP_S)

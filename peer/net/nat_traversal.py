@@ -325,7 +325,8 @@ class NatTraversal:
         try:
             async with asyncio.timeout(timeout_s):
                 pipe, route = await self._reach(peer_id_of(public_key), relay)
-                stream = await self._transport.dial(self._forward(public_key, pipe), timeout_s)
+                # An idle connection would occupy one of the relay's few slots.
+                stream = await self._transport.dial(self._forward(public_key, pipe), timeout_s, reuse=False)
         except TimeoutError:
             raise Unreachable(f"no route to the peer was found within {timeout_s:g} s") from None
         except OSError as error:

@@ -16,7 +16,7 @@ from peer.identity import Identity
 from peer.net import grpc_transport
 from peer.net.addresses import with_key
 from peer.net.base import Stream
-from peer.net.grpc_transport import MAX_INCOMING_MESSAGE_BYTES, GrpcTransport
+from peer.net.grpc_transport import MAX_INCOMING_MESSAGE_BYTES, GrpcTransport, OutboundStream
 from peer.wire.peer_pb2 import Frame, Message
 from tests.net.streams import HELLO, S, ask, echo, plain_call, transport
 
@@ -246,6 +246,33 @@ async def test_a_full_server_refuses_streams_until_one_closes(monkeypatch: pytes
         assert await ask(fourth) == HELLO
         for stream in (second, third, fourth):
             await stream.close()
+
+
+async def test_a_connection_is_reused_after_a_clean_end_but_never_shared() -> None:
+    ports: list[str] = []
+
+    async def serve(stream: Any) -> None:
+        ports.append(stream._call.peer())
+        await echo(stream)
+
+    async with transport(serve) as server, transport() as client:
+
+        async def talk(reuse: bool = True) -> OutboundStream:
+            stream = await client.dial(server.address(), S, reuse)
+            assert await ask(stream) == HELLO
+            return stream
+
+        await (await talk()).close()
+        second, concurrent = await talk(), await talk(reuse=False)
+        await second.abort()
+        await concurrent.close()
+        await (await talk()).close()
+        assert ports[0] == ports[1] and len(set(ports)) == 3
+
+        await server.close()
+        async with asyncio.timeout(S):
+            with pytest.raises(Unreachable):
+                await talk()
 
 
 async def test_idle_connections_do_not_exhaust_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
