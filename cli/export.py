@@ -150,7 +150,7 @@ def _verified_weights(
     verifier = None if flags["no_eval"] else _verifier(run, config, home, flags["data"])
     # Store the downloads next to the output, because the system's temporary folder is often kept in memory.
     folder = next(each for each in (out, *out.absolute().parents) if os.path.isdir(each))
-    return swarm_weights(run, count, options, verifier, folder)
+    return swarm_weights(run, count, options, verifier, folder, home.amendment(run.run_id) if home else None)
 
 
 def _verifier(run: Manifest, config: Config, home: Home | None, data: str | None) -> Verifier | None:

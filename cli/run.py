@@ -257,6 +257,8 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
             new = replace(new, access=access)
             if excluded := sum(access.check(each.peer_id) is not None for each in connected):
                 click.echo(f"{counted(excluded, 'connected peer')} will need a link from: peer run invite NAME")
+            if access.blocked and not invitation_only:
+                click.echo("Blocked peers and revoked members can now return with the shared link and a new id.")
         before, after = (run.lr_factor(each, present, spent) for each in (old, new))
         if lengths or lr:
             click.echo(f"The learning rate at round {present} is now {after:.0%} of its peak (was {before:.0%}).")

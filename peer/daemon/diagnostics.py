@@ -26,7 +26,7 @@ from peer.lm.host_memory import training_need
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs
 from peer.lm.placement import DESKTOP_BYTES
-from peer.membership.amendment_store import AmendmentStore
+from peer.membership.amendment_store import CLIENT_ASKS, AmendmentStore
 from peer.membership.member_list import MemberList
 from peer.membership.organizer import own_peer_id
 from peer.monitoring.status import known_bootstraps, read_status
@@ -174,7 +174,7 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     run = (await _find_run(network, config)).with_secret_of(config.link)
     own_id = network.peer_id if config.link and config.link.invitation else own_peer_id(home)
     amendments = AmendmentStore(run)
-    await amendments.refresh(network)
+    await amendments.refresh(network, CLIENT_ASKS)
     known = MemberList(network, run, amendments)
     await known.check_versions(has_checkpoint=any(home.checkpoints.glob("*/*")))
     members = [member for member in known.live if member.peer_id != own_id]

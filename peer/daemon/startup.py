@@ -25,6 +25,8 @@ from peer.lm.host_memory import training_need
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
 from peer.lm.models.quantization import require_bitsandbytes
+from peer.membership.invitations import require_invitations
+from peer.membership.organizer import is_organizer
 from peer.net.join_link import JoinLink
 from peer.storage import checkpoint
 from peer.storage.home import Home
@@ -60,6 +62,8 @@ def open_run(
             request = saved.request if config.run == home.manifest else _hash_request(config)
             # Save the settings first, so that the options and data of a stored run are always recorded.
             SavedSettings(dict(options), fingerprints, request).save(home)
+            if config.invitation_only and is_organizer(home, run):  # A restart does not repeat the option.
+                require_invitations(home, run)
             run.store(home)
         try:
             run = Manifest.load(home.manifest)

@@ -18,6 +18,7 @@ from peer.lm.agreement import average, find_agreement, median_shares, relative_d
 from peer.lm.manifest import Manifest
 from peer.lm.model_source import Measurement, ModelSource, PeerReport
 from peer.lm.verification import Verifier
+from peer.membership.amendment_store import AmendmentStore
 from peer.membership.member_list import MemberList
 from peer.net.base import Network
 from peer.net.client import ClientOptions, client_session
@@ -34,9 +35,6 @@ logger = logging.getLogger(__name__)
 POLL_S = 1.0
 SEARCH_S = 20.0
 """Timeout, in seconds, for the DHT search. After this time, the peers found so far are used."""
-
-AMENDMENT_PEERS = 64
-"""Number of peers that are asked for the access list. Those that it excludes would withhold it."""
 
 MAX_FAILURES = 64
 """Number of failed downloads after which no more peers are asked."""
@@ -269,9 +267,16 @@ class WeightsFetcher:
 
 
 def swarm_weights(
-    run: Manifest, count: int, options: ClientOptions, verifier: Verifier | None, folder: Path
+    run: Manifest,
+    count: int,
+    options: ClientOptions,
+    verifier: Verifier | None,
+    folder: Path,
+    amendment_file: Path | None = None,
 ) -> ModelSource:
     """Fetch a run's model from its peers without joining the run. See `WeightsFetcher` for the arguments.
+
+    Peers that the amendment in `amendment_file` excludes are not asked, even if no other peer is online.
 
     Raises:
         PeerError: If no usable weights can be downloaded.
@@ -279,8 +284,8 @@ def swarm_weights(
     logger.info(f"looking for peers of run {run.run_id} ({run.name})")
 
     async def fetch(network: Network) -> ModelSource:
-        members = MemberList(network, run, is_client=True)
-        await members.amendments.synchronize(network, count=AMENDMENT_PEERS)
+        members = MemberList(network, run, AmendmentStore(run, amendment_file), is_client=True)
+        await members.refresh_amendment()
         if options.identity and options.identity.peer_id not in members.amendment.access.invited:
             raise Unreachable("no peer has sent an access list that contains your invitation; try again later")
         found = await WeightsFetcher(run, members, verifier, folder).fetch(count)

@@ -36,6 +36,9 @@ SPREAD = 4
 Gossip delivers an amendment to 98% of the peers. The remaining peers receive it through periodic version comparisons.
 """
 
+CLIENT_ASKS = 64
+"""Number of peers that a client asks, since it cannot wait for gossip. Excluded peers would withhold the amendment."""
+
 ANSWER_TIMEOUT_S = 20.0
 """Per-message timeout in seconds. This is long enough to transfer the longest access list (1 MB)."""
 
@@ -93,10 +96,10 @@ class AmendmentStore:
                     comparisons.create_task(self.synchronize(network, known(), SPREAD if is_new else 1))
                 await wait_for_event(self._changed, min(FILE_POLL_S, due_s - runtime.monotonic()))
 
-    async def refresh(self, network: Network) -> bool:
-        """Synchronize with several peers and the saved file, and return whether the amendment changed."""
+    async def refresh(self, network: Network, count: int = SPREAD) -> bool:
+        """Synchronize with `count` peers and the saved file, and return whether the amendment changed."""
         before = self.current
-        await self.synchronize(network)
+        await self.synchronize(network, count=count)
         self.refreshed = True
         return self.current != before
 

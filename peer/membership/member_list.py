@@ -22,7 +22,7 @@ from peer.core.liveness import LIFE_S, greatest_age_s, refresh_interval_s
 from peer.core.summary import StateSummary
 from peer.core.version import PROTOCOL, Version, describe_skew
 from peer.errors import ConfigError, Refusal
-from peer.membership.amendment_store import AmendmentStore
+from peer.membership.amendment_store import CLIENT_ASKS, SPREAD, AmendmentStore
 from peer.membership.credits import Credit, update_credits
 from peer.membership.sampling import MAX_PER_PARTNER, PeerSample
 from peer.net.base import LONGEST_LIFE_S, Claims, Member, Network, Stream, dial_any, open_request
@@ -135,6 +135,7 @@ class MemberList:
         self.credits = saved.credits if saved else ()
         self._has_ticket = lru_cache(MAX_TICKETS)(lambda peer_id, ticket: run.check_ticket(peer_id, ticket) is None)
         self._sample = PeerSample("" if is_client else network.peer_id, runtime.rng())
+        self._is_client = is_client
         self._found: set[str] = set()  # in the latest lookup
         self.listeners: list[Callable[[], None]] = []
         self._warned_of_newer = set[bool]()
@@ -310,7 +311,8 @@ class MemberList:
 
     async def refresh_amendment(self) -> bool:
         """Fetch the amendment from other peers and return whether it changed."""
-        return await self.amendments.refresh(self.network)
+        is_first = self._is_client and not self.amendments.refreshed
+        return await self.amendments.refresh(self.network, CLIENT_ASKS if is_first else SPREAD)
 
     # ------------------------------------------------------------------
 

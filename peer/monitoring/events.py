@@ -376,12 +376,14 @@ class Amended(Event):
     version: version of the amendment
     rounds: new total number of rounds
     detail: summary of the amendment
+    link: the join link, or an empty string if this peer has none that others can use
     """
 
     kind = "amendment"
     version: int
     rounds: int
     detail: str
+    link: str = ""
 
 
 @dataclass(frozen=True)

@@ -240,6 +240,7 @@ def update(status: Status, record: EventRecord) -> Status:
             status.validation = None
         case "amendment":
             status.rounds = record["rounds"]
+            status.link = record["link"]
         case "exchange":
             _add_exchange(status, record)
         case "activity":

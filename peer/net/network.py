@@ -249,9 +249,9 @@ class InternetNetwork:
         if found.addresses and is_own and found.expires_s > self._last_expiry_s:
             where = ", ".join(map(location_of, found.addresses))
             raise ConfigError(
-                f"Another daemon at {where} uses this peer's identity. Each daemon needs its own key; rename "
-                f"{self._last_file.with_name(FILE_NAME)} to start with a new identity. If the other daemon has "
-                "just exited, wait a minute. An invitation admits only one daemon; ask for a second one."
+                f"Another daemon at {where} uses this peer's identity. If it has just exited, wait a minute. If you "
+                "joined with an invitation, it admits only one daemon; ask for a second one. If this home is a copy, "
+                f"rename {self._last_file.with_name(FILE_NAME)} to start with a new identity."
             )
 
     def open_record(self, signed: bytes) -> Member | None:

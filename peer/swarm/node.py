@@ -140,9 +140,10 @@ class Node:
         await self._connect()
         await self._changed.wait_for(lambda: self.components)  # The script has been loading the model.
         await self.members.refresh_amendment()
-        self._check_invitation_only()
         self._apply_amendment()
         async with background(self._follow_amendments()):
+            if self.config.invitation_only:
+                await self._check_invitation_only()
             how = await self._join()
             if self._parts.ending.verdict.is_one_model and not self.config.serve:
                 return True
@@ -523,7 +524,8 @@ class Node:
             replica.queue.send("amendment", partial(replica.amend, amendment))
             self._parts.averager.abandon_refused()
             rounds = self.run.expected_rounds(amendment, replica.status.round, replica.status.tokens)
-            self.events.write(Amended(amendment.version, rounds, amendment.describe(self.run.rounds, self.run.tokens)))
+            detail = amendment.describe(self.run.rounds, self.run.tokens)
+            self.events.write(Amended(amendment.version, rounds, detail, self._shared_link))
 
     def _find_better_shard(self) -> int | None:
         """Return a free shard if this peer has to yield its own, provided that all peers are known or most are free."""
@@ -555,9 +557,10 @@ class Node:
             return Refusal("uninvited", "no peer knows of this invitation yet; ask the organizer to start a peer")
         return self.members.check_access(self.members.peer_id)
 
-    def _check_invitation_only(self) -> None:
-        """Raise `ConfigError` if the user has asked for an invitation-only run, and this run is not one."""
-        if self.config.invitation_only and not (self._access.is_invitation_only or self._has_invitation):
+    async def _check_invitation_only(self) -> None:
+        """Raise `ConfigError` if the run is not invitation-only."""
+        await self._gate.wait()  # until an invited peer has an access list that is as recent as its invitation
+        if not self._access.is_invitation_only:
             raise ConfigError("the run is not invitation-only; the organizer can run: peer run amend --invitation-only")
 
     @property
@@ -572,6 +575,10 @@ class Node:
     def _may_share_link(self) -> bool:
         is_invited = self.members.peer_id in self._access.invited and not is_organizer(self.home, self.run)
         return not (self._access.is_invitation_only or self._has_invitation or is_invited)
+
+    @property
+    def _shared_link(self) -> str:
+        return str(self.link) if self._may_share_link else ""
 
     def _check_active(self) -> Refusal | None:
         """Return None if this peer is active, or a `Refusal` to send to other peers if it is not."""
@@ -630,7 +637,7 @@ class Node:
             how=how,
             addresses=tuple(map(location_of, network.addresses)),
             bootstraps=network.bootstraps,
-            link=str(self.link) if self._may_share_link else "",
+            link=self._shared_link,
             pid=os.getpid(),
             version=__version__,
             max_upload=config.max_upload,

@@ -16,6 +16,7 @@ from peer.lm.model_card import model_card
 from peer.lm.model_source import ModelSource
 from peer.membership import invitations, member_list, organizer
 from peer.membership.amendment_store import AmendmentStore
+from peer.monitoring.status import read_status
 from peer.net.base import Network, open_request
 from peer.net.join_link import JoinLink
 from peer.statesync.run_config import RUN, fetch_run_config
@@ -165,6 +166,47 @@ async def test_only_the_organizer_can_make_a_run_invitation_only(tmp_path: Path)
         await swarm.join("ann", invitation_only=True)
     with pytest.raises(ConfigError, match="no organizer"):
         await swarm.join("ben", tiny_run(), invitation_only=True)
+
+
+async def test_an_invited_member_can_insist_on_an_invitation_only_run(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    link = swarm.invite("Ada")
+    assert link.identity is not None
+    life = swarm.join(link.identity.peer_id, link=link, invitation_only=True)
+    await asyncio.sleep(60)
+    swarm.join(swarm.organizer, home=swarm.home)
+    with pytest.raises(ConfigError, match="not invitation-only"):
+        await life
+    assert not swarm.events(link.identity.peer_id, "exchange")
+    swarm.daemons[swarm.organizer].stop()
+    await swarm.lives[swarm.organizer]
+
+
+async def test_the_status_of_a_running_peer_does_not_show_a_void_link(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.train(1, swarm.organizer)
+    assert JoinLink.parse(read_status(swarm.home).link).secret
+    invitations.require_invitations(swarm.home, swarm.run)
+    await swarm.until(lambda: swarm.events(swarm.organizer, "amendment"))
+    assert not read_status(swarm.home).link
+    await swarm.stop()
+
+
+async def test_a_client_gets_the_access_list_although_most_peers_withhold_it(tmp_path: Path) -> None:
+    swarm = OrganizedSwarm(tmp_path)
+    invitations.require_invitations(swarm.home, swarm.run)
+    swarm.join(swarm.organizer, home=swarm.home)
+    await swarm.train(1, swarm.organizer)
+    record = swarm.hub.records[swarm.run.run_id, swarm.organizer]
+    for name in (f"eve{number}" for number in range(30)):
+        eve = await start_client(swarm.hub, name)
+        await eve.publish(replace(record, peer_id=name, addresses=eve.addresses, ticket=swarm.run.ticket(name)))
+    for name in ("ann", "ben", "cat"):
+        members = member_list.MemberList(await start_client(swarm.hub, name), swarm.run, is_client=True)
+        await members.refresh_amendment()
+        assert members.amendment.access.is_invitation_only
+    await swarm.stop()
 
 
 async def test_members_keep_their_credit_after_they_and_the_observer_have_left(tmp_path: Path) -> None:
