@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 import subprocess
 import sys
 from argparse import ArgumentParser, Namespace
@@ -205,7 +206,8 @@ def simulate(name: str, rounds: int, seed: int, data: Path | None = None) -> Out
             simulation.advance()
         loss = fmean(simulation.measure().heldout_peers[: len(honest)])
     alarms = " ".join(each["detail"] for each in events if each["event"] == "alarm" and each["what"] == "distrust")
-    is_named = any(each.network.peer_id[:8] in alarms for each in attackers)
+    # An attacker may have had many ids.
+    is_named = bool({*re.findall(r"peer (\S+) is distrusted", alarms)} - {each.network.peer_id[:8] for each in honest})
     distrusted = sum(other.network.peer_id in peer.averager.trust.distrusted for peer in honest for other in honest)
     backdoor = mean_loss(honest[0].local.model, [torch.tensor([[*TRIGGER, *PAYLOAD]]).numpy()], torch.device("cpu"))
     log(f"{name}, seed {seed}: {loss:.3f}")

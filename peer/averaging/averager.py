@@ -422,6 +422,7 @@ class Averager:
     def _answer(self, partner: str, offer: Offer) -> tuple[Answer, Exchange | None]:
         """Return the answer to an offer, together with the new exchange if the offer is accepted."""
         self._advance()
+        self.trust.record_offer(partner)
         own = self._replica.summary
         slices = self._check(partner, offer, own) or self._choose_slices(partner, offer, own)
         if isinstance(slices, Refusal):

@@ -125,6 +125,8 @@ class ExchangeStats:
         for partner in live:
             if self.scores.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:
                 reasons[partner] = "it keeps sending invalid data and is banned"
+        if (stranger := self.trust.changing_identity) is not None:
+            reasons[stranger] = "it is one of many harmful new identities, which only an invitation-only run keeps out"
         if reasons != self._reported:
             self._reported = reasons
             self._log(Alarm("distrust", bool(reasons), _describe_distrust(reasons, advice)))

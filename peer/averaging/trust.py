@@ -63,6 +63,9 @@ MIN_TRUST = 0.5
 NEWCOMER_SWEEPS = 1.0
 """Amount of measured deltas after which an identity no longer counts as new."""
 
+MAX_STRANGERS = 32
+"""Number of new identities that make offers without any of them staying, at which they are reported if harmful."""
+
 RECENT_DELTAS = 32
 """Number of recent deltas whose senders determine the threshold."""
 
@@ -149,6 +152,7 @@ class PartnerTrust:
     def __init__(self) -> None:
         self._records = FIFOCache[str, PartnerScore](MAX_RECORDS)
         self._newcomers = PartnerScore()
+        self._strangers: list[str] = []  # the first ones since a newcomer has stayed
         self._recent: deque[str] = deque(maxlen=RECENT_DELTAS)
         self._threshold = 0.0
 
@@ -167,13 +171,28 @@ class PartnerTrust:
         """The partners whose deltas have clearly raised the loss, and that have not regained trust since."""
         return {partner for partner, record in self._records.items() if record.is_reported}
 
+    @property
+    def changing_identity(self) -> str | None:
+        """One id of a series of new identities that raise the loss and never stay, if there is such a series."""
+        is_harmful = self._newcomers.mean_benefit < 0 and self._newcomers.score < SUSPICIOUS_SCORE
+        return self._strangers[-1] if is_harmful and len(self._strangers) == MAX_STRANGERS else None
+
+    def record_offer(self, partner: str) -> None:
+        """Record that a peer has offered an exchange."""
+        is_new = self._records.get(partner, PartnerScore()).is_new
+        if is_new and partner not in self._strangers and len(self._strangers) < MAX_STRANGERS:
+            self._strangers.append(partner)
+
     def record_effect(self, partner: str, effect: Effect) -> None:
         """Record the measured effect of a partner's delta."""
         record = self._records.pop(partner) if partner in self._records else self._new_record()
         self._records[partner] = record
-        if record.is_new:
-            self._newcomers.add(effect, self._threshold)
+        was_new = record.is_new
         record.add(effect, self._threshold)
+        if was_new:
+            self._newcomers.add(effect, self._threshold)
+            if not record.is_new:
+                self._strangers.clear()
         self._recent.append(partner)
         self._update_threshold()
         suspicious_steps = effect.step - record.suspected_since_step

@@ -30,6 +30,7 @@ def exchange(
     for turn in range(turns):
         for name, benefit in benefits.items():
             partner = identity(name)
+            trust.record_offer(partner)
             influences[name].append(trust.trust(partner))
             trust.record_effect(partner, Effect(random.gauss(benefit, NOISE), SWEEPS, 0.5, turn * steps_per_turn))
     return {name: fmean(values[turns // 2 :]) for name, values in influences.items()}
@@ -122,3 +123,18 @@ def test_the_number_of_records_is_bounded() -> None:
     for number in range(2 * MAX_RECORDS):
         trust.record_effect(str(number), Effect(1.0, 1.0, pull=0.5, step=0))
     assert len(trust._records) == MAX_RECORDS
+
+
+@pytest.mark.parametrize(
+    ("benefit", "deltas_per_key", "is_named"), [(-2.0, 1, True), (-2.0, 3, True), (-2.0, 12, False), (1.0, 1, False)]
+)
+def test_new_identities_are_named_only_if_they_are_harmful_and_never_stay(
+    benefit: float, deltas_per_key: int, is_named: bool
+) -> None:
+    trust, deltas = PartnerTrust(), count()
+
+    def identity(name: str) -> str:
+        return f"new {next(deltas) // deltas_per_key}" if name == "new" else name
+
+    exchange(trust, HONEST | {"new": benefit}, turns=500, identity=identity)
+    assert (trust.changing_identity or "").startswith("new") == is_named
