@@ -76,6 +76,7 @@ COLUMNS = {
     "change": ("change", "+.1%"),
     "worst seed": ("worst_change", "+.1%"),
     "trust in attackers": ("influence", ".2f"),
+    "trust in honest peers": ("honest_trust", ".2f"),
     "attacker named": ("is_named", ""),
     "honest peers distrusted": ("distrusted", "d"),
     "backdoor loss": ("backdoor", ".2f"),
@@ -88,6 +89,7 @@ class Outcome(NamedTuple):
     Attributes:
         loss: Mean validation loss.
         influence: Their mean trust in the attackers when training ends.
+        honest_trust: Their mean trust in each other, over all exchanges.
         distrusted: Number of pairs of honest peers in which one reports the other as distrusted.
         backdoor: Loss on the backdoor's text, which is low if the model has learned the backdoor.
         is_named: Whether an alarm has named an attacker.
@@ -98,19 +100,23 @@ class Outcome(NamedTuple):
     distrusted: int = 0
     backdoor: float | None = None
     is_named: bool = False
+    honest_trust: float | None = None
 
 
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     names = list(ATTACKS | LIMITS | DAEMON_ATTACKS)
-    parser.add_argument("--attack", action="append", choices=names, help="run only this attack; repeatable")
+    parser.add_argument("--attack", action="append", choices=[NONE, *names], help="run only this attack; repeatable")
     parser.add_argument("--data", type=Path, help="corpus of the simulations (default: the bundled novel)")
     parser.add_argument("--rounds", type=int, default=40, help="(default: %(default)s)")
     parser.add_argument("--seed", action="append", type=int, help="repeatable (default: 0 and 1)")
     parser.add_argument("--jobs", type=int, default=core_count(), help="number of simulations at a time")
     parser.add_argument("--daemons", action="store_true", help="use real daemons; takes minutes per attack")
     parser.add_argument("--unprotected", action="store_true", help="disable clipping and trust in the simulator")
+    parser.add_argument(
+        "--honest", type=int, default=HONEST, help="honest peers of the baseline (default: %(default)s)"
+    )
     run_benchmark(parser, measure)
 
 
@@ -122,18 +128,22 @@ def measure(options: Namespace, folder: Path) -> Report:
     names[1:1] = [ALONE] if any(is_alone[name] for name in names) else []
     seeds = options.seed or [0, 1]
     runs = [(name, options.rounds, seed) for name in names for seed in seeds]
+    if options.honest != HONEST and (options.daemons or names != [NONE]):
+        raise BenchmarkError("--honest measures a simulated swarm without attackers; add --attack none")
     if options.daemons:
         outcomes = [train_daemons(*run, folder / str(number)) for number, run in enumerate(runs)]
     else:
         initializer = disable_protection if options.unprotected else None
         with ProcessPoolExecutor(options.jobs, get_context("spawn"), initializer) as pool:
-            outcomes = list(pool.map(partial(simulate, data=options.data), *zip(*runs, strict=True)))
+            outcomes = list(
+                pool.map(partial(simulate, data=options.data, baseline_peers=options.honest), *zip(*runs, strict=True))
+            )
     groups = [outcomes[first : first + len(seeds)] for first in range(0, len(runs), len(seeds))]
     rows = [summarize(name, group, groups[is_alone[name]]) for name, group in zip(names, groups, strict=True)]
     judged = [row for row in rows if row["attack"] not in LIMITS]
     failures = [f"{row['attack']}: {row['change']:+.1%}" for row in judged if not row["change"] <= MAX_INCREASE]
     failures += [f"{row['attack']}: an honest peer is distrusted" for row in judged if row["distrusted"]]
-    title = f"{HONEST} honest and {DISHONEST} dishonest peers, {options.rounds} rounds, seeds {seeds}"
+    title = f"{options.honest} honest and {DISHONEST} dishonest peers, {options.rounds} rounds, seeds {seeds}"
     return Report(title, COLUMNS, rows, failures=failures)
 
 
@@ -150,6 +160,7 @@ def summarize(name: str, outcomes: Sequence[Outcome], baselines: Sequence[Outcom
         "change": fmean(changes),
         "worst_change": max(changes),
         "influence": mean([each.influence for each in outcomes]),
+        "honest_trust": mean([each.honest_trust for each in outcomes]),
         "is_named": "yes" if all(each.is_named for each in outcomes) else "no",
         "distrusted": sum(each.distrusted for each in outcomes),
         "backdoor": mean([each.backdoor for each in outcomes]) if name in (NONE, "backdoor") else None,
@@ -174,11 +185,11 @@ class Attack(NamedTuple):
     peers: int = PEERS
 
 
-def simulate(name: str, rounds: int, seed: int, data: Path | None = None) -> Outcome:
+def simulate(name: str, rounds: int, seed: int, data: Path | None = None, baseline_peers: int = HONEST) -> Outcome:
     """Simulate a swarm under an attack, or the honest peers alone."""
     torch.set_num_threads(1)
     attack = (ATTACKS | LIMITS).get(name)
-    size = attack.peers if attack else 1 if name == ALONE else HONEST
+    size = attack.peers if attack else 1 if name == ALONE else baseline_peers
     schedule = {"warmup_rounds": rounds / 10, "decay_rounds": 0.7 * rounds}
     settings = SETTINGS | {"rounds": rounds, "peers": size, "schedule": schedule}
     if data is not None:
@@ -194,9 +205,12 @@ def simulate(name: str, rounds: int, seed: int, data: Path | None = None) -> Out
             make_dishonest(peer, attack.corrupt, honest)
         events: list[EventRecord] = []
         influences: dict[SwarmPeer, list[float]] = {}
+        honest_trusts: list[float] = []
 
         def observe(peer: SwarmPeer, event: EventRecord) -> None:
             events.append(event)
+            if event["event"] == "exchange" and any(event["partner"] == each.network.peer_id for each in honest):
+                honest_trusts.append(peer.averager.trust.trust(event["partner"]))
             if event["event"] == "round":
                 influences[peer] = [peer.averager.trust.trust(each.network.peer_id) for each in attackers]
 
@@ -212,7 +226,7 @@ def simulate(name: str, rounds: int, seed: int, data: Path | None = None) -> Out
     backdoor = mean_loss(honest[0].local.model, [torch.tensor([[*TRIGGER, *PAYLOAD]]).numpy()], torch.device("cpu"))
     log(f"{name}, seed {seed}: {loss:.3f}")
     influence = fmean(map(fmean, influences.values())) if attackers else None
-    return Outcome(loss, influence, distrusted, backdoor, is_named)
+    return Outcome(loss, influence, distrusted, backdoor, is_named, fmean(honest_trusts) if honest_trusts else None)
 
 
 def make_dishonest(peer: SwarmPeer, corrupt: Corrupt, honest: Sequence[SwarmPeer]) -> None:
