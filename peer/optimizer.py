@@ -15,7 +15,8 @@ from torch import Tensor, nn
 from peer.core.state import Tensors, all_finite, copy_tensors, hash_model, state_of
 from peer.errors import ConfigError
 from peer.monitoring.events import Round
-from peer.replica.model_checks import LoadGuard, check_supported, check_unchanged, make_contiguous
+from peer.replica.frozen import sample_signs
+from peer.replica.model_checks import FrozenGuard, LoadGuard, check_supported, check_unchanged, make_contiguous
 from peer.replica.replica import Offload, Replica, RoundStats
 from peer.replica.validator import EvalFn, Validator, in_eval_mode
 from peer.storage import checkpoint
@@ -105,8 +106,9 @@ class Optimizer(torch.optim.Optimizer):
             judging another peer's weights, which that peer could have fitted to a public validation set.
         offload: Whether to offload the outer optimizer's state (one copy of the parameters) to the CPU.
         share_frozen: Whether to include frozen parameters in checkpoints and downloads. Set to False if every peer
-            loads the frozen parameters itself, as with the base model of a LoRA adapter. In that case, the frozen
-            parameters are compared only at the end of the run.
+            loads the frozen parameters itself, as with the base model of a LoRA adapter. A joiner then compares a
+            sample of each with its donor's, and all peers compare them in full at the end of the run. Frozen
+            parameters must not change during training.
 
     Raises:
         PeerError: If the model is unsupported or does not match the checkpoint, or if the swarm cannot be joined.
@@ -152,6 +154,8 @@ class Optimizer(torch.optim.Optimizer):
         self._final_tensors: Tensors | None = None
         state = state_of(model, share_frozen)
         state.init_hash = hash_model(state)
+        state.unshared_signs = sample_signs(state.unshared)
+        self._frozen_guard = FrozenGuard(model, state.fixed.keys())
         if isinstance(offload, bool):
             offload = {"anchor": state.weights} if offload else {}
         self._replica = replica = Replica(swarm.run, state, optimizer, offload)
@@ -292,8 +296,13 @@ class Optimizer(torch.optim.Optimizer):
                 GradScaler or a stateful data loader.
 
         Raises:
-            PeerError: If the state of `stateful` contains objects that can only be saved with pickle.
+            PeerError: If `stateful` lacks these methods, or its state can only be saved with pickle.
         """
+        if not (hasattr(stateful, "state_dict") and hasattr(stateful, "load_state_dict")):
+            raise ConfigError(
+                f"'{name}' is a {type(stateful).__name__}, which cannot be restored; pass an object with the methods "
+                "state_dict() and load_state_dict(state)"
+            )
         with self._replica.queue.owner:
             if name in (saved := self._replica.state.extra):
                 stateful.load_state_dict(saved[name])
@@ -524,5 +533,6 @@ class Optimizer(torch.optim.Optimizer):
 
     def _check_unchanged(self) -> None:
         check_unchanged(self._model, self._replica.state.weights, self._replica.device)
+        self._frozen_guard.check(self._replica.revision)
         with self._replica.lock.for_update():
             make_contiguous(self._model, self._inner)

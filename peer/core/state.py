@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,6 +19,9 @@ Tensors = dict[str, Tensor]
 
 SCALARS = ("round", "step", "work", "tokens", "shard", "init_hash", "generation", "origin")
 """Names of the fields of `State` that are stored as JSON."""
+
+_WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
+"""What torch.compile and activation checkpointing insert into the names of the tensors that they wrap."""
 
 _OUT_OF_MEMORY = (
     "out of memory",
@@ -57,6 +61,7 @@ class State:
         origin: Projection of the initial weights (see `peer.core.fingerprint`), from which the distance trained is
             measured.
         unshared: The frozen parameters that every peer loads itself. They are neither saved nor sent.
+        unshared_signs: `sample_signs` of `unshared`, which a joiner compares with those of its donor.
     """
 
     weights: Tensors
@@ -75,6 +80,7 @@ class State:
     tokens: int = 0
     origin: Sequence[float] = ()
     unshared: Tensors = field(default_factory=dict)
+    unshared_signs: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def model_tensors(self) -> Tensors:
@@ -93,8 +99,9 @@ class State:
 class _LiveBuffers(Mapping[str, Tensor]):
     """Mapping that looks up the model's buffers on each access, because a forward pass may reassign them."""
 
-    def __init__(self, model: nn.Module, names: list[str]) -> None:
-        self._model, self._names = model, {name: name for name in names}
+    def __init__(self, model: nn.Module, names: Mapping[str, str]) -> None:
+        self._model = model
+        self._names = names  # the model's own name for each key
 
     def __getitem__(self, name: str) -> Tensor:
         return self._model.get_buffer(self._names[name])
@@ -107,20 +114,27 @@ class _LiveBuffers(Mapping[str, Tensor]):
 
 
 def state_of(model: nn.Module, with_frozen: bool = True) -> State:
-    """Return a `State` that holds references to a model's tensors. Tied parameters appear once."""
-    # Unwrap compiled models so that parameter names are the same with and without torch.compile.
-    model = getattr(model, "_orig_mod", model)
-    persistent = model.state_dict(keep_vars=True)
-    buffers = {name: each for name, each in model.named_buffers() if name in persistent}
-    weights: Tensors = {name: each for name, each in model.named_parameters() if each.requires_grad}
+    """Return a `State` that holds references to a model's tensors.
+
+    Tied parameters appear once. The names are the same with and without torch.compile and activation checkpointing.
+    """
+    persistent = {_unwrap(name) for name in model.state_dict(keep_vars=True)}
+    paths = {_unwrap(name): name for name, _ in model.named_buffers() if _unwrap(name) in persistent}
+    buffers = _LiveBuffers(model, paths)
+    parameters = {_unwrap(name): each for name, each in model.named_parameters()}
+    weights: Tensors = {name: each for name, each in parameters.items() if each.requires_grad}
     weights |= {name: each for name, each in buffers.items() if is_statistic(name) and each.dtype == torch.float32}
-    frozen: Tensors = {name: each for name, each in model.named_parameters() if name not in weights}
+    frozen: Tensors = {name: each for name, each in parameters.items() if name not in weights}
     return State(
         weights,
         fixed={name: each.detach() for name, each in frozen.items()} if with_frozen else {},
-        buffers=_LiveBuffers(model, [name for name in buffers if name not in weights]),
+        buffers=_LiveBuffers(model, {name: path for name, path in paths.items() if name not in weights}),
         unshared={} if with_frozen else frozen,
     )
+
+
+def _unwrap(name: str) -> str:
+    return _WRAPPERS.sub("", name)
 
 
 def is_statistic(name: str) -> bool:

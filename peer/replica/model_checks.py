@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 import torch
 from torch import Tensor, nn
 
 from peer.core.state import Tensors, state_of
 from peer.errors import ConfigError
+from peer.replica.frozen import find_changed, sample_values
+
+_OWN_WEIGHTS = re.compile("ScheduleFree|Lookahead|MADGRAD|DAdaptAdaGrad|^Ranger", re.IGNORECASE)
+"""Optimizers that compute the weights from their own copy, which the deltas of other peers do not reach."""
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +37,11 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         raise ConfigError("the optimizer has parameters outside the model; put all modules in an nn.ModuleList")
     if len({each.device for each in state.weights.values()}) > 1:
         raise ConfigError("the trainable parameters are on several devices; move them to a single device")
+    if found := next(filter(_OWN_WEIGHTS.search, _class_names(optimizer)), None):
+        raise ConfigError(
+            f"{found} keeps its own copy of '{next(iter(state.weights))}' and the other weights, which would differ "
+            "between peers; use an optimizer without one, such as AdamW with peer.Scheduler"
+        )
     for name, weight in state.weights.items():
         if type(weight.detach()) is not type(torch.empty(0, device=weight.device)) or weight.layout != torch.strided:
             raise ConfigError(f"'{name}' is sharded, sparse or quantized and cannot be averaged; freeze this parameter")
@@ -40,6 +50,14 @@ def check_supported(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     for name, buffer in state.buffers.items():
         if not _survives_float32(buffer):
             raise ConfigError(f"buffer '{name}' cannot be sent as float32; register it with persistent=False")
+
+
+def _class_names(optimizer: torch.optim.Optimizer, depth: int = 8) -> Iterator[str]:
+    """Yield the names of the classes of an optimizer, and of the optimizers that it wraps."""
+    yield from (base.__name__ for base in type(optimizer).__mro__)
+    for value in vars(optimizer).values():
+        if isinstance(value, torch.optim.Optimizer) and depth:
+            yield from _class_names(value, depth - 1)
 
 
 def _survives_float32(buffer: Tensor) -> bool:
@@ -59,6 +77,30 @@ def check_unchanged(model: nn.Module, weights: Tensors, device: torch.device) ->
             )
         if weight.dtype != torch.float32:
             raise ConfigError(f"'{name}' was converted to {weight.dtype}; keep the weights in float32 and use autocast")
+
+
+class FrozenGuard:
+    """Notices if the script changes a frozen parameter that is shared. No peer could download such a model."""
+
+    def __init__(self, model: nn.Module, names: Collection[str]) -> None:
+        self._model = model
+        self._names = names
+        self._revision: int | None = None
+        self._sample: Tensors = {}
+
+    def check(self, revision: int) -> None:
+        """Raise `ConfigError` if a parameter has changed since the last call with the same `Replica.revision`."""
+        sample = sample_values(
+            {name: each for name, each in state_of(self._model).fixed.items() if name in self._names}
+        )
+        if revision == self._revision and (name := find_changed(self._sample, sample)):
+            raise ConfigError(
+                f"the frozen parameter '{name}' changes during training, so it would differ between peers; keep a "
+                "copy such as an EMA teacher outside the model that you pass to peer.Optimizer, and save it with "
+                "opt.register_state()"
+            )
+        self._revision = revision
+        self._sample = sample
 
 
 class LoadGuard:

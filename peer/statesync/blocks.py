@@ -8,7 +8,8 @@ because it is rebuilt within a few steps.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from functools import cached_property
 from math import prod
 from typing import NamedTuple
@@ -65,6 +66,7 @@ class BlockLayout:
         shapes: Shape of each tensor, keyed by "weights/NAME", "fixed/NAME" or "buffers/NAME".
         is_exact: Whether all tensors are sent as float32, without the anchor.
         skips_frozen: Whether the frozen parameters are left out.
+        unshared_signs: See `State`.
     """
 
     shapes: dict[str, tuple[int, ...]]
@@ -73,13 +75,14 @@ class BlockLayout:
     block_elements: int
     weight_bits: int = WEIGHT_BITS
     update_bits: int = UPDATE_BITS
+    unshared_signs: Mapping[str, int] = field(default_factory=dict, compare=False)
 
     @classmethod
     def of(cls, state: State, is_exact: bool = False, skips_frozen: bool = False) -> BlockLayout:
         """Return the layout of a state. The elements of its tensors are not read."""
         parts = {"weights": state.weights, "fixed": {} if skips_frozen else state.fixed, "buffers": state.buffers}
         shapes = {f"{part}/{name}": shape for part in parts for name, shape in shapes_of(parts[part]).items()}
-        return cls(shapes, is_exact, skips_frozen, BLOCK_ELEMENTS)
+        return cls(shapes, is_exact, skips_frozen, BLOCK_ELEMENTS, unshared_signs=state.unshared_signs)
 
     @cached_property
     def blocks(self) -> list[Block]:

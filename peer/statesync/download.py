@@ -196,6 +196,13 @@ class Download:
         entries = {entry.name: tuple(entry.shape) for entry in header.tensors}
         if mismatch := describe_mismatch(self._layout.shapes, entries):
             raise ProtocolError("shapes", f"the donor's model has different shapes: {mismatch}")
+        for name, signs in self._layout.unshared_signs.items():
+            if header.unshared_signs.get(name, signs) != signs:
+                raise ProtocolError(
+                    "shapes",
+                    f"the frozen parameter '{name}' has other values there. If the base model's checkpoint lacks it, "
+                    "it is drawn at random; set the same seed before loading the model, or pass share_frozen=True",
+                )
         if list(entries) != list(self._layout.shapes):
             raise ProtocolError("malformed", "the donor's tensors are in a different order")
         # The stored blocks and the other donors were chosen for the model that the summary describes.

@@ -1,0 +1,47 @@
+"""Samples of frozen parameters, which name one that differs between peers or changes during training.
+
+A sample costs almost nothing, even for a base model of many gigabytes. It recognizes a tensor that was drawn at random
+or that is updated as a whole. Smaller differences are found by the fingerprint at the end of the run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import islice
+
+import torch
+from torch import Tensor
+
+from peer.core.state import Tensors
+
+SAMPLE_SIZE = 64
+
+MAX_TENSORS = 4096
+"""Number of tensors whose signs are compared, chosen so that they fit in one message."""
+
+
+def sample_values(tensors: Mapping[str, Tensor]) -> Tensors:
+    """Return up to `SAMPLE_SIZE` evenly spaced elements of each dense floating-point tensor, as float32 on the CPU."""
+    samples = {}
+    for name, tensor in tensors.items():
+        is_plain = type(tensor.detach()) is type(torch.empty(0, device=tensor.device))
+        if is_plain and tensor.is_floating_point() and tensor.layout == torch.strided and not tensor.is_meta:
+            step = tensor.numel() // SAMPLE_SIZE | 1  # An odd step does not line up with the rows.
+            samples[name] = tensor.detach().reshape(-1)[::step][:SAMPLE_SIZE].to("cpu", torch.float32, copy=True)
+    return samples
+
+
+def sample_signs(tensors: Mapping[str, Tensor]) -> dict[str, int]:
+    """Return the signs of `sample_values` as 64-bit integers. Unlike the values, they do not depend on the dtype."""
+    return {
+        name: sum(is_negative << index for index, is_negative in enumerate(sample.signbit().tolist()))
+        for name, sample in islice(sample_values(tensors).items(), MAX_TENSORS)
+    }
+
+
+def find_changed(before: Tensors, after: Tensors) -> str | None:
+    """Return the name of a tensor whose two results of `sample_values` differ, if there is one."""
+    for name in sorted(before.keys() & after.keys()):
+        if not torch.equal(before[name].nan_to_num(), after[name].nan_to_num()):
+            return name
+    return None
