@@ -58,13 +58,17 @@ class Scheduler(LRScheduler):
         """Move the wrapped scheduler to the current position of the run. `epoch` is ignored."""
         target = min(int(self._opt.schedule_position() * self._total_steps), self._total_steps - 1)
         if target < self._position:  # The run has been extended or rolled back.
-            self._scheduler.load_state_dict(deepcopy(self._initial_state))
-            for group, lr in zip(self.optimizer.param_groups, self._initial_lrs, strict=True):
-                group["lr"] = deepcopy(lr)
-            self._position = 0
+            self.rewind()
         while self._position < target:
             self._scheduler.step()
             self._position += 1
+
+    def rewind(self) -> None:
+        """Return the wrapped scheduler and the learning rates to where they were before it was wrapped."""
+        self._scheduler.load_state_dict(deepcopy(self._initial_state))
+        for group, lr in zip(self.optimizer.param_groups, self._initial_lrs, strict=True):
+            group["lr"] = deepcopy(lr)
+        self._position = 0
 
     def get_last_lr(self) -> list[Any]:
         """Return the learning rate of each parameter group."""

@@ -33,7 +33,8 @@ def connect(
     """Make the next ``trainer.train()`` or ``trainer.fit()`` train in a swarm.
 
     That call joins or resumes the run, trains until the run is over, and returns with the final model. The trainer's
-    number of steps or epochs only defines its learning rate schedule, which is stretched over the run.
+    number of steps or epochs only defines its learning rate schedule, which is stretched over the run. If the
+    call is interrupted, the trainer's settings are restored, and calling it again resumes.
 
     Args:
         trainer: A ``transformers.Trainer`` or a ``lightning.Trainer``.

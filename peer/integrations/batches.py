@@ -33,7 +33,7 @@ class BatchValidation:
         return map(self._loss_of, self.batches)
 
 
-def count_work(batch: Any, unit: str) -> int | None:
+def count_work(batch: Any, unit: str, sequences_per_sample: int = 1) -> int | None:
     """Return the size of a batch in tokens if `unit` is "tokens", None if it is "steps", and in samples otherwise."""
     if unit == "steps":
         return None
@@ -43,7 +43,10 @@ def count_work(batch: Any, unit: str) -> int | None:
     first = next((each for each in _find_tensors(fields.get("input_ids", batch)) if each.ndim), None)
     if first is None:
         return None
-    return first.numel() if unit == "tokens" else len(first)
+    if unit == "tokens":
+        return first.numel()
+    is_packed = fields.get("attention_mask") is None and fields.get("position_ids") is not None
+    return (int((fields["position_ids"] == 0).sum()) if is_packed else len(first)) // sequences_per_sample
 
 
 def warn_of_fixed_order(loader: Any) -> None:

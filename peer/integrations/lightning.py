@@ -18,6 +18,7 @@ from torch import Tensor
 
 from peer.errors import ConfigError
 from peer.integrations.batches import BatchValidation, count_work, warn_of_fixed_order
+from peer.integrations.changes import Changes
 from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
 from peer.optimizer import Optimizer
@@ -38,7 +39,10 @@ def add_callback(trainer: Any, swarm: Swarm, options: Options, package: str) -> 
     if trainer.world_size > 1:
         raise ConfigError("distributed training is not supported; set devices=1 and run one peer per GPU instead")
     callback = type("SwarmCallback", (_Hooks, import_module(package).Callback), {})
-    trainer.callbacks.insert(0, callback(swarm, options))
+    trainer.callbacks[:] = [
+        callback(swarm, options),
+        *(each for each in trainer.callbacks if not isinstance(each, _Hooks)),
+    ]
 
 
 class _Hooks:
@@ -50,6 +54,7 @@ class _Hooks:
     def __init__(self, swarm: Swarm, options: Options) -> None:
         self._swarm = swarm
         self._options = options
+        self._changes = Changes()
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         classes = {base.__name__ for callback in trainer.callbacks for base in type(callback).__mro__}
@@ -60,9 +65,9 @@ class _Hooks:
             )
         *others, last = trainer.optimizers
         eval_fn = self._options.eval_fn or _build_validation(trainer, module, self._options.eval_batches)
-        self._opt = opt = self._options.wrap(self._swarm, module, last, eval_fn)
+        self._opt = opt = self._options.wrap(self._swarm.reopen(), module, last, eval_fn)
         self._final = FinalModel(opt, module)
-        trainer.optimizers = [*others, opt]
+        self._changes.set(trainer, "optimizers", [*others, opt])
         for index, other in enumerate(others):
             opt.register_state(f"optimizer {index}", other)
         if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
@@ -82,10 +87,11 @@ class _Hooks:
                 config.frequency = 1
             else:
                 opt.register_state(f"scheduler {index}", config.scheduler)
-        trainer.fit_loop.max_epochs = 0 if opt.finished else -1
-        trainer.fit_loop.epoch_loop.max_steps = -1
-        trainer.fit_loop.min_epochs = None
-        trainer.fit_loop.epoch_loop.min_steps = None
+        loop = trainer.fit_loop
+        self._changes.set(loop, "max_epochs", 0 if opt.finished else -1)
+        self._changes.set(loop, "min_epochs", None)
+        self._changes.set(loop.epoch_loop, "max_steps", -1)
+        self._changes.set(loop.epoch_loop, "min_steps", None)
         logger.info("training until the run ends")
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
@@ -105,10 +111,12 @@ class _Hooks:
         self._final.finish()  # Lightning moves the model to the CPU before `on_fit_end`.
 
     def on_fit_end(self, trainer: Any, module: Any) -> None:
+        self._changes.close()
         self._final.finish()  # `on_train_end` is not called if the run was already over.
         self._final.check()
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
+        self._changes.close()
         self._swarm.abort(exception)
 
 

@@ -14,6 +14,7 @@ from transformers.trainer_utils import has_length
 
 from peer.errors import ConfigError
 from peer.integrations.batches import BatchValidation, count_work
+from peer.integrations.changes import Changes
 from peer.integrations.final_model import FinalModel
 from peer.integrations.options import Options
 from peer.optimizer import Optimizer
@@ -22,6 +23,15 @@ from peer.scheduler import Scheduler, can_follow
 from peer.swarm.swarm import Swarm
 
 UNLIMITED_STEPS = 10**12
+
+PAIRED = {"DPOTrainer", "RewardTrainer"}
+"""Trainers whose batches contain two sequences for each sample."""
+
+GENERATING = {"GRPOTrainer", "RLOOTrainer"}
+"""Trainers whose batches are prompts, which they complete themselves."""
+
+SUPPORTED = {"Trainer", "Seq2SeqTrainer", "SFTTrainer", *PAIRED, *GENERATING}
+"""The trainers of transformers and TRL whose data order, validation and work are known. Subclasses are accepted."""
 
 logger = logging.getLogger(__name__)
 
@@ -32,24 +42,37 @@ def connect_trainer(trainer: Any, swarm: Swarm, options: Options) -> None:
     Callbacks cannot replace the trainer's optimizer, so a callback alone is not enough.
     """
     _check_supported(trainer)
-    train = trainer.train
+    train = getattr(trainer.train, "without_swarm", trainer.train)
 
     def train_in_swarm(resume_from_checkpoint: str | bool | None = None, **arguments: Any) -> Any:
         if resume_from_checkpoint:
             logger.warning("resume_from_checkpoint is ignored, because the peer resumes from its home directory")
         try:
-            final = _prepare(trainer, swarm.open(), options)
-            output = train(**arguments)
+            with Changes() as changes:
+                final = _prepare(trainer, swarm.reopen(), options, changes)
+                output = train(**arguments)
         except BaseException as error:
             swarm.abort(error)
             raise
         final.check()
         return output
 
+    train_in_swarm.without_swarm = train  # type: ignore[attr-defined]
     trainer.train = train_in_swarm
 
 
+def _find_kind(trainer: Any) -> str:
+    """Return the name of the most specific class of transformers or TRL from which a trainer derives."""
+    base = next(each for each in type(trainer).__mro__ if each.__module__.partition(".")[0] in ("transformers", "trl"))
+    return str(base.__name__)
+
+
 def _check_supported(trainer: Any) -> None:
+    if (kind := _find_kind(trainer)) not in SUPPORTED:
+        raise ConfigError(
+            f"{kind} is not supported, because peers might read the same data or miscount their work; use one of "
+            f"{', '.join(sorted(SUPPORTED))}, or wrap the optimizer of your own loop in peer.Optimizer"
+        )
     args = trainer.args
     is_distributed = args.world_size > 1 or trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled
     problems = {
@@ -63,17 +86,18 @@ def _check_supported(trainer: Any) -> None:
             raise ConfigError(problem)
 
 
-def _prepare(trainer: Any, swarm: Swarm, options: Options) -> FinalModel:
+def _prepare(trainer: Any, swarm: Swarm, options: Options, changes: Changes) -> FinalModel:
     """Join the swarm, and give the trainer the swarm's optimizer, schedule, data order and length."""
     args = trainer.args
     total_steps = _count_steps(trainer)
     inner = trainer.create_optimizer()
     scheduler = trainer.create_scheduler(total_steps, inner)
     opt = options.wrap(swarm, trainer.model, inner, options.eval_fn or _build_validation(trainer, options.eval_batches))
-    trainer.optimizer = opt
-    trainer._created_lr_scheduler = False  # Otherwise, `train` would create a new scheduler.
+    changes.set(trainer, "optimizer", opt)
+    changes.set(trainer, "_created_lr_scheduler", False)  # Otherwise, `train` would create a new scheduler.
     if can_follow(scheduler):
-        trainer.lr_scheduler = Scheduler(opt, scheduler, total_steps)
+        changes.set(trainer, "lr_scheduler", following := Scheduler(opt, scheduler, total_steps))
+        changes.callback(following.rewind)
     else:
         opt.register_state("scheduler", scheduler)
     if trainer.accelerator.scaler is not None:
@@ -81,7 +105,8 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options) -> FinalModel:
 
     seed = derive_seed(opt, args.seed if args.data_seed is None else args.data_seed)
     set_seed(seed)
-    trainer.accelerator.dataloader_config.data_seed = seed
+    changes.set(args, "seed", seed)  # TRL's own samplers use it.
+    changes.set(trainer.accelerator.dataloader_config, "data_seed", seed)
     if not has_length(trainer.train_dataset) or getattr(args, "train_sampling_strategy", "") == "sequential":
         logger.warning(
             "the training data is not shuffled, so peers with the same data train on the same batches, and a restart "
@@ -90,12 +115,13 @@ def _prepare(trainer: Any, swarm: Swarm, options: Options) -> FinalModel:
 
     for name in ("logging_steps", "eval_steps", "save_steps"):
         if 0 < (getattr(args, name) or 0) < 1:  # a fraction of the steps
-            setattr(args, name, math.ceil(getattr(args, name) * total_steps))
-    trainer.training_step = _record_steps(trainer, opt, swarm.run.unit)
+            changes.set(args, name, math.ceil(getattr(args, name) * total_steps))
+    changes.set(trainer, "training_step", _record_steps(trainer, opt, swarm.run.unit))
     # The default callback must see the last step, so that it evaluates and saves the final model.
     final = FinalModel(opt, trainer.model)
-    trainer.callback_handler.callbacks.insert(0, _FollowRun(trainer, opt, final, total_steps))
-    args.max_steps = UNLIMITED_STEPS
+    trainer.callback_handler.callbacks.insert(0, callback := _FollowRun(trainer, swarm, opt, final, total_steps))
+    changes.callback(trainer.remove_callback, callback)
+    changes.set(args, "max_steps", UNLIMITED_STEPS)
     logger.info("training until the run ends; the schedule of %d steps is stretched over the run", total_steps)
     return final
 
@@ -113,6 +139,9 @@ def _count_steps(trainer: Any) -> int:
 
 def _build_validation(trainer: Any, count: int) -> BatchValidation | None:
     if trainer.eval_dataset is None or not count:
+        return None
+    if _find_kind(trainer) in GENERATING:
+        logger.info("the loss of a policy does not measure its quality; to compare models, pass eval_fn to connect()")
         return None
 
     def loss_of(batch: Any) -> Tensor:
@@ -134,10 +163,16 @@ def _build_validation(trainer: Any, count: int) -> BatchValidation | None:
 
 def _record_steps(trainer: Any, opt: Optimizer, unit: str) -> Callable[..., Tensor]:
     training_step = trainer.training_step
+    kind = _find_kind(trainer)
 
     def recorded_step(model: Any, inputs: Any, *arguments: Any, **options: Any) -> Tensor:
-        work = count_work(inputs, unit)
+        work = count_work(inputs, unit, sequences_per_sample=2 if kind in PAIRED else 1)
+        seen_tokens = trainer.state.num_input_tokens_seen
         loss: Tensor = training_step(model, inputs, *arguments, **options)
+        if kind in GENERATING and unit == "tokens":  # One step generates the completions for several.
+            work = trainer.state.num_input_tokens_seen - seen_tokens
+        elif kind in GENERATING and unit != "steps":
+            work = trainer.args.per_device_train_batch_size
         opt.record(loss * trainer.current_gradient_accumulation_steps, work)
         return loss
 
@@ -147,16 +182,20 @@ def _record_steps(trainer: Any, opt: Optimizer, unit: str) -> Callable[..., Tens
 class _FollowRun(TrainerCallback):  # type: ignore[misc]
     """Ends training with the run, and keeps the total of the progress bar at the expected number of steps."""
 
-    def __init__(self, trainer: Any, opt: Optimizer, final: FinalModel, total_steps: int) -> None:
+    def __init__(self, trainer: Any, swarm: Swarm, opt: Optimizer, final: FinalModel, total_steps: int) -> None:
+        self._swarm = swarm
         self._callbacks = trainer.callback_handler.callbacks
         self._opt = opt
         self._final = final
         self._total_steps = total_steps
-        self._max_steps = trainer.args.max_steps
         self._first_completed = opt.completed
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         state.max_steps = self._total_steps
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if getattr(args, "enable_jit_checkpoint", False) and not state.global_step:
+            self._swarm.handle_sigterm()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         completed = self._opt.completed
@@ -172,6 +211,5 @@ class _FollowRun(TrainerCallback):  # type: ignore[misc]
             state.max_steps = UNLIMITED_STEPS  # The trainer computes its throughput from the planned steps.
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        args.max_steps = self._max_steps
         state.max_steps = state.global_step
         self._final.finish()

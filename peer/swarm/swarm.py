@@ -10,10 +10,11 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
-from peer.errors import ConfigError
+from peer.errors import ConfigError, PeerError
 from peer.membership.invitations import require_invitations
 from peer.membership.organizer import is_organizer, start_or_resume
 from peer.monitoring.event_log import EventLog
@@ -32,7 +33,8 @@ from peer.system import runtime
 from peer.system.cpu import use_one_executor_thread
 from peer.system.progress import heartbeat
 from peer.system.runtime import run_in_thread
-from peer.system.signals import defer_interrupt
+from peer.system.signals import defer_interrupt, delay_termination
+from peer.system.tasks import run_until
 from peer.units import counted
 
 EXIT_TIMEOUT_S = 15.0
@@ -54,7 +56,8 @@ class Swarm:
 
     Pass the swarm to one `Optimizer`, which opens it, and call `Optimizer.finish` after the training loop.
     Alternatively, use the swarm as a context manager. If the block trains and exits without an exception or a call to
-    `stop`, it ends like `Optimizer.finish`. A checkpoint is always saved, even after an exception or Ctrl-C.
+    `stop`, it ends like `Optimizer.finish`. A checkpoint is always saved, even after an exception or Ctrl-C. On
+    SIGTERM, the peer saves and leaves before the signal takes its usual effect.
 
     Networking runs in a background thread, which also works in notebooks. An ``async with`` statement runs it on the
     current event loop instead. The optimizer must then be created, used and finished in another thread.
@@ -112,6 +115,9 @@ class Swarm:
         self._is_stopped = False
         self._background: ExitStack | None = None
         self._is_scoped = False
+        self._opened_by: int | None = None  # a thread id
+        self._closing = threading.RLock()
+        self._stop_fetching: Callable[[], object] = lambda: None
         self.info = TaskInfo()
 
     @property
@@ -170,6 +176,8 @@ class Swarm:
         `Optimizer.finished` is True once the peer has left. This method can be called from any thread.
         """
         self._is_stopped = True
+        with suppress(RuntimeError):  # The event loop has been closed.
+            self._stop_fetching()
         if self._node is not None:
             self._node.stop()
 
@@ -194,7 +202,8 @@ class Swarm:
         """Open the swarm without a ``with`` block, for example to read `run` before building the model.
 
         This method does nothing if the swarm has been opened before. `Optimizer.finish` and `close` close the swarm,
-        and so does the end of the program.
+        and so does the end of the program. So does opening another swarm with the same home in the same thread, which
+        lets a notebook run an interrupted cell again.
         """
         if self._node is None:
             self._start()
@@ -202,6 +211,18 @@ class Swarm:
             threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]
             _OPEN[self] = os.getpid()
         return self
+
+    def reopen(self) -> Self:
+        """Like `open`, but a swarm that has been closed is opened again, so that a new optimizer can resume the run."""
+        if self._node is not None and self._node.end is not None and self._background is None and not self._is_scoped:
+            self._node = None
+            self._is_stopped = False
+        return self.open()
+
+    def handle_sigterm(self) -> None:
+        """Save and leave on SIGTERM even if a framework has installed its own handler since the swarm was opened."""
+        if self._background is not None:
+            self._background.enter_context(delay_termination(self._terminate))
 
     def finish(self) -> bool:
         """See `Optimizer.finish`."""
@@ -222,14 +243,17 @@ class Swarm:
         Args:
             error: The exception that has ended training, if any. It is recorded in the event log.
         """
-        background = self._background
-        self._background = None
-        _OPEN.pop(self, None)
-        if background is not None:
-            with defer_interrupt(), background:
-                if isinstance(error, KeyboardInterrupt):
-                    logger.info("saving and leaving the swarm; press Ctrl-C twice more to exit immediately")
-                self._close(error)
+        with defer_interrupt(), self._closing:  # A second caller waits until the checkpoint is on disk.
+            background = self._background
+            self._background = None
+            try:
+                if background is not None:
+                    with background:
+                        if isinstance(error, KeyboardInterrupt):
+                            logger.info("saving and leaving the swarm; press Ctrl-C twice more to exit immediately")
+                        self._close(error)
+            finally:
+                _OPEN.pop(self, None)
 
     def __enter__(self) -> Self:
         self._start()
@@ -249,12 +273,27 @@ class Swarm:
         return has_trained and not (self._is_stopped or self.node.has_left)
 
     def _start(self) -> None:
+        self._opened_by = runtime.current().thread_id()
+        for other in list(_OPEN):
+            if other._opened_by == self._opened_by and other.home.resolve() == self.home.resolve():
+                with suppress(PeerError):  # It has been logged, and the earlier cell is over.
+                    other.close()
         with ExitStack() as stack:
             stack.enter_context(_default_logging())
             logger.info("starting a peer in '%s'", self._home.path)
             loop = stack.enter_context(runtime.current().event_loop())
             runtime.wait(asyncio.run_coroutine_threadsafe(self._open_node(), loop))
             self._background = stack.pop_all()
+        self.handle_sigterm()
+
+    def _terminate(self, pass_on: Callable[[], None]) -> None:
+        with self._closing:  # The script must not get past `finish` with an unfinished model.
+            try:
+                logger.info("received SIGTERM; saving and leaving the swarm")
+                self.stop()
+                self.close()
+            finally:
+                pass_on()
 
     def _leave_at_exit(self) -> None:
         error = getattr(sys, "last_value", None)  # the uncaught exception, if any
@@ -325,8 +364,16 @@ class Swarm:
         options = ClientOptions(
             self._config.bootstrap, identity=link.identity, known_peers_file=known_peers, listen=self._config.listen
         )
-        async with connect(options) as network:
-            return await fetch_run_config(network, link, Run, home.path)
+
+        async def fetch() -> Run:
+            async with connect(options) as network:
+                return await fetch_run_config(network, link, Run, home.path)
+
+        stopped = asyncio.Event()
+        self._stop_fetching = partial(asyncio.get_running_loop().call_soon_threadsafe, stopped.set)
+        if self._is_stopped or (fetched := await run_until(stopped, fetch())) is None:
+            raise PeerError("the swarm was stopped before the run's definition had arrived; create a new one to join")
+        return fetched
 
 
 def _close_at_exit() -> None:

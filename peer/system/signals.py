@@ -81,6 +81,24 @@ def interrupt_main_thread(count: int) -> NoReturn:
 
 
 @contextmanager
+def repeating_lost_interrupts() -> Iterator[None]:
+    """Context manager that repeats a KeyboardInterrupt that was raised in a finalizer, where Python discards it."""
+    previous = sys.unraisablehook
+
+    def repeat(unraisable: Any) -> None:
+        if issubclass(unraisable.exc_type, KeyboardInterrupt):
+            threading.Timer(DEBOUNCE_S, signal.raise_signal, [signal.SIGINT]).start()
+        else:
+            previous(unraisable)
+
+    sys.unraisablehook = repeat
+    try:
+        yield
+    finally:
+        sys.unraisablehook = previous
+
+
+@contextmanager
 def on_shutdown_signal(leave: Callable[[], object]) -> Iterator[None]:
     """Call `leave` on the running event loop when a shutdown signal arrives.
 
@@ -133,6 +151,53 @@ def defer_interrupt() -> Iterator[None]:
         yield
     if interrupts.count:
         handler(signal.SIGINT, None)
+
+
+@contextmanager
+def delay_termination(leave: Callable[[Callable[[], None]], object]) -> Iterator[None]:
+    """Context manager that lets a peer leave before SIGTERM takes its usual effect, such as ending the process.
+
+    It does nothing outside the main thread, or if the program ignores SIGTERM.
+
+    Args:
+        leave: Function that is called in a new thread when SIGTERM arrives, because the main thread may be in the
+            middle of a long step. It must call its argument once the signal may take effect.
+    """
+    from peer.system import runtime
+
+    previous = signal.getsignal(signal.SIGTERM)
+    if runtime.current().thread_id() != threading.main_thread().ident or previous in (None, signal.SIG_IGN):
+        yield
+        return
+    pid = os.getpid()
+    is_received = threading.Event()
+    is_over = threading.Event()
+
+    def pass_on() -> None:
+        is_over.set()
+        # A handler that has replaced this one and then called it, as Lightning's does, has seen the signal already.
+        if signal.getsignal(signal.SIGTERM) is handle:
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        if not is_over.is_set() and os.getpid() == pid:
+            if not is_received.is_set():
+                is_received.set()
+                threading.Thread(target=leave, args=(pass_on,), name="closing").start()
+        elif callable(previous):
+            previous(number, frame)
+        elif signal.getsignal(signal.SIGTERM) is handle:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGTERM)
+
+    signal.signal(signal.SIGTERM, handle)
+    try:
+        yield
+    finally:
+        is_over.set()
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main and signal.getsignal(signal.SIGTERM) is handle and not is_received.is_set():
+            signal.signal(signal.SIGTERM, previous)
 
 
 def has_worker_threads() -> bool:

@@ -73,7 +73,7 @@ def split_data(example: str, folder: Path) -> tuple[list[str | Path], list[str |
 
 
 def test_every_example_is_tested_and_short() -> None:
-    assert {each.name for each in EXAMPLES.glob("*.py")} == {*DIGITS, *TEXTS}
+    assert {each.name for each in EXAMPLES.glob("*.py")} == {*DIGITS, *TEXTS, "trl_grpo.py"}
     assert all(len(each.read_text().splitlines()) <= 65 for each in EXAMPLES.glob("*.py"))
 
 
@@ -129,3 +129,12 @@ def test_three_peers_with_class_subsets_learn_all_classes(processes: Processes, 
     accuracies = final_figures(processes, r"classes: ([\d.]+)%", "ann", "ben", "cal")
     assert min(accuracies) > 90, accuracies  # alone, a peer cannot exceed the share of its classes, about 70 %
     assert processes.events("cal", "start")[0]["how"] == "caught-up" and processes.events("cal", "exchange")
+
+
+@pytest.mark.realtime
+def test_the_grpo_example_trains_and_measures_its_reward(processes: Processes) -> None:
+    prepare(processes, "trl_grpo.py", "ann")
+    base = save_tiny_llama(processes.folder / "base")
+    begin(processes, "ann", "ann", "--base", base, "--rounds", "2", "--round-seconds", "1")
+    assert 0 <= final_figures(processes, r"correct answers: ([\d.]+)%", "ann")[0] <= 100
+    assert all(each["tokens"] == 32 * each["steps"] for each in processes.events("ann", "round"))

@@ -5,6 +5,7 @@ The frameworks are imported inside the tests, because that takes several seconds
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import peer
 from peer.simulation.memory_network import MemoryHub, MemoryNetwork
 from peer.storage import checkpoint
+from peer.storage.home import Home
 from tests.support.messages import collect_messages
 from tests.support.tiny_llama import save_tiny_llama
 
@@ -125,6 +127,25 @@ def test_lightning_resumes_in_the_middle_of_its_schedule_and_restores_a_finished
         assert len(module.norms) == steps
 
 
+def test_an_interrupted_lightning_trainer_is_restored_and_resumes(tmp_path: Path) -> None:
+    from lightning.pytorch.callbacks import LambdaCallback
+
+    def interrupt(trainer: Any, module: Any) -> None:
+        if trainer.current_epoch == 1 and not interrupted:
+            interrupted.extend([trainer, module, trainer.train_dataloader, trainer.val_dataloaders])
+            raise InterruptedError
+
+    interrupted: list[Any] = []
+    swarm = make_swarm(tmp_path, [])
+    with pytest.raises(InterruptedError):
+        fit("lightning.pytorch", swarm, callbacks=[LambdaCallback(on_train_epoch_end=interrupt)])
+    trainer, module, *loaders = interrupted
+    assert trainer.max_epochs == 4 and not Home(tmp_path).is_running
+    trainer.fit(module, *loaders)
+    assert swarm.is_one_model
+    assert_close(module.state_dict(), fit("lightning.pytorch", None).state_dict())
+
+
 def test_lightning_callbacks_cannot_replace_the_final_model_silently(tmp_path: Path) -> None:
     from lightning.pytorch.callbacks import LambdaCallback, StochasticWeightAveraging, WeightAveraging
 
@@ -211,3 +232,101 @@ def test_trl_with_a_peft_config_trains_and_saves_only_the_adapters_of_a_bfloat16
     loaded = checkpoint.load(tmp_path / "home", swarm.run.run_id)
     assert loaded and all("lora_" in name for name in loaded.state.model_tensors)
     assert not [each for each in messages if "started over" in each]
+
+
+def test_an_interrupted_trainer_is_restored_and_resumes_with_the_same_or_a_new_swarm(tmp_path: Path) -> None:
+    from transformers import TrainerCallback
+
+    def interrupt(args: Any, state: Any, *_: object, **__: object) -> None:
+        if state.global_step == 2:
+            raise KeyboardInterrupt
+
+    plain = make_trainer(tmp_path / "plain")
+    plain.train()
+    trainer = make_trainer(tmp_path)
+    trainer.add_callback(callback := TrainerCallback())
+    callback.on_step_end = interrupt
+    settings = trainer.args.to_dict()
+    peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
+    for _ in range(2):
+        with pytest.raises(KeyboardInterrupt):
+            trainer.train()
+        assert trainer.args.to_dict() == settings and not isinstance(trainer.optimizer, peer.Optimizer)
+    trainer.remove_callback(callback)
+    swarm = peer.integrations.connect(trainer, make_swarm(tmp_path / "home", []))
+    assert trainer.train().global_step == STEPS - 4 and swarm.is_one_model
+    assert_close(trainer.model.state_dict(), plain.model.state_dict())
+
+
+def make_trl_trainer(kind: str, folder: Path, seen: list[Any]) -> Any:
+    """Return a trainer with batches of four samples, which are all different. Generating trainers record prompts."""
+    import trl
+    from datasets import Dataset
+    from transformers import AutoModelForSequenceClassification
+
+    def reward(prompts: list[str], completions: list[str], **_: object) -> list[float]:
+        seen.append(prompts[0])
+        return [float(len(each)) for each in completions]
+
+    prompts = [f"question {number:02}" for number in range(64)]
+    pairs = {"prompt": prompts, "chosen": [" yes"] * 64, "rejected": [" no"] * 64}
+    columns: dict[str, dict[str, list[Any]]] = {
+        "SFT": {"text": prompts},
+        "GRPO": {"prompt": prompts},
+        "RLOO": {"prompt": prompts},
+    }
+    rows = Dataset.from_dict(columns.get(kind, pairs))
+    model: Any = str(save_tiny_llama(folder / "base"))
+    settings: dict[str, Any] = {"per_device_train_batch_size": 4, "use_cpu": True, "bf16": False, "save_strategy": "no"}
+    options = {}
+    if kind in ("GRPO", "RLOO"):
+        settings |= {"num_generations": 2, "max_completion_length": 2, "beta": 0.0}
+        options = {"reward_funcs": reward}
+    elif kind == "Reward":
+        model = AutoModelForSequenceClassification.from_pretrained(model, num_labels=1)
+    arguments = getattr(trl, f"{kind}Config")(str(folder / "output"), **settings)
+    trainer = getattr(trl, f"{kind}Trainer")(model, args=arguments, train_dataset=rows, eval_dataset=rows, **options)
+    if not options:
+        step = trainer.training_step
+        trainer.training_step = lambda model, inputs, *rest: seen.append(str(inputs)) or step(model, inputs, *rest)  # type: ignore[func-returns-value]
+    return trainer
+
+
+@pytest.mark.parametrize("kind", ["SFT", "DPO", "Reward", "GRPO", "RLOO"])
+def test_each_trainer_of_trl_has_its_own_data_order_its_validation_and_its_true_work(tmp_path: Path, kind: str) -> None:
+    orders: dict[str, list[Any]] = {"ann": [], "ben": []}
+    for name, seen in orders.items():
+        records = list[Any]()
+        network = MemoryNetwork(MemoryHub(), name)
+        swarm = peer.Swarm(RUN, tmp_path / name, network=network, on_event=records.append)
+        trainer = make_trl_trainer(kind, tmp_path, seen)
+        peer.integrations.connect(trainer, swarm)
+        trainer.train()
+        assert swarm.is_one_model and values(records, "round", "tokens") == [8] * 4
+    assert orders["ann"] != orders["ben"]
+    if kind in ("GRPO", "RLOO"):
+        assert not values(records, "validation", "loss")
+    else:
+        assert values(records, "validation", "loss")[-1] == pytest.approx(trainer.evaluate()["eval_loss"], rel=1e-2)
+
+
+def test_a_generating_trainer_counts_the_tokens_that_it_has_generated(tmp_path: Path) -> None:
+    records = list[Any]()
+    network = MemoryNetwork(MemoryHub(), "ann")
+    swarm = peer.Swarm(replace(RUN, unit="tokens"), tmp_path / "home", network=network, on_event=records.append)
+    peer.integrations.connect(trainer := make_trl_trainer("GRPO", tmp_path, []), swarm)
+    trainer.train()
+    prompt_tokens = len("question 00")
+    assert all(
+        8 * (prompt_tokens + 1) <= each <= 8 * (prompt_tokens + 2) for each in values(records, "round", "tokens")
+    )
+
+
+def test_any_other_trainer_of_trl_is_refused_by_name(tmp_path: Path) -> None:
+    from trl import DistillationTrainer
+
+    class Mine(DistillationTrainer):  # type: ignore[misc]
+        pass
+
+    with pytest.raises(peer.PeerError, match="DistillationTrainer is not supported"):
+        peer.integrations.connect(object.__new__(Mine), make_swarm(tmp_path, []))

@@ -7,13 +7,20 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from peer.system.signals import SHUTDOWN_SIGNALS, Interrupts, interrupt_main_thread, on_shutdown_signal
+from peer.system.signals import (
+    SHUTDOWN_SIGNALS,
+    Interrupts,
+    interrupt_main_thread,
+    on_shutdown_signal,
+    repeating_lost_interrupts,
+)
 
 HUP, INT, TERM = signal.SIGHUP, signal.SIGINT, signal.SIGTERM
 
@@ -112,3 +119,18 @@ asyncio.run(work())
             assert child.stdout.readline() == f"{line}\n"
             child.send_signal(INT)
         assert child.wait(60) == 130
+
+
+def test_an_interrupt_in_a_finalizer_is_not_lost() -> None:
+    class Interrupted:
+        def __del__(self) -> None:
+            raise KeyboardInterrupt
+
+    def work() -> None:
+        with repeating_lost_interrupts():
+            Interrupted()
+            for _ in range(6000):
+                time.sleep(0.01)
+
+    with pytest.raises(KeyboardInterrupt):
+        work()

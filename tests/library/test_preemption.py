@@ -1,0 +1,81 @@
+"""On SIGTERM, a script saves and leaves, and does not go on as if its model were final."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+import peer
+from peer.identity import Identity
+from peer.storage import checkpoint
+from tests.support.process_swarm import Processes
+
+pytestmark = pytest.mark.slow
+
+SWARM = """
+import signal, sys, time, torch, peer
+from pathlib import Path
+from peer.simulation.memory_network import MemoryHub, MemoryNetwork
+home = Path(sys.argv[1])
+run = peer.Run("preempted", rounds=10**6, inner_steps=2)
+swarm = peer.Swarm(run, home, network=MemoryNetwork(MemoryHub(), "ann"))
+"""
+LOOP = """
+model = torch.nn.Linear(2, 2)
+opt = peer.Optimizer(swarm, model, torch.optim.SGD(model.parameters()))
+while not opt.finished:
+    model(torch.ones(2)).sum().backward()
+    opt.step()
+    time.sleep(0.01 if opt.progress.total_steps < STEPS else 10**6)
+opt.finish()
+"""
+TRAINER = """
+from tests.library.test_integrations import make_trainer
+trainer = make_trainer(home.parent, enable_jit_checkpoint=JIT, disable_tqdm=True, save_strategy="no")
+peer.integrations.connect(trainer, swarm)
+trainer.train()
+"""
+LIGHTNING = """
+from tests.library.test_integrations import fit
+fit("lightning.pytorch", swarm)
+"""
+HANDLER = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))\n"
+
+
+@pytest.mark.parametrize(
+    ("script", "statuses"),
+    [
+        pytest.param(f"STEPS = 10**9{LOOP}", {-signal.SIGTERM}, id="loop"),
+        pytest.param(f"STEPS = 5{LOOP}", {-signal.SIGTERM}, id="endless step"),
+        pytest.param(f"{HANDLER}STEPS = 5{LOOP}", {7}, id="own handler"),
+        pytest.param(f"JIT = False{TRAINER}", {-signal.SIGTERM}, id="Trainer"),
+        # These frameworks handle SIGTERM themselves, and choose the exit status.
+        pytest.param(f"JIT = True{TRAINER}", {0}, id="Trainer with JIT checkpoints"),
+        pytest.param(LIGHTNING, {0, 128 + signal.SIGTERM}, id="Lightning"),
+    ],
+)
+def test_a_script_saves_its_last_step_and_ends(processes: Processes, script: str, statuses: set[int]) -> None:
+    path = processes.folder / "script.py"
+    path.write_text(f"import sys; sys.path.insert(0, {str(Path(__file__).parents[2])!r})\n{SWARM}{script}")
+    processes.command = [sys.executable, "-P", path]
+    process = processes.start("ann", home := processes.folder / "ann")
+    processes.until(lambda: len(processes.events("ann", "round")) >= 2)
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(600) in statuses, processes.log("ann")
+    (stop,) = processes.events("ann", "stop")
+    assert (stop["reason"], stop["verdict"]) == ("signal", "unfinished")
+    assert checkpoint.select(home, "latest").round == processes.events("ann", "round")[-1]["round"]
+
+
+@pytest.mark.realtime
+def test_a_swarm_can_be_stopped_while_it_fetches_the_definition(tmp_path: Path) -> None:
+    link = peer.Run("absent", rounds=1, inner_steps=1).sign(Identity.generate()).link()
+    swarm = peer.Swarm(str(link), tmp_path, listen="127.0.0.1")
+    (timer := threading.Timer(3.0, swarm.stop)).start()
+    with pytest.raises(peer.PeerError, match="was stopped"):
+        swarm.open()
+    timer.join()
