@@ -405,7 +405,10 @@ def _publish(
     if needs_own_peer and home.paused_s is not None:
         click.echo(f"The local peer is paused and cannot serve the weights. Resume it with: peer resume{home.option}")
     if home.is_running or (published and not needs_own_peer):
-        click.echo("Connected peers receive the change within a minute. Other peers receive it when they restart.")
+        click.echo(
+            "Connected peers receive the change within a minute. Offline peers enforce it only once they have reached "
+            "a peer that has it, so keep one online."
+        )
     elif home.is_library:
         click.echo(f"The change takes effect once the local peer is connected; {home.start_advice}.")
     else:

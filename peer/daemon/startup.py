@@ -15,7 +15,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from peer import create_run
 from peer.daemon.config import Config, SavedSettings
 from peer.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
 from peer.errors import ConfigError
@@ -26,7 +25,7 @@ from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
 from peer.lm.models.quantization import require_bitsandbytes
 from peer.membership.invitations import require_invitations
-from peer.membership.organizer import is_organizer
+from peer.membership.organizer import is_organizer, organize
 from peer.net.join_link import JoinLink
 from peer.storage import checkpoint
 from peer.storage.home import Home
@@ -179,12 +178,7 @@ def _organize(config: Config, run: Manifest, home: Home) -> Manifest:
     if config.link or ((is_shared or is_preset) and not config.invitation_only):
         logger.info("this run has no organizer, so nobody can amend it, roll it back or block a peer")
         return run
-    return _create_run(run, home)
-
-
-def _create_run(run: Manifest, home: Home) -> Manifest:
-    logger.info("starting a new run with you as its organizer; others must use the join link, not this command")
-    return create_run(run, home.path)
+    return organize(run, home)
 
 
 def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
@@ -196,7 +190,7 @@ def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     run = plan_length(config, run, data.train, home.cache)
     if data.train == data.corpus and (config.run is not None or config.init is None):
         return _organize(config, pin_corpus(run), home)
-    run = _create_run(pin_corpus(run.with_corpus(data.train)), home)
+    run = organize(pin_corpus(run.with_corpus(data.train)), home)
     if run.lora and not run.peers:
         logger.warning("this run may end before others join; to wait for 2 more peers, use --peers 3 and a new --home")
     if config.bootstrap:

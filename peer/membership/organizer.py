@@ -79,12 +79,25 @@ def start_or_resume(run: RunT, home: Home) -> RunT:
     if run.organizer:
         return run
     if not home.manifest.exists():
-        logger.info("starting a new run with you as its organizer; others must use the join link to train with you")
-        return create_run(run, home.path)
+        return organize(run, home)
     with suppress(ConfigError):  # reported when the run is stored
         if (stored := run.load(home.manifest)).definition_id == run.run_id:
             return stored
     return run
+
+
+def organize(run: RunT, home: Home) -> RunT:
+    """Like `create_run`, but tell the user what it means to be the organizer."""
+    if home.organizer_key.exists():
+        logger.info("using your organizer key; if it has signed the same definition before, that run continues")
+    else:
+        logger.info("starting a new run with you as its organizer; others must use the join link to train with you")
+        logger.info(
+            "back up organizer.key and identity.key in '%s'; with them, the same command resumes this run from the "
+            "other peers after the loss of this disk",
+            home.path,
+        )
+    return create_run(run, home.path)
 
 
 def is_organizer(home: Home, run: Run) -> bool:

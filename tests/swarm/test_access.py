@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+import peer
 from peer.core.version import PROTOCOL
 from peer.errors import ConfigError
 from peer.identity import Identity
@@ -19,12 +21,15 @@ from peer.membership.amendment_store import AmendmentStore
 from peer.monitoring.status import read_status
 from peer.net.base import Network, open_request
 from peer.net.join_link import JoinLink
+from peer.simulation.memory_network import MemoryHub
 from peer.statesync.run_config import RUN, fetch_run_config
 from peer.storage.home import Home
 from peer.web.pages import HomePage
 from peer.wire.peer_pb2 import AmendmentRequest, Inquiry, Message, Offer, RunRequest, StateRequest, SummaryRequest
 from tests.support.fake_donor import start_client
 from tests.support.memory_swarm import MemorySwarm, tiny_run
+from tests.support.messages import collect_messages
+from tests.support.script import Script
 
 pytestmark = pytest.mark.virtual
 
@@ -228,6 +233,27 @@ async def test_members_keep_their_credit_after_they_and_the_observer_have_left(t
     card = model_card(ModelSource({}, 1, "a checkpoint", credits=known.credits), tiny_run(), merge=False)
     assert "\n| Ada | " in card and "\n| No\\_Show | - | - |\n" in card
     await swarm.stop()
+
+
+async def test_an_organizer_resumes_its_run_from_the_swarm_with_only_its_keys(tmp_path: Path) -> None:
+    run = peer.Run("mine", rounds=1000, inner_steps=3)
+    hub = MemoryHub()
+    messages = collect_messages()
+    first = Script(hub, tmp_path / "ann", run, organize=True)
+    await first.reach(1)
+    assert any("back up organizer.key and identity.key" in each for each in messages)
+    member = Script(hub, tmp_path / "ben", first.swarm.run)
+    await member.reach(10)
+    await first.crash()
+    (restored := tmp_path / "restored").mkdir()
+    for name in ("organizer.key", "identity.key"):
+        shutil.copy(first.home.path / name, restored)
+    second = Script(hub, restored, run, organize=True)
+    await second.until(lambda: second.events("exchange"))
+    assert second.swarm.run.link() == first.swarm.run.link()
+    assert second.events("start")[0]["how"] == "caught-up" and second.events("start")[0]["round"] >= 10
+    await second.stop()
+    await member.stop()
 
 
 def test_an_invitation_replaces_the_identity_of_a_home_but_keeps_its_key(tmp_path: Path) -> None:
