@@ -33,6 +33,7 @@ from peer.monitoring.status import known_bootstraps, read_status
 from peer.net.base import BootstrapFailure, Network
 from peer.net.client import ClientOptions, client_session
 from peer.net.dht_time import clock_warning
+from peer.net.proxy import describe_proxy
 from peer.run import Run
 from peer.statesync.run_config import fetch_run_config
 from peer.storage.home import Home
@@ -163,7 +164,7 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
     await _wait_while(lambda: network.is_isolated, BOOTSTRAP_TIMEOUT_S)
     if network.is_isolated:
         advice = " ".join(each.detail for each in network.bootstrap_failures if each.found_key)
-        advice = advice or "check your connection and firewall, or ask for a newer link"
+        advice = advice or f"check your connection and firewall, or ask for a newer link.{describe_proxy()}"
         raise ConfigError(f"the swarm is unreachable; {advice}")
     report(check_bootstraps(config.bootstrap, network.bootstrap_failures))
     warning = clock_warning(time.time(), network.now())

@@ -103,6 +103,8 @@ def _restore_config_keys(path: Path, config: Mapping[str, Any]) -> None:
     saved = json.loads(path.read_bytes())
     original = config if config["model_type"] == saved["model_type"] else {}
     restored = {**original, **saved, "torch_dtype": saved["dtype"]}
+    if saved["model_type"] == "gpt2":  # GGUF converters read the context length under its original name.
+        restored.setdefault("n_ctx", saved["n_positions"])
     path.write_text(json.dumps(restored, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
@@ -128,7 +130,8 @@ def _new_folder(out: Path, tokenizer: Tokenizer, texts: Mapping[str, str]) -> It
                 (folder / name).write_text(text, encoding="utf-8")
             for path in folder.iterdir():
                 # Reset the permissions, because safetensors creates files that are readable only by their owner.
-                path.chmod(folder.stat().st_mode & 0o666)
+                with files.if_supported():
+                    path.chmod(folder.stat().st_mode & 0o666)
             # Move the files individually, because `out` cannot be replaced if it is the working directory or a mount
             # point.
             if out.exists():

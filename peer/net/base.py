@@ -17,6 +17,7 @@ from peer.core.member import Claims as Claims
 from peer.core.member import Member as Member
 from peer.errors import Refusal, Unreachable
 from peer.net.dht_keys import SwarmSize
+from peer.net.proxy import describe_proxy
 from peer.wire.peer_pb2 import Abort, Message
 
 LONGEST_LIFE_S = 300.0
@@ -60,7 +61,8 @@ class BootstrapFailure:
     def detail(self) -> str:
         """A description of the problem and its remedy."""
         if self.found_key is None:
-            return f"bootstrap node {self.address} does not answer; if this persists, ask for a new join link."
+            advice = f"if this persists, ask for a new join link.{describe_proxy()}"
+            return f"bootstrap node {self.address} does not answer; {advice}"
         return (
             f"bootstrap address {self.address} answers with another identity ({self.found_key}) and is not used, so "
             "peers behind NAT may not find each other. Ask for a new join link or address, or ask the node's operator "

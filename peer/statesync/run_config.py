@@ -28,6 +28,7 @@ from peer.identity import SIGNATURE_BYTES
 from peer.membership.member_list import require_compatible
 from peer.net.base import IncomingStream, Member, Network, open_request, refuse
 from peer.net.join_link import JoinLink
+from peer.net.proxy import describe_proxy
 from peer.run import RESTRICTED, FetchFile, Run
 from peer.statesync.transfer import IDLE_TIMEOUT_S, check_request, receive_fragments
 from peer.system import runtime, toml
@@ -170,7 +171,8 @@ async def _ask_peers(
         await asyncio.sleep(POLL_S)
     require_compatible(found)
     if network.is_isolated:
-        raise Unreachable("the swarm is unreachable; check this machine's connection, or ask for a newer join link")
+        advice = f"check this machine's connection, or ask for a newer join link.{describe_proxy()}"
+        raise Unreachable(f"the swarm is unreachable; {advice}")
     raise Unreachable(
         f"no peer of run {link.run_id} sent the run's {what} ({why}); try again when peers are online, or ask for a "
         "newer join link"

@@ -618,6 +618,6 @@ def _decode_tree(tree: Any, read_tensor: Callable[[str], Tensor]) -> Any:
 def _fsync(path: Path) -> None:
     file = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(file)
+        files.sync(file)
     finally:
         os.close(file)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
@@ -19,6 +18,7 @@ import torch
 from torch import Tensor
 
 from peer.errors import Cancelled
+from peer.system import files
 
 CHUNK_BYTES = 4 << 20
 """Maximum size of a chunk."""
@@ -88,7 +88,7 @@ def write(path: Path, layout: FileLayout, chunks: Iterator[Chunk]) -> str:
             file.write(data.numpy().data)
             missing_bytes -= values.nbytes
         file.flush()
-        os.fsync(file.fileno())
+        files.sync(file.fileno())
     return digest.hexdigest()
 
 

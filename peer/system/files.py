@@ -20,6 +20,9 @@ from peer.units import size
 FULL = (errno.ENOSPC, errno.EDQUOT)
 """Error codes that indicate a full disk or an exceeded quota."""
 
+UNSUPPORTED = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)
+"""Error codes with which a mounted drive or a network file system reports a feature that it lacks."""
+
 MIN_FREE_BYTES = 64 << 10
 """Minimum free disk space, in bytes, that is required to write a log line reliably."""
 
@@ -44,6 +47,22 @@ def expand_user(path: str | Path) -> Path:
         raise ConfigError(f"'{path}' refers to an unknown user; check the user name after ~") from error
 
 
+@contextmanager
+def if_supported() -> Iterator[None]:
+    """Context manager that ignores the error of a file system that lacks an optional feature, such as permissions."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (*UNSUPPORTED, errno.EPERM, errno.EINVAL):
+            raise
+
+
+def sync(descriptor: int) -> None:
+    """Write an open file or folder to the disk, if its file system can be asked to."""
+    with if_supported():
+        os.fsync(descriptor)
+
+
 def write_atomically(path: Path, data: bytes, lasting: bool = True, private: bool = False) -> None:
     """Write a file atomically, replacing any existing file.
 
@@ -60,11 +79,12 @@ def write_atomically(path: Path, data: bytes, lasting: bool = True, private: boo
     try:
         with fresh.open("wb") as file:
             if private:
-                os.fchmod(file.fileno(), 0o600)
+                with if_supported():
+                    os.fchmod(file.fileno(), 0o600)
             file.write(data)
             if lasting:
                 file.flush()
-                os.fsync(file.fileno())
+                sync(file.fileno())
         fresh.replace(path)
     except OSError:
         with suppress(OSError):
@@ -107,6 +127,8 @@ def disk_error(folder: Path) -> str:
 
 def disk_error_advice(error: OSError, folder: Path, needed_bytes: int = 0) -> str:
     """Describe a disk error and its remedy, for use in an error message."""
+    if error.errno in UNSUPPORTED:
+        return f"the file system of '{folder}' lacks a feature such as file locks ({error.strerror}); use a local disk"
     if error.errno not in FULL:
         return f"{error.strerror}; make '{folder}' writable"
     needed = f": {size(needed_bytes)} are needed" if needed_bytes else ""

@@ -252,9 +252,9 @@ class ModelDownload:
 
     def _link(self, file: RemoteFile, path: Path) -> None:
         path.unlink(missing_ok=True)
-        try:
+        with files.if_supported():
             path.symlink_to(os.path.relpath(self._blob(file), path.parent))
-        except PermissionError:  # The file system, such as exFAT, has no symlinks.
+        if not path.is_symlink():  # The file system, such as exFAT or a mounted drive, has none.
             self._blob(file).replace(path)
 
     def _blob(self, file: RemoteFile) -> Path:
@@ -292,7 +292,7 @@ class ModelDownload:
             with activity(f"verifying {file.name}"):
                 if file.matches(path):
                     with path.open("rb") as complete:
-                        os.fsync(complete.fileno())
+                        files.sync(complete.fileno())
                     path.replace(self._blob(file))
                     return
             path.unlink()
