@@ -5,6 +5,7 @@ The status is used by `peer status`, `peer top`, `peer swarm` and the Prometheus
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
@@ -273,6 +274,8 @@ def update(status: Status, record: EventRecord) -> Status:
             status.stopped = _incident({**record, "reason": "error", "detail": f"it stopped {record['detail']}"})
         case "stop" if record.get("verdict") == "unconfirmed" and record["reason"] != "error":
             status.stopped = _incident({**record, "reason": "error", "detail": UNCONFIRMED})
+        case "stop" if record["reason"] == "finished" and _has_left_early(status, record):
+            status.stopped = _incident({**record, "reason": "rounds"})
         case "stop":
             status.stopped = _incident(record)
     status.last_event = record["time"]
@@ -288,6 +291,11 @@ def _set_activity(status: Status, phase: str, peers: int, time: str) -> None:
     if not peers:
         status.was_alone = True
         status.work_share = None
+
+
+def _has_left_early(status: Status, stop: EventRecord) -> bool:
+    """Return whether a peer has trained only some of the rounds, as with --rounds."""
+    return stop.get("verdict") == "unfinished" and stop["round"] < (status.rounds or math.inf)
 
 
 def _add_round(status: Status, record: EventRecord) -> None:

@@ -73,6 +73,10 @@ def describe_activity(status: Status) -> tuple[str, str]:
 def _describe_end(status: Status, home: str) -> tuple[str, str]:
     if status.stopped and status.stopped.reason == "error":
         return f"The peer exited with an error: {status.stopped.detail}", ""
+    if status.stopped and status.stopped.reason == "rounds":
+        if status.is_library:
+            return "The peer has trained the rounds that it was asked for. Run your script again to continue.", ""
+        return "The peer has trained the rounds that it was asked for. Continue with:", f"peer join{home}"
     if status.stopped and status.stopped.reason == "finished":
         if status.is_library:
             return "All rounds are done. List the checkpoints with:", f"peer checkpoints{home}"
