@@ -40,7 +40,7 @@ from peer.core.liveness import is_fresh
 from peer.core.member import Claims, Member
 from peer.core.state import shapes_of
 from peer.core.summary import StateSummary, check_partner
-from peer.core.token_count import LIGHT_PULL, partner_pull
+from peer.core.token_count import LIGHT_PULL, MIN_VOTERS, partner_pull, speed_cap
 from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
@@ -695,7 +695,7 @@ class Averager:
             if (round := self._replica.status.round) != checked_round:
                 checked_round = round
                 self._check_contribution()
-                self._stats.report_distrusted({each.peer_id for each in self._members.live}, self._advice)
+                self._check_partners()
             await asyncio.sleep(OBSERVE_S)
 
     def _observe_swarm(self) -> None:
@@ -707,6 +707,13 @@ class Averager:
         replica.queue.send("swarm", partial(replica.observe_swarm, live, self._members.count, idle))
         if self._run.exchange.per_round:
             replica.queue.send("sweep", partial(replica.set_sweep_time, sweep_s))
+
+    def _check_partners(self) -> None:
+        weights = {each.peer_id: each.summary.work_weight for each in self._members.live}
+        own = self._replica.work_weight
+        cap = max(own, speed_cap([own, *weights.values()])) if len(weights) + 1 >= MIN_VOTERS else math.inf
+        outliers = {peer_id for peer_id, weight in weights.items() if weight > cap}
+        self._stats.report_distrusted(weights.keys(), self._advice, outliers)
 
     def _check_contribution(self) -> None:
         """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""

@@ -119,9 +119,14 @@ class ExchangeStats:
             self._alarms ^= {what}
             self._log(Alarm(what, is_on, detail if is_on else f"the {what} alarm has been cleared"))
 
-    def report_distrusted(self, live: Set[str], advice: str) -> None:
-        """Raise, update or clear the alarm that lists the live partners that are distrusted or banned."""
-        reasons = dict.fromkeys(live & self.trust.distrusted, "its deltas raise the training loss and are discarded")
+    def report_distrusted(self, live: Set[str], advice: str, outliers: Set[str] = frozenset()) -> None:
+        """Raise, update or clear the alarm that lists the live partners that are distrusted or banned.
+
+        `outliers` are the peers that claim to be far faster than the others, and should thus be the most useful.
+        """
+        overstating = [partner for partner in outliers if not self.trust.is_trusted(partner)]
+        reasons = dict.fromkeys(overstating, "it claims to be far faster than most peers, but its deltas help less")
+        reasons |= dict.fromkeys(live & self.trust.distrusted, "its deltas raise the training loss and are discarded")
         for partner in live:
             if self.scores.backoff(partner).offenses >= OFFENSES_UNTIL_BAN:
                 reasons[partner] = "it keeps sending invalid data and is banned"

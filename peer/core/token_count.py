@@ -46,9 +46,14 @@ def combined_speed(own: float, claims: Sequence[float | None], peers: int, max_r
         return 0.0
     speeds = sorted([own, *(own if claim is None else claim for claim in claims)])
     typical = median_low(speeds)
-    ratio = max_ratio if len(speeds) >= MIN_VOTERS else max(max_ratio, SMALL_SWARM_SPEED_RATIO)
-    cap = math.inf if math.isinf(ratio) else max(own, ratio * speeds[3 * len(speeds) // 4 - 1])
+    cap = max(own, speed_cap(speeds, max_ratio))
     return peers * fmean(typical if claim is None else min(claim, cap) for claim in claims)
+
+
+def speed_cap(speeds: Sequence[float], max_ratio: float = MAX_SPEED_RATIO) -> float:
+    """Return the highest plausible speed, given the speeds of some peers (see `MAX_SPEED_RATIO`)."""
+    ratio = max_ratio if len(speeds) >= MIN_VOTERS else max(max_ratio, SMALL_SWARM_SPEED_RATIO)
+    return math.inf if math.isinf(ratio) else ratio * sorted(speeds)[3 * len(speeds) // 4 - 1]
 
 
 def bound_weight(claimed: float) -> float:
