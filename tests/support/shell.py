@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from peer.storage import checkpoint
 from tests.support import fork_server
 from tests.support.fork_server import PEER, Process
 from tests.support.process_swarm import STEP_S
@@ -94,7 +95,7 @@ class Shell:
         return self._log(name)
 
     def _join(self, command: str) -> str:
-        """Start a peer in the background, and wait until it has trained a round or finished its run."""
+        """Start a peer in the background, and wait until it has trained a round and saved, or finished its run."""
         name = command.split("--home ")[1].split()[0]
         alone = not LINK.search(command)
         with self._path(name).open("wb") as log:
@@ -102,7 +103,12 @@ class Shell:
             self.peers[name] = fork_server.start(words, log, log, cwd=self.folder, env=self.environment, step_s=STEP_S)
         self._reaper.watch(peer.pid for peer in self.peers.values() if peer.returncode is None)
         done = re.compile(r"round \d+: loss .*" if alone else r"round \d+: loss .*, [1-9]\d* exchange")
-        return self.until(name, lambda log: bool(done.search(log)) or "stopped" in log)
+
+        def is_ready(log: str) -> bool:
+            # The checkpoint is written in the background, after the round has been logged.
+            return bool(done.search(log) and (not alone or checkpoint.newest(self.folder / name))) or "stopped" in log
+
+        return self.until(name, is_ready)
 
     def _parse(self, command: str) -> list[str | Path]:
         """Return a command's words, with the join link of the peer "ann". Bash is used only where it is needed."""
