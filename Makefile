@@ -2,7 +2,6 @@
 # make install   install only; after `git pull`, this completes an upgrade
 # make test      check formatting, lint and types, and run the fast tests
 # make test-all  also run the slow tests: real processes, containers, the README and the tutorial
-# make gpu       check correctness and speed on this machine's GPU (ten minutes, offline)
 # make site      build the documentation into build/site, and check its links
 # make docs      regenerate docs/cli.md from --help
 # make wire      regenerate peer/wire/ from proto/
@@ -27,7 +26,7 @@ PYTEST := $(BIN)/pytest --no-loadscope-reorder
 # The oldest protoc that pyproject.toml supports. Newer runtimes accept its output, but not vice versa.
 PROTOC := grpcio-tools==1.70.0 setuptools<81
 
-.PHONY: swarm install test test-fast test-all gpu lint site docs wire lock clean
+.PHONY: swarm install test test-fast test-all lint site docs wire lock clean
 
 swarm: $(VENV)/installed
 	@$(BIN)/peer swarm $(ARGS)
@@ -50,9 +49,6 @@ lint: $(VENV)/installed-dev
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
-
-gpu: $(VENV)/installed-dev
-	$(BIN)/python benchmarks/gpu.py $(ARGS)
 
 site: $(VENV)/installed-dev
 	PATH="$(abspath $(BIN)):$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build --strict

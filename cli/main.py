@@ -17,7 +17,13 @@ from click.exceptions import NoArgsIsHelpError
 from peer import __version__
 from peer.errors import PeerError, Unreachable, suggest
 from peer.system.progress import heartbeat
-from peer.system.signals import Interrupts, exit_process, has_worker_threads, interrupt_main_thread
+from peer.system.signals import (
+    Interrupts,
+    exit_process,
+    has_worker_threads,
+    interrupt_main_thread,
+    repeating_lost_interrupts,
+)
 
 from .help import WIDTH
 
@@ -33,6 +39,7 @@ COMMANDS = (
     "top",
     *HOME_COMMANDS,
     "doctor",
+    "benchmark",
     "service",
     *MODEL_COMMANDS,
     "bootstrap",
@@ -94,7 +101,7 @@ def main(arguments: list[str] | None = None) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):  # Escape unencodable characters so that they do not stop training.
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
-        with Interrupts(interrupt_main_thread, [signal.SIGINT]), heartbeat.running():
+        with Interrupts(interrupt_main_thread, [signal.SIGINT]), repeating_lost_interrupts(), heartbeat.running():
             sys.exit(group.main(arguments, prog_name="peer", standalone_mode=False))
     except PeerError as error:
         _fail(str(error), TEMPORARY_ERROR if isinstance(error, Unreachable) else USER_ERROR)

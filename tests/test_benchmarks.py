@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import gpu, soak
+from benchmarks import soak
 from benchmarks.harness import Report, alternate, ratio_with_spread
 from peer.simulation.config import Grid
 from peer.simulation.network_model import Links
@@ -25,7 +24,6 @@ COMMANDS = (
     "exchange",
     "finetune",
     "fuzz",
-    "gpu",
     "host_memory",
     "join_loss",
     "library",
@@ -108,24 +106,6 @@ def test_every_benchmark_has_help_and_a_section_in_the_readme(name: str) -> None
     assert ended.returncode == 0, ended.stderr
     assert "--json" in ended.stdout
     assert f"\n## {name}.py\n" in (ROOT / "benchmarks" / "README.md").read_text()
-
-
-@pytest.mark.realtime
-def test_the_gpu_checks_run_on_a_cpu_with_small_models(tmp_path: Path) -> None:
-    ended = run("gpu", "--device", "cpu", "--out", str(tmp_path / "gpu.json"))
-    assert ended.returncode == 0, ended.stderr
-    table = json.loads((tmp_path / "gpu.json").read_text())["rows"]
-    assert {row["result"] for row in table} == {"pass", "not run"}
-    assert all(row["details"] for row in table)
-
-
-def die(folder: Path) -> dict[str, Any]:
-    os.abort()
-
-
-@pytest.mark.slow
-def test_crashing_check_is_reported_as_a_row_of_the_gpu_table(tmp_path: Path) -> None:
-    assert gpu.run_in_own_process(die, tmp_path / "check", 60.0)["result"] == "fail"
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ SOURCES = sorted([*ROOT.glob("peer/**/*.py"), *ROOT.glob("cli/**/*.py")])
 
 CLIENTS = [
     "cli",  # parse, call, print
+    "benchmark",  # peer benchmark
     "daemon",  # peer join
     "simulation",  # many replicas on a virtual clock
     "web",  # the dashboard

@@ -58,6 +58,11 @@ class GradientAccumulator:
         self._stable_steps, self._growth_steps = 0, GROWTH_STEPS
         self._forward_done: torch.cuda.Event | None = None
 
+    @property
+    def is_compiled(self) -> bool:
+        """Whether torch.compile is in use. It is disabled if it fails."""
+        return self._loss.compiled
+
     def begin(self) -> None:
         """Start or restart training.
 

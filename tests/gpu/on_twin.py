@@ -17,6 +17,7 @@ from click.testing import CliRunner
 
 from peer.averaging.codec import CODECS
 from peer.averaging.delta import Delta, SlicedModel
+from peer.benchmark.runner import list_checks, run_check
 from peer.cli.main import group
 from peer.core.state import State, Tensors, all_finite, shapes_of
 from peer.daemon.diagnostics import check_device
@@ -318,3 +319,44 @@ def test_simulate_and_compare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     run_command("simulate compare grid.toml --jobs 1")
     Path("run.toml").write_text(RUN.to_toml())
     run_command("simulate --run run.toml --peers 2 --rounds 2 --inner-steps 1")
+
+
+def run_benchmark_checks(folder: Path, *names: str) -> dict[str, str]:
+    """Return the status of the checks of `peer benchmark` whose names begin with one of `names`."""
+    checks = [each for each in list_checks(choose_backend("auto", compiled=False)) if each[0].startswith(names)]
+    results = {name: run_check(check, folder / "check") for name, check in checks}
+    print(results)
+    return {name: result.status for name, result in results.items()}
+
+
+@pytest.mark.slow
+def test_the_benchmark_passes_on_a_correct_device(tmp_path: Path) -> None:
+    statuses = run_benchmark_checks(tmp_path, "gradient", "adamw", "lordo", "muon", "offloading", "codec", "resuming")
+    assert list(statuses.values()) == ["pass"] * 9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("operation", "spoil", "check"),
+    [
+        ("_fft_r2c", lambda x: x.conj_physical(), "codec"),
+        ("_foreach_sqrt", lambda x: 1.01 * x, "adamw"),
+        ("_to_copy", lambda x: x.bfloat16().half() if x.dtype == torch.float16 else x, "gradient in fp16"),
+        ("mm", lambda x: x.bfloat16().to(x.dtype), "gradient in fp32"),
+    ],
+)
+def test_the_benchmark_fails_if_the_device_computes_a_wrong_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, operation: str, spoil: Any, check: str
+) -> None:
+    run = GPU._run
+
+    def run_wrongly(op: Any, *args: Any, **kwargs: Any) -> Any:
+        result = run(op, *args, **kwargs)
+        if op.overloadpacket.__name__ == operation:
+            for each in GPU._tensors(result):
+                if isinstance(each, GPU.TwinTensor):
+                    each.numbers.copy_(spoil(each.numbers))
+        return result
+
+    monkeypatch.setattr(GPU, "_run", run_wrongly)
+    assert list(run_benchmark_checks(tmp_path, check).values()) == ["fail"]

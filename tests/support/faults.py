@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -274,3 +275,8 @@ async def find_harm(
     scenarios = [Scenario(folder / name, step, fault, network) for name, (step, fault) in cases.items()]
     results = await asyncio.gather(*(_run_scenario(scenario, turn) for scenario in scenarios), return_exceptions=True)
     return {name: repr(result) for name, result in zip(cases, results, strict=True) if result is not None}
+
+
+def crash(_: object) -> None:
+    """End the process as a driver error would."""
+    os._exit(1)

@@ -260,6 +260,7 @@ class _Module(backend_registration._DummyBackendModule):
     get_device_name = staticmethod(lambda device=None: "a CPU in disguise")
     get_device_properties = staticmethod(lambda device=None: CARD)
     mem_get_info = staticmethod(lambda device=None: (CARD.free_bytes, CARD.total_memory))
+    device_count = staticmethod(lambda: 1)
     empty_cache = staticmethod(lambda: None)
 
 
