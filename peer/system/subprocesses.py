@@ -35,12 +35,15 @@ class ChildProcess:
     process: subprocess.Popen[bytes]
     log: Path
 
-    def log_tail(self) -> str:
-        """Return the last lines of the log file, formatted for appending to an error message."""
+    def last_lines(self) -> list[str]:
+        """Return the last lines of the log file."""
         with self.log.open("rb") as file:
             file.seek(max(0, self.log.stat().st_size - LOG_TAIL_BYTES))
-            lines = file.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:]
-        if not lines:
+            return file.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:]
+
+    def log_tail(self) -> str:
+        """Return `last_lines`, formatted for appending to an error message."""
+        if not (lines := self.last_lines()):
             return f"; the log file '{self.log}' is empty"
         return f"; the log file '{self.log}' ends with:\n" + "\n".join(f"  {line}" for line in lines)
 

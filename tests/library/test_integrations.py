@@ -161,11 +161,11 @@ def test_lightning_callbacks_cannot_replace_the_final_model_silently(tmp_path: P
 # ---------------------------------------------------------------- transformers and TRL
 
 
-def make_trainer(folder: Path, **settings: Any) -> Any:
-    from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
+def make_trainer(folder: Path, kind: str = "", **settings: Any) -> Any:
+    import transformers
 
     rows = [{"input_ids": torch.arange(8), "labels": torch.arange(8)}] * 8
-    arguments = TrainingArguments(
+    arguments = getattr(transformers, f"{kind}TrainingArguments")(
         str(folder / "output"),
         per_device_train_batch_size=2,
         gradient_accumulation_steps=2,
@@ -176,16 +176,17 @@ def make_trainer(folder: Path, **settings: Any) -> Any:
         use_cpu=True,
         **settings,
     )
-    model = AutoModelForCausalLM.from_pretrained(save_tiny_llama(folder / "base"))
-    return Trainer(model, arguments, train_dataset=rows, eval_dataset=rows)
+    model = transformers.AutoModelForCausalLM.from_pretrained(save_tiny_llama(folder / "base"))
+    return getattr(transformers, f"{kind}Trainer")(model, arguments, train_dataset=rows, eval_dataset=rows)
 
 
-def test_transformers_trains_with_a_restart_as_it_does_without_a_swarm(tmp_path: Path) -> None:
-    plain = make_trainer(tmp_path / "plain")
+@pytest.mark.parametrize("kind", ["", "Seq2Seq"])
+def test_transformers_trains_with_a_restart_as_it_does_without_a_swarm(tmp_path: Path, kind: str) -> None:
+    plain = make_trainer(tmp_path / "plain", kind)
     plain.train()
     records = list[Any]()
     for settings in ({"rounds": 2}, {}, {}):
-        trainer = make_trainer(tmp_path)
+        trainer = make_trainer(tmp_path, kind)
         peer.integrations.connect(trainer, make_swarm(tmp_path / "home", records, **settings))
         trainer.train()
     assert_close(trainer.model.state_dict(), plain.model.state_dict())

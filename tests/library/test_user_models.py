@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -93,9 +94,10 @@ def test_an_optimizer_with_its_own_copy_of_the_weights_is_refused(tmp_path: Path
 def test_wrappers_at_any_depth_do_not_change_the_state() -> None:
     model = nn.Sequential(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2)), nn.BatchNorm1d(2))
     wrapped: Any = deepcopy(model)
-    wrapped[0][1] = checkpoint_wrapper(torch.compile(wrapped[0][1], backend="eager"))
+    compiled: Any = partial(torch.compile, backend="eager")
+    wrapped[0][1] = checkpoint_wrapper(compiled(wrapped[0][1]))
     wrapped[1] = checkpoint_wrapper(wrapped[1])
-    plain, found = state_of(model), state_of(torch.compile(wrapped, backend="eager"))
+    plain, found = state_of(model), state_of(compiled(wrapped))
     assert list(found.weights) == list(plain.weights) and list(found.buffers) == list(plain.buffers)
     assert hash_model(found) == hash_model(plain)
 
