@@ -46,7 +46,9 @@ plugins:
 nav:
   - Overview: index.md
   - tutorial.md
-  - How-to guides: [operations.md, fine-tuning.md, library.md, integrations.md, data.md, models.md, metrics.md, compose.md, lab.md]
+  - Volunteers: [joining.md, rented.md, networking.md, hardware.md, troubleshooting.md]
+  - Organizers: [organizing.md, fine-tuning.md, data.md, models.md, exporting.md, metrics.md, compose.md]
+  - Researchers: [library.md, integrations.md, lab.md]
   - Reference: [cli.md, manifest.md, api.md, protocol.md, inputs.md, events.md]
   - Explanation: [concepts.md, algorithms.md, results.md, security.md, scale.md, scenarios.md]
   - Project:

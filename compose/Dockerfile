@@ -49,7 +49,7 @@ USER peer
 WORKDIR /home/peer
 VOLUME /data
 
-# Exec form, so that the daemon receives signals directly; see docs/operations.md.
+# Exec form, so that the daemon receives signals directly; see docs/joining.md.
 ENTRYPOINT ["peer"]
 CMD ["--help"]
 HEALTHCHECK --interval=30s --timeout=20s --start-period=5m CMD ["python", "-P", "/opt/peerloom/health.py"]

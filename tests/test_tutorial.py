@@ -57,7 +57,7 @@ def test_the_install_command_starts_the_swarm_that_the_tutorial_describes() -> N
 
 @pytest.mark.realtime
 def test_every_command_of_the_runbook_has_its_effect(tmp_path: Path) -> None:
-    runbook = (ROOT / "docs" / "operations.md").read_text().partition("## Runbook")[2].partition("\n## ")[0]
+    runbook = (ROOT / "docs" / "organizing.md").read_text().partition("## Runbook")[2].partition("\n## ")[0]
     effects = {  # maps part of a command to the volunteer's expected output
         "--rounds 3000": "ends at round 3000",
         "--lr 0.001": "learning rate 0.001",
