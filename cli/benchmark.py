@@ -17,8 +17,8 @@ _COLORS = {"pass": "green", "fail": "red"}
 
 @click.command(name="benchmark", cls=Command, epilog=examples("peer benchmark --out report.md"))
 @option("--device", default="auto", metavar="NAME", help="Device to test: cuda:1, mps or cpu.  [default: the GPU]")
-@option("--out", type=click.File("w", "utf-8", lazy=False), default="-", help="File for the report.  [default: stdout]")
-def command(device: str, out: TextIO) -> None:
+@option("--out", type=click.File("w", "utf-8", lazy=True), metavar="FILE", help="Also write the report to FILE.")
+def command(device: str, out: TextIO | None) -> None:
     """Check that this machine's GPU trains correctly, and measure its speed.
 
     Gradients, optimizers and the codec are compared with the CPU's. Two local peers then train a small model, each on
@@ -38,8 +38,9 @@ def command(device: str, out: TextIO) -> None:
             results.append((name, result))
             status = click.style(f"{result.status:<8}", fg=_COLORS.get(result.status))
             click.echo(f"{status} {name}: {result.detail}", err=True)
-    out.write(write_report(describe_machine(backend), results))
-    out.flush()
+    click.echo(report := write_report(describe_machine(backend), results))
+    if out is not None:
+        out.write(report)
     click.echo('Please share the report, whatever its result, in a new issue of the type "Benchmark report".', err=True)
     if failed := [name for name, result in results if result.status == "fail"]:
         raise click.ClickException(f"do not join a run with this device yet; these checks failed: {', '.join(failed)}")

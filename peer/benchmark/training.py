@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from threading import Thread
 from typing import Any, TypeVar
 
 from peer.daemon.config import Config
@@ -55,10 +56,18 @@ class TrainingPeer:
 
     def train_during(self, work: Callable[[Replica], T]) -> T:
         """Take steps while `work` runs in another thread, as exchanges do, and return its result."""
-        with ThreadPoolExecutor(1) as pool:
-            working = pool.submit(work, self.replica)
-            while not working.done():
-                self.step()
+        working: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                working.set_result(work(self.replica))
+            except Exception as error:  # noqa: BLE001  the caller receives it
+                working.set_exception(error)
+
+        # If a step fails, nothing may wait for this thread, because it is waiting for the next step.
+        Thread(target=run, daemon=True).start()
+        while not working.done():
+            self.step()
         return working.result()
 
 
