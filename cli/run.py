@@ -64,7 +64,6 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
     with loading_torch():
         from peer.daemon.run_data import pin_corpus, pin_paths, plan_length
         from peer.lm.manifest import Manifest
-        from peer.membership.invitations import require_invitations
         from peer.membership.organizer import create_run
 
     run = Manifest.choose(
@@ -78,9 +77,7 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
     with _new_file(file) as text:
         home.create()
         run = plan_length(replace(config, data=data), run, run.data.corpus, home.cache)
-        run = create_run(pin_corpus(run), home.path)
-        if config.invitation_only:
-            require_invitations(home, run)
+        run = create_run(pin_corpus(run), home.path, config.invitation_only)
         replace(saved, fingerprints=saved.fingerprints | copies).save(home)
         written = run
         if not (tokenizer := run.load_tokenizer()).is_shipped:
@@ -181,8 +178,7 @@ def _choose_addresses(home: Home, configured: Sequence[str], connected: Sequence
 @_options
 def revoke(names: tuple[str, ...], start_over: bool, **flags: Any) -> None:
     """Revoke the invitations of members. Their peers stop training within a minute."""
-    from peer.membership.invitations import ORGANIZER
-    from peer.membership.organizer import with_blocked
+    from peer.membership.organizer import ORGANIZER, with_blocked
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         revoked = {peer_id: name for peer_id, name in old.access.members.items() if name in {*names} - {ORGANIZER}}
@@ -240,7 +236,7 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
     invitation_only = flags.pop("invitation_only")
     if lengths > 1 or not (lengths or lr or invitation_only is not None):
         raise ConfigError("specify --lr, --invitation-only, or one of --rounds, --tokens and --finish-in")
-    from peer.membership import invitations, organizer
+    from peer.membership import organizer
 
     def revise(run: Run, home: Home, old: Amendment, connected: Sequence[Member]) -> Amendment:
         present = organizer.present_round(home, run, old, connected, strict=bool(finish_in))
@@ -253,7 +249,7 @@ def amend(rounds: int | None, lr: float | None, finish_in: int | None, start_ove
         if finish_in:
             new = organizer.with_finish(new, run, present, finish_in, spent)
         if invitation_only is not None:
-            access = replace(invitations.with_organizer(old.access, home), is_invitation_only=invitation_only)
+            access = replace(organizer.with_organizer(old.access, home), is_invitation_only=invitation_only)
             new = replace(new, access=access)
             if excluded := sum(access.check(each.peer_id) is not None for each in connected):
                 click.echo(f"{counted(excluded, 'connected peer')} will need a link from: peer run invite NAME")

@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from peer import create_run
 from peer.daemon.config import Config, SavedSettings
 from peer.daemon.run_data import MissingData, complete_run, pin_corpus, pin_paths, plan_length, select_data
 from peer.errors import ConfigError
@@ -24,8 +25,6 @@ from peer.lm.host_memory import training_need
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs, hub
 from peer.lm.models.quantization import require_bitsandbytes
-from peer.membership.invitations import require_invitations
-from peer.membership.organizer import is_organizer, organize
 from peer.net.join_link import JoinLink
 from peer.storage import checkpoint
 from peer.storage.home import Home
@@ -61,8 +60,6 @@ def open_run(
             request = saved.request if config.run == home.manifest else _hash_request(config)
             # Save the settings first, so that the options and data of a stored run are always recorded.
             SavedSettings(dict(options), fingerprints, request).save(home)
-            if config.invitation_only and is_organizer(home, run):  # A restart does not repeat the option.
-                require_invitations(home, run)
             run.store(home)
         try:
             run = Manifest.load(home.manifest)
@@ -178,7 +175,12 @@ def _organize(config: Config, run: Manifest, home: Home) -> Manifest:
     if config.link or ((is_shared or is_preset) and not config.invitation_only):
         logger.info("this run has no organizer, so nobody can amend it, roll it back or block a peer")
         return run
-    return organize(run, home)
+    return _create_run(config, run, home)
+
+
+def _create_run(config: Config, run: Manifest, home: Home) -> Manifest:
+    logger.info("starting a new run with you as its organizer; others must use the join link, not this command")
+    return create_run(run, home.path, config.invitation_only)  # A restart does not repeat the option.
 
 
 def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
@@ -190,7 +192,7 @@ def _start_on_own_data(config: Config, run: Manifest, home: Home) -> Manifest:
     run = plan_length(config, run, data.train, home.cache)
     if data.train == data.corpus and (config.run is not None or config.init is None):
         return _organize(config, pin_corpus(run), home)
-    run = organize(pin_corpus(run.with_corpus(data.train)), home)
+    run = _create_run(config, pin_corpus(run.with_corpus(data.train)), home)
     if run.lora and not run.peers:
         logger.warning("this run may end before others join; to wait for 2 more peers, use --peers 3 and a new --home")
     if config.bootstrap:

@@ -9,15 +9,10 @@ from dataclasses import replace
 
 from peer.core.access import MAX_INVITED, NAME, SECRET_BYTES, AccessList
 from peer.errors import ConfigError
-from peer.identity import Identity
-from peer.membership import organizer
-from peer.membership.amendment_store import AmendmentStore
+from peer.membership.organizer import ORGANIZER, organizer_key, with_organizer
 from peer.net.join_link import JoinLink
 from peer.run import Run
 from peer.storage.home import Home
-
-ORGANIZER = "organizer"
-"""The name under which the organizer's own peer is invited."""
 
 
 def invite(access: AccessList, run: Run, home: Home, names: Sequence[str]) -> tuple[AccessList, dict[str, JoinLink]]:
@@ -29,7 +24,7 @@ def invite(access: AccessList, run: Run, home: Home, names: Sequence[str]) -> tu
     Raises:
         ConfigError: If a name is invalid or repeated, if the list is full, or if `home` lacks the organizer's key.
     """
-    key = organizer.organizer_key(home, run)
+    key = organizer_key(home, run)
     invited = dict(with_organizer(access, home).invited)
     links: dict[str, JoinLink] = {}
     for name in names:
@@ -46,23 +41,3 @@ def invite(access: AccessList, run: Run, home: Home, names: Sequence[str]) -> tu
     if len(invited) > MAX_INVITED:
         raise ConfigError(f"a run can have at most {MAX_INVITED:,} invitations; invite fewer members")
     return replace(access, invited=invited), links
-
-
-def with_organizer(access: AccessList, home: Home) -> AccessList:
-    """Return the access list with an invitation for the organizer's own peer, which runs in `home`."""
-    return replace(access, invited={Identity.load(home.path).peer_id: ORGANIZER, **access.invited})
-
-
-def require_invitations(home: Home, run: Run) -> None:
-    """Make a run invitation-only in the organizer's home. The peer in that home passes the amendment on.
-
-    Raises:
-        ConfigError: If `home` lacks the organizer's key or the latest amendment.
-    """
-    key = organizer.organizer_key(home, run)
-    with organizer.amendment_lock(home):
-        store = AmendmentStore(run, home.amendment(run.run_id))
-        access = replace(with_organizer(store.current.access, home), is_invitation_only=True)
-        if access != store.current.access:
-            draft = organizer.draft_amendment(run, store.current, confirmed=False, start_over=False)
-            organizer.sign_and_save(store, replace(draft, access=access), key)

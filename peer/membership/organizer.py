@@ -30,13 +30,16 @@ from peer.units import quantity
 
 RunT = TypeVar("RunT", bound=Run)
 
+ORGANIZER = "organizer"
+"""The name under which the organizer's own peer is invited."""
+
 SHORT_ID = 8
 """Number of characters in the abbreviated peer ids that appear in logs."""
 
 logger = logging.getLogger(__name__)
 
 
-def create_run(run: RunT, home: str | os.PathLike[str]) -> RunT:
+def create_run(run: RunT, home: str | os.PathLike[str], invitation_only: bool = False) -> RunT:
     """Sign a run with the organizer key that is stored in `home`.
 
     The organizer can then manage the run with `peer run invite`, `block`, `amend` and `rollback`. Repeated calls with
@@ -45,6 +48,7 @@ def create_run(run: RunT, home: str | os.PathLike[str]) -> RunT:
     Args:
         run: The run to sign.
         home: The organizer's home folder. A signing key is created in this folder if none exists yet.
+        invitation_only: Whether to admit only the members that you invite with `peer run invite`.
 
     Returns:
         The signed run, which has a new id. Like the join link, it admits whoever has it.
@@ -59,6 +63,14 @@ def create_run(run: RunT, home: str | os.PathLike[str]) -> RunT:
     """
     folder = Home(os.fspath(home))
     folder.create()
+    if folder.organizer_key.exists():
+        logger.info("using your organizer key; if it has signed the same definition before, that run continues")
+    else:
+        logger.info(
+            "back up organizer.key and identity.key in '%s'; with them, the same command resumes this run from the "
+            "other peers after the loss of this disk",
+            folder.path,
+        )
     key = Identity.load(folder.path, folder.organizer_key.name)
     run = run.sign(key)
     run.check_home(folder)
@@ -67,6 +79,8 @@ def create_run(run: RunT, home: str | os.PathLike[str]) -> RunT:
         # The first amendment always has version 1, so that recreating the run from a copy of the key does not override
         # later amendments.
         sign_and_save(store, Amendment(version=1), key)
+    if invitation_only:
+        require_invitations(folder, run)
     return run
 
 
@@ -79,25 +93,12 @@ def start_or_resume(run: RunT, home: Home) -> RunT:
     if run.organizer:
         return run
     if not home.manifest.exists():
-        return organize(run, home)
+        logger.info("starting a new run with you as its organizer; others must use the join link to train with you")
+        return create_run(run, home.path)
     with suppress(ConfigError):  # reported when the run is stored
         if (stored := run.load(home.manifest)).definition_id == run.run_id:
             return stored
     return run
-
-
-def organize(run: RunT, home: Home) -> RunT:
-    """Like `create_run`, but tell the user what it means to be the organizer."""
-    if home.organizer_key.exists():
-        logger.info("using your organizer key; if it has signed the same definition before, that run continues")
-    else:
-        logger.info("starting a new run with you as its organizer; others must use the join link to train with you")
-        logger.info(
-            "back up organizer.key and identity.key in '%s'; with them, the same command resumes this run from the "
-            "other peers after the loss of this disk",
-            home.path,
-        )
-    return create_run(run, home.path)
 
 
 def is_organizer(home: Home, run: Run) -> bool:
@@ -177,6 +178,26 @@ def draft_amendment(run: Run, known: Amendment, confirmed: bool, start_over: boo
             "all earlier changes, so that the shared link admits everyone again"
         )
     return replace(known, version=next_version(known.version, runtime.time(), confirmed))
+
+
+def with_organizer(access: AccessList, home: Home) -> AccessList:
+    """Return the access list with an invitation for the organizer's own peer, which runs in `home`."""
+    return replace(access, invited={Identity.load(home.path).peer_id: ORGANIZER, **access.invited})
+
+
+def require_invitations(home: Home, run: Run) -> None:
+    """Make a run invitation-only in the organizer's home. The peer in that home passes the amendment on.
+
+    Raises:
+        ConfigError: If `home` lacks the organizer's key or the latest amendment.
+    """
+    key = organizer_key(home, run)
+    with amendment_lock(home):
+        store = AmendmentStore(run, home.amendment(run.run_id))
+        access = replace(with_organizer(store.current.access, home), is_invitation_only=True)
+        if access != store.current.access:
+            draft = draft_amendment(run, store.current, confirmed=False, start_over=False)
+            sign_and_save(store, replace(draft, access=access), key)
 
 
 def with_blocked(access: AccessList, peers: Collection[str], is_blocked: bool) -> AccessList:

@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from peer.errors import ConfigError, PeerError
-from peer.membership.invitations import require_invitations
-from peer.membership.organizer import is_organizer, start_or_resume
+from peer.membership.organizer import is_organizer, require_invitations, start_or_resume
 from peer.monitoring.event_log import EventLog
 from peer.monitoring.events import EventRecord, Stop, TaskInfo
 from peer.net.base import Network

@@ -151,7 +151,7 @@ async def test_a_member_waits_until_a_peer_knows_of_its_invitation(tmp_path: Pat
     swarm = OrganizedSwarm(tmp_path)
     swarm.join("eve")  # Eve withholds the amendment that excludes her.
     await swarm.train(1, "eve")
-    invitations.require_invitations(swarm.home, swarm.run)
+    organizer.require_invitations(swarm.home, swarm.run)
     ada = swarm.join_with(swarm.invite("Ada"))
     await asyncio.sleep(60)
     swarm.daemons[ada].stop()
@@ -192,7 +192,7 @@ async def test_the_status_of_a_running_peer_does_not_show_a_void_link(tmp_path: 
     swarm.join(swarm.organizer, home=swarm.home)
     await swarm.train(1, swarm.organizer)
     assert JoinLink.parse(read_status(swarm.home).link).secret
-    invitations.require_invitations(swarm.home, swarm.run)
+    organizer.require_invitations(swarm.home, swarm.run)
     await swarm.until(lambda: swarm.events(swarm.organizer, "amendment"))
     assert not read_status(swarm.home).link
     await swarm.stop()
@@ -200,7 +200,7 @@ async def test_the_status_of_a_running_peer_does_not_show_a_void_link(tmp_path: 
 
 async def test_a_client_gets_the_access_list_although_most_peers_withhold_it(tmp_path: Path) -> None:
     swarm = OrganizedSwarm(tmp_path)
-    invitations.require_invitations(swarm.home, swarm.run)
+    organizer.require_invitations(swarm.home, swarm.run)
     swarm.join(swarm.organizer, home=swarm.home)
     await swarm.train(1, swarm.organizer)
     record = swarm.hub.records[swarm.run.run_id, swarm.organizer]
