@@ -196,8 +196,9 @@ class Download:
         entries = {entry.name: tuple(entry.shape) for entry in header.tensors}
         if mismatch := describe_mismatch(self._layout.shapes, entries):
             raise ProtocolError("shapes", f"the donor's model has different shapes: {mismatch}")
+        their_signs = {entry.name: entry.signs for entry in header.unshared}
         for name, signs in self._layout.unshared_signs.items():
-            if header.unshared_signs.get(name, signs) != signs:
+            if their_signs.get(name, signs) != signs:
                 raise ProtocolError(
                     "shapes",
                     f"the frozen parameter '{name}' has other values there. If the base model's checkpoint lacks it, "

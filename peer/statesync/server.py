@@ -181,7 +181,9 @@ class StateServer:
             tensors=[TensorEntry(name=name, shape=shape) for name, shape in layout.shapes.items()],
             tokens=state.work,
             origin=self._replica.status.origin,
-            unshared_signs=self._replica.state.unshared_signs,
+            unshared=[
+                TensorEntry(name=name, signs=signs) for name, signs in self._replica.state.unshared_signs.items()
+            ],
         )
         if request.exact:
             header.snapshot_id = snapshot.snapshot_id if snapshot else self._live_id + revision

@@ -199,14 +199,7 @@ class StateRequest(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exact: bool = ..., skip_frozen: bool = ..., snapshot_id: _Optional[int] = ...) -> None: ...
 
 class StateHeader(_message.Message):
-    __slots__ = ("round", "init_hash", "tensors", "tokens", "snapshot_id", "generation", "origin", "unshared_signs")
-    class UnsharedSignsEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: int
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    __slots__ = ("round", "init_hash", "tensors", "tokens", "snapshot_id", "generation", "origin", "unshared")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     INIT_HASH_FIELD_NUMBER: _ClassVar[int]
     TENSORS_FIELD_NUMBER: _ClassVar[int]
@@ -214,7 +207,7 @@ class StateHeader(_message.Message):
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
-    UNSHARED_SIGNS_FIELD_NUMBER: _ClassVar[int]
+    UNSHARED_FIELD_NUMBER: _ClassVar[int]
     round: int
     init_hash: str
     tensors: _containers.RepeatedCompositeFieldContainer[TensorEntry]
@@ -222,16 +215,18 @@ class StateHeader(_message.Message):
     snapshot_id: int
     generation: int
     origin: _containers.RepeatedScalarFieldContainer[float]
-    unshared_signs: _containers.ScalarMap[str, int]
-    def __init__(self, round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., tokens: _Optional[int] = ..., snapshot_id: _Optional[int] = ..., generation: _Optional[int] = ..., origin: _Optional[_Iterable[float]] = ..., unshared_signs: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    unshared: _containers.RepeatedCompositeFieldContainer[TensorEntry]
+    def __init__(self, round: _Optional[int] = ..., init_hash: _Optional[str] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., tokens: _Optional[int] = ..., snapshot_id: _Optional[int] = ..., generation: _Optional[int] = ..., origin: _Optional[_Iterable[float]] = ..., unshared: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ...) -> None: ...
 
 class TensorEntry(_message.Message):
-    __slots__ = ("name", "shape")
+    __slots__ = ("name", "shape", "signs")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SHAPE_FIELD_NUMBER: _ClassVar[int]
+    SIGNS_FIELD_NUMBER: _ClassVar[int]
     name: str
     shape: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ...) -> None: ...
+    signs: int
+    def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ..., signs: _Optional[int] = ...) -> None: ...
 
 class BlockRequest(_message.Message):
     __slots__ = ("index",)

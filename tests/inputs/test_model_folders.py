@@ -74,7 +74,7 @@ def test_model_folder_round_trips_through_export(source: str, folder: Path, tmp_
     for name in names - {"config.json", "model.safetensors"}:
         assert (tmp_path / "out" / name).read_bytes() == (folder / name).read_bytes(), name
     configs = [json.loads((each / "config.json").read_text()) for each in (folder, tmp_path / "out")]
-    assert configs[0] | {"torch_dtype": "float32"} == configs[1]
+    assert configs[0] | {"torch_dtype": "float32", "n_ctx": configs[0]["n_positions"]} == configs[1]
     before, after = (load_file(each / "model.safetensors") for each in (folder, tmp_path / "out"))
     assert before.keys() == after.keys() and all(torch.equal(before[name], after[name]) for name in before)
     assert Manifest.load(tmp_path / "out" / "run.toml").run_id == run.run_id

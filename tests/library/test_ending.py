@@ -242,11 +242,10 @@ async def test_loops_of_different_lengths_and_memory_formats_end_on_one_model(tm
 # ---------------------------------------------------------------- what counts as one model
 
 
-@pytest.mark.parametrize("share_frozen", [True, False])
-async def test_models_with_different_frozen_parameters_are_not_one_model(tmp_path: Path, share_frozen: bool) -> None:
+async def test_models_with_different_frozen_parameters_are_not_one_model(tmp_path: Path) -> None:
     messages = collect_messages()
     _, (ann, ben) = start(tmp_path, "ann ben", replace(RUN, rounds=4))
-    ann.options = ben.options = {"share_frozen": share_frozen}
+    ann.options = ben.options = {"share_frozen": False}  # A shared one that changes is refused during training.
     await ben.reach(1)
     ben.model.get_parameter("4.bias").add_(0.05)
     assert await results(ann, ben) == [False, False]

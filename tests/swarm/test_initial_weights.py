@@ -121,7 +121,8 @@ async def test_frozen_values_that_a_donor_changed_are_refused(tmp_path: Path) ->
     swarm = MemorySwarm(tmp_path / "swarm", run_from(folder))
     swarm.join("ann", init=folder)
     await swarm.train(1, "ann")
-    next(iter(swarm.node("ann").replica.state.fixed.values())).add_(1e-3)
+    served = swarm.node("ann").replica.state.fixed  # The donor's own model is unchanged, or it would stop.
+    served.update({name: tensor + 1e-3 for name, tensor in served.items()})
     with pytest.raises(ConfigError, match="known peers: 1"):
         await swarm.join("ben")
     assert swarm.events("ben", "skip")[0]["detail"].startswith("init-hash: ")
