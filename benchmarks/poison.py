@@ -143,7 +143,8 @@ def measure(options: Namespace, folder: Path) -> Report:
     judged = [row for row in rows if row["attack"] not in LIMITS]
     failures = [f"{row['attack']}: {row['change']:+.1%}" for row in judged if not row["change"] <= MAX_INCREASE]
     failures += [f"{row['attack']}: an honest peer is distrusted" for row in judged if row["distrusted"]]
-    title = f"{options.honest} honest and {DISHONEST} dishonest peers, {options.rounds} rounds, seeds {seeds}"
+    attackers = f" and {DISHONEST} dishonest" if names != [NONE] else ""
+    title = f"{options.honest} honest{attackers} peers, {options.rounds} rounds, seeds {seeds}"
     return Report(title, COLUMNS, rows, failures=failures)
 
 
