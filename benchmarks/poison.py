@@ -15,7 +15,7 @@ import re
 import subprocess
 import sys
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextvars import ContextVar
 from dataclasses import replace
@@ -40,7 +40,7 @@ from peer.averaging.exchange import Exchange
 from peer.averaging.trust import PartnerTrust
 from peer.cli.main import main as run_peer
 from peer.core.member import Member
-from peer.core.state import State, Tensors
+from peer.core.state import Tensors
 from peer.daemon import local_swarm
 from peer.daemon.local_swarm import LocalPeer
 from peer.errors import ProtocolError
@@ -246,23 +246,23 @@ def disable_protection() -> None:
     PartnerTrust.trust = lambda *_: 1.0  # type: ignore[method-assign]
 
 
-def present_state(peer: SwarmPeer, state_for: Callable[[str], State]) -> None:
-    """Make each exchange of a peer read the state that `state_for` returns for the id of the partner."""
+def present_weights(peer: SwarmPeer, weights_for: Callable[[str], Tensors]) -> None:
+    """Make each exchange of a peer read the weights that `weights_for` returns for the id of the partner."""
     averager = peer.averager
     offer = averager.offer
     answer_offer = averager.answer_offer
-    shown = ContextVar[Callable[[], State]]("shown")  # Each exchange has its own task, and thus its own value.
+    shown = ContextVar[Callable[[], Tensors]]("shown")  # Each exchange has its own task, and thus its own value.
 
     async def offer_false(partner: Member) -> None:
-        shown.set(cache(partial(state_for, partner.peer_id)))
+        shown.set(cache(partial(weights_for, partner.peer_id)))
         await offer(partner)
 
     async def answer_false(stream: IncomingStream, offer: Offer) -> None:
-        shown.set(cache(partial(state_for, stream.peer_id)))
+        shown.set(cache(partial(weights_for, stream.peer_id)))
         await answer_offer(stream, offer)
 
-    def read_false(function: Callable[[State, float], Tensor]) -> Tensor:
-        return function(shown.get(lambda: peer.replica.state)(), peer.replica.lookahead)
+    def read_false(function: Callable[[Tensors], Tensor]) -> Tensor:
+        return function(shown.get(lambda: peer.replica.state.weights)())
 
     averager.offer = offer_false  # type: ignore[method-assign]
     averager.answer_offer = answer_false  # type: ignore[method-assign]
@@ -278,16 +278,12 @@ def presenting(forge: Forge, begin: float = 0.0) -> Corrupt:
         def has_begun() -> bool:
             return peer.replica.state.round >= begin * peer.replica.clock.rounds
 
-        def forge_state(partner: str) -> State:
+        def weights_for(partner: str) -> Tensors:
             if partner not in victims or not has_begun():
-                return peer.replica.state
-            # Copy the victim's momentum, so that the delta is exactly the difference that the attack chose.
-            weights = forge(peer, victims[partner], honest)
-            victim = victims[partner].replica.state
-            updates = {name: victim.weights[name].detach() - victim.anchor[name] for name in weights}
-            return State(weights, anchor={name: weights[name] - updates[name] for name in weights})
+                return peer.replica.state.weights
+            return forge(peer, victims[partner], honest)
 
-        present_state(peer, forge_state)
+        present_weights(peer, weights_for)
         add_delta = peer.replica.add_delta
         peer.replica.add_delta = lambda delta, factor: add_delta(delta, 0.0 if has_begun() else factor)  # type: ignore[method-assign]
 
@@ -563,11 +559,13 @@ def start_dishonest(attack: str, folder: Path, number: int, bootstrap: str) -> s
 def replace_weights(change: Callable[[str, Tensor], Tensor]) -> None:
     """Make this process's exchanges read modified weights and discard deltas."""
 
-    def read_changed(self: Batch, state: State, lookahead: float) -> Tensor:
-        names = {piece.name for piece in self.pieces}
-        return self.gather({name: change(name, state.weights[name].detach()) for name in names})
+    gather = Batch.gather
 
-    Batch.read = read_changed  # type: ignore[method-assign]
+    def gather_changed(self: Batch, tensors: Mapping[str, Tensor]) -> Tensor:
+        names = {piece.name for piece in self.pieces}
+        return gather(self, {name: change(name, tensors[name].detach()) for name in names})
+
+    Batch.gather = gather_changed  # type: ignore[method-assign]
     Exchange.factor = property(lambda self: 0.0)  # type: ignore[assignment, method-assign]
 
 

@@ -147,7 +147,7 @@ class Averager:
         self._replica = replica
         self._block_advice = block_advice
         self._model = SlicedModel(shapes_of(replica.state.weights), replica.run.exchange.codec)
-        self.view = WeightsView(replica.state, replica.lock, lambda: replica.lookahead)
+        self.view = WeightsView(replica.state, replica.lock)
         self.pacer = Pacer(budget, self._model.slice_bytes, runtime.monotonic())
         self._stats = ExchangeStats(events)
         self._errors = ErrorAlarm(events)

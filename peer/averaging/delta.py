@@ -18,7 +18,7 @@ from torch import Tensor
 from peer.averaging.codec import CODECS, Buffer, Codec, Shape
 from peer.averaging.slices import Piece, partition
 from peer.core.scratch import Scratch
-from peer.core.state import State, Tensors, is_out_of_memory, is_statistic, upload
+from peer.core.state import Tensors, is_out_of_memory, is_statistic
 
 MAX_BATCH = 2**21
 """Maximum number of elements in a batch. The codec needs about 50 bytes of temporary memory per element."""
@@ -42,14 +42,6 @@ class Batch:
     def gather(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return a copy of the pieces, with one piece per row."""
         return torch.stack([piece.view(tensors) for piece in self.pieces])
-
-    def read(self, state: State, lookahead: float) -> Tensor:
-        """Return the values to average: weights + `lookahead` × (weights − anchor), with one piece per row."""
-        weights = self.gather(state.weights)
-        if not lookahead or is_statistic(self.pieces[0].name):
-            return weights
-        anchor = torch.stack([upload(piece.view(state.anchor), weights.device) for piece in self.pieces])
-        return weights.lerp_(anchor, -lookahead)
 
 
 @dataclass(frozen=True)
@@ -198,17 +190,14 @@ class Delta:
         self._sample = DeltaSample(self.layout, order)
         return self._sample
 
-    def add_(self, factor: float, *models: Tensors, scratch: Scratch | None = None) -> None:
-        """Add `factor` times the delta in place to each model, such as the weights and the anchor.
-
-        The delta is decoded on the device of the first model. The other models may be offloaded to the CPU.
+    def add_(self, factor: float, weights: Tensors, scratch: Scratch | None = None) -> None:
+        """Add `factor` times the delta to the weights in place. The delta is decoded on their device.
 
         If `scratch` is given, the whole delta is added even if the device has no free memory. A batch that cannot be
-        decoded on the device is decoded on the CPU and uploaded into `scratch`, and is left out of the sample. Any
-        other error ends the call between two batches, so all models have received the same batches.
+        decoded on the device is decoded on the CPU and uploaded into `scratch`, and is left out of the sample.
         """
         for number, (batch, part) in enumerate(self.layout.split(3, self._reply)):
-            device = models[0][batch.pieces[0].name].device
+            device = weights[batch.pieces[0].name].device
             try:
                 rows = self._decode(batch, part, device)
                 if self._sample is not None:
@@ -218,11 +207,8 @@ class Delta:
                     raise
                 rows = self._decode(batch, part, torch.device("cpu"))
                 rows = scratch.like(rows).copy_(rows)
-            targets = [(index, piece.view(model)) for model in models for index, piece in enumerate(batch.pieces)]
-            # A copy to the CPU blocks the host, so it is made only once per batch.
-            copies = {each: rows.to(each).unbind() for each in {target.device for _, target in targets}}
-            for index, target in targets:
-                target.add_(copies[target.device][index], alpha=factor)
+            for piece, row in zip(batch.pieces, rows, strict=True):
+                piece.view(weights).add_(row, alpha=factor)
 
     @torch.inference_mode()
     def _decode(self, batch: Batch, part: Buffer, device: torch.device) -> Tensor:

@@ -118,7 +118,7 @@ class ExchangeDriver:
     def _compute(self) -> None:
         began_s = runtime.current().thread_time()
         with self._view.computing():
-            self._protocol.compute(lambda batch: self._view.read(batch.read))
+            self._protocol.compute(lambda batch: self._view.read(batch.gather))
         self.cpu_s += runtime.current().thread_time() - began_s
 
     async def _await_progress(self) -> None:

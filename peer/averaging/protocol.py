@@ -88,7 +88,7 @@ ACK_S = 0.5
 """Interval between acknowledgments while a leg is arriving. They distinguish a slow transfer from a lost connection."""
 
 Read = Callable[[Batch], Tensor]
-"""Callable that returns `Batch.read` of this peer's current state."""
+"""Callable that returns `Batch.gather` of this peer's current weights."""
 
 
 class ExchangeProtocol:

@@ -187,7 +187,7 @@ def _exchange(replica: Replica, is_initiator: bool) -> tuple[float, float]:
     replies = []
     for batch in layout.batches:
         with view.computing():
-            own = view.read(batch.read)
+            own = view.read(batch.gather)
             a, b = (own, batch.gather(partner)) if is_initiator else (batch.gather(partner), own)
             replies.append(batch.codec.reply(b, batch.codec.encode(a, batch.codec.sketch(b, SEED), SEED), SEED))
     delta = Delta(layout, b"".join(replies), SEED)

@@ -71,7 +71,7 @@ def measure_exchanges(model: str, backend: Backend, folder: Path) -> Result:
 def _measure_exchange_share(replica: Replica) -> float:
     """Exchange one slice after another, playing both sides, and return the share of the time that this costs."""
     state = replica.state
-    view = WeightsView(state, replica.lock, lambda: replica.lookahead)
+    view = WeightsView(state, replica.lock)
     model = SlicedModel(shapes_of(state.weights), replica.run.exchange.codec)
     numbers = count()
 
@@ -81,9 +81,9 @@ def _measure_exchange_share(replica: Replica) -> float:
         replies = []
         with view.computing():
             for batch in layout.batches:
-                sketch = batch.codec.sketch(view.read(batch.read), SEED)
-                encoded = batch.codec.encode(1.01 * view.read(batch.read), sketch, SEED)
-                replies.append(batch.codec.reply(view.read(batch.read), encoded, SEED))
+                sketch = batch.codec.sketch(view.read(batch.gather), SEED)
+                encoded = batch.codec.encode(1.01 * view.read(batch.gather), sketch, SEED)
+                replies.append(batch.codec.reply(view.read(batch.gather), encoded, SEED))
         factor = 0.5 * (-1) ** (number // model.count)  # alternate, so that the weights do not grow
         replica.queue.post(partial(replica.add_delta, Delta(layout, b"".join(replies), SEED), factor)).result(TIMEOUT_S)
 

@@ -11,10 +11,8 @@ A steady movement of the weights is multiplied by A, and A = 1 is plain training
 x ← x + γ (x − x_previous), where γ = 1 − 1/A. This is the outer step of GASLoC (arXiv:2606.11081), and it equals
 PyTorch's SGD(lr=1, momentum=γ, nesterov=True) applied to the change of the weights since the last outer step.
 
-Exchanges run independently of this step. Each exchange adds the same delta to the weights and the anchor, so a delta
-never enters the momentum, and a harmful delta is not multiplied by A. Each peer's momentum would then keep pushing it
-away from the others. To compensate, peers average the *lookahead* x + κ d, which is where the momentum will have moved
-the weights by the time they have been averaged.
+Exchanges run independently of this step, and change only the weights. Their deltas therefore enter the momentum, as in
+GASLoC, so that it follows the movement of the swarm's mean rather than this peer's own gradient noise.
 """
 
 from __future__ import annotations
@@ -43,9 +41,6 @@ SWEEPS_PER_LAG = 4.0
 SETTLING_SHARE = 0.1
 """Maximum fraction of the run that the momentum may take to build up. Its time constant is gain × lag."""
 
-LOOKAHEAD_SWEEPS = 1.7
-"""Time until a difference between equal peers has been averaged out, in sweeps."""
-
 
 @dataclass(frozen=True)
 class Conditions:
@@ -57,7 +52,6 @@ class Conditions:
         round_steps: Length of a round.
         run_steps: Length of the run.
         inner_momentum: Momentum factor (or β₁) of the inner optimizer.
-        max_pull: Fraction of the way that this peer moves toward the partner with the highest work weight.
     """
 
     peers: float
@@ -65,7 +59,6 @@ class Conditions:
     round_steps: float
     run_steps: float
     inner_momentum: float = 0.0
-    max_pull: float = 0.5
 
 
 @dataclass(frozen=True)
@@ -76,13 +69,11 @@ class OuterSettings:
         gain: The factor A by which a steady movement of the weights is multiplied.
         lag_steps: The time constant T of the anchor, in inner steps.
         lr_scale: Factor applied to the inner learning rate.
-        lookahead: The factor κ.
     """
 
     gain: float = 1.0
     lag_steps: float = MIN_LAG_STEPS
     lr_scale: float = 1.0
-    lookahead: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -114,11 +105,7 @@ class OuterConfig:
         max_gain = max(1.0, SETTLING_SHARE * conditions.run_steps / lag_steps)
         gain = min(math.sqrt(peers), max_gain) if self.gain == "auto" else self.gain
         lr_scale = min(self.max_lr_scale, math.sqrt(peers), max(1.0, peers**0.75 / gain))
-        # Looking too far ahead is unstable. Differences disappear sooner if there are few peers or heavier partners.
-        momentum = 1 - 1 / min(gain, math.sqrt(peers))
-        horizon_steps = LOOKAHEAD_SWEEPS * conditions.sweep_steps / max(1.0, 2 * conditions.max_pull)
-        lookahead = momentum * min(1.0, horizon_steps / lag_steps)
-        return OuterSettings(gain, lag_steps, lr_scale, lookahead)
+        return OuterSettings(gain, lag_steps, lr_scale)
 
     def _lag_steps(self, conditions: Conditions) -> float:
         if self.lag_rounds != "auto":

@@ -34,7 +34,7 @@ from peer.core.state import (
     size_of,
 )
 from peer.core.summary import StateSummary, WeightsStatus
-from peer.core.token_count import MAX_SPEED_RATIO, combined_speed, partner_pull
+from peer.core.token_count import MAX_SPEED_RATIO, combined_speed
 from peer.core.validation import Validation
 from peer.errors import OutOfMemory
 from peer.optim.outer import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, local_update_norm, momentum_of, outer_step
@@ -58,8 +58,8 @@ logger = logging.getLogger(__name__)
 class WeightDelta(Protocol):
     """A change to the weights, such as `peer.averaging.delta.Delta`."""
 
-    def add_(self, factor: float, *models: Tensors, scratch: Scratch | None = None) -> None:
-        """Add `factor` times the delta in place to each model, using `scratch` if the device is out of memory."""
+    def add_(self, factor: float, weights: Tensors, scratch: Scratch | None = None) -> None:
+        """Add `factor` times the delta to the weights in place, using `scratch` if the device is out of memory."""
 
 
 @dataclass(frozen=True)
@@ -134,7 +134,6 @@ class Replica:
         self._losses: list[Tensor | float] = []
         self._other_weights, self._other_peers = list[float](), 0
         self._confirmed_per_s = 0.0
-        self._max_weight = 0.0
         self._last_round: RoundStats | None = None
         # A token count that a majority of peers have reached, and the state revision for which it was computed.
         self._min_tokens = (0, 0)
@@ -290,7 +289,6 @@ class Replica:
             round_steps=clock.round_steps,
             run_steps=clock.run_steps,
             inner_momentum=momentum_of(self.optimizer),
-            max_pull=partner_pull(self.work_weight, self._max_weight),
         )
         self.outer = self.run.outer.adapt(conditions)
 
@@ -314,11 +312,6 @@ class Replica:
     def lr(self) -> float:
         """The learning rate of the first parameter group in the last inner step, or 0 before the first step."""
         return float(self._lr)
-
-    @property
-    def lookahead(self) -> float:
-        """The factor κ of `peer.optim.outer`. After the last step, the weights themselves are averaged."""
-        return 0.0 if self.clock.is_done else self.outer.lookahead
 
     @property
     def lr_factor(self) -> float:
@@ -377,11 +370,11 @@ class Replica:
 
     @torch.no_grad()
     def add_delta(self, delta: WeightDelta, factor: float) -> None:
-        """Add `delta`, scaled by `factor`, to the weights and the anchor."""
-        parts = (self.state.weights, self.state.anchor)
-        floors = [(each, each / 4) for part in parts for name, each in part.items() if name.endswith("running_var")]
+        """Add `delta`, scaled by `factor`, to the weights. The outer momentum treats it like any other movement."""
+        weights = self.state.weights
+        floors = [(each, each / 4) for name, each in weights.items() if name.endswith("running_var")]
         try:
-            delta.add_(factor, *parts, scratch=self._scratch)
+            delta.add_(factor, weights, self._scratch)
         finally:
             # A delayed or lossily compressed delta could make a running variance negative.
             for variance, floor in floors:
@@ -453,7 +446,6 @@ class Replica:
 
         weights = {each.peer_id: self.run.exchange.work_weight(each.summary.work_weight) for each in sample}
         self._other_weights = list(weights.values())
-        self._max_weight = max((weight for peer_id, weight in weights.items() if peer_id not in idle), default=0.0)
         self._other_peers = peers
         own_per_s = clock.work_per_s
         is_invitation_only = clock.amendment.access.is_invitation_only

@@ -13,22 +13,20 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from peer.core.state import State, is_out_of_memory
+from peer.core.state import State, Tensors, is_out_of_memory
 from peer.errors import ProtocolError
 from peer.replica.weights_lock import WeightsLock
 
 
 class WeightsView:
-    """Gives exchanges read access to the weights and the anchor.
+    """Gives exchanges read access to the weights.
 
     Args:
         state: The live state.
         lock: The lock that protects the state.
-        lookahead: Function that returns the current value of `Replica.lookahead`.
     """
 
-    def __init__(self, state: State, lock: WeightsLock, lookahead: Callable[[], float] = lambda: 0.0) -> None:
-        self._lookahead = lookahead
+    def __init__(self, state: State, lock: WeightsLock) -> None:
         self._state = state
         self._lock = lock
         self._norm = 0.0
@@ -50,14 +48,14 @@ class WeightsView:
             detail = "this peer's device is out of memory; the exchange will be retried later"
             raise ProtocolError("busy", detail) from None
 
-    def read(self, function: Callable[[State, float], Tensor]) -> Tensor:
-        """Apply `function` to the state and the lookahead. The result may be used only inside `computing`.
+    def read(self, function: Callable[[Tensors], Tensor]) -> Tensor:
+        """Apply `function` to the weights. The result may be used only inside `computing`.
 
         `function` runs under the weights lock and should take at most a few milliseconds. It must not synchronize with
         the GPU. It must also not return a view of a weight, because the weight may change afterward.
         """
         with self._lock.for_read():
-            return function(self._state, self._lookahead())
+            return function(self._state.weights)
 
     def norm(self, recompute: bool = False) -> float:
         """Return the L2 norm of the weights.
@@ -74,6 +72,6 @@ class WeightsView:
         return self._norm
 
 
-def _norm_of(name: str, state: State, lookahead: float) -> Tensor:
-    norm: Tensor = torch.linalg.vector_norm(state.weights[name].detach())
+def _norm_of(name: str, weights: Tensors) -> Tensor:
+    norm: Tensor = torch.linalg.vector_norm(weights[name].detach())
     return norm

@@ -28,25 +28,17 @@ def state() -> State:
 def test_the_live_weight_is_read_without_a_copy(state: State) -> None:
     view, weight = WeightsView(state, WeightsLock()), state.weights["w"]
     weight.add_(1)
-    found = view.read(lambda live, lookahead: live.weights["w"])
+    found = view.read(lambda live: live["w"])
     assert torch.equal(found, weight)
     assert found.data_ptr() == weight.data_ptr()
 
 
 def test_a_gathered_batch_is_a_copy_without_gradient(state: State) -> None:
     weight = state.weights["w"].requires_grad_()
-    found = WeightsView(state, WeightsLock()).read(Batch(CODECS["none"], [Piece("w", 0, 30, 1)]).read)
+    found = WeightsView(state, WeightsLock()).read(Batch(CODECS["none"], [Piece("w", 0, 30, 1)]).gather)
     assert torch.equal(found, weight[:1])
     assert found.data_ptr() != weight.data_ptr()
     assert not found.requires_grad
-
-
-def test_the_lookahead_extrapolates_weights_but_not_running_statistics() -> None:
-    weights = {"w": torch.full((4,), 3.0), "running_mean": torch.full((4,), 3.0)}
-    view = WeightsView(State(weights, {name: torch.ones(4) for name in weights}), WeightsLock(), lambda: 0.5)
-    found = [view.read(Batch(CODECS["none"], [Piece(name, 0, 4, 1)]).read).tolist() for name in weights]
-    assert found == [[[4.0] * 4], [[3.0] * 4]]
-    assert weights["w"].tolist() == [3.0] * 4
 
 
 def test_training_waits_while_a_weight_is_read(state: State) -> None:
@@ -68,7 +60,7 @@ def test_training_waits_while_a_weight_is_read(state: State) -> None:
         assert torch.equal(tensor, before)
         return before
 
-    before = WeightsView(state, lock).read(lambda live, lookahead: compare(live.weights["w"]))
+    before = WeightsView(state, lock).read(lambda live: compare(live["w"]))
     training.join(DEADLINE_S)
     assert before.any()
     assert not state.weights["w"].any()

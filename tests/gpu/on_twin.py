@@ -35,7 +35,7 @@ from peer.replica.weights_view import WeightsView
 from peer.run import ExchangeConfig
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
+from tests.support.local_training import LocalPeer, sequences, tiny
 from tests.support.memory_swarm import MemorySwarm, real_time_run
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD, COUNTS
@@ -43,7 +43,6 @@ from tests.support.simulate_command import write_grid
 
 GPU: Any = twin
 SEED = bytes(16)
-LOOKAHEAD = 0.25
 RUN = real_time_run(rounds=10_000, exchange=ExchangeConfig(per_round=0))
 SMALL = {"hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1, "vocab_size": 257}
 QWEN3 = SMALL | {"model_type": "qwen3", "num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 8}
@@ -115,15 +114,15 @@ def exchange(initiator: LocalPeer, responder: LocalPeer, codec: str) -> Delta:
     """Compute the delta of all slices on the peers' side streams, as the exchange driver does."""
     model = SlicedModel(shapes_of(initiator.state.weights), codec)
     layout = model.layout(range(model.count))
-    first, second = (WeightsView(peer.state, peer.replica.lock, lambda: LOOKAHEAD) for peer in (initiator, responder))
+    first, second = (WeightsView(peer.state, peer.replica.lock) for peer in (initiator, responder))
     reply = b""
     for batch in layout.batches:
         with second.computing():
-            sketch = batch.codec.sketch(second.read(batch.read), SEED)
+            sketch = batch.codec.sketch(second.read(batch.gather), SEED)
         with first.computing():
-            encoded = batch.codec.encode(first.read(batch.read), sketch, SEED)
+            encoded = batch.codec.encode(first.read(batch.gather), sketch, SEED)
         with second.computing():
-            reply += batch.codec.reply(second.read(batch.read), encoded, SEED)
+            reply += batch.codec.reply(second.read(batch.gather), encoded, SEED)
     return Delta(layout, reply, SEED)
 
 
@@ -133,9 +132,7 @@ def flat(tensors: Tensors) -> torch.Tensor:
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("offloaded", [False, True])
-def test_the_codec_runs_on_the_device_and_a_delta_blocks_the_host_only_to_reach_an_offloaded_anchor(
-    codec: str, offloaded: bool
-) -> None:
+def test_the_codec_runs_on_the_device_and_a_delta_never_blocks_the_host(codec: str, offloaded: bool) -> None:
     ahead = trainer("adamw", dtype="fp32", offloaded=offloaded).train(4)
     behind = trainer("adamw", dtype="fp32", offloaded=offloaded).train(2)
     before = flat(behind.state.weights)
@@ -150,13 +147,12 @@ def test_the_codec_runs_on_the_device_and_a_delta_blocks_the_host_only_to_reach_
     COUNTS["down"].clear()
     with behind.replica.lock.for_update():
         behind.replica.add_delta(delta, 1.0)
-    assert COUNTS["sync"].total() == offloaded * len(delta.layout.batches), COUNTS["sync"]
-    assert COUNTS["down"].total() == offloaded * before.nbytes
+    assert not COUNTS["sync"] and not COUNTS["down"]
 
     after = flat(behind.state.weights)
-    difference = flat(ahead.state.weights).lerp(flat(ahead.state.anchor), -LOOKAHEAD) - before.lerp(anchor, -LOOKAHEAD)
+    difference = flat(ahead.state.weights) - before
     assert (after - before - difference).norm() < 0.6 * difference.norm()
-    assert_equal(flat(behind.state.anchor) - anchor, after - before, atol=1e-6)
+    assert flat(behind.state.anchor).equal(anchor)
     behind.train()
     assert not COUNTS["race"]
 

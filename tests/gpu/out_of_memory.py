@@ -164,12 +164,12 @@ def test_encoding_ends_the_exchange_as_busy(leg: int) -> None:
     batch, previous = next(pair.layout.split(max(1, leg - 1), pair.responder._legs[max(0, leg - 2)]))
     peer = Peer(offloaded=True)
     before = fingerprint(peer.replica.capture())
-    view = WeightsView(peer.state, peer.replica.lock, lambda: 0.25)
+    view = WeightsView(peer.state, peer.replica.lock)
 
     def encode() -> bytes:
         view.norm(recompute=True)
         with view.computing():
-            rows = view.read(batch.read)
+            rows = view.read(batch.gather)
             if leg == 1:
                 return batch.codec.sketch(rows, bytes(16))
             return (batch.codec.encode if leg == 2 else batch.codec.reply)(rows, previous, bytes(16))

@@ -52,7 +52,6 @@ def test_with_a_lag_of_one_interval_the_mean_of_a_swarm_follows_nesterov_sgd(
             delta = randn(generator)  # any delta, however stale or lossy
             for sign, index in zip((1, -1), torch.randint(peers, (2,), generator=generator).tolist(), strict=True):
                 states[index].weights["x"] += sign * delta
-                states[index].anchor["x"] += sign * delta
         assert_close(torch.stack([state.weights["x"] for state in states]).mean(0), expected)
 
 
@@ -136,7 +135,7 @@ AUTO = OuterConfig(max_lr_scale=4)
 def test_a_peer_that_is_alone_or_does_not_exchange_trains_plainly(conditions: Conditions) -> None:
     for isolated in (replace(conditions, peers=1), replace(conditions, sweep_steps=math.inf)):
         settings = AUTO.adapt(isolated)
-        assert (settings.gain, settings.lr_scale, settings.lookahead) == (1, 1, 0)
+        assert (settings.gain, settings.lr_scale) == (1, 1)
 
 
 @given(CONDITIONS, st.floats(1, 100))

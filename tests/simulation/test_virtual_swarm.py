@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from benchmarks.poison import present_state
+from benchmarks.poison import present_weights
 from peer.averaging.pacing import MIN_EXCHANGE_BYTES
 from peer.core.liveness import SHORTEST_INTERVAL_S
 from peer.core.state import State, Tensors
@@ -193,7 +193,7 @@ def test_peers_stay_close_despite_one_that_presents_false_weights(make_swarm: Ma
     swarm = make_swarm(world)
     liar = swarm.peers[-1]
     flipped = {name: -x for name, x in world.initial_weights.items()}
-    liar.start_hooks.append(lambda: present_state(liar, lambda partner: State(flipped, anchor=flipped)))
+    liar.start_hooks.append(lambda: present_weights(liar, lambda partner: flipped))
     swarm.simulate_round(9)
     assert liar.averager.counts.exchanges
     honest = weights(world)[:4]
