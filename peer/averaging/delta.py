@@ -41,7 +41,7 @@ class Batch:
 
     def gather(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return a copy of the pieces, with one piece per row."""
-        return torch.stack([piece.view(tensors) for piece in self.pieces])
+        return torch.stack([piece.view(tensors[piece.name]).flatten() for piece in self.pieces])
 
 
 @dataclass(frozen=True)
@@ -137,7 +137,7 @@ class DeltaSample:
     def slope(self, weights: Tensors) -> float:
         """Estimate the dot product of the delta and the weights' gradients. Returns NaN if there are no gradients."""
         products = [
-            torch.dot(row, gradient.reshape(-1)[piece.start : piece.stop : piece.step])
+            torch.dot(row, piece.view(gradient.contiguous()).flatten())
             for batch, rows in self._rows
             for piece, row in zip(batch.pieces, rows, strict=True)
             if (gradient := weights[piece.name].grad) is not None and not gradient.is_sparse
@@ -208,7 +208,8 @@ class Delta:
                 rows = self._decode(batch, part, torch.device("cpu"))
                 rows = scratch.like(rows).copy_(rows)
             for piece, row in zip(batch.pieces, rows, strict=True):
-                piece.view(weights).add_(row, alpha=factor)
+                target = piece.view(weights[piece.name])
+                target.add_(row.view_as(target), alpha=factor)
 
     @torch.inference_mode()
     def _decode(self, batch: Batch, part: Buffer, device: torch.device) -> Tensor:

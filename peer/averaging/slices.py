@@ -1,18 +1,22 @@
 """Partition of a model into slices, which are averaged one after another.
 
-A *slice* contains every 16th column of each matrix. The delta of a slice is therefore a low-rank update Δ = P Qᵀ,
-where Q consists of columns of the identity matrix. Both peers know Q, so only P is sent. Different slices are
-orthogonal, so concurrent exchanges of different slices do not affect each other.
+A *slice* contains every 16th row of each matrix. The delta of a slice is therefore a low-rank update Δ = P Qᵀ, where P
+consists of columns of the identity matrix. Both peers know P, so only Q is sent. Different slices are orthogonal, so
+concurrent exchanges of different slices do not affect each other.
+
+That many rows of a very tall matrix, such as an embedding, would have full rank. Such a matrix is cut into 16 blocks of
+adjacent columns instead. Either way, an exchange reads and writes runs of adjacent memory.
 
 A *piece* is the part of one tensor that belongs to a slice. The codec sends about 40 bytes of scales for each piece.
-To amortize this overhead, small tensors are split into fewer pieces and appear in fewer slices. Pieces are defined on
-the flattened tensor, so tensors of any shape are supported.
+To amortize this overhead, small tensors are split into fewer pieces and appear in fewer slices. A tensor of any other
+shape is treated as a matrix: a vector as one row, and a convolution's kernel as one row per output channel.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise, product
 from typing import NamedTuple
 
 from torch import Tensor
@@ -24,25 +28,34 @@ MIN_PIECE = 2**11
 """Tensors are not split into pieces with fewer elements than this."""
 
 MAX_PIECE = 2**18
-"""Maximum number of elements in a piece. Larger pieces are split by rows."""
+"""Maximum number of elements in a piece. A larger part of a tensor consists of several pieces."""
+
+MAX_ASPECT_RATIO = 4
+"""A matrix with more rows per column than this is split by columns."""
 
 
 class Piece(NamedTuple):
-    """The elements ``tensor.flatten()[start:stop:step]`` of the named tensor."""
+    """Some rows and columns of the named tensor, which is viewed as a matrix (see `matrix_shape`)."""
 
     name: str
-    start: int
-    stop: int
-    step: int
+    rows: range
+    columns: range
 
     @property
     def size(self) -> int:
         """Number of elements."""
-        return len(range(self.start, self.stop, self.step))
+        return len(self.rows) * len(self.columns)
 
-    def view(self, tensors: Mapping[str, Tensor]) -> Tensor:
-        """Return a view of shape (size,). The named tensor must be contiguous."""
-        return tensors[self.name].detach().view(-1)[self.start : self.stop : self.step]
+    def view(self, tensor: Tensor) -> Tensor:
+        """Return a view of shape (rows, columns) of a contiguous tensor that has the shape of the named one."""
+        rows, columns = self.rows, self.columns
+        matrix = tensor.detach().view(matrix_shape(tensor.shape))
+        return matrix[rows.start : rows.stop : rows.step, columns.start : columns.stop]
+
+
+def matrix_shape(shape: Sequence[int]) -> tuple[int, int]:
+    """Return the number of rows and columns with which a tensor is sliced."""
+    return (shape[0], math.prod(shape[1:])) if len(shape) > 1 else (1, math.prod(shape))
 
 
 def partition(shapes: Mapping[str, Sequence[int]]) -> list[list[Piece]]:
@@ -50,25 +63,34 @@ def partition(shapes: Mapping[str, Sequence[int]]) -> list[list[Piece]]:
 
     The result depends only on the names and shapes, so it is the same on all peers.
     """
-    sizes = {name: math.prod(shape) for name, shape in shapes.items()}
     slices: list[list[Piece]] = [[] for _ in range(MAX_SLICES)]
     loads = [0] * MAX_SLICES
-    for name in sorted(sizes, key=lambda name: (-sizes[name], name)):
-        step = 1
-        while step < MAX_SLICES and 2 * step * MIN_PIECE <= sizes[name]:
-            step *= 2
-        smallest = sorted(range(MAX_SLICES), key=loads.__getitem__)[:step]
-        for offset, index in enumerate(smallest):
-            for piece in _pieces(name, sizes[name], offset, step):
-                slices[index].append(piece)
-                loads[index] += piece.size
+    for name in sorted(shapes, key=lambda name: (-math.prod(shapes[name]), name)):
+        smallest_first = sorted(range(MAX_SLICES), key=loads.__getitem__)
+        for index, part in zip(smallest_first, _split(name, *matrix_shape(shapes[name])), strict=False):
+            slices[index] += _limit_size(part)
+            loads[index] += part.size
     return [pieces for pieces in slices if pieces]
 
 
-def _pieces(name: str, size: int, offset: int, step: int) -> Iterator[Piece]:
-    span = step * MAX_PIECE
-    for start in range(offset, size, span):
-        yield Piece(name, start, min(size, start + span), step)
+def _split(name: str, rows: int, columns: int) -> list[Piece]:
+    """Divide a matrix into one part for each slice in which it appears."""
+    count = 1
+    while count < MAX_SLICES and 2 * count * MIN_PIECE <= rows * columns:
+        count *= 2
+    if not rows * columns:
+        return []
+    if rows < count or (rows > MAX_ASPECT_RATIO * columns and columns >= count):
+        edges = [columns * number // count for number in range(count + 1)]
+        return [Piece(name, range(rows), range(start, stop)) for start, stop in pairwise(edges)]
+    return [Piece(name, range(first, rows, count), range(columns)) for first in range(count)]
+
+
+def _limit_size(part: Piece) -> Iterator[Piece]:
+    width = min(len(part.columns), MAX_PIECE)
+    height = MAX_PIECE // width
+    for top, left in product(range(0, len(part.rows), height), range(0, len(part.columns), width)):
+        yield Piece(part.name, part.rows[top : top + height], part.columns[left : left + width])
 
 
 class SliceOrder:

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import math
+from itertools import chain
+
 import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from peer.averaging.codec import CODECS
 from peer.averaging.slices import MAX_PIECE, MAX_SLICES, SliceOrder, partition
+from peer.lm.manifest import Manifest
+from peer.lm.models import causal_lm
+from tests.support.tensors import Pair, dense, normal
 
 any_shapes = st.dictionaries(st.sampled_from("abcde"), st.lists(st.integers(0, 48), max_size=3), min_size=1)
 
@@ -17,8 +24,8 @@ def assert_partition(shapes: dict[str, list[int]]) -> None:
     for pieces in partition(shapes):
         assert pieces
         for piece in pieces:
-            assert 0 < piece.size == len(piece.view(counts)) <= MAX_PIECE
-            piece.view(counts).add_(1)
+            assert 0 < piece.size == piece.view(counts[piece.name]).numel() <= MAX_PIECE
+            piece.view(counts[piece.name]).add_(1)
     assert all((each == 1).all() for each in counts.values())
 
 
@@ -27,8 +34,28 @@ def test_every_element_is_in_exactly_one_slice(shapes: dict[str, list[int]]) -> 
     assert_partition(shapes)
 
 
-def test_a_large_tensor_is_split_into_pieces_of_bounded_size() -> None:
-    assert_partition({"embedding": [MAX_SLICES * MAX_PIECE // 100 + 7, 201]})
+@pytest.mark.parametrize("shape", [[41_950, 201], [2_201, 2_003], [3, 2**21 + 5], [2**21 + 5, 3], [2**22 + 99]])
+def test_a_large_tensor_is_split_into_pieces_of_bounded_size(shape: list[int]) -> None:
+    assert math.prod(shape) > MAX_SLICES * MAX_PIECE
+    assert_partition({"w": shape})
+
+
+@pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.parametrize(
+    "shape", [(256, 256), (128, 512), (512, 128), (4099, 64), (203, 317), (317, 203), (16, 4096), (128, 32, 3, 3)]
+)
+def test_the_delta_of_a_slice_has_low_rank(shape: tuple[int, ...], codec: str) -> None:
+    a, b = {"w": normal(*shape, seed=1)}, {"w": normal(*shape, seed=2)}
+    for index in (0, MAX_SLICES - 1):
+        delta = dense(Pair(a, b, codec, [index]).run().deltas[0], a)["w"].flatten(1)
+        assert 0 < torch.linalg.matrix_rank(delta) <= min(delta.shape) / 4
+
+
+def test_the_slices_of_the_default_model_touch_each_cache_line_once() -> None:
+    model = causal_lm.build_on_meta(Manifest.preset("gpt-125m").config)
+    shapes = {name: weight.shape for name, weight in model.named_parameters()}
+    for piece in chain.from_iterable(partition(shapes)):
+        assert piece.columns.step == 1 and piece.columns.start % 16 == len(piece.columns) % 16 == 0
 
 
 @given(any_shapes)

@@ -35,7 +35,7 @@ def test_the_live_weight_is_read_without_a_copy(state: State) -> None:
 
 def test_a_gathered_batch_is_a_copy_without_gradient(state: State) -> None:
     weight = state.weights["w"].requires_grad_()
-    found = WeightsView(state, WeightsLock()).read(Batch(CODECS["none"], [Piece("w", 0, 30, 1)]).gather)
+    found = WeightsView(state, WeightsLock()).read(Batch(CODECS["none"], [Piece("w", range(1), range(30))]).gather)
     assert torch.equal(found, weight[:1])
     assert found.data_ptr() != weight.data_ptr()
     assert not found.requires_grad
