@@ -28,7 +28,14 @@ from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.divergence import estimate_divergence
 from peer.averaging.exchange import LEAVING, Exchange
 from peer.averaging.exchange_driver import INTERNAL_ERROR, ExchangeDriver
-from peer.averaging.negotiation import EXCHANGE_ID_BYTES, MAX_COMPUTE_MS, check_answer, check_offer, choose_slices
+from peer.averaging.negotiation import (
+    EXCHANGE_ID_BYTES,
+    MAX_COMPUTE_MS,
+    check_answer,
+    check_offer,
+    choose_slices,
+    should_swap,
+)
 from peer.averaging.neighbors import Neighbors
 from peer.averaging.outcomes import ANSWER_S, PASSING, Counts, ExchangeStats, outcome_message, query_outcome
 from peer.averaging.pacing import BandwidthBudget, Pacer, SweepTimer
@@ -374,6 +381,7 @@ class Averager:
             compute_ms=self._compute_ms,
             slices=exchange.slices,
             max_slices=count,
+            allowance_bits_per_s=self.pacer.allowance,
             summary=replace(self._replica.summary, fingerprint=None).to_wire(),
         )
 
@@ -385,7 +393,7 @@ class Averager:
         exchange.declined = check_answer(offer, answer)
         if exchange.declined is None:
             is_free = set(answer.slices) <= set(self._free_slices(except_for=[exchange]))
-            self._begin(exchange, list(answer.slices), offer.summary.work_weight, answer.work_weight)
+            self._begin(exchange, answer, offer.summary.work_weight, answer.work_weight)
             self.pacer.record_offer(is_accepted=True)
             if not is_free:  # This peer has yielded the slices to a crossing offer.
                 exchange.abandon(BUSY)
@@ -437,9 +445,15 @@ class Averager:
         exchange = Exchange("responder", partner, offer.exchange_id)
         exchange.partner_round = other.round
         exchange.partner_compute_ms = offer.compute_ms
-        self._begin(exchange, slices, own.work_weight, other.work_weight)
+        answer = Answer(
+            round=own.round,
+            compute_ms=self._compute_ms,
+            work_weight=own.work_weight,
+            slices=slices,
+            swapped=should_swap(offer, self.pacer.allowance),
+        )
+        self._begin(exchange, answer, own.work_weight, other.work_weight)
         self._open.append(exchange)
-        answer = Answer(round=own.round, compute_ms=self._compute_ms, work_weight=own.work_weight, slices=slices)
         return answer, exchange
 
     def _check(self, partner: str, offer: Offer, own: StateSummary) -> Refusal | None:
@@ -479,16 +493,19 @@ class Averager:
 
     # ------------------------------------------------------------------ from the accepted offer to the delta
 
-    def _begin(self, exchange: Exchange, slices: Sequence[int], own_weight: float, claimed_weight: float) -> None:
+    def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> None:
         """Start the protocol of an accepted exchange."""
         exchange.pull = partner_pull(own_weight, self._run.exchange.work_weight(claimed_weight))
-        exchange.slices = slices
+        exchange.slices = slices = list(answer.slices)
         exchange.revision = self._replica.status.revision
         layout = self._model.layout(slices)
         exchange.size = layout.sizes.total()
         exchange.sweeps = layout.sizes.total() / sum(self._model.sizes.values())
         is_initiator = exchange.role == "initiator"
-        exchange.protocol = ExchangeProtocol(is_initiator, layout, exchange.exchange_id, exchange.check_norm)
+        exchange.protocol = ExchangeProtocol(
+            is_initiator, layout, exchange.exchange_id, exchange.check_norm, answer.swapped
+        )
+        exchange.is_encoder = exchange.protocol.is_encoder
         self._reserve(exchange, len(slices) * self._model.slice_bytes)
         exchange.held_until_s = runtime.monotonic()
         if self.trust.is_trusted(exchange.partner):  # Other deltas are mostly discarded, so they replace no exchange.

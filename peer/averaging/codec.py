@@ -1,13 +1,13 @@
 """Codecs, which let two peers compute the difference between their weights.
 
 A codec works on a float32 matrix of shape (pieces, size), in which each row holds one piece of a tensor (see
-`peer.averaging.slices`). Below, a is the initiator's matrix and b is the responder's matrix. Three messages, called
-legs, are sent:
+`peer.averaging.slices`). Below, a is the matrix of the peer that acts as the *encoder*, and b is that of its partner.
+Three messages, called legs, are sent:
 
-    leg 1, responder → initiator    sketch(b)
-    leg 2, initiator → responder    encode(a, leg 1)
-    leg 3, responder → initiator    reply(b, leg 2)
-    both sides                      Δ = decode(leg 3) ≈ a − b
+    leg 1, b → a    sketch(b)
+    leg 2, a → b    encode(a, leg 1)
+    leg 3, b → a    reply(b, leg 2)
+    both sides      Δ = decode(leg 3) ≈ a − b
 
 Both sides decode the same bytes, so they apply the same delta even if the codec is lossy. All computation runs on the
 device of the weights. Only the encoded bytes pass through the host.
@@ -124,11 +124,11 @@ class ModuloCodec:
     """Computes the difference with 3 bits per element in one direction and 2 bits in the other.
 
     Two peers' weights are much closer to each other than to zero, so the high bits of a are already known to the
-    responder. The initiator therefore sends only the low bits, as in Moniqua (Lu and De Sa, arXiv:2002.11787):
+    partner. The encoder therefore sends only the low bits, as in Moniqua (Lu and De Sa, arXiv:2002.11787):
 
         rotation    Both sides apply the same random orthogonal map to each piece. The rotated difference is close to
                     normal even if the original has heavy tails.
-        leg 1       A few rotated values of b, from which the initiator estimates σ.
+        leg 1       A few rotated values of b, from which the encoder estimates σ.
         leg 2       round(a / step) mod 8, where step = 0.95 σ.
         leg 3       The posterior mean of a − b, quantized to 2 bits, and the norm that minimizes the squared error.
 

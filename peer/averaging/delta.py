@@ -146,9 +146,9 @@ class DeltaSample:
 
 
 class Delta:
-    """The encoded difference between the initiator's and the responder's weights on some slices.
+    """The encoded difference between the encoder's and its partner's weights on some slices.
 
-    With equal work weights, the initiator subtracts half of the delta and the responder adds half of it.
+    With equal work weights, the encoder subtracts half of the delta and its partner adds half of it.
 
     Args:
         layout: The layout of the exchange.

@@ -36,6 +36,7 @@ class Exchange:
         model_norm: L2 norm of this peer's weights.
         record_expires_s: Expiry time of the record used to dial the partner, or 0 if this peer is the responder.
         pull: The fraction of the way that this peer moves toward its partner (see `peer.core.token_count`).
+        is_encoder: See `ExchangeProtocol.is_encoder`.
         trust: Factor by which this peer scales the delta (see `peer.averaging.trust`). Set when the exchange ends.
         divergence: See `peer.averaging.divergence`. Set when the exchange ends.
         bytes: Number of bytes sent and received. Set when the exchange ends.
@@ -62,6 +63,7 @@ class Exchange:
     model_norm: float = 0.0
     record_expires_s: float = 0.0
     pull: float = 0.5
+    is_encoder: bool = False
     trust: float = 1.0
     divergence: float = 0.0
     bytes: tuple[int, int] = (0, 0)
@@ -103,7 +105,7 @@ class Exchange:
     @property
     def sign(self) -> int:
         """-1 if this peer subtracts the delta, or 1 if it adds the delta."""
-        return -1 if self.role == "initiator" else 1
+        return -1 if self.is_encoder else 1
 
     @property
     def factor(self) -> float:

@@ -23,6 +23,12 @@ MAX_COMPUTE_MS = 60_000
 A partner may remain silent for twice the announced time, and it occupies an exchange slot throughout that period.
 """
 
+SWAP_RATIO = 1.25
+"""Ratio of the responder's allowance to the initiator's, above which the responder sends the largest leg.
+
+Peers with similar allowances share that cost by taking turns as the initiator.
+"""
+
 
 def check_offer(offer: Offer, run_id: str, own: StateSummary, max_lag: int, slices: int) -> Refusal | None:
     """Check that an offer is well formed and comes from a peer whose weights can be averaged with this peer's.
@@ -95,6 +101,11 @@ def choose_slices(offered: Sequence[int], free: Sequence[int], count: int) -> li
     """
     ranks = {index: rank + free.index(index) for rank, index in enumerate(offered) if index in free}
     return sorted(ranks, key=ranks.__getitem__)[:count]
+
+
+def should_swap(offer: Offer, allowance_bits_per_s: float) -> bool:
+    """Return whether a responder with the given allowance sends the largest leg in place of the initiator."""
+    return 0 < SWAP_RATIO * offer.allowance_bits_per_s < allowance_bits_per_s
 
 
 def check_norm(norm: float, model_norm: float, size: int = 0) -> Refusal | None:

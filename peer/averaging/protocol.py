@@ -11,6 +11,9 @@ offer, the peers take turns:
     Commit          ────────►               the initiator has checked the delta
                     ◄────────   Done        the responder applies the delta; the initiator does so on Done
 
+Leg 2 is the largest. If the initiator has less upload bandwidth, the peers *swap* the directions of all three legs, and
+the initiator sends Commit right after leg 3.
+
 Each leg is sent as a sequence of Frame messages, which the receiver acknowledges. `TABLE` lists the events that are
 allowed in each state. Any other event raises `ProtocolError`, in which case the delta is not applied.
 
@@ -38,9 +41,9 @@ class ExchangeState(Enum):
     `APPLIED`, `ABORTED` and `IN_DOUBT` are final states, although `IN_DOUBT` can still be resolved later.
     """
 
-    INITIATING = "initiating"  # The initiator receives leg 1, sends leg 2 and receives leg 3.
+    INITIATING = "initiating"  # The initiator sends and receives the legs.
     COMMITTING = "committing"  # The initiator has sent Commit and is waiting for Done.
-    RESPONDING = "responding"  # The responder sends leg 1, receives leg 2, sends leg 3 and waits for Commit.
+    RESPONDING = "responding"  # The responder sends and receives the legs, and waits for Commit.
     APPLIED = "applied"
     ABORTED = "aborted"
     # The initiator did not receive Done, so the responder may or may not have applied the delta.
@@ -65,6 +68,7 @@ TABLE: dict[tuple[ExchangeState, Event], ExchangeState] = {
     (ExchangeState.INITIATING, Event.COMMIT_SENT): ExchangeState.COMMITTING,
     (ExchangeState.INITIATING, Event.ABORT): ExchangeState.ABORTED,
     (ExchangeState.INITIATING, Event.LOST): ExchangeState.ABORTED,
+    (ExchangeState.COMMITTING, Event.ACK): ExchangeState.COMMITTING,
     (ExchangeState.COMMITTING, Event.DONE): ExchangeState.APPLIED,
     (ExchangeState.COMMITTING, Event.ABORT): ExchangeState.ABORTED,
     (ExchangeState.COMMITTING, Event.LOST): ExchangeState.IN_DOUBT,
@@ -99,8 +103,10 @@ class ExchangeProtocol:
         layout: The layout of the agreed slices.
         seed: The exchange id.
         check_norm: Function that returns a refusal if the L2 norm of the delta is unacceptable.
+        is_swapped: Whether the responder sends leg 2, and the initiator sends legs 1 and 3.
 
     Attributes:
+        is_encoder: Whether this peer sends leg 2. The delta is the encoder's weights minus those of its partner.
         refusal: Why the exchange was aborted or lost, or None if it was not.
         is_aborted_by_partner: Whether the refusal is the partner's, and therefore only a claim.
         delta: The delta, or None until leg 3 is known. It may be applied only in the `APPLIED` state.
@@ -111,8 +117,14 @@ class ExchangeProtocol:
     """
 
     def __init__(
-        self, is_initiator: bool, layout: ExchangeLayout, seed: bytes, check_norm: Callable[[float], Refusal | None]
+        self,
+        is_initiator: bool,
+        layout: ExchangeLayout,
+        seed: bytes,
+        check_norm: Callable[[float], Refusal | None],
+        is_swapped: bool = False,
     ) -> None:
+        self.is_encoder = is_initiator != is_swapped
         self.state = ExchangeState.INITIATING if is_initiator else ExchangeState.RESPONDING
         self.layout = layout
         self.refusal: Refusal | None = None
@@ -122,7 +134,7 @@ class ExchangeProtocol:
         self.received_bytes = 0
         self.acked_bytes = 0
         self.upload = (0, 0.0)
-        self._own_legs = (2,) if is_initiator else (1, 3)
+        self._own_legs = (2,) if self.is_encoder else (1, 3)
         self._seed = seed
         self._check_norm = check_norm
         # The legs that have been computed or fully received. A codec without a sketch starts with leg 2.
@@ -142,6 +154,12 @@ class ExchangeProtocol:
     def legs(self) -> int:
         """Number of legs that have been computed or fully received."""
         return len(self._legs)
+
+    @property
+    def _is_delta_shared(self) -> bool:
+        """Whether this peer has the delta, and has sent everything that its partner needs to have it too."""
+        own_bytes = sum(self.layout.leg_bytes[leg - 1] for leg in self._own_legs)
+        return self.delta is not None and self.sent_bytes == own_bytes
 
     # ------------------------------------------------------------------ computation (worker thread)
 
@@ -191,7 +209,7 @@ class ExchangeProtocol:
             self._outgoing = self._outgoing[max_bytes:]
             self.sent_bytes += len(payload)
             return Message(frame=Frame(payload=payload))
-        if self.state is ExchangeState.INITIATING and self.delta is not None:
+        if self.state is ExchangeState.INITIATING and self._is_delta_shared:
             self._advance(Event.COMMIT_SENT)
             return Message(commit=Commit())
         return None
@@ -214,8 +232,8 @@ class ExchangeProtocol:
         elif event is Event.ACK:
             self._receive_ack(message.ack)
         elif event is Event.COMMIT:
-            if self.delta is None or self._outgoing:
-                raise ProtocolError("truncated", "the initiator committed before it had received the delta")
+            if not self._is_delta_shared:
+                raise ProtocolError("truncated", "the initiator committed before the last leg")
             self._control.append(Message(done=Done()))
         elif event is Event.ABORT:
             self.refusal = refusal_from_peer(message.abort.reason, message.abort.detail)

@@ -55,13 +55,14 @@ class Message(_message.Message):
     def __init__(self, offer: _Optional[_Union[Offer, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., ack: _Optional[_Union[Ack, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., done: _Optional[_Union[Done, _Mapping]] = ..., abort: _Optional[_Union[Abort, _Mapping]] = ..., inquiry: _Optional[_Union[Inquiry, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., state_request: _Optional[_Union[StateRequest, _Mapping]] = ..., state_header: _Optional[_Union[StateHeader, _Mapping]] = ..., block_request: _Optional[_Union[BlockRequest, _Mapping]] = ..., block_header: _Optional[_Union[BlockHeader, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., summary_request: _Optional[_Union[SummaryRequest, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., witness_request: _Optional[_Union[WitnessRequest, _Mapping]] = ..., witness_response: _Optional[_Union[WitnessResponse, _Mapping]] = ..., run_request: _Optional[_Union[RunRequest, _Mapping]] = ..., amendment_request: _Optional[_Union[AmendmentRequest, _Mapping]] = ..., amendment_update: _Optional[_Union[AmendmentUpdate, _Mapping]] = ..., ticket: _Optional[bytes] = ...) -> None: ...
 
 class Offer(_message.Message):
-    __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "summary")
+    __slots__ = ("protocol", "run_id", "exchange_id", "compute_ms", "slices", "max_slices", "allowance_bits_per_s", "summary")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     EXCHANGE_ID_FIELD_NUMBER: _ClassVar[int]
     COMPUTE_MS_FIELD_NUMBER: _ClassVar[int]
     SLICES_FIELD_NUMBER: _ClassVar[int]
     MAX_SLICES_FIELD_NUMBER: _ClassVar[int]
+    ALLOWANCE_BITS_PER_S_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     run_id: str
@@ -69,11 +70,12 @@ class Offer(_message.Message):
     compute_ms: int
     slices: _containers.RepeatedScalarFieldContainer[int]
     max_slices: int
+    allowance_bits_per_s: float
     summary: Summary
-    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., run_id: _Optional[str] = ..., exchange_id: _Optional[bytes] = ..., compute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[int]] = ..., max_slices: _Optional[int] = ..., allowance_bits_per_s: _Optional[float] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ...) -> None: ...
 
 class Answer(_message.Message):
-    __slots__ = ("reason", "detail", "round", "compute_ms", "retry_after_ms", "records", "work_weight", "slices")
+    __slots__ = ("reason", "detail", "round", "compute_ms", "retry_after_ms", "records", "work_weight", "slices", "swapped")
     REASON_FIELD_NUMBER: _ClassVar[int]
     DETAIL_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -82,6 +84,7 @@ class Answer(_message.Message):
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     WORK_WEIGHT_FIELD_NUMBER: _ClassVar[int]
     SLICES_FIELD_NUMBER: _ClassVar[int]
+    SWAPPED_FIELD_NUMBER: _ClassVar[int]
     reason: str
     detail: str
     round: int
@@ -90,7 +93,8 @@ class Answer(_message.Message):
     records: _containers.RepeatedScalarFieldContainer[bytes]
     work_weight: float
     slices: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ..., round: _Optional[int] = ..., compute_ms: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., records: _Optional[_Iterable[bytes]] = ..., work_weight: _Optional[float] = ..., slices: _Optional[_Iterable[int]] = ...) -> None: ...
+    swapped: bool
+    def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ..., round: _Optional[int] = ..., compute_ms: _Optional[int] = ..., retry_after_ms: _Optional[int] = ..., records: _Optional[_Iterable[bytes]] = ..., work_weight: _Optional[float] = ..., slices: _Optional[_Iterable[int]] = ..., swapped: bool = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("payload",)
@@ -345,7 +349,7 @@ class Packet(_message.Message):
     def __init__(self, token: _Optional[bytes] = ..., seen: _Optional[str] = ..., payload: _Optional[bytes] = ...) -> None: ...
 
 class Record(_message.Message):
-    __slots__ = ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "ticket", "summary", "loss", "tokens_per_s", "up_bits_per_s", "partners", "work")
+    __slots__ = ("envelope", "protocol", "release", "run_id", "peer_id", "addresses", "round", "shard", "expires_s", "node", "swarm_size", "ticket", "summary", "loss", "tokens_per_s", "up_bits_per_s", "step_work", "sweep_s", "partners", "work")
     ENVELOPE_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
@@ -362,6 +366,8 @@ class Record(_message.Message):
     LOSS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     UP_BITS_PER_S_FIELD_NUMBER: _ClassVar[int]
+    STEP_WORK_FIELD_NUMBER: _ClassVar[int]
+    SWEEP_S_FIELD_NUMBER: _ClassVar[int]
     PARTNERS_FIELD_NUMBER: _ClassVar[int]
     WORK_FIELD_NUMBER: _ClassVar[int]
     envelope: int
@@ -380,9 +386,11 @@ class Record(_message.Message):
     loss: float
     tokens_per_s: float
     up_bits_per_s: float
+    step_work: float
+    sweep_s: float
     partners: _containers.RepeatedScalarFieldContainer[str]
     work: int
-    def __init__(self, envelope: _Optional[int] = ..., protocol: _Optional[int] = ..., release: _Optional[str] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., ticket: _Optional[bytes] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ..., work: _Optional[int] = ...) -> None: ...
+    def __init__(self, envelope: _Optional[int] = ..., protocol: _Optional[int] = ..., release: _Optional[str] = ..., run_id: _Optional[str] = ..., peer_id: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., round: _Optional[int] = ..., shard: _Optional[int] = ..., expires_s: _Optional[float] = ..., node: _Optional[str] = ..., swarm_size: _Optional[float] = ..., ticket: _Optional[bytes] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., loss: _Optional[float] = ..., tokens_per_s: _Optional[float] = ..., up_bits_per_s: _Optional[float] = ..., step_work: _Optional[float] = ..., sweep_s: _Optional[float] = ..., partners: _Optional[_Iterable[str]] = ..., work: _Optional[int] = ...) -> None: ...
 
 class SignedRecord(_message.Message):
     __slots__ = ("record", "public_key", "signature")

@@ -71,6 +71,16 @@ def test_both_sides_apply_the_same_delta(
     assert pair.responder.sent_bytes == pair.initiator.received_bytes == legs[0] + legs[2]
 
 
+@pytest.mark.parametrize("codec", CODECS)
+def test_swapped_legs_give_the_exchange_that_the_responder_would_have_initiated(codec: str) -> None:
+    swapped = Pair(model(1), model(2), codec, is_swapped=True).run(max_bytes=100)
+    mirrored = Pair(model(2), model(1), codec).run(max_bytes=100)
+    swapped.apply()
+    mirrored.apply()
+    assert squared_distance(swapped.a, mirrored.b) == squared_distance(swapped.b, mirrored.a) == 0
+    assert swapped.initiator.sent_bytes == mirrored.responder.sent_bytes
+
+
 def test_both_sides_hold_the_same_delta_when_weights_change_during_the_exchange() -> None:
     pair = make_pair()
     while pair.take_turns():
@@ -196,9 +206,10 @@ def test_an_impossible_acknowledgment_is_refused(ack: Ack) -> None:
 
 
 @pytest.mark.parametrize("verdicts", [[Refusal("proportion", "")], [None, Refusal("proportion", "")]])
-def test_a_delta_that_one_side_refuses_is_applied_by_neither(verdicts: list[Refusal | None]) -> None:
+@pytest.mark.parametrize("is_swapped", [False, True])
+def test_a_delta_that_one_side_refuses_is_applied_by_neither(verdicts: list[Refusal | None], is_swapped: bool) -> None:
     remaining = iter(verdicts)
-    pair = Pair(model(1), model(2), check_norm=lambda norm: next(remaining))
+    pair = Pair(model(1), model(2), check_norm=lambda norm: next(remaining), is_swapped=is_swapped)
     with pytest.raises(ProtocolError, match="proportion"):
         pair.run()
     assert ExchangeState.APPLIED not in pair.phases
@@ -217,10 +228,10 @@ def test_weights_that_are_not_finite_abort_the_exchange(codec: str, side: str, v
 # ---------------------------------------------------------------- a broken stream
 
 
-@given(codec=st.sampled_from(list(CODECS)), max_bytes=st.sampled_from([2000, MAX_FRAME_BYTES]), last=st.integers(0, 45))
-def test_exchange_is_atomic_whenever_the_stream_breaks(codec: str, max_bytes: int, last: int) -> None:
+@given(st.sampled_from(list(CODECS)), st.sampled_from([2000, MAX_FRAME_BYTES]), st.integers(0, 45), st.booleans())
+def test_exchange_is_atomic_whenever_the_stream_breaks(codec: str, max_bytes: int, last: int, is_swapped: bool) -> None:
     """If Commit or Done is lost, the initiator is in doubt until the responder states the outcome."""
-    pair = make_pair(codec)
+    pair = Pair(model(1), model(2), codec, is_swapped=is_swapped)
     numbers = count()
     pair.run(lambda message: [message] if next(numbers) < last else [], max_bytes)
     pair.initiator.connection_lost(LOST)

@@ -157,7 +157,7 @@ class Scenario:
         if applied:
             delta = self._protocols[name].delta
             assert delta is not None
-            delta.add_(0.5 if exchange.role == "responder" else -0.5, expected)
+            delta.add_(-0.5 if self._protocols[name].is_encoder else 0.5, expected)
         assert all(torch.equal(peer.state.weights[key], expected[key]) for key in expected)
         return applied
 

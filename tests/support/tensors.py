@@ -46,13 +46,14 @@ class Pair:
         slices: Sequence[int] | None = None,
         seed: int = 0,
         check_norm: Callable[[float], Refusal | None] = lambda norm: None,
+        is_swapped: bool = False,
     ) -> None:
         self.a = a
         self.b = b
         model = SlicedModel(shapes_of(a), codec)
         self.layout = model.layout(range(model.count) if slices is None else slices)
-        self.initiator = ExchangeProtocol(True, self.layout, seed.to_bytes(16), check_norm)
-        self.responder = ExchangeProtocol(False, self.layout, seed.to_bytes(16), check_norm)
+        self.initiator = ExchangeProtocol(True, self.layout, seed.to_bytes(16), check_norm, is_swapped)
+        self.responder = ExchangeProtocol(False, self.layout, seed.to_bytes(16), check_norm, is_swapped)
 
     @property
     def phases(self) -> tuple[ExchangeState, ExchangeState]:
@@ -85,5 +86,6 @@ class Pair:
     def apply(self) -> None:
         """Move both sides by half of the delta."""
         assert self.phases == (ExchangeState.APPLIED, ExchangeState.APPLIED)
-        self.deltas[0].add_(-0.5, self.a)
-        self.deltas[1].add_(0.5, self.b)
+        half = -0.5 if self.initiator.is_encoder else 0.5
+        self.deltas[0].add_(half, self.a)
+        self.deltas[1].add_(-half, self.b)
