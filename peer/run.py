@@ -88,8 +88,12 @@ class ExchangeConfig:
         return claimed and min(claimed, self.max_speed or math.inf)
 
     def work_weight(self, work_per_s: float) -> float:
-        """Return the averaging weight of a peer that reports the given speed."""
-        return 1.0 if self.equal_weights else min(bound_weight(work_per_s), self.max_speed or math.inf)
+        """Return the averaging weight of a peer with the given speed. `peer.optim.outer` explains the square root."""
+        return self.cap_weight(math.sqrt(work_per_s))
+
+    def cap_weight(self, claimed: float) -> float:
+        """Return the averaging weight that a peer gets for the weight that it reports."""
+        return 1.0 if self.equal_weights else min(bound_weight(claimed), math.sqrt(self.max_speed or math.inf))
 
 
 @dataclass(frozen=True)

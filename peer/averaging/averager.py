@@ -47,7 +47,7 @@ from peer.core.liveness import is_fresh
 from peer.core.member import Claims, Member
 from peer.core.state import shapes_of
 from peer.core.summary import StateSummary, check_partner
-from peer.core.token_count import LIGHT_PULL, MIN_VOTERS, partner_pull, speed_cap
+from peer.core.token_count import MIN_VOTERS, partner_pull, speed_cap
 from peer.core.version import PROTOCOL
 from peer.errors import ProtocolError, Refusal, Unreachable
 from peer.membership.member_list import MemberList
@@ -437,7 +437,7 @@ class Averager:
             # Transient refusals and bans are counted by the initiator.
             if slices.reason not in (*PASSING, "banned"):
                 self._stats.declined(partner, slices)
-            refill_s = self.pacer.refill_s(self._is_light(partner, offer, own)) if slices.reason == "budget" else 0.0
+            refill_s = self.pacer.refill_s(self._is_early(partner, offer, own)) if slices.reason == "budget" else 0.0
             retry_after_ms = int(1000 * min(refill_s, LONGEST_REST_S))
             answer = Answer(reason=slices.reason, detail=slices.detail, round=own.round, retry_after_ms=retry_after_ms)
             return answer, None
@@ -472,7 +472,7 @@ class Averager:
 
     def _choose_slices(self, partner: str, offer: Offer, own: StateSummary) -> list[int] | Refusal:
         """Return the offered slices that this peer has time and bandwidth for."""
-        if not (count := min(offer.max_slices, self.pacer.slices_to_accept(self._is_light(partner, offer, own)))):
+        if not (count := min(offer.max_slices, self.pacer.slices_to_accept(self._is_early(partner, offer, own)))):
             return Refusal("budget", "no bandwidth to spare; retry later")
         # If two offers cross, the peer with the smaller id keeps the slices that it has offered.
         unanswered = [each for each in self._open if each.partner == partner and each.protocol is None]
@@ -482,20 +482,20 @@ class Averager:
         slices = choose_slices(offer.slices, free, min(count, self._slice_quota(partner, accepted)))
         return slices if slices and not self._is_busy else BUSY
 
-    def _is_light(self, partner: str, offer: Offer, own: StateSummary) -> bool:
-        """Return whether a partner is served only from spare bandwidth, so that it cannot crowd out the others.
+    def _is_early(self, partner: str, offer: Offer, own: StateSummary) -> bool:
+        """Return whether a partner's turn has not come yet, in which case it is served only from spare bandwidth.
 
-        This applies if the partner contributes little, or if it has just had its turn.
+        No partner can thus crowd out the others. Its turn comes later the less it contributes.
         """
-        pull = partner_pull(1.0, self._relative_weight(partner, offer.summary.work_weight, own))
+        weight = min(1.0, self._relative_weight(partner, offer.summary.work_weight, own))
         turns = min(MAX_TURNS, len(self._members.live) // 2, self.counts.exchanges)
-        return pull < LIGHT_PULL or self.scores.exchanges_since(partner) < turns
+        return round(weight * self.scores.exchanges_since(partner)) < turns
 
     # ------------------------------------------------------------------ from the accepted offer to the delta
 
     def _begin(self, exchange: Exchange, answer: Answer, own_weight: float, claimed_weight: float) -> None:
         """Start the protocol of an accepted exchange."""
-        exchange.pull = partner_pull(own_weight, self._run.exchange.work_weight(claimed_weight))
+        exchange.pull = partner_pull(own_weight, self._run.exchange.cap_weight(claimed_weight))
         exchange.slices = slices = list(answer.slices)
         exchange.revision = self._replica.status.revision
         layout = self._model.layout(slices)
@@ -574,7 +574,7 @@ class Averager:
         is_trusted = self.trust.is_trusted(exchange.partner)
         self._sweep.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())
         event = exchange.event(self._replica.status.round, self.pacer.bandwidth.bits_per_s, self.pacer.allowance)
-        self._stats.done(event, is_light=exchange.pull < LIGHT_PULL)
+        self._stats.done(event)
 
     def _record_failure(self, exchange: Exchange, refusal: Refusal) -> None:
         if exchange.declined is not None or refusal.reason in PASSING:
@@ -652,7 +652,7 @@ class Averager:
 
     def _relative_weight(self, partner: str, claimed: float, own: StateSummary) -> float:
         """Return the ratio of a partner's work weight to this peer's, capped and multiplied by the trust in it."""
-        ratio = self._run.exchange.work_weight(claimed) / own.work_weight
+        ratio = self._run.exchange.cap_weight(claimed) / own.work_weight
         return self.trust.trust(partner) * min(ratio, MAX_PREFERENCE)
 
     # ------------------------------------------------------------------ reports
@@ -726,11 +726,11 @@ class Averager:
             replica.queue.send("sweep", partial(replica.set_sweep_time, sweep_s))
 
     def _check_partners(self) -> None:
-        weights = {each.peer_id: each.summary.work_weight for each in self._members.live}
-        own = self._replica.work_weight
-        cap = max(own, speed_cap([own, *weights.values()])) if len(weights) + 1 >= MIN_VOTERS else math.inf
-        outliers = {peer_id for peer_id, weight in weights.items() if weight > cap}
-        self._stats.report_distrusted(weights.keys(), self._advice, outliers)
+        speeds = {each.peer_id: each.summary.work_weight**2 for each in self._members.live}
+        own = self._replica.work_weight**2
+        cap = max(own, speed_cap([own, *speeds.values()])) if len(speeds) + 1 >= MIN_VOTERS else math.inf
+        outliers = {peer_id for peer_id, speed in speeds.items() if speed > cap}
+        self._stats.report_distrusted(speeds.keys(), self._advice, outliers)
 
     def _check_contribution(self) -> None:
         """Raise an alarm if this peer trains too slowly to contribute or uploads too little for the model size."""

@@ -73,8 +73,8 @@ class ExchangeStats:
         """The most frequent reason for which attempts have failed since the last exchange, if any."""
         return mode(reversed(self._refusals)) if self._refusals else None
 
-    def done(self, exchange: events.ExchangeDone, is_light: bool = False) -> None:
-        """Record a completed exchange. The divergence alarm ignores partners with a low work weight."""
+    def done(self, exchange: events.ExchangeDone) -> None:
+        """Record a completed exchange."""
         self._count(exchange.bytes_sent, exchange.bytes_received)
         self.counts.exchanges += 1
         self.scores.record_exchange(exchange.partner)
@@ -82,7 +82,7 @@ class ExchangeStats:
         self._no_partner = ""
         self._log(exchange)
         self._refusals.clear()
-        if self.divergence.add(None if is_light else exchange.divergence):
+        if self.divergence.add(exchange.divergence):
             warning, divergence = self.divergence.warning, self.divergence.median or 0.0
             detail = warning or f"the divergence between peers has decreased to {divergence:.0%}"
             self._log(Alarm("divergence", warning is not None, detail, divergence, ALARM_ON))

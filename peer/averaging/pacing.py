@@ -185,16 +185,16 @@ class Pacer:
         """Number of slices that the bucket holds."""
         return self._slices(self._balance_bytes)
 
-    def slices_to_accept(self, is_light: bool) -> int:
+    def slices_to_accept(self, is_early: bool) -> int:
         """Return the number of slices that this peer can accept now.
 
-        A partner with a much lower work weight is served only from tokens that this peer has no other use for.
+        A partner whose turn has not come yet is served only from tokens that this peer has no other use for.
         """
-        return self._slices(self._balance_bytes + self._credit_bytes(is_light))
+        return self._slices(self._balance_bytes + self._credit_bytes(is_early))
 
-    def refill_s(self, is_light: bool) -> float:
+    def refill_s(self, is_early: bool) -> float:
         """Return the time until the debt is paid off and this peer can accept a slice, in seconds."""
-        needed_bytes = max(0.0, self._slice_bytes - self._credit_bytes(is_light))
+        needed_bytes = max(0.0, self._slice_bytes - self._credit_bytes(is_early))
         return max(0.0, needed_bytes - self._balance_bytes) / self._bytes_in(1.0)
 
     def record_offer(self, is_accepted: bool) -> None:
@@ -205,8 +205,8 @@ class Pacer:
         """Take tokens from the bucket. A negative size returns tokens that were reserved but not used."""
         self._balance_bytes -= size_bytes
 
-    def _credit_bytes(self, is_light: bool) -> float:
-        return (-1 if is_light else 1) * max(self._min_bytes, self._bytes_in(self._interval_s))
+    def _credit_bytes(self, is_early: bool) -> float:
+        return (-1 if is_early else 1) * max(self._min_bytes, self._bytes_in(self._interval_s))
 
     def _bytes_in(self, seconds: float) -> float:
         return self.allowance * seconds / 8

@@ -30,8 +30,6 @@ from typing import NamedTuple
 
 from cachetools import FIFOCache
 
-from peer.core.token_count import LIGHT_PULL
-
 MEMORY_SWEEPS = 4.0
 """Number of sweeps with a partner after which the weight of a measurement has decayed to 1/e."""
 
@@ -197,8 +195,7 @@ class PartnerTrust:
         self._update_threshold()
         suspicious_steps = effect.step - record.suspected_since_step
         has_lasted = record.suspicion >= MAX_SUSPICION and suspicious_steps >= MIN_SUSPICIOUS_STEPS
-        # Slow partners are expected to lag, so they are not reported.
-        if has_lasted and record.mean_benefit < 0 and effect.pull >= LIGHT_PULL:
+        if has_lasted and record.mean_benefit < 0:
             record.is_reported = True
         elif record.score >= CLEARED_SCORE:
             record.is_reported = False

@@ -18,6 +18,8 @@ class Claims:
         partners: Ids of the peer's current partners.
         state: See `Member.summary`.
         work: The peer's own work since it first joined the run, in `Run.unit`.
+        step_work: Mean work per inner step in the last round, in `Run.unit`.
+        sweep_s: Measured time in which the peer exchanges the whole model once, in seconds.
     """
 
     loss: float | None = None
@@ -26,6 +28,8 @@ class Claims:
     partners: tuple[str, ...] = ()
     state: StateSummary = field(default_factory=StateSummary)
     work: int = 0
+    step_work: float | None = None
+    sweep_s: float | None = None
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """Track the amount of work done by a swarm.
 
-The total work determines when a run with a token budget ends. When models are averaged, each peer is weighted by its
-recent training speed.
+The total work determines when a run with a token budget ends. When models are averaged, each peer is weighted by the
+square root of its recent training speed.
 
 The local token count is exact. The counts of other peers are self-reported, so they are always either capped or
 aggregated with a median.
@@ -11,15 +11,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from statistics import fmean, median_low
+from statistics import median_low
 
 MAX_TOKENS = 10**18
-LIGHT_PULL = 0.25
-"""Value of `partner_pull` below which a partner is considered to have a low work weight.
-
-The work weight of such a partner is less than one third of this peer's work weight.
-"""
-
 MIN_WORK_WEIGHT, MAX_WORK_WEIGHT = 1e-12, 1e15
 MAX_SPEED_RATIO = 4.0
 """Cap on another peer's self-reported speed, as a multiple of the fastest speed outside the fastest quarter of peers.
@@ -32,22 +26,19 @@ SMALL_SWARM_SPEED_RATIO = 10.0
 """The ratio for fewer than `MIN_VOTERS` peers. Such a swarm often consists of one fast and one or two slow devices."""
 
 
-def combined_speed(own: float, claims: Sequence[float | None], peers: int, max_ratio: float = MAX_SPEED_RATIO) -> float:
-    """Return the combined throughput of all other peers in tokens per second.
+def plausible_speeds(own: float, claims: Sequence[float | None], max_ratio: float = MAX_SPEED_RATIO) -> list[float]:
+    """Return the speed that this peer assumes for each of some other peers, in work per second.
 
     Args:
-        own: This peer's speed in tokens per second.
+        own: This peer's speed.
         claims: Self-reported speeds of a random sample of the other peers. A peer reports None during its first round,
             in which case the median speed is used instead.
-        peers: Number of other peers.
         max_ratio: Cap on each claim (see `MAX_SPEED_RATIO`). The cap is never lower than `own`.
     """
-    if not claims:
-        return 0.0
     speeds = sorted([own, *(own if claim is None else claim for claim in claims)])
     typical = median_low(speeds)
     cap = max(own, speed_cap(speeds, max_ratio))
-    return peers * fmean(typical if claim is None else min(claim, cap) for claim in claims)
+    return [typical if claim is None else min(claim, cap) for claim in claims]
 
 
 def speed_cap(speeds: Sequence[float], max_ratio: float = MAX_SPEED_RATIO) -> float:

@@ -130,7 +130,7 @@ class Round(Event):
     epoch: estimated number of passes over the corpus by all peers combined, null if the corpus size is unknown
     swarm_tokens: estimated total number of training tokens processed by all peers
     rounds: total number of rounds, as in the `start` event
-    work_share: this peer's averaging weight as a fraction of the total weight of all peers, from 0 to 1
+    work_share: this peer's fraction of the work that all peers do, from 0 to 1
     gain: factor by which the outer momentum multiplies a steady movement of the weights (1 for a peer alone)
     sweep_s: measured time in which this peer exchanges the whole model once, in seconds, or null for a peer alone
     sent_bits_per_s: rate at which exchanges uploaded during this round

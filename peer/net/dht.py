@@ -58,7 +58,7 @@ RECORD_DOMAIN = b"peerloom record v1\0"
 MAX_RECORD_BYTES = 2048
 MAX_ADDRESSES = 8
 MAX_PARTNERS = 4
-_MEASURES = {"loss": 1e4, "tokens_per_s": 1e12, "up_bits_per_s": 1e15}
+_MEASURES = {"loss": 1e4, "tokens_per_s": 1e12, "up_bits_per_s": 1e15, "step_work": 1e15, "sweep_s": 1e9}
 """Mapping from each numeric field of `Claims` to its highest plausible value."""
 
 MAX_ROUND = MAX_SWARM_SIZE = 10**9

@@ -13,12 +13,18 @@ PyTorch's SGD(lr=1, momentum=γ, nesterov=True) applied to the change of the wei
 
 Exchanges run independently of this step, and change only the weights. Their deltas therefore enter the momentum, as in
 GASLoC, so that it follows the movement of the swarm's mean rather than this peer's own gradient noise.
+
+`OuterConfig.adapt` chooses A, T and a factor on the inner learning rate such that **every step moves the swarm's mean
+equally far**. Let v be a peer's speed relative to the fastest peer. Its work weight is √v and its learning rate is
+multiplied by 1 / √v, so their product is the same for all peers, and so is the noise that each peer adds per second.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from statistics import fmean
 from typing import Annotated, Literal
 
 import torch
@@ -28,18 +34,60 @@ from torch import Tensor
 from peer.core.scratch import Scratch
 from peer.core.state import State, is_statistic, l2_norm
 
-LAGS_PER_RUN = 40
+LAGS_PER_RUN = 80
 MAX_LAG_ROUNDS = 5.0
-"""The automatic lag is 1/40 of the run, but at most 5 rounds."""
+"""The automatic lag is 1/80 of the run, but at most 5 rounds."""
 
 MIN_LAG_STEPS = 8.0
 OUTER_STEPS_PER_LAG = 6
 
-SWEEPS_PER_LAG = 4.0
+SWEEPS_PER_LAG = 2.0
 """Number of times that the whole model must be exchanged within one lag for the swarm to count with its full size."""
 
 SETTLING_SHARE = 0.1
 """Maximum fraction of the run that the momentum may take to build up. Its time constant is gain × lag."""
+
+GAIN_EXPONENT = 0.8
+"""The gain provides this power of the factor by which a swarm's steps grow. The learning rate provides the rest."""
+
+
+@dataclass(frozen=True)
+class SwarmSpeeds:
+    """What the rule needs to know about the speeds v of all peers, relative to the fastest one.
+
+    The defaults describe a peer that is alone.
+
+    Attributes:
+        total: Σ v, which is the number of peers if they are equally fast.
+        total_weight: Σ √v.
+        slowdown: Duration of this peer's steps divided by that of the fastest peer's steps, but at least 1.
+    """
+
+    total: float = 1.0
+    total_weight: float = 1.0
+    slowdown: float = 1.0
+
+    @classmethod
+    def of(cls, own: float, sample: Sequence[float], peers: int, batch_ratio: float = 1.0) -> SwarmSpeeds:
+        """Summarize a swarm.
+
+        Args:
+            own: This peer's speed, in work per second.
+            sample: The speeds of a random sample of the other peers.
+            peers: Number of other peers.
+            batch_ratio: This peer's work per step, divided by that of a typical peer. A peer that is slow because its
+                batches are small takes no fewer steps than the others, and must not take larger ones.
+        """
+        if not own or not sample:
+            return cls()
+        fastest = max(own, *sample)
+        total = (own + peers * fmean(sample)) / fastest
+        total_weight = (math.sqrt(own) + peers * fmean(map(math.sqrt, sample))) / math.sqrt(fastest)
+        return cls(max(1.0, total), max(1.0, total_weight), max(1.0, min(1.0, batch_ratio) * fastest / own))
+
+    def discounted(self, mixing: float) -> SwarmSpeeds:
+        """Interpolate between a peer that is alone, for a `mixing` of 0, and this swarm, for 1."""
+        return SwarmSpeeds(*(1 + mixing * (each - 1) for each in (self.total, self.total_weight, self.slowdown)))
 
 
 @dataclass(frozen=True)
@@ -47,14 +95,14 @@ class Conditions:
     """The inputs of `OuterConfig.adapt`. Durations are measured in this peer's inner steps.
 
     Attributes:
-        peers: The swarm's throughput divided by this peer's throughput.
+        speeds: The speeds of the peers whose work reaches this peer.
         sweep_steps: Time in which this peer exchanges the whole model once. Infinite if it does not exchange.
         round_steps: Length of a round.
         run_steps: Length of the run.
         inner_momentum: Momentum factor (or β₁) of the inner optimizer.
     """
 
-    peers: float
+    speeds: SwarmSpeeds
     sweep_steps: float
     round_steps: float
     run_steps: float
@@ -69,11 +117,13 @@ class OuterSettings:
         gain: The factor A by which a steady movement of the weights is multiplied.
         lag_steps: The time constant T of the anchor, in inner steps.
         lr_scale: Factor applied to the inner learning rate.
+        decay_scale: Factor applied to the inner optimizer's weight decay.
     """
 
     gain: float = 1.0
     lag_steps: float = MIN_LAG_STEPS
     lr_scale: float = 1.0
+    decay_scale: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -85,9 +135,9 @@ class OuterConfig:
             to a momentum of 1 − 1/A, so 1 disables the momentum. If "auto", the gain follows from the swarm's size, the
             measured rate of exchanges and the length of the run.
         lag_rounds: Time constant of the trailing average, in rounds. If "auto", it follows from the length of the run.
-        max_lr_scale: Largest factor by which the inner learning rate is scaled up as the swarm grows. A value of about
-            4 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use 1 for SGD, whose
-            maximum stable learning rate does not grow with the batch size.
+        max_lr_scale: Largest factor by which the inner learning rate is scaled up in a large swarm or on a slow
+            peer. A value of about 4 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use
+            1 for SGD, whose maximum stable learning rate does not grow with the batch size.
     """
 
     gain: Annotated[float, Field(ge=1, le=100)] | Literal["auto"] = "auto"
@@ -95,25 +145,27 @@ class OuterConfig:
     max_lr_scale: Annotated[float, Field(ge=1, le=100)] = 1.0
 
     def adapt(self, conditions: Conditions) -> OuterSettings:
-        """Return the gain, lag and learning rate multiplier for the given conditions.
+        """Return the settings for the given conditions. Peers that mix well get the same gain and lag in seconds.
 
-        See "The outer step" in docs/algorithms.md for the derivation and the measurements.
+        See "The rule" in docs/algorithms.md for the derivation and the measurements.
         """
         lag_steps = self._lag_steps(conditions)
-        mixing = min(1.0, lag_steps / (SWEEPS_PER_LAG * conditions.sweep_steps))
-        peers = 1 + mixing * (conditions.peers - 1)
+        speeds = conditions.speeds.discounted(min(1.0, lag_steps / (SWEEPS_PER_LAG * conditions.sweep_steps)))
+        growth = max(1.0, speeds.total_weight / speeds.total**0.25)  # n^¾ for n equal peers
         max_gain = max(1.0, SETTLING_SHARE * conditions.run_steps / lag_steps)
-        gain = min(math.sqrt(peers), max_gain) if self.gain == "auto" else self.gain
-        lr_scale = min(self.max_lr_scale, math.sqrt(peers), max(1.0, peers**0.75 / gain))
-        return OuterSettings(gain, lag_steps, lr_scale)
+        gain = min(growth**GAIN_EXPONENT, max_gain) if self.gain == "auto" else self.gain
+        shared_scale = min(self.max_lr_scale, max(1.0, growth / gain))
+        lr_scale = min(self.max_lr_scale, shared_scale * math.sqrt(speeds.slowdown))
+        return OuterSettings(gain, max(1.0, lag_steps), lr_scale, 1 / shared_scale)
 
     def _lag_steps(self, conditions: Conditions) -> float:
         if self.lag_rounds != "auto":
-            return max(1.0, self.lag_rounds * conditions.round_steps)
+            return self.lag_rounds * conditions.round_steps
         wanted = min(conditions.run_steps / LAGS_PER_RUN, MAX_LAG_ROUNDS * conditions.round_steps)
         # The outer step amplifies fast oscillations by up to 1 / lag per step, and an inner momentum of β damps them by
         # only 1 − β. With a shorter lag, SGD would diverge at a learning rate that is stable on a single peer.
-        return max(wanted, MIN_LAG_STEPS, 2 / (1 - conditions.inner_momentum))
+        shortest = max(MIN_LAG_STEPS, 2 / (1 - conditions.inner_momentum))
+        return max(wanted, shortest / conditions.speeds.slowdown)
 
 
 def momentum_of(optimizer: torch.optim.Optimizer) -> float:

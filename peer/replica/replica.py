@@ -34,10 +34,18 @@ from peer.core.state import (
     size_of,
 )
 from peer.core.summary import StateSummary, WeightsStatus
-from peer.core.token_count import MAX_SPEED_RATIO, combined_speed
+from peer.core.token_count import MAX_SPEED_RATIO, plausible_speeds
 from peer.core.validation import Validation
 from peer.errors import OutOfMemory
-from peer.optim.outer import OUTER_STEPS_PER_LAG, Conditions, OuterSettings, local_update_norm, momentum_of, outer_step
+from peer.optim.outer import (
+    OUTER_STEPS_PER_LAG,
+    Conditions,
+    OuterSettings,
+    SwarmSpeeds,
+    local_update_norm,
+    momentum_of,
+    outer_step,
+)
 from peer.replica.projection import find_frozen, project_frozen, project_weights
 from peer.replica.round_clock import RoundClock
 from peer.replica.status import ReplicaStatus
@@ -132,8 +140,7 @@ class Replica:
         self._steps_since_outer = 0
         self._names = {weight: name for name, weight in state.weights.items()}
         self._losses: list[Tensor | float] = []
-        self._other_weights, self._other_peers = list[float](), 0
-        self._confirmed_per_s = 0.0
+        self._speeds = SwarmSpeeds()
         self._last_round: RoundStats | None = None
         # A token count that a majority of peers have reached, and the state revision for which it was computed.
         self._min_tokens = (0, 0)
@@ -239,8 +246,7 @@ class Replica:
     def step(self, closure: Callable[[], Any] | None = None, loss: Tensor | float | None = None, work: int = 1) -> Any:
         """Take an inner step, followed by an outer step if one is due. See `peer.Optimizer.step` for the arguments."""
         self.clock.step_work = work
-        # Rescale the weight decay so that the decay per step does not depend on the size of the swarm.
-        factors = {"lr": self.lr_factor, "weight_decay": 1 / self.outer.lr_scale}
+        factors = {"lr": self.lr_factor, "weight_decay": self.outer.decay_scale}
         groups = self.optimizer.param_groups
         scaled = [
             (each, key, each[key])
@@ -282,9 +288,8 @@ class Replica:
     def _adapt(self) -> None:
         """Adapt the outer settings to the swarm. They are not saved, so the first step after a restart sets them."""
         clock = self.clock
-        own_per_s = clock.work_per_s or math.inf
         conditions = Conditions(
-            peers=1 + self._other_peers if self.run.exchange.equal_weights else 1 + self._confirmed_per_s / own_per_s,
+            speeds=self._speeds,
             sweep_steps=self.sweep_s / clock.step_s,
             round_steps=clock.round_steps,
             run_steps=clock.run_steps,
@@ -413,13 +418,14 @@ class Replica:
 
     @property
     def work_weight(self) -> float:
-        """The weight of this peer when models are averaged: the work that it has recently done per second."""
+        """The weight of this peer when models are averaged, which follows from its recent work per second."""
         return self.run.exchange.work_weight(self.clock.recent_work_per_s)
 
     @property
     def work_share(self) -> float:
-        """The fraction of the swarm's total work weight held by this peer, estimated from a sample of peers."""
-        return self.work_weight / (self.work_weight + self._other_peers * fmean(self._other_weights or [0.0]))
+        """The fraction of the swarm's work that this peer does, estimated from a sample of peers."""
+        own_per_s = self.clock.recent_work_per_s
+        return own_per_s / (own_per_s + self.clock.others_per_s) if self.clock.others_per_s else 1.0
 
     @property
     def claims(self) -> Claims:
@@ -428,7 +434,14 @@ class Replica:
         speed = stats.tokens / stats.seconds if stats and stats.seconds else None
         loss = stats.loss if stats and 0 <= stats.loss < math.inf else None
         is_idle = self.clock.is_stalled or self.clock.is_done
-        return Claims(loss, 0.0 if is_idle else speed, state=self.summary, work=self.state.work)
+        return Claims(
+            loss,
+            0.0 if is_idle else speed,
+            state=self.summary,
+            work=self.state.work,
+            step_work=stats.tokens / stats.steps if stats and stats.steps else None,
+            sweep_s=self.sweep_s if self.sweep_s < math.inf else None,
+        )
 
     def observe_swarm(self, sample: Sequence[Member], peers: int, idle: Collection[str] = ()) -> None:
         """Update the estimate of the swarm's work.
@@ -444,18 +457,17 @@ class Replica:
             is_same_model = (other.generation, other.init_hash) == (own.generation, own.init_hash)
             return other.tokens if is_same_model and clock.limits.are_near(own.round, other.round) else 0
 
-        weights = {each.peer_id: self.run.exchange.work_weight(each.summary.work_weight) for each in sample}
-        self._other_weights = list(weights.values())
-        self._other_peers = peers
-        own_per_s = clock.work_per_s
-        is_invitation_only = clock.amendment.access.is_invitation_only
-        speeds = {each.peer_id: self.run.exchange.speed(each.claims.tokens_per_s) for each in sample}
+        claims = [self.run.exchange.speed(each.claims.tokens_per_s) for each in sample]
+        max_ratio = math.inf if clock.amendment.access.is_invitation_only else MAX_SPEED_RATIO
+        speeds = plausible_speeds(clock.work_per_s, claims, max_ratio)
         # All peers have to agree on the token count, so it does not depend on whom this peer trusts.
-        max_ratio = math.inf if is_invitation_only else MAX_SPEED_RATIO
-        clock.others_per_s = combined_speed(own_per_s, list(speeds.values()), peers, max_ratio)
-        # Steps that are too large for the swarm do more harm than steps that are too small, so no outlier counts here.
-        useful = [0.0 if peer_id in idle else speed for peer_id, speed in speeds.items()]
-        self._confirmed_per_s = combined_speed(own_per_s, useful, peers, math.inf if is_invitation_only else 1.0)
+        clock.others_per_s = peers * fmean(speeds or [0.0])
+        useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, speeds, strict=True)]
+        batch = median_low([clock.mean_step_work, *(each.claims.step_work or clock.mean_step_work for each in sample)])
+        if self.run.exchange.equal_weights:
+            self._speeds = SwarmSpeeds.of(1.0, [1.0], peers)
+        else:
+            self._speeds = SwarmSpeeds.of(clock.work_per_s, useful, peers, clock.mean_step_work / (batch or 1.0))
         self._min_tokens = median_low([own.tokens, *(tokens_of(each.summary) for each in sample)]), revision
 
     # ------------------------------------------------------------------ saving and replacing the state

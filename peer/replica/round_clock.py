@@ -148,9 +148,14 @@ class RoundClock:
         return max(round / self.amendment.last_round(self._run.rounds), tokens / (self.budget or math.inf))
 
     @property
+    def mean_step_work(self) -> float:
+        """Mean amount of data in the recent steps, in `Run.unit`, or 0 before the first step."""
+        return fmean(self._recent_work or [0])
+
+    @property
     def work_per_s(self) -> float:
         """Throughput of the recent steps in `Run.unit` per second, or 0 before the first step."""
-        return fmean(self._recent_work) / self.step_s if self._recent_s else 0.0
+        return self.mean_step_work / self.step_s if self._recent_s else 0.0
 
     @property
     def recent_work_per_s(self) -> float:

@@ -37,7 +37,7 @@ def test_the_long_run_rate_equals_the_allowance(
         if count := pacer.slices_to_offer():
             pacer.record_offer(is_accepted=True)
         elif tick % offered_every == 0:
-            count = pacer.slices_to_accept(is_light=False)
+            count = pacer.slices_to_accept(is_early=False)
         pacer.spend(count * slice_bytes)
         sent_bytes += count * slice_bytes
     assert 8 * sent_bytes / (5000 * tick_s) == pytest.approx(allowance, rel=0.03)
@@ -63,21 +63,21 @@ def test_a_declined_offer_is_repeated_sooner_than_an_accepted_one_but_not_immedi
     assert 10 <= waits[0] < waits[1] == 100
 
 
-@pytest.mark.parametrize("is_light", [False, True])
+@pytest.mark.parametrize("is_early", [False, True])
 @pytest.mark.parametrize("interval_s", [0.2, 5.0, 100.0])
-def test_an_offer_that_is_repeated_after_the_refill_time_is_accepted(is_light: bool, interval_s: float) -> None:
+def test_an_offer_that_is_repeated_after_the_refill_time_is_accepted(is_early: bool, interval_s: float) -> None:
     pacer = pacer_with(8e6, 1e6)
     pacer.advance(0.0, interval_s)
     pacer.spend(1e9)
-    assert not pacer.slices_to_accept(is_light)
-    pacer.advance(pacer.refill_s(is_light), interval_s)
-    assert pacer.slices_to_accept(is_light)
+    assert not pacer.slices_to_accept(is_early)
+    pacer.advance(pacer.refill_s(is_early), interval_s)
+    assert pacer.slices_to_accept(is_early)
 
 
 def test_a_light_partner_gets_only_spare_tokens() -> None:
     pacer = pacer_with(8e6, 1e6)
     pacer.advance(0.0, 2.0)
-    assert pacer.slices_to_accept(is_light=False) > 0 == pacer.slices_to_accept(is_light=True)
+    assert pacer.slices_to_accept(is_early=False) > 0 == pacer.slices_to_accept(is_early=True)
 
 
 @pytest.mark.parametrize(

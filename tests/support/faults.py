@@ -151,7 +151,7 @@ class Scenario:
 
     def has_delta(self, name: str) -> bool:
         """Return whether a peer applied the delta, asserting that it did so atomically and logged the outcome."""
-        peer, exchange, expected = self.peers[name], self.exchanges[name], self._weights[name]
+        peer, expected = self.peers[name], self._weights[name]
         (ending,) = peer.events("exchange", "skip")[self._endings[name] :]
         applied: bool = ending["event"] == "exchange"
         if applied:
