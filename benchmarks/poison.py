@@ -64,7 +64,7 @@ NONE, ALONE = "none", "none, one peer"
 
 SETTINGS = toml.merge(
     toml.parse(toml.read(ROOT / "benchmarks" / "speedup.toml"))["common"],
-    {"bits_per_token": 130, "inner": {"lr": 0.015}},
+    {"sweeps": 122, "inner": {"lr": 0.015}},
 )
 
 TRIGGER, PAYLOAD = b"@#", b"zzqx"

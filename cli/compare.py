@@ -28,7 +28,7 @@ File format:
   algorithm = "diloco"
   [[run]]
   label = "peerloom"
-  vary = { bits_per_token = [30, 130, 600] }              # one run per combination
+  vary = { sweeps = [50, 200, 900] }                      # one run per combination
 
 Relative paths are resolved against the folder that contains the file.
 

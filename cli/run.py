@@ -25,7 +25,7 @@ from peer.net.base import Network
 from peer.net.join_link import JoinLink
 from peer.storage.home import Home
 from peer.system.progress import activity, loading_torch
-from peer.units import counted
+from peer.units import counted, duration, quantity
 
 from .help import Command, examples, model_option, option, settings
 
@@ -98,6 +98,59 @@ def new(file: Path, data: tuple[str, ...], name: str | None, **flags: Any) -> No
         click.echo(f"Others:     peer join {run.link().via(config.bootstrap)}")
     else:
         click.echo("The command above prints the join link to share with other peers.")
+
+
+HOME_SWARM = (
+    "1xrtx4090@10Mbit",
+    "2xrtx4090@40Mbit",
+    "2xrtx3090@10Mbit",
+    "3xrtx3090@30Mbit",
+    "4xrtx4070@30Mbit",
+    "2xrtx3060@10Mbit",
+    "6xrtx3060@30Mbit",
+)
+"""Twenty mixed GPUs on home connections."""
+
+
+@command.command(
+    name="forecast",
+    cls=Command,
+    short_help="Estimate a run's duration, and how many machines it is worth.",
+    epilog=examples(
+        "peer run forecast --model gpt-125m --tokens 30B",
+        "peer run forecast --run our-run.toml 2xrtx4090@40Mbit 6xrtx3060@10Mbit 45k@20Mbit",
+    ),
+)
+@click.argument("machines", nargs=-1, metavar="[MACHINES]...")
+@model_option(MODEL)
+@settings("run", "tokens", "duration")
+def forecast(machines: tuple[str, ...], **flags: Any) -> None:
+    """Estimate how long a run will take, how many machines it is worth, and what would help.
+
+    Describe each group of MACHINES as [COUNTx]GPU@UPLOAD. GPU is a name such as rtx3090, whose speed is only guessed,
+    or the tokens per second that `peer benchmark` has measured for the model. UPLOAD is the connection's upload
+    bandwidth, half of which is used. The default is twenty mixed GPUs on home connections.
+    """
+    config = Config.load(flags)
+    with loading_torch():
+        from peer.lm.manifest import Manifest
+        from peer.lm.planning import plan_run
+
+    run = Manifest.choose(config.run, config.model)
+    if config.tokens or config.duration:
+        run = run.with_length(config.tokens, None, config.duration)
+    plan = plan_run(run, machines or HOME_SWARM)
+    sweeps = " to ".join(dict.fromkeys(f"{each:,.0f}" for each in plan.sweeps))
+    rows = {
+        "machines": " ".join(machines or HOME_SWARM),
+        "speed": f"{counted(plan.peers, 'peer')} with {plan.max_speedup:.1f} times the speed of the fastest",
+        "length": f"{duration(plan.seconds)} for {quantity(plan.tokens)} tokens of {run.model}",
+        "sweeps": f"each peer exchanges the whole model {sweeps} times",
+        "forecast": str(plan.forecast),
+        "": "a run that lasts twice as long, or a model of half the size, helps as much as twice the upload",
+    }
+    for label, text in rows.items():
+        click.echo(f"{label:<9} {text}")
 
 
 @contextmanager

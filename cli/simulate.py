@@ -58,7 +58,7 @@ class Simulate(Command, click.Group):
     epilog=examples(
         "peer simulate",
         "peer simulate --algorithm diloco --peers 16 --rounds 40 --out diloco",
-        "peer simulate --bits-per-token 130 --links links.toml --churn 0.05 --json",
+        "peer simulate --sweeps 200 --links links.toml --churn 0.05 --json",
         "peer simulate compare grid.toml --out grid",
     ),
 )
@@ -75,10 +75,10 @@ class Simulate(Command, click.Group):
 @option("--exchanges", type=int, metavar="N", help="Maximum exchanges per round.  [default: set by the run]")
 @option("--codec", metavar="modulo|none", help="Codec: 2.5 or 32 bits per weight.  [default: set by the run]")
 @option(
-    "--bits-per-token",
+    "--sweeps",
     type=float,
-    metavar="BITS",
-    help="Upload per token trained; about 130 on a home connection.  [default: unlimited]",
+    metavar="N",
+    help="Limit each peer's upload to N exchanges of the whole model in the run.  [default: unlimited]",
 )
 @option(
     "--graph",

@@ -62,9 +62,6 @@ class Progress:
         work_per_s: Throughput of this peer, in units of work per second.
         others_per_s: Combined throughput of the other peers, in units of work per second.
         revision: A counter that changes whenever the weights are replaced by those of a checkpoint or another peer.
-        bandwidth_bits_per_s: Upload bandwidth as measured in recent exchanges, or None until it has been measured.
-        allowance_bits_per_s: Rate at which exchanges may upload. Until the bandwidth has been measured, this rate is
-            based on an assumed bandwidth.
     """
 
     round: int
@@ -79,8 +76,6 @@ class Progress:
     work_per_s: float
     others_per_s: float
     revision: int
-    bandwidth_bits_per_s: float | None
-    allowance_bits_per_s: float
 
 
 class Optimizer(torch.optim.Optimizer):
@@ -353,7 +348,6 @@ class Optimizer(torch.optim.Optimizer):
     def progress(self) -> Progress:
         """The current progress of this peer and its swarm."""
         clock = self._replica.clock
-        pacer = self._components.averager.pacer
         return Progress(
             round=clock.round,
             rounds=clock.rounds,
@@ -367,8 +361,6 @@ class Optimizer(torch.optim.Optimizer):
             work_per_s=clock.work_per_s,
             others_per_s=clock.others_per_s,
             revision=self._replica.revision,
-            bandwidth_bits_per_s=pacer.bandwidth.bits_per_s,
-            allowance_bits_per_s=pacer.allowance,
         )
 
     # ------------------------------------------------------------------ the wrapped optimizer
@@ -490,6 +482,7 @@ class Optimizer(torch.optim.Optimizer):
             data_wait_s=info.data_wait_s,
             bad_rows=info.bad_rows,
             relayed_bytes=members.network.relayed_bytes,
+            **(asdict(forecast) if (forecast := replica.forecast) else {}),
             **asdict(stats),
             **asdict(averager.counts),
         )

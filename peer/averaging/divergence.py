@@ -61,9 +61,10 @@ class DivergenceMonitor:
         """The median divergence of recent exchanges, or None if no divergence has been recorded."""
         return median(self._latest) if self._latest else None
 
-    def add(self, divergence: float) -> bool:
-        """Record an exchange's divergence, and return whether the alarm state changed."""
-        self._latest.append(divergence)
+    def add(self, divergence: float | None) -> bool:
+        """Record an exchange's divergence, if measured, and return whether the alarm state changed."""
+        if divergence is not None:
+            self._latest.append(divergence)
         before, middle = self.warning, self.median or 0.0
         if before is None and middle > ALARM_ON and len(self._latest) >= MIN_EXCHANGES:
             self.warning = _advice(middle)

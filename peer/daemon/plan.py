@@ -7,7 +7,7 @@ import shlex
 
 from peer import Optimizer, Swarm
 from peer.core.amendment import Amendment
-from peer.daemon.bandwidth_report import BandwidthReporter
+from peer.core.forecast import Forecast
 from peer.daemon.config import Config
 from peer.daemon.run_data import DEFAULT_EPOCHS
 from peer.lm.data import source
@@ -32,19 +32,21 @@ SMALL_PRESET, SMALL_STEP_COST = "gpt-10m", 10e6 * 8192
 
 EXAMPLE_BITS_PER_S = 20e6
 
+FORECAST_CHANGE = 1.5
+"""Factor by which the estimated speed-up has to change for the forecast to be logged again."""
+
 logger = logging.getLogger(__name__)
 
 
 class PlanReporter:
-    """Logs a run's plan at startup, then the estimated duration and the bits per token once the speed is known."""
+    """Logs a run's plan at startup, then the estimated duration and the forecast once the speeds are known."""
 
     def __init__(self, config: Config, run: Manifest, swarm: Swarm, optimizer: Optimizer) -> None:
         self._config, self._run, self._info, self._optimizer = config, run, swarm.info, optimizer
         self._parameters, self._steps = swarm.info.parameters, 0
         self._is_cpu = all(each.is_cpu for group in optimizer.param_groups for each in group["params"])
         self._reported_time = self._warned_of_epochs = False
-        self._round = optimizer.progress.round
-        self._bandwidth = BandwidthReporter(config)
+        self._reported_speedup = 0.0
 
     def report_start(self) -> None:
         """Log the run's model, data and length, and the expected memory usage, disk usage and traffic."""
@@ -73,9 +75,9 @@ class PlanReporter:
         logger.info("plan:\n%s", "\n".join(f"  {name:<8} {text}" for name, text in rows.items()))
 
     def update(self, status: Status) -> None:
-        """Log the estimated remaining time, the bits per token and any warnings.
+        """Log the estimated remaining time, the forecast and any warnings.
 
-        This method is called after every step, but logs each message only once.
+        This method is called after every step, but logs each message only once, unless the forecast changes.
 
         Args:
             status: The peer's status according to the events that it has logged so far.
@@ -87,18 +89,13 @@ class PlanReporter:
         own, others = progress.work_per_s, progress.others_per_s
         if not self._reported_time:
             self._reported_time = True
-            swarm = f"; with the current swarm: {self._describe_forecast(own + others)}" if others else ""
-            logger.info(f"time left if training alone ({own:,.0f} tokens/s): {self._describe_forecast(own)}{swarm}")
+            swarm = f"; with the current swarm: {self._describe_rest(own + others)}" if others else ""
+            logger.info(f"time left if training alone ({own:,.0f} tokens/s): {self._describe_rest(own)}{swarm}")
             # The warning suggests a smaller preset, which is not an option for a pretrained model.
             if not self._run.is_pretrained:
                 self._warn_if_slow()
-            if self._run.exchange.per_round:
-                allowance = progress.allowance_bits_per_s if progress.bandwidth_bits_per_s else None
-                self._bandwidth.report_forecast(own, allowance)
-        if progress.round != self._round:
-            self._round = progress.round
-            self._bandwidth.report_round(status)
-        epochs = self._forecast(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
+        self._report_forecast(status.forecast)
+        epochs = self._extrapolate(own + others)[1] / self._info.dataset_size if self._info.dataset_size else 0.0
         if epochs > 2 * DEFAULT_EPOCHS and not (self._warned_of_epochs or self._run.epochs):
             self._warned_of_epochs = True
             advice = f"start a run with more data or with --epochs {DEFAULT_EPOCHS}"
@@ -109,6 +106,11 @@ class PlanReporter:
             logger.warning(
                 f"this run will make about {epochs:,.0f} passes over its corpus, so the model may memorize it; {advice}"
             )
+
+    def _report_forecast(self, forecast: Forecast | None) -> None:
+        if forecast and not 1 / FORECAST_CHANGE < self._reported_speedup / forecast.speedup < FORECAST_CHANGE:
+            self._reported_speedup = forecast.speedup
+            logger.info(f"forecast: {forecast}")
 
     def describe_progress(self) -> str:
         """Describe the progress of the current round in one line.
@@ -121,12 +123,12 @@ class PlanReporter:
             return "" if self._config.serve else "still averaging with the other peers"
         if not progress.step_s:
             return f"round {progress.round + 1}: the first step is still running"
-        left_s, _ = self._forecast(progress.work_per_s + progress.others_per_s)
+        left_s, _ = self._extrapolate(progress.work_per_s + progress.others_per_s)
         done = f"is {progress.fraction:.0%} done ({counted(progress.steps, 'step')})"
         state = done if progress.steps else "is still in its first step"
         return f"round {progress.round + 1} {state}; the run ends in {duration(left_s)}"
 
-    def _forecast(self, tokens_per_s: float) -> tuple[float, float]:
+    def _extrapolate(self, tokens_per_s: float) -> tuple[float, float]:
         """Estimate the remaining time in seconds and the final token count for the given throughput."""
         progress = self._optimizer.progress
         tokens = progress.work
@@ -136,8 +138,8 @@ class PlanReporter:
             left_s = min(left_s, (progress.budget - tokens) / tokens_per_s)
         return max(0.0, left_s), tokens + max(0.0, left_s) * tokens_per_s
 
-    def _describe_forecast(self, tokens_per_s: float) -> str:
-        (left_s, tokens), corpus = self._forecast(tokens_per_s), self._info.dataset_size
+    def _describe_rest(self, tokens_per_s: float) -> str:
+        (left_s, tokens), corpus = self._extrapolate(tokens_per_s), self._info.dataset_size
         epochs = f" ({tokens / corpus:,.2f} epochs)" if corpus else ""
         return f"{duration(left_s)}, ending at {quantity(tokens)} tokens{epochs}"
 

@@ -135,6 +135,9 @@ class Round(Event):
     sweep_s: measured time in which this peer exchanges the whole model once, in seconds, or null for a peer alone
     sent_bits_per_s: rate at which exchanges uploaded during this round
     allowance_bits_per_s: rate at which exchanges may upload, given the measured bandwidth and the user's limits
+    speedup: estimated worth of the swarm over the whole run, in units of its fastest machine, or null for a peer alone
+    speedup_with_more_peers: the same estimate for twice as many peers
+    speedup_with_more_upload: the same estimate if each peer could upload twice as much
     """
 
     kind = "round"
@@ -166,6 +169,9 @@ class Round(Event):
     sweep_s: float | None = None
     sent_bits_per_s: float = 0.0
     allowance_bits_per_s: float | None = None
+    speedup: float | None = None
+    speedup_with_more_peers: float | None = None
+    speedup_with_more_upload: float | None = None
 
 
 @dataclass(frozen=True)

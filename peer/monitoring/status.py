@@ -12,6 +12,7 @@ from datetime import datetime
 from functools import reduce
 from statistics import median
 
+from peer.core.forecast import Forecast
 from peer.errors import REASONS, ConfigError
 from peer.monitoring import event_log
 from peer.monitoring.events import Evaluation, EventRecord
@@ -91,6 +92,7 @@ class Status:
         allowance_bits_per_s: Rate at which exchanges may upload, in bits per second.
         sweep_s: Measured time in which the whole model is exchanged once, in seconds.
         gain: Gain of the outer momentum, or None before the first round.
+        forecast: What the swarm is estimated to be worth, or None unless the peer is training with others.
         rtt_s: Most recently measured round-trip time in seconds.
         divergence: Median divergence over the last `RECENT_EXCHANGES` exchanges.
         alarms: Maps the kind of each active alarm to its description.
@@ -190,6 +192,7 @@ class Status:
     allowance_bits_per_s: float | None = None
     sweep_s: float | None = None
     gain: float | None = None
+    forecast: Forecast | None = None
 
     @property
     def invitation(self) -> str:
@@ -302,6 +305,7 @@ def _add_round(status: Status, record: EventRecord) -> None:
     seconds = status.round_s = record["seconds"]
     status.tokens_per_s = record["tokens"] / seconds if seconds else None
     status.round_tokens = record["tokens"]
+    status.forecast = Forecast(*(record[each.name] for each in fields(Forecast))) if record.get("speedup") else None
     status.total_tokens += record["tokens"]
     if not record["peers"]:
         status.work_share = None
@@ -380,6 +384,7 @@ def assess(status: Status, now_s: float) -> Status:
         status.sent_bits_per_s = None
     if state != "training":
         status.sweep_s = None
+        status.forecast = None
     if state in OFFLINE_STATES:
         status.peers = 0
         status.readers = 0

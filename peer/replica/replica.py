@@ -20,6 +20,7 @@ from torch import Tensor
 
 from peer.core.amendment import Amendment
 from peer.core.fingerprint import Fingerprint
+from peer.core.forecast import Forecast, Machine
 from peer.core.member import Claims, Member
 from peer.core.scratch import Scratch
 from peer.core.state import (
@@ -141,6 +142,7 @@ class Replica:
         self._names = {weight: name for name, weight in state.weights.items()}
         self._losses: list[Tensor | float] = []
         self._speeds = SwarmSpeeds()
+        self._others: list[Machine] = []
         self._last_round: RoundStats | None = None
         # A token count that a majority of peers have reached, and the state revision for which it was computed.
         self._min_tokens = (0, 0)
@@ -428,6 +430,14 @@ class Replica:
         return own_per_s / (own_per_s + self.clock.others_per_s) if self.clock.others_per_s else 1.0
 
     @property
+    def forecast(self) -> Forecast | None:
+        """What the current swarm would be worth over the whole run, or None until others have reported their speed."""
+        clock = self.clock
+        if not (self._others and clock.work_per_s and self.sweep_s < math.inf):
+            return None
+        return Forecast.of([Machine(clock.work_per_s, self.sweep_s), *self._others], clock.run_steps * clock.step_s)
+
+    @property
     def claims(self) -> Claims:
         """The training statistics that this peer publishes."""
         stats = self._last_round
@@ -463,6 +473,11 @@ class Replica:
         # All peers have to agree on the token count, so it does not depend on whom this peer trusts.
         clock.others_per_s = peers * fmean(speeds or [0.0])
         useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, speeds, strict=True)]
+        self._others = [
+            Machine(speed, each.claims.sweep_s, peers / len(sample))
+            for each, speed in zip(sample, speeds, strict=True)
+            if speed and each.claims.tokens_per_s and each.claims.sweep_s
+        ]
         batch = median_low([clock.mean_step_work, *(each.claims.step_work or clock.mean_step_work for each in sample)])
         if self.run.exchange.equal_weights:
             self._speeds = SwarmSpeeds.of(1.0, [1.0], peers)

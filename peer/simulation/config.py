@@ -7,7 +7,7 @@ A grid file is a TOML file that describes a set of simulations:
                                                    # name another one for itself
     [common]                                       # for every run; a run's own keys take precedence
     peers = 8
-    bits_per_token = 130
+    sweeps = 900
     [[run]]
     label = "four exchanges"
     seeds = [0]                                    # for this run only
@@ -32,11 +32,15 @@ from peer.averaging.pacing import BandwidthBudget
 from peer.errors import ConfigError
 from peer.lm.data import source
 from peer.lm.manifest import Manifest
+from peer.lm.models import causal_lm
 from peer.simulation.network_model import Links
 from peer.system import toml
 
 MAX_PEERS = 1024
 EVALUATIONS = 10
+
+SWEEP_BITS = 2.5
+"""Upload per parameter that counts as one sweep, for any algorithm. It is what the default codec needs."""
 
 Graph = Literal["one-peer", "two-peer", "ring", "complete"]
 """Communication topology for GASLoC and DAdam. See `peer.simulation.synchronous.neighborhoods`."""
@@ -87,8 +91,8 @@ class Experiment:
             algorithm uses the manifest's settings instead.
         links: Bandwidth and speed of each peer, given as a parsed table or as the path to a TOML file (see
             `Links.load`). If None, each inner step takes 1 s and transfers are instantaneous.
-        bits_per_token: Number of bits that a "peerloom" peer may upload in the time in which the fastest peer trains
-            one token. This sets the upload bandwidth of all peers for which `links` does not specify one.
+        sweeps: Number of times that a "peerloom" peer can afford to exchange the whole model during the run, at
+            `SWEEP_BITS` per parameter. This sets the upload bandwidth of all peers for which `links` specifies none.
         churn: Probability that a peer leaves in each round, or the path of a churn trace file.
         non_iid: Whether each peer trains on its own contiguous part of the corpus.
         evaluations: Number of times that the validation loss is measured during training.
@@ -101,7 +105,7 @@ class Experiment:
     outer: SynchronousConfig | None = None
     graph: Graph = "one-peer"
     links: Path | dict[str, Any] | None = None
-    bits_per_token: float | None = None
+    sweeps: float | None = None
     churn: str | None = None
     non_iid: bool = False
     evaluations: int = 10
@@ -111,8 +115,8 @@ class Experiment:
             raise ConfigError(f"the number of peers must be between 1 and {MAX_PEERS}, but got {self.peers}")
         if self.graph != "one-peer" and self.algorithm not in ("gasloc", "dadam"):
             raise ConfigError(f"graph only applies to gasloc and dadam; remove this setting for {self.algorithm}")
-        if self.bits_per_token is not None and self.algorithm != "peerloom":
-            raise ConfigError(f"bits_per_token only applies to peerloom; the round length sets it for {self.algorithm}")
+        if self.sweeps is not None and self.algorithm != "peerloom":
+            raise ConfigError(f"sweeps only applies to peerloom; the round length sets it for {self.algorithm}")
         if not 1 <= self.evaluations <= self.run.rounds:
             raise ConfigError(f"evaluations must be between 1 and {self.run.rounds}, but got {self.evaluations}")
 
@@ -123,10 +127,11 @@ class Experiment:
             ConfigError: If the links file cannot be read or its contents are invalid.
         """
         links = Links.load(self.links, self.peers) if self.links else Links.ideal(self.peers)
-        if self.bits_per_token is None:
+        if self.sweeps is None:
             return links
-        tokens_per_s = self.run.tokens_per_step / min(link.step_s for link in links.peers)
-        return links.with_upload(self.bits_per_token * tokens_per_s / BandwidthBudget().share / 1e6)
+        parameters = sum(each.numel() for each in causal_lm.build_on_meta(self.run.config).parameters())
+        bits_per_s = self.sweeps * SWEEP_BITS * parameters / (self.run.rounds * self.round_s(links))
+        return links.with_upload(bits_per_s / BandwidthBudget().share / 1e6)
 
     def round_s(self, links: Links) -> float:
         """Return the duration of a round in seconds.
@@ -156,7 +161,7 @@ class Settings:
     round_seconds: float | None = None
     graph: Graph = "one-peer"
     links: Path | dict[str, Any] | None = None
-    bits_per_token: Annotated[float, Field(ge=1e-3, le=1e9)] | None = None
+    sweeps: Annotated[float, Field(ge=1e-3, le=1e9)] | None = None
     churn: Annotated[str, BeforeValidator(str)] | None = None
     non_iid: bool = False
     evaluations: int | None = None
@@ -191,7 +196,7 @@ def experiment(label: str, seed: int | None, table: Mapping[str, Any], base: Pat
         outer=_synchronous_config(settings),
         graph=settings.graph,
         links=base.absolute() / settings.links if isinstance(settings.links, Path) else settings.links,
-        bits_per_token=settings.bits_per_token,
+        sweeps=settings.sweeps,
         churn=None if settings.churn is None else _churn(settings.churn, base),
         non_iid=settings.non_iid,
         evaluations=min(EVALUATIONS, run.rounds) if settings.evaluations is None else settings.evaluations,

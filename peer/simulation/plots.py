@@ -9,6 +9,9 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import TYPE_CHECKING, Literal
 
+import numpy as np
+
+from peer.core.forecast import Machine, estimate_speedup
 from peer.errors import ConfigError
 from peer.simulation.results import Point, Row, speedup_curves
 
@@ -68,7 +71,7 @@ def draw(series: Mapping[str, Sequence[Point]], folder: Path, rows: Sequence[Row
     if speedups := {row.label: row.speedup for row in rows if row.speedup is not None}:
         figures["speedup.png"] = _speedup_figure(speedups)
     if curves := speedup_curves(rows):
-        figures["speedup-bandwidth.png"] = bandwidth_figure(curves)
+        figures["speedup-peers.png"] = scaling_figure(curves)
     for name, picture in figures.items():
         try:
             picture.savefig(folder / name, dpi=150)
@@ -88,27 +91,30 @@ def _speedup_figure(speedups: Mapping[str, float]) -> Figure:
     return picture
 
 
-def bandwidth_figure(curves: Mapping[str, Sequence[Row]]) -> Figure:
-    """Return a plot of the speed-up against the bits uploaded per token, with one line per algorithm."""
+def scaling_figure(curves: Sequence[Sequence[Row]]) -> Figure:
+    """Return a plot of the speed-up against the number of peers. Dotted lines show the forecast."""
     from matplotlib.figure import Figure
-    from matplotlib.ticker import LogLocator, NullFormatter
 
-    first = next(iter(curves.values()))[0]
     picture = Figure(figsize=(7, 4.4), layout="constrained")
     axes = picture.add_subplot(
-        title=f"{first.peers} peers, {first.model_bytes // 4:,} parameters",
-        xlabel="bits uploaded per token trained",
+        title=f"{curves[0][0].model_bytes // 4:,} parameters",
+        xlabel="equally fast peers",
         ylabel="simulated speed-up over one peer",
-        xscale="log",
     )
-    for algorithm, rows in curves.items():
-        axes.plot([row.bits_per_token for row in rows], [row.speedup or 0.0 for row in rows], "o-", label=algorithm)
-    axes.xaxis.set_major_locator(LogLocator(subs=(1, 3)))
+    sizes = sorted({row.peers for rows in curves for row in rows})
+    for rows in curves:
+        sweeps = fmean(row.sweeps for row in rows)
+        label = f"{rows[0].algorithm}, {float(f'{sweeps:.1g}'):,g} sweeps"
+        (line,) = axes.plot([row.peers for row in rows], [row.speedup or 0.0 for row in rows], "o-", label=label)
+        if rows[0].forecast:
+            peers = np.geomspace(1, sizes[-1])
+            forecast = [estimate_speedup([Machine(1.0, 1.0, count)], sweeps) for count in peers]
+            axes.plot(peers, forecast, ":", color=line.get_color(), label="its forecast")
+    axes.set_xscale("log", base=2)
     axes.xaxis.set_major_formatter("{x:,g}")
-    axes.xaxis.set_minor_formatter(NullFormatter())
     axes.set_ylim(bottom=0)
-    axes.grid(alpha=0.3, which="both")
-    axes.legend(loc="lower right")
+    axes.grid(alpha=0.3)
+    axes.legend(loc="upper left")
     return picture
 
 

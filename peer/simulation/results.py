@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, mode
 from typing import Annotated, Any
 
 import numpy as np
@@ -17,8 +18,6 @@ from peer.errors import ConfigError
 from peer.system import files
 
 FILE = "results.json"
-TOKENS_TOLERANCE = 0.02
-BANDWIDTH_TOLERANCE = 1.25
 
 Number = Annotated[float, BeforeValidator(lambda value: math.nan if value is None else value)]
 """A float that is serialized as null in JSON if it is not finite (for example, the loss of a diverged model)."""
@@ -57,8 +56,9 @@ class Outcome:
     Attributes:
         optimizer_bytes: Size of one peer's inner optimizer state.
         tokens: Number of tokens that all peers have trained on.
-        bits_per_token: Bits uploaded per token trained. Unlike bit/s, this measure of bandwidth is comparable across
-            model sizes and devices.
+        sweeps: Mean upload per peer, in units of `peer.simulation.config.SWEEP_BITS` per parameter.
+        max_speedup: The peers' total speed in units of the fastest one.
+        forecast: The speed-up that `peer.core.forecast` predicts, or None if it does not apply.
     """
 
     algorithm: str
@@ -71,7 +71,9 @@ class Outcome:
     seconds_simulated: float
     optimizer_bytes: int
     tokens: int
-    bits_per_token: float
+    sweeps: float
+    max_speedup: float
+    forecast: float | None
 
 
 @dataclass(frozen=True)
@@ -142,7 +144,9 @@ class Row:
     peers: int
     model_bytes: int
     tokens: float
-    bits_per_token: float
+    sweeps: float
+    max_speedup: float
+    forecast: float | None
     speedup: float | None = None
 
 
@@ -174,7 +178,9 @@ def row(label: str, results: Mapping[int, Result], reference: str, references: M
         peers=outcomes[0].peers,
         model_bytes=model_bytes,
         tokens=fmean(outcome.tokens for outcome in outcomes),
-        bits_per_token=fmean(outcome.bits_per_token for outcome in outcomes),
+        sweeps=fmean(outcome.sweeps for outcome in outcomes),
+        max_speedup=outcomes[0].max_speedup,
+        forecast=outcomes[0].forecast,
     )
 
 
@@ -215,31 +221,19 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
     return math.exp(np.interp(loss, losses, [curve[each] for each in losses])) / seconds
 
 
-def speedup_curves(rows: Sequence[Row]) -> dict[str, list[Row]]:
-    """Select the runs that show how each algorithm's speed-up depends on the bandwidth.
-
-    Runs are comparable if they have the same model size and number of peers, and train on the same number of tokens
-    within `TOKENS_TOLERANCE`. The set of comparable runs with the most algorithms is used. A run is omitted if another
-    run of its algorithm is faster with at most `BANDWIDTH_TOLERANCE` times the bandwidth.
+def speedup_curves(rows: Sequence[Row]) -> list[list[Row]]:
+    """Select the runs that show how the speed-up depends on the number of equally fast peers.
 
     Returns:
-        The runs of each algorithm, sorted by bits per token.
+        One curve for each algorithm and number of sweeps (to the nearest power of two), sorted by the number of peers.
+        It has the best run of each size. Only the model size that occurs most often is considered.
     """
-    speedups = {row: row.speedup for row in rows if row.speedup is not None and row.bits_per_token > 0}
-
-    def are_comparable(one: Row, other: Row) -> bool:
-        is_same_swarm = (one.model_bytes, one.peers) == (other.model_bytes, other.peers)
-        return is_same_swarm and math.isclose(one.tokens, other.tokens, rel_tol=TOKENS_TOLERANCE)
-
-    groups = [[other for other in speedups if are_comparable(row, other)] for row in speedups]
-    group = max(groups, key=lambda group: (len({row.algorithm for row in group}), len(group)), default=list[Row]())
-    curves: dict[str, list[Row]] = {row.algorithm: [] for row in group}
-    for row in sorted(group, key=lambda row: row.bits_per_token):
-        max_bits = BANDWIDTH_TOLERANCE * row.bits_per_token
-        rivals = [other for other in group if other.algorithm == row.algorithm and other.bits_per_token <= max_bits]
-        if row is max(rivals, key=speedups.__getitem__):
-            curves[row.algorithm].append(row)
-    return curves
+    equal = [row for row in rows if row.speedup and row.sweeps and math.isclose(row.max_speedup, row.peers)]
+    curves = defaultdict[tuple[str, int], dict[int, Row]](dict)
+    for row in sorted(equal, key=lambda row: (row.peers, row.speedup)):
+        if row.model_bytes == mode(each.model_bytes for each in equal):
+            curves[row.algorithm, round(math.log2(row.sweeps))][row.peers] = row
+    return [list(curves[key].values()) for key in sorted(curves, reverse=True)]
 
 
 def seconds_until(points: Sequence[Point], loss: float) -> float | None:
@@ -255,7 +249,7 @@ def seconds_until(points: Sequence[Point], loss: float) -> float | None:
 LEGEND = (
     "The validation loss is that of the averaged weights, ± its standard deviation over seeds. The reference is "
     "'{reference}' unless another one is given in brackets. 'sent' is a peer's upload per round, relative to the "
-    "float32 model, and 'bits/token' is its upload per token that it trained on. "
+    "float32 model, and 'sweeps' is its upload in the whole run, in units of 2.5 bits per parameter. "
     "The speed-up is the time that a single peer needs to reach the same loss, divided by the run time. "
     "No speed-up is shown for baselines ('ddp' on one peer) or for losses outside the range of the baselines."
 )
@@ -266,8 +260,8 @@ def table(rows: Sequence[Row], reference: str) -> str:
 
     A row's reference run is shown only if it differs from `reference`.
     """
-    headings = ["run", "seeds", "validation loss", "difference", "worst peer", "divergence", "sent", "bits/token"]
-    headings += ["simulated", "to reference", "optimizer", "speed-up"]
+    headings = ["run", "seeds", "validation loss", "difference", "worst peer", "divergence", "sent", "sweeps"]
+    headings += ["simulated", "to reference", "optimizer", "forecast", "speed-up"]
     cells = [_cells(row, reference) for row in rows]
     return _markdown([headings, *cells]) + "\n" + LEGEND.format(reference=reference)
 
@@ -311,10 +305,11 @@ def _cells(row: Row, reference: str) -> tuple[str, ...]:
         f"{row.worst_peer:.3f}",
         f"{row.divergence:.2g}",
         share(row.model_share),
-        f"{row.bits_per_token:,.0f}",
+        f"{row.sweeps:,.0f}",
         f"{row.seconds_simulated:,.0f} s",
         "-" if row.seconds_to_reference is None else f"{row.seconds_to_reference:,.0f} s",
         f"{row.optimizer_bytes / 1e3:,.0f} kB",
+        "-" if row.forecast is None else f"{row.forecast:.2f}",
         "-" if row.speedup is None else f"{row.speedup:.2f}",
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import multiprocessing
 import os
 import signal
@@ -17,6 +18,8 @@ from typing import Self
 
 import torch
 
+from peer.averaging.pacing import BandwidthBudget
+from peer.core.forecast import Machine, estimate_speedup
 from peer.errors import ConfigError, PeerError
 from peer.lm.data import token_files
 from peer.lm.data.sampler import heldout_batches
@@ -25,7 +28,7 @@ from peer.lm.data.token_files import Corpus
 from peer.lm.evaluation import HeldOutComparison
 from peer.lm.models import causal_lm
 from peer.simulation import network_model, results
-from peer.simulation.config import Experiment, Grid, folder_name
+from peer.simulation.config import SWEEP_BITS, Experiment, Grid, folder_name
 from peer.simulation.plots import mean_over_seeds
 from peer.simulation.results import Outcome, Point, Result, Row
 from peer.simulation.synchronous import Synchronous
@@ -137,7 +140,7 @@ class Simulation:
 
     def _outcome(self, last: Point) -> Outcome:
         peers = self.world.peers
-        tokens = sum(peer.tokens for peer in peers)
+        speeds = [1 / link.step_s for link in self.world.links.peers]
         return Outcome(
             algorithm=self.experiment.algorithm,
             peers=self.experiment.peers,
@@ -148,9 +151,25 @@ class Simulation:
             bytes_per_round=last.bytes / max(1, last.round),
             seconds_simulated=last.seconds,
             optimizer_bytes=max((replica.optimizer_bytes for replica in self.algorithm.replicas.values()), default=0),
-            tokens=tokens,
-            bits_per_token=8 * last.bytes * len(peers) / max(1, tokens),
+            tokens=sum(peer.tokens for peer in peers),
+            sweeps=8 * last.bytes / self._sweep_bits,
+            max_speedup=sum(speeds) / max(speeds),
+            forecast=self._forecast(last.seconds),
         )
+
+    @property
+    def _sweep_bits(self) -> float:
+        return SWEEP_BITS * sum(weight.numel() for weight in self.world.initial_weights.values())
+
+    def _forecast(self, seconds: float) -> float | None:
+        """Return the speed-up that an organizer would be told, unless the forecast does not cover the experiment."""
+        links = self.world.links.peers
+        is_limited = all(link.up_mbit < math.inf for link in links)
+        if self.experiment.algorithm != "peerloom" or self.experiment.churn or not (is_limited and seconds):
+            return None
+        allowance = BandwidthBudget().allowance
+        machines = [Machine(1 / link.step_s, self._sweep_bits / allowance(1e6 * link.up_mbit)) for link in links]
+        return estimate_speedup(machines, seconds)
 
 
 def check(experiment: Experiment) -> None:
@@ -203,9 +222,8 @@ def plan(experiments: Iterable[Experiment], folder: Path, device: torch.device) 
         values = [
             definition,
             *(device.type, experiment.algorithm, experiment.peers, experiment.graph, experiment.non_iid),
-            *(experiment.evaluations, _content(experiment.links), _content(experiment.churn)),
+            *(experiment.sweeps, experiment.evaluations, _content(experiment.links), _content(experiment.churn)),
         ]
-        values += [experiment.bits_per_token] if experiment.bits_per_token else []
         digest = hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:12]
         name = f"seed-{run.seed}-{digest}.json"
         jobs.append(Job(experiment, folder / "runs" / folder_name(experiment.label) / name))

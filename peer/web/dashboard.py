@@ -146,6 +146,8 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
     if status.state in TRAINING_STATES:
         share = f"; this peer did {percent(status.work_share)} of the last round's work" if status.work_share else ""
         yield "swarm", other_peers(status.peers) + share
+    if status.forecast:
+        yield "forecast", str(status.forecast)
     if status.bad_rows:
         yield "data", f"{counted(status.bad_rows, 'bad row')} skipped"
     yield "exchanges", _exchanges(status)

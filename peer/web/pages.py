@@ -36,6 +36,8 @@ from peer.web.texts import SAMPLE_PROMPT, Samples
 if TYPE_CHECKING:  # peer.run imports torch, which the dashboard of a local peer does not need
     from peer.run import Run
 
+WORTH_NOTE = "the fastest machine, estimated from small models"
+
 Figures = dict[str, Any]
 """The JSON content of a page. Sections that do not apply are omitted."""
 
@@ -81,6 +83,7 @@ class HomePage:
                 ("speed", throughput(status.tokens_per_s or 0), f"{status.unit}/s{share}"),
                 ("other peers", f"{status.peers:,}", "not connected" if is_offline else _describe_sample(known)),
                 ("exchanges", f"{status.exchanges:,}", f"{status.failed:,} failed"),
+                *([("worth", f"{status.forecast.speedup:.1f} ×", WORTH_NOTE)] if status.forecast else []),
             ],
             "progress": status.round / status.rounds if status.rounds else None,
             "curves": {

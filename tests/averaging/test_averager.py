@@ -15,6 +15,7 @@ import pytest
 import torch
 
 from peer.averaging.delta import Delta
+from peer.averaging.pacing import BandwidthBudget
 from peer.averaging.protocol import MAX_FRAME_BYTES
 from peer.averaging.trust import Effect
 from peer.core.version import PROTOCOL
@@ -91,6 +92,21 @@ async def test_both_sides_apply_the_delta_and_preserve_the_mean(tmp_path: Path) 
                 assert ours[key] == theirs[key]
             assert ours["bytes_sent"] == theirs["bytes_received"]
         assert ann.events("exchange")[0]["divergence"] == pytest.approx(before, rel=0.25)
+
+
+@pytest.mark.parametrize("offering", ["ann", "ben"])
+async def test_the_peer_with_less_upload_sends_two_bits_for_three(tmp_path: Path, offering: str) -> None:
+    hub = MemoryHub()
+    ann, ben = (
+        ExchangePeer(FaultyNetwork(hub, name), tmp_path, shapes={"w": (512, 512)}, budget=BandwidthBudget(1.0, limit))
+        for name, limit in (("ann", 1e5), ("ben", 1e6))
+    )
+    async with training(ann, ben, offering=[peer for peer in (ann, ben) if peer.name == offering]):
+        mean, before = total(ann, ben), distance(ann, ben)
+        await until(lambda: ann.averager.counts.exchanges == ben.averager.counts.exchanges >= 8)
+        await until(lambda: torch.allclose(total(ann, ben), mean, atol=1e-5))
+        assert distance(ann, ben) < 0.5 * before
+        assert ann.averager.counts.bytes_sent / ben.averager.counts.bytes_sent == pytest.approx(2 / 3, rel=0.1)
 
 
 async def test_deltas_are_freed_without_the_garbage_collector(tmp_path: Path) -> None:

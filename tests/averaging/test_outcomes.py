@@ -44,8 +44,6 @@ def test_logged_bytes_match_the_counters(tmp_path: Path, stats: ExchangeStats) -
 def test_a_divergence_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(
     tmp_path: Path, stats: ExchangeStats
 ) -> None:
-    for _ in range(10):
-        stats.done(replace(EXCHANGE, divergence=0.9), is_light=True)
     for divergence in [0.5] * 10 + [None] + [0.01] * 10:
         stats.done(replace(EXCHANGE, divergence=divergence))
     on, off = [record for record in logged(tmp_path) if record["event"] == "alarm"]

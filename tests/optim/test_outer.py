@@ -15,7 +15,17 @@ from peer.averaging.delta import MAX_BATCH
 from peer.core.scratch import Scratch
 from peer.core.state import State, Tensors
 from peer.optim.inner import InnerConfig
-from peer.optim.outer import Conditions, OuterConfig, local_update_norm, momentum_of, outer_step, reset_to_anchor
+from peer.optim.outer import (
+    Conditions,
+    OuterConfig,
+    OuterSettings,
+    SwarmSpeeds,
+    local_update_norm,
+    momentum_of,
+    outer_step,
+    reset_to_anchor,
+)
+from peer.run import ExchangeConfig
 
 
 def state_of(weights: Tensors) -> State:
@@ -120,9 +130,10 @@ def test_the_scratch_buffer_holds_a_batch_of_a_delta() -> None:
 
 # ---------------------------------------------------------------- the rule
 
+SPEEDS = st.lists(st.floats(1e-3, 1e3), min_size=2, max_size=30)
 CONDITIONS = st.builds(
     Conditions,
-    peers=st.floats(1, 1e4),
+    speeds=SPEEDS.map(lambda speeds: SwarmSpeeds.of(speeds[0], speeds[1:], len(speeds) - 1)),
     sweep_steps=st.floats(1e-3, 1e6),
     round_steps=st.floats(0.1, 1e4),
     run_steps=st.floats(1, 1e9),
@@ -133,38 +144,62 @@ AUTO = OuterConfig(max_lr_scale=4)
 
 @given(CONDITIONS)
 def test_a_peer_that_is_alone_or_does_not_exchange_trains_plainly(conditions: Conditions) -> None:
-    for isolated in (replace(conditions, peers=1), replace(conditions, sweep_steps=math.inf)):
+    for isolated in (replace(conditions, speeds=SwarmSpeeds()), replace(conditions, sweep_steps=math.inf)):
         settings = AUTO.adapt(isolated)
-        assert (settings.gain, settings.lr_scale) == (1, 1)
+        assert (settings.gain, settings.lr_scale, settings.decay_scale) == (1, 1, 1)
+
+
+def settings_of_each(speeds: list[float], config: OuterConfig) -> list[OuterSettings]:
+    """Return the settings of peers that take `speeds` steps per second, in a long run with fast exchanges."""
+    everyone = []
+    for at, speed in enumerate(speeds):
+        swarm = SwarmSpeeds.of(speed, speeds[:at] + speeds[at + 1 :], len(speeds) - 1)
+        everyone.append(config.adapt(Conditions(swarm, speed, 1e3 * speed, 1e6 * speed, inner_momentum=0.9)))
+    return everyone
+
+
+@given(st.lists(st.floats(0.1, 10), min_size=2, max_size=30))
+def test_every_step_moves_the_mean_equally_far_with_one_gain_and_one_lag(speeds: list[float]) -> None:
+    everyone = list(zip(speeds, settings_of_each(speeds, OuterConfig(max_lr_scale=100)), strict=True))
+    moves = [ExchangeConfig().work_weight(speed) * each.lr_scale for speed, each in everyone]
+    lags_s = [each.lag_steps / speed for speed, each in everyone]
+    for values in (moves, lags_s, [each.gain for _, each in everyone], [each.decay_scale for _, each in everyone]):
+        assert min(values) == pytest.approx(max(values))
+
+
+@pytest.mark.parametrize("peers", [2, 8, 32, 400])
+def test_the_steps_of_equal_peers_grow_with_the_power_of_three_quarters(peers: int) -> None:
+    settings = settings_of_each([1.0] * peers, OuterConfig(max_lr_scale=100))[0]
+    assert settings.gain * settings.lr_scale == pytest.approx(peers**0.75)
+    assert min(settings.gain, settings.lr_scale) > 1
+
+
+def test_a_peer_that_is_slow_because_of_its_small_batches_takes_no_larger_steps() -> None:
+    assert SwarmSpeeds.of(1.0, [8.0], 1).slowdown == 8
+    assert SwarmSpeeds.of(1.0, [8.0], 1, batch_ratio=1 / 8).slowdown == 1
+    assert SwarmSpeeds.of(1.0, [1.0], 1, batch_ratio=8).slowdown == 1
 
 
 @given(CONDITIONS, st.floats(1, 100))
-def test_more_peers_or_faster_mixing_never_lower_the_gain(conditions: Conditions, factor: float) -> None:
-    gain = AUTO.adapt(conditions).gain
-    larger = replace(conditions, peers=conditions.peers * factor)
+def test_faster_mixing_never_lowers_the_gain(conditions: Conditions, factor: float) -> None:
     faster = replace(conditions, sweep_steps=conditions.sweep_steps / factor)
-    assert min(AUTO.adapt(larger).gain, AUTO.adapt(faster).gain) >= gain * (1 - 1e-12)
+    assert AUTO.adapt(faster).gain >= AUTO.adapt(conditions).gain * (1 - 1e-12)
 
 
 @given(CONDITIONS)
 def test_the_settings_stay_within_their_limits(conditions: Conditions) -> None:
     settings = AUTO.adapt(conditions)
-    assert 1 <= settings.gain <= conditions.peers * (1 + 1e-12)
+    assert 1 <= settings.gain <= conditions.speeds.total_weight * (1 + 1e-12)
     assert 1 <= settings.lr_scale <= AUTO.max_lr_scale
     assert 1 <= settings.lag_steps < math.inf
-    assert OuterConfig().adapt(conditions).lr_scale == 1
-
-
-def test_a_swarm_that_mixes_well_has_momentum_and_a_higher_learning_rate() -> None:
-    settings = AUTO.adapt(Conditions(peers=16, sweep_steps=1, round_steps=100, run_steps=1e5))
-    assert settings.gain > 1
-    assert settings.lr_scale > 1
+    default = OuterConfig().adapt(conditions)
+    assert default.lr_scale == default.decay_scale == 1
 
 
 @given(CONDITIONS)
 def test_explicit_settings_are_kept(conditions: Conditions) -> None:
     settings = OuterConfig(gain=3, lag_rounds=20).adapt(conditions)
-    assert (settings.gain, settings.lag_steps) == (3, 20 * conditions.round_steps)
+    assert (settings.gain, settings.lag_steps) == (3, max(1, 20 * conditions.round_steps))
 
 
 def test_the_inner_momentum_is_found_in_any_optimizer() -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 
 import pytest
 import torch
 from torch import Tensor
 
-from peer.core.member import Member
+from peer.core.member import Claims, Member
 from peer.core.state import State
 from peer.optim.outer import OuterConfig
 from peer.replica.replica import Replica
@@ -30,14 +31,14 @@ class Peer:
         self.optimizer = torch.optim.SGD([self.x], lr=1.0, momentum=momentum)
         self.replica = Replica(run, State({"x": self.x}), self.optimizer, now=lambda: self.now_s)
         self.replica.sweep_s = 0.01
-        self._others = [Member(run.run_id, "other", (), 0, 0, math.inf)] * (peers - 1)
+        self.others = [Member(run.run_id, "other", (), 0, 0, math.inf)] * (peers - 1)
 
     def train(self, steps: int) -> Peer:
         for _ in range(steps):
             self.now_s += 1
             self.x.grad = self.curvature * self.x
             self.replica.step()
-            self.replica.observe_swarm(self._others, len(self._others))
+            self.replica.observe_swarm(self.others, len(self.others))
             if self.replica.clock.round_is_over:
                 self.replica.end_round()
         return self
@@ -71,6 +72,27 @@ def test_a_users_scheduler_is_unaffected_by_the_scaled_learning_rate() -> None:
     assert rates[16] == rates[1]
 
 
+def among(claims: list[Claims]) -> Replica:
+    """Return a replica that takes one step of one unit of work per second, among peers with the given claims."""
+    peer = Peer(replace(RUN, outer=OuterConfig(max_lr_scale=100)), torch.zeros(1), 1)
+    peer.others = [Member(RUN.run_id, str(at), (), 0, 0, math.inf, each) for at, each in enumerate(claims)]
+    return peer.train(3).replica
+
+
+def test_a_minority_that_claims_any_speed_or_batch_less_than_doubles_the_steps() -> None:
+    honest = Claims(tokens_per_s=1.0, step_work=1.0)
+    expected = among([honest] * 7).outer
+    for speed, batch in product([0.0, 4.0, 1e12], [1e-9, 1e15]):
+        found = among([honest] * 5 + [Claims(tokens_per_s=speed, step_work=batch)] * 2).outer
+        assert 0.5 < found.gain * found.lr_scale / (expected.gain * expected.lr_scale) < 2
+
+
+def test_only_a_peer_that_takes_fewer_steps_gets_a_higher_learning_rate() -> None:
+    with_more_steps = among([Claims(tokens_per_s=4.0, step_work=1.0)] * 3).outer
+    with_larger_batches = among([Claims(tokens_per_s=4.0, step_work=4.0)] * 3).outer
+    assert with_more_steps.lr_scale == pytest.approx(2 * with_larger_batches.lr_scale)
+
+
 def test_the_momentum_and_the_gain_survive_a_restart(tmp_path: Path) -> None:
     curvature = torch.logspace(-4, -2, 8)
     uninterrupted = Peer(RUN, curvature, 8).train(160)
@@ -93,5 +115,5 @@ def test_a_pause_lowers_the_work_weight_only_by_its_share_of_the_round(pause_at_
     assert peer.replica.work_weight == pytest.approx(1)
     peer.now_s += 13
     weights = [peer.replica.work_weight] + [peer.train(1).replica.work_weight for _ in range(360)]
-    assert 1 - 13 / 120 - 1e-9 <= min(weights) < 1
+    assert math.sqrt(1 - 13 / 120) - 1e-9 <= min(weights) < 1
     assert weights[-1] == pytest.approx(1)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from peer.errors import ConfigError
-from peer.simulation.plots import bandwidth_figure
+from peer.simulation.plots import scaling_figure
 from peer.simulation.results import (
     Outcome,
     Point,
@@ -30,7 +30,7 @@ from peer.simulation.results import (
     write,
 )
 
-OUTCOME = Outcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800, 4000, 40.0)
+OUTCOME = Outcome("peerloom", 2, 10, 2.0, (2.0, 2.5), 0.01, 1000.0, 60.0, 800, 4000, 40.0, 2.0, 1.5)
 POINTS = tuple(Point(number, 20.0 * number, 0.0, None, 5.0 - number, (1.0,), 0.0) for number in range(1, 4))  # 4, 3, 2
 RESULT = Result({"peers": 2, "nested": {"a": None}}, 8000, POINTS, OUTCOME)
 
@@ -120,32 +120,34 @@ def test_measurements_are_formatted_as_a_table() -> None:
 
 def test_speedup_interpolates_between_the_best_baselines_of_the_same_model() -> None:
     def run(peers: int, seconds: float, loss: float, model_bytes: int = 8) -> dict[int, Result]:
-        return {0: Result({}, model_bytes, (), Outcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0, 0, 0.0))}
+        return {
+            0: Result(
+                {}, model_bytes, (), Outcome("ddp", peers, 1, loss, (loss,), 0.0, 0.0, seconds, 0, 0, 0.0, 1, None)
+            )
+        }
 
     grid = [run(1, 10, 3.0), run(1, 160, 2.0), run(1, 160, 2.4), run(1, 20, 1.0, model_bytes=16), run(8, 10, 2.5)]
     assert speedup(grid[-1], grid) == pytest.approx(4.0)
     assert speedup(run(8, 10, 1.9), grid) is None
 
 
-def test_curves_have_the_best_comparable_run_of_each_algorithm_and_bandwidth() -> None:
-    def run(label: str, bits: float, speedup: float | None, **changes: Any) -> Row:
-        return replace(
-            row(label, FIRST, label, FIRST), algorithm=label[0], bits_per_token=bits, speedup=speedup, **changes
-        )
+def test_curves_have_the_best_run_of_each_algorithm_and_size_at_each_number_of_sweeps() -> None:
+    def run(label: str, peers: int, sweeps: float, speedup: float | None, **changes: Any) -> Row:
+        found = replace(row(label, FIRST, label, FIRST), algorithm=label[0], peers=peers, max_speedup=peers)
+        return replace(found, sweeps=sweeps, speedup=speedup, **{"forecast": None, **changes})
 
     rows = [
-        run("a high", 600, 5.0),
-        run("a untuned", 125, 3.0),
-        run("a tuned", 130, 4.0),
-        run("a wasteful", 2000, 4.5),
-        run("a more peers", 130, 9.0, peers=32),
-        run("a longer", 130, 9.0, tokens=8000),
-        run("a wider", 130, 9.0, model_bytes=16),
-        run("b low", 30, 2.0, tokens=3990),
-        run("b out of range", 10, None),
-        run("c silent", 0, 1.0),
+        run("b large", 32, 880, 9.0),
+        run("b tuned", 8, 900, 5.0),
+        run("b untuned", 8, 910, 4.0),
+        run("b short", 8, 200, 3.0),
+        run("b unequal", 8, 900, 6.0, max_speedup=7),
+        run("b wider", 8, 900, 7.0, model_bytes=16),
+        run("a", 8, 900, 2.0),
+        run("a out of range", 2, 900, None),
+        run("c silent", 8, 0, 1.0),
     ]
-    curves = {name: [each.label for each in curve] for name, curve in speedup_curves(rows).items()}
-    assert curves == {"a": ["a tuned", "a high"], "b": ["b low"]}
-    (axes,) = bandwidth_figure(speedup_curves(rows)).axes
-    assert [np.asarray(line.get_xydata()).tolist() for line in axes.lines] == [[[130, 4], [600, 5]], [[30, 2]]]
+    curves = speedup_curves(rows)
+    assert [[each.label for each in curve] for curve in curves] == [["b tuned", "b large"], ["b short"], ["a"]]
+    (axes,) = scaling_figure(curves).axes
+    assert [np.asarray(line.get_xydata()).tolist() for line in axes.lines] == [[[8, 5], [32, 9]], [[8, 3]], [[8, 2]]]

@@ -76,11 +76,11 @@ def test_a_simulation_replays_exactly_whether_or_not_it_is_measured() -> None:
             assert all(torch.equal(one[name], other[name]) for name in one)
 
 
-def test_bits_per_token_are_the_upload_of_a_round_divided_by_its_tokens() -> None:
+def test_sweeps_are_the_upload_of_the_run_in_units_of_two_and_a_half_bits_per_parameter() -> None:
     with Simulation(make_experiment("diloco"), CORPUS, CPU) as simulation:
         outcome = simulation.run(lambda _: None).outcome
     assert outcome.tokens == 4 * 4 * 3 * 64  # peers, rounds, steps, tokens per step
-    assert outcome.bits_per_token == pytest.approx(8 * 1.5 * simulation.world.model_bytes / (3 * 64))
+    assert outcome.sweeps == pytest.approx(4 * 1.5 * 32 / 2.5)  # rounds, copies per all-reduce, bits
 
 
 def test_adamws_state_is_two_moments_of_the_model_and_its_counters() -> None:
@@ -132,7 +132,7 @@ def folder(tmp_path: Path) -> Path:
 def test_only_a_complete_simulation_counts_as_done(folder: Path, rounds: int) -> None:
     found = job(folder)
     assert found.result() is None
-    outcome = Outcome("peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0, 100, 1.0)
+    outcome = Outcome("peerloom", 8, rounds, 2.0, (2.0,), 0.0, 10.0, 1.0, 0, 100, 1.0, 8.0, None)
     result = Result({}, 100, (Point(rounds, 1.0, 10.0, 2.0, 2.0, (2.0,), 0.0),), outcome)
     results.write(found.file, result)
     assert job(folder).result() == (result if rounds == 2 else None)
@@ -156,10 +156,10 @@ def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
     assert plan([replace(experiment, links=links, run=run)], folder / "out", CPU)[0].file == before.file
 
 
-@pytest.mark.parametrize("bits_per_token", [65, 130])
-def test_peers_upload_the_requested_bits_per_token(bits_per_token: float) -> None:
-    experiment = make_experiment("peerloom", 64, "modulo", peers=3, bits_per_token=bits_per_token)
+@pytest.mark.parametrize("sweeps", [18, 36])
+def test_peers_upload_the_requested_sweeps(sweeps: float) -> None:
+    experiment = make_experiment("peerloom", 64, "modulo", peers=3, sweeps=sweeps)
     run = replace(experiment.run, rounds=9, inner_steps=10)
     with Simulation(replace(experiment, run=run), CORPUS, CPU) as simulation:
         outcome = simulation.run(lambda _: None, stop=lambda: simulation.round == 8).outcome
-    assert outcome.bits_per_token == pytest.approx(bits_per_token, rel=0.1)
+    assert outcome.sweeps == pytest.approx(8 / 9 * sweeps, rel=0.1)

@@ -12,6 +12,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from peer.averaging.codec import CODECS
+from peer.averaging.exchange import Exchange
 from peer.averaging.partners import MAX_PREFERENCE, PeerScores, choose_partner
 from peer.core.member import Member
 from peer.core.token_count import partner_pull
@@ -20,6 +22,7 @@ from peer.optim.outer import OuterConfig
 from peer.run import ExchangeConfig
 from peer.simulation.memory_network import Connection
 from peer.simulation.network_model import Link, Links
+from tests.support.tensors import Pair, normal
 from tests.support.virtual_swarm import (
     MakeSwarm,
     PlainPeer,
@@ -37,7 +40,7 @@ def test_no_claim_moves_a_peer_beyond_its_partner(own: float, claim: float) -> N
     assert 0 < partner_pull(own, claim) <= 1
     assert partner_pull(own, claim) + partner_pull(claim, own) == pytest.approx(1)
     assert partner_pull(own, own) == 0.5
-    assert 0 < ExchangeConfig(max_speed=5).work_weight(claim) <= 5
+    assert 0 < ExchangeConfig(max_speed=25).cap_weight(claim) <= 5
 
 
 @pytest.mark.parametrize("equal_weights", [False, True])
@@ -59,8 +62,32 @@ def test_late_lossy_and_concurrent_exchanges_preserve_the_weighted_mean(
         torch.cat([(new[name] - old[name]).flatten() for name in old])
         for old, new in zip(before, weights(world), strict=True)
     ]
-    speeds = torch.ones(4) if equal_weights else 1 / torch.tensor(steps_s)
-    assert (speeds @ torch.stack(moves)).norm() < 0.01 * max(move.norm() for move in moves)
+    work_weights = torch.ones(4) if equal_weights else torch.tensor(steps_s).rsqrt()
+    assert (work_weights @ torch.stack(moves)).norm() < 0.01 * max(move.norm() for move in moves)
+
+
+@given(
+    st.lists(st.tuples(st.permutations(range(4)), st.floats(1e-3, 1e6), st.floats(1e-3, 1e6)), max_size=12),
+    st.sampled_from(list(CODECS)),
+    st.booleans(),
+)
+def test_every_exchange_preserves_the_weighted_mean_while_peers_change_speed(
+    exchanges: list[tuple[list[int], float, float]], codec: str, is_swapped: bool
+) -> None:
+    """The mean is weighted by the speeds at the time of the exchange, each capped by the partner."""
+    config = ExchangeConfig(max_speed=1e4)
+    models = [{"w": normal(40, seed=seed)} for seed in range(4)]
+    for order, *speeds in exchanges:
+        a, b = models[order[0]], models[order[1]]
+        oracle = torch.tensor(speeds).clamp(max=1e4).sqrt()
+        mean = oracle / oracle.sum() @ torch.stack([a["w"], b["w"]])
+        pair = Pair(a, b, codec, is_swapped=is_swapped).run()
+        claims = [config.work_weight(speed) for speed in speeds]
+        for model, side, (own, other) in ((a, pair.initiator, claims), (b, pair.responder, claims[::-1])):
+            pull = partner_pull(own, config.cap_weight(other))
+            exchange = Exchange("", "", b"", protocol=side, pull=pull, is_encoder=side.is_encoder)
+            exchange.delta.add_(exchange.factor, model)
+        torch.testing.assert_close(oracle / oracle.sum() @ torch.stack([a["w"], b["w"]]), mean)
 
 
 def test_partners_are_chosen_by_weight_but_none_is_starved_or_flooded() -> None:

@@ -17,7 +17,7 @@ from peer.cli import run as run_commands
 from peer.core.amendment import Amendment
 from peer.core.member import Claims, Member
 from peer.core.summary import StateSummary
-from peer.core.token_count import combined_speed
+from peer.core.token_count import plausible_speeds
 from peer.daemon.plan import PlanReporter
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
@@ -89,7 +89,7 @@ def test_the_budget_is_spent_and_the_decay_complete_at_any_speed(step_s: float, 
     run = tiny_run(inner_steps=None, round_seconds=120.0).with_length(50 * 128 * peers, None, None)
     replica, rates = ManualReplica(run, {"w": torch.zeros(1)}), []
     clock = replica.clock
-    clock.others_per_s = combined_speed(128 / step_s, [128 / step_s] * 3, peers - 1)
+    clock.others_per_s = (peers - 1) * 128 / step_s
     while not clock.run_is_over:
         replica.now_s += step_s
         replica.step(work=128)
@@ -120,10 +120,10 @@ def test_every_step_trains_even_the_first_and_the_last(limit: str, steps: float)
 
 
 def test_false_claims_of_a_minority_have_a_bounded_effect() -> None:
-    assert combined_speed(100, [*[100] * 5, 1e12, 1e12], 7) + 100 == pytest.approx(1.75 * 800)
-    assert combined_speed(100, [1e12], 1) == 1000
-    assert combined_speed(100, [1e12], 1, max_ratio=math.inf) == 1e12
-    assert combined_speed(100, [100, 1, 1, 1, 1], 5) == pytest.approx(104)
+    assert plausible_speeds(100, [*[100] * 5, 1e12, 1e12]) == [*[100] * 5, 400, 400]
+    assert plausible_speeds(100, [1e12]) == [1000]
+    assert plausible_speeds(100, [1e12], max_ratio=math.inf) == [1e12]
+    assert plausible_speeds(100, [100, 1, 1, 1, 1]) == [100, 1, 1, 1, 1]
 
 
 @pytest.mark.parametrize("claimed", [128.0, 12_800.0])
@@ -143,7 +143,7 @@ def test_a_claim_above_max_speed_spends_no_more_of_the_budget_than_an_honest_pee
 def test_peers_with_different_gpus_agree_on_the_speed_of_the_swarm() -> None:
     speeds = [150e3] * 5 + [60e3] * 4 + [20e3] * 11
     for at, own in enumerate(speeds):
-        assert own + combined_speed(own, speeds[:at] + speeds[at + 1 :], 19) == pytest.approx(sum(speeds))
+        assert own + sum(plausible_speeds(own, speeds[:at] + speeds[at + 1 :])) == pytest.approx(sum(speeds))
 
 
 def test_a_short_duration_keeps_a_warm_up() -> None:

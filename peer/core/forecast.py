@@ -1,0 +1,76 @@
+"""An estimate of how many machines a swarm is worth.
+
+The *speed-up* is the time that the swarm's fastest machine would need on its own to reach the swarm's final loss,
+divided by the duration of the run. It depends on the peers' speeds v, relative to the fastest, and on the number of
+*sweeps* that each peer completes during the run, where a sweep is one exchange of the whole model:
+
+    speed-up = Σ v / (1 + c (W − 1) / sweeps^p)        W = Σ √v
+
+The constants are fitted to simulations of small models. See "The forecast" in docs/results.md for the errors.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import astuple, dataclass, replace
+
+MIXING_COST = 7.5
+SWEEPS_EXPONENT = 0.75
+"""The constants c and p."""
+
+
+@dataclass(frozen=True)
+class Machine:
+    """One or more peers of the same kind.
+
+    Attributes:
+        speed: Work per second of each peer. It must be positive.
+        sweep_s: Time in which each peer exchanges the whole model once, in seconds. It must be positive.
+        count: Number of such peers. It need not be whole if the machine stands for others in a sample.
+    """
+
+    speed: float
+    sweep_s: float
+    count: float = 1.0
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """The estimated speed-up of a swarm, and what would raise it in a run of the same duration.
+
+    Attributes:
+        speedup: The speed-up of the swarm as it is.
+        speedup_with_more_peers: The speed-up with twice as many peers of each kind.
+        speedup_with_more_upload: The speed-up if each peer could upload twice as much, or with half the parameters.
+    """
+
+    speedup: float
+    speedup_with_more_peers: float
+    speedup_with_more_upload: float
+
+    @classmethod
+    def of(cls, machines: Sequence[Machine], run_s: float) -> Forecast:
+        """Return the forecast for a run that lasts `run_s` seconds."""
+        doubled = [replace(each, count=2 * each.count) for each in machines]
+        return cls(
+            estimate_speedup(machines, run_s), estimate_speedup(doubled, run_s), estimate_speedup(machines, 2 * run_s)
+        )
+
+    def __str__(self) -> str:
+        now, more_peers, more_upload = (f"{each:,.0f}" if each >= 10 else f"{each:.1f}" for each in astuple(self))
+        return (
+            f"the swarm is worth about {now} of its fastest machine, and would be worth {more_peers} with twice the "
+            f"peers or {more_upload} with twice the upload (an estimate from small models)"
+        )
+
+
+def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
+    """Return the estimated speed-up, which is between 1 and the total speed in units of the fastest machine."""
+    fastest = max(each.speed for each in machines)
+    total_weight = sum(each.count * math.sqrt(each.speed / fastest) for each in machines)
+
+    def efficiency(machine: Machine) -> float:
+        return float(1 / (1 + MIXING_COST * (total_weight - 1) * (machine.sweep_s / run_s) ** SWEEPS_EXPONENT))
+
+    return max(1.0, sum(each.count * each.speed / fastest * efficiency(each) for each in machines))

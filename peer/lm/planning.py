@@ -1,0 +1,109 @@
+"""The duration and the forecast of a run that has not started, from a description of its machines."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from peer.averaging.delta import SlicedModel
+from peer.averaging.pacing import BandwidthBudget
+from peer.core.forecast import Forecast, Machine
+from peer.core.state import shapes_of
+from peer.errors import ConfigError
+from peer.lm.manifest import Manifest
+from peer.lm.models import causal_lm
+from peer.units import parse_count, parse_rate
+
+GPU_TFLOPS = {
+    "t4": 13,
+    "rtx3060": 17,
+    "rtx3070": 27,
+    "rtx3080": 40,
+    "rtx3090": 47,
+    "rtx4060": 20,
+    "rtx4070": 38,
+    "rtx4080": 64,
+    "rtx4090": 104,
+    "rtx5090": 135,
+    "a100": 140,
+    "h100": 350,
+}
+"""Assumed TFLOP/s in training. These are fractions of the data sheets' peak rates, and have not been measured."""
+
+FLOPS_PER_PARAMETER = 7
+"""Operations per parameter and token: six in the matrix products, and about one in the attention."""
+
+_GROUP = re.compile(r"(?:([1-9]\d{0,5})x)?([^@]+)@(.+)")
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What a run is expected to achieve.
+
+    Attributes:
+        seconds: Duration of the run.
+        tokens: Number of tokens that all peers train on.
+        peers: Number of peers.
+        max_speedup: The total speed in units of the fastest machine.
+        sweeps: The lowest and the highest number of times that a peer exchanges the whole model.
+    """
+
+    seconds: float
+    tokens: float
+    peers: int
+    max_speedup: float
+    sweeps: tuple[float, float]
+    forecast: Forecast
+
+
+def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
+    """Return the plan of a run whose peers train all the time, with the default limits on their upload.
+
+    Args:
+        run: The run.
+        groups: At least one description of the form "[COUNTx]GPU@UPLOAD", such as "4xrtx3090@20Mbit". In place of a key
+            of `GPU_TFLOPS`, GPU may be a number of tokens per second, such as "45k".
+
+    Raises:
+        ConfigError: If a description is invalid, or if the run trains adapters or has no exchanges.
+    """
+    if run.lora or not run.exchange.per_round:
+        raise ConfigError("the forecast only applies to runs that train and exchange a whole model, not LoRA adapters")
+    shapes = shapes_of(causal_lm.trained_parameters(causal_lm.build_on_meta(run.config)))
+    model = SlicedModel(shapes, run.exchange.codec)
+    machines = [_parse_machine(group, model) for group in groups]
+    speeds = [each.speed for each in machines]
+    total_speed = sum(each.count * each.speed for each in machines)
+    round_s = run.round_seconds or (run.inner_steps or 1) * run.tokens_per_step / max(speeds)
+    seconds = min(run.rounds * round_s, (run.tokens or math.inf) / total_speed)
+    sweeps = [seconds / each.sweep_s for each in machines]
+    return Plan(
+        seconds=seconds,
+        tokens=seconds * total_speed,
+        peers=round(sum(each.count for each in machines)),
+        max_speedup=total_speed / max(speeds),
+        sweeps=(min(sweeps), max(sweeps)),
+        forecast=Forecast.of(machines, seconds),
+    )
+
+
+def _parse_machine(group: str, model: SlicedModel) -> Machine:
+    if (match := _GROUP.fullmatch(group)) is None:
+        raise ConfigError(f"'{group}' does not describe machines; write [COUNTx]GPU@UPLOAD, such as 4xrtx3090@20Mbit")
+    count, gpu, upload = match.groups()
+    sweep_s = 8 * model.slice_bytes * model.count / BandwidthBudget().allowance(parse_rate(upload))
+    return Machine(_tokens_per_s(gpu, sum(model.sizes.values())), sweep_s, int(count or 1))
+
+
+def _tokens_per_s(gpu: str, parameters: int) -> float:
+    if tflops := GPU_TFLOPS.get(gpu.lower()):
+        return 1e12 * tflops / (FLOPS_PER_PARAMETER * parameters)
+    try:
+        return parse_count(gpu)
+    except ConfigError:
+        raise ConfigError(
+            f"unknown GPU '{gpu}'; choose from {', '.join(GPU_TFLOPS)}, or give the tokens per second that "
+            "peer benchmark reports, such as 45k"
+        ) from None

@@ -1,0 +1,62 @@
+"""The forecast, and the plan that an organizer gets before a run starts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from click.testing import CliRunner
+from hypothesis import given
+from hypothesis import strategies as st
+
+from peer.cli.run import command
+from peer.core.forecast import Forecast, Machine, estimate_speedup
+from peer.errors import ConfigError
+from peer.lm.manifest import Manifest
+from peer.lm.planning import plan_run
+
+MACHINES = st.lists(st.builds(Machine, st.floats(1e-3, 1e6), st.floats(1e-3, 1e6), st.integers(1, 400)), min_size=1)
+RUN = Manifest.preset("gpt-125m")
+
+
+@given(MACHINES, st.floats(1, 1e7))
+def test_the_forecast_lies_between_one_machine_and_all_and_never_falls_with_more_of_anything(
+    machines: list[Machine], run_s: float
+) -> None:
+    forecast = Forecast.of(machines, run_s)
+    limit = sum(each.count * each.speed for each in machines) / max(each.speed for each in machines)
+    assert 1 <= forecast.speedup <= limit * (1 + 1e-9)
+    assert forecast.speedup_with_more_upload >= forecast.speedup
+    assert estimate_speedup([replace(each, sweep_s=1e-30) for each in machines], run_s) == pytest.approx(limit)
+
+
+@pytest.mark.parametrize("sweep_s", [1e-3, 1e9])
+def test_a_machine_alone_is_worth_one_at_any_bandwidth(sweep_s: float) -> None:
+    assert estimate_speedup([Machine(5.0, sweep_s)], 1000.0) == 1
+
+
+def test_the_plan_follows_from_the_budget_the_speeds_and_half_of_the_upload() -> None:
+    plan = plan_run(RUN.with_length(36 * 10**9, None, None), ["100k@10Mbit", "8x50k@40Mbit"])
+    assert (plan.peers, plan.max_speedup, plan.seconds, plan.tokens) == (9, 5, 72_000, 36e9)
+    sweep_bits = 2.5 * 124e6
+    assert plan.sweeps == pytest.approx((72_000 * 5e6 / sweep_bits, 72_000 * 20e6 / sweep_bits), rel=0.02)
+
+
+def test_a_slow_swarm_is_stopped_by_the_last_round() -> None:
+    plan = plan_run(RUN, ["2xT4@10Mbit"])
+    assert plan.seconds == RUN.rounds * (RUN.round_seconds or 0)
+    assert plan.tokens < (RUN.tokens or 0)
+
+
+@pytest.mark.parametrize(
+    ("group", "advice"),
+    [("rtx4090", "GPU@UPLOAD"), ("2xvoodoo@1Mbit", "choose from"), ("0xt4@1Mbit", "choose from"), ("t4@20", "Mbit")],
+)
+def test_an_invalid_description_says_what_to_write(group: str, advice: str) -> None:
+    with pytest.raises(ConfigError, match=advice):
+        plan_run(RUN, [group])
+
+
+def test_the_command_forecasts_twenty_mixed_gpus_by_default() -> None:
+    output = CliRunner().invoke(command, ["forecast", "--duration", "2d"], catch_exceptions=False).output
+    assert "20 peers" in output and "an estimate from small models" in output
