@@ -113,7 +113,7 @@ def test_a_sample_of_a_large_delta_is_bounded_and_unbiased(monkeypatch: pytest.M
     monkeypatch.setattr(delta_module, "MAX_BATCH", 2048)
     monkeypatch.setattr(delta_module, "MAX_SAMPLE", 4096)
     weights = {"w": torch.zeros(256, 128)}
-    weights["w"].grad = torch.arange(128.0).remainder(16).expand(256, 128)  # constant within each slice
+    weights["w"].grad = torch.arange(256.0).remainder(16)[:, None].expand(256, 128)  # constant within each slice
     layout, random, slopes = SlicedModel({"w": (256, 128)}, "none").layout(range(16)), Random(0), []
     for _ in range(200):
         delta = Delta(layout, torch.ones(256 * 128).numpy().tobytes(), b"")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Coroutine, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ import torch
 
 from peer.averaging.averager import IDLE_TIMEOUT_S
 from peer.averaging.exchange import Exchange
+from peer.averaging.pacing import BandwidthBudget
 from peer.averaging.protocol import MESSAGE_EVENTS, TABLE, Event, ExchangeProtocol, ExchangeState
 from peer.simulation.memory_network import MemoryHub
 from peer.simulation.virtual_runtime import VirtualProcess
@@ -35,16 +36,20 @@ PAIR = ("ann", "ben")
 
 @dataclass(frozen=True)
 class ProtocolStep:
-    """A state of an exchange and the event that is about to occur in it."""
+    """A state of an exchange and the event that is about to occur in it. `is_swapped` gives Ann less bandwidth."""
 
     state: ExchangeState
     event: Event
+    is_swapped: bool = field(default=False, compare=False)
 
     def __str__(self) -> str:
-        return f"{self.state.value}, {self.event.value}"
+        return f"{self.state.value}, {self.event.value}" + (", swapped" if self.is_swapped else "")
 
 
-PROTOCOL_STEPS = tuple(ProtocolStep(*pair) for pair in TABLE)
+PROTOCOL_STEPS = (
+    *(ProtocolStep(*pair) for pair in TABLE if pair != (ExchangeState.COMMITTING, Event.ACK)),
+    *(ProtocolStep(state, event, is_swapped=True) for state, event in TABLE if state is not ExchangeState.INITIATING),
+)
 
 LOST_BEFORE = {
     ProtocolStep(ExchangeState.IN_DOUBT, Event.DONE): Event.DONE,
@@ -85,8 +90,10 @@ class Scenario:
     ) -> None:
         folder.mkdir()
         hub = MemoryHub()
+        budgets = {"ann": BandwidthBudget(share=0.25)} if step.is_swapped else {}
         self.peers = {
-            name: ExchangePeer(network(hub, name, self._on_message), folder, shapes=SHAPES) for name in (*PAIR, "cat")
+            name: ExchangePeer(network(hub, name, self._on_message), folder, shapes=SHAPES, budget=budgets.get(name))
+            for name in (*PAIR, "cat")
         }
         disable_clipping(*self.peers.values())
         self.exchanges: dict[str, Exchange] = {}
