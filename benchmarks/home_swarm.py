@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Measure how many machines eight real daemons on home connections are worth.
+"""Measure how many machines a swarm of real daemons on home connections is worth.
 
-Runs the swarm of grids/home_swarm.toml with `peer join` processes on an emulated network, and in the simulator. Steps
-are padded by sleeping, as if each peer had its own GPU. The baseline is one daemon that is given 1, 2 and 4 times the
+Runs a swarm of grids/home_swarm.toml with `peer join` processes on an emulated network, and in the simulator. Steps are
+padded by sleeping, as if each peer had its own GPU. The baseline is the fastest daemon, given 1, 2 and 4 times the
 time. Requires Linux and root. Exits with 1 if the two speed-ups differ by more than 20 %.
 """
 
@@ -13,6 +13,7 @@ import math
 import shutil
 import sys
 from argparse import ArgumentParser, Namespace
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -30,14 +31,15 @@ from peer.lm.data.sampler import heldout_batches
 from peer.lm.evaluation import HeldOutComparison
 from peer.lm.models import causal_lm
 from peer.net.hivemind_node import save_ports
-from peer.simulation.config import Experiment, Grid
+from peer.simulation.config import SWEEP_BITS, Experiment, Grid
+from peer.simulation.network_model import Link
 from peer.simulation.runner import HELDOUT_TOKENS, Simulation, load_corpus
 from peer.storage import checkpoint
 from peer.storage.home import Home
 from tests.wan import Line
 
 GRID = ROOT / "benchmarks" / "grids" / "home_swarm.toml"
-SWARM = "8 peers"
+SWARMS = ("unequal", "equal")
 TIMES = (1, 2, 4)
 DOWNLOAD_RATIO = 5
 """Download bandwidth of a home connection, as a multiple of its upload bandwidth."""
@@ -56,10 +58,11 @@ TIMEOUT_S = 7200.0
 
 COLUMNS = {
     "run": ("run", ""),
-    "tokens per peer": ("tokens", ",.0f"),
-    "bits per token": ("bits_per_token", ".0f"),
+    "tokens": ("tokens", ",d"),
+    "sweeps": ("sweeps", ".0f"),
     "validation loss": ("loss", ".3f"),
     "speed-up": ("speedup", ".2f"),
+    "forecast": ("forecast", ".2f"),
 }
 
 
@@ -67,6 +70,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--data", metavar="PATH", help="training text (default: the bundled novel)")
+    parser.add_argument("--swarm", choices=SWARMS, default=SWARMS[0], help="the eight peers (default: %(default)s)")
     run_benchmark(parser, measure)
 
 
@@ -83,19 +87,17 @@ def measure(options: Namespace, folder: Path) -> Report:
         return dict(json.loads(saved.read_text()))
 
     folder.mkdir(parents=True, exist_ok=True)
-    real = run_once(SWARM, "swarm", train_daemons)
+    real = run_once(options.swarm, options.swarm, train_daemons)
     alone = [run_once(f"alone, {times} × the time", f"alone-{times}", train_daemons) for times in TIMES]
-    simulated = run_once(SWARM, "simulated", lambda experiment, _: simulate(experiment))
+    simulated = run_once(options.swarm, f"{options.swarm}-simulated", lambda experiment, _: simulate(experiment))
     for row, times in zip(alone, TIMES, strict=True):
         row["speedup"] = times
     for row in (real, simulated):
         row["speedup"] = speedup(row["loss"], [each["loss"] for each in alone])
     is_close = abs(real["speedup"] / simulated["speedup"] - 1) <= MAX_DIFFERENCE
-    link = experiments[SWARM].load_links().peers[0]
-    title = (
-        f"{real['parameters']:,} parameters; steps of {link.step_s:g} s; {link.up_mbit:.2f} Mbit/s of upload; "
-        f"{2000 * link.latency_s:.0f} ms of one-way delay"
-    )
+    links = experiments[options.swarm].load_links().peers
+    kinds = Counter(f"steps of {each.step_s:g} s and {each.up_mbit:.2f} Mbit/s" for each in links)
+    title = f"{real['parameters']:,} parameters; " + ", ".join(f"{count} × {kind}" for kind, count in kinds.items())
     failures = [] if is_close else ["the speed-ups of the daemons and the simulator do not agree"]
     return Report(title, COLUMNS, [*alone, real, simulated], failures=failures)
 
@@ -111,29 +113,33 @@ def train_daemons(experiment: Experiment, folder: Path) -> dict[str, Any]:
     A daemon that trains alone has no network delays to experience, so its steps are counted instead of padded.
     """
     log(f"{experiment.label}: daemons")
-    link = experiment.load_links().peers[0]
+    links = experiment.load_links().peers
     run = replace(experiment.run, model="qwen3", peers=experiment.peers)
-    step_s = link.step_s if experiment.peers > 1 else 0.0
-    queue_ms = QUEUE_PACKETS * 1500 * 8 / (1000 * link.up_mbit)
-    down_mbit = DOWNLOAD_RATIO * link.up_mbit
-    line = Line(link.up_mbit, down_mbit, latency_ms=1000 * link.latency_s, queue_ms=queue_ms, unshaped_port=DHT_PORT)
-    with EmulatedSwarm(run, folder, [line] * experiment.peers) as swarm:
+    with EmulatedSwarm(run, folder, [emulated_line(link) for link in links]) as swarm:
         swarm.start_bootstrap()
-        for host in range(1, experiment.peers + 1):
+        for host, link in enumerate(links, 1):
             home = Home(folder / f"peer-{host}")
             home.path.mkdir(mode=0o700)
             save_ports(home.path, 0, DHT_PORT)
-            program = (sys.executable, __file__, "padded", str(step_s))
+            program = (sys.executable, __file__, "padded", str(link.step_s if len(links) > 1 else 0.0))
             swarm.start_peer(host, swarm.join_command(host, home, program))
         swarm.wait(lambda: all(peer.events_of("stop") for peer in swarm.peers), TIMEOUT_S)
-    tokens = fmean(sum(event["tokens"] for event in peer.events_of("round")) for peer in swarm.peers)
+    parameters = swarm.peers[0].events_of("start")[0]["parameters"]
     return {
         "run": experiment.label,
-        "parameters": swarm.peers[0].events_of("start")[0]["parameters"],
-        "tokens": tokens,
-        "bits_per_token": fmean(map(training_bits, swarm.peers)) / tokens,
+        "parameters": parameters,
+        "tokens": sum(event["tokens"] for peer in swarm.peers for event in peer.events_of("round")),
+        "sweeps": fmean(map(training_bits, swarm.peers)) / (SWEEP_BITS * parameters),
         "loss": worst_loss(experiment, swarm.peers),
+        "forecast": swarm.peers[0].events_of("round")[run.rounds // 2]["speedup"],
     }
+
+
+def emulated_line(link: Link) -> Line:
+    """Return the home connection that corresponds to a simulated link."""
+    queue_ms = QUEUE_PACKETS * 1500 * 8 / (1000 * link.up_mbit)
+    down_mbit = DOWNLOAD_RATIO * link.up_mbit
+    return Line(link.up_mbit, down_mbit, latency_ms=1000 * link.latency_s, queue_ms=queue_ms, unshaped_port=DHT_PORT)
 
 
 def training_bits(peer: EmulatedPeer) -> float:
@@ -158,8 +164,9 @@ def simulate(experiment: Experiment) -> dict[str, Any]:
         outcome = simulation.run(lambda _: None).outcome
     return {
         "run": f"{experiment.label}, simulated",
-        "tokens": outcome.tokens / outcome.peers,
-        "bits_per_token": outcome.bits_per_token,
+        "tokens": outcome.tokens,
+        "sweeps": outcome.sweeps,
+        "forecast": outcome.forecast,
         "loss": max(outcome.heldout_peers),
     }
 

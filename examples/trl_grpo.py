@@ -23,6 +23,8 @@ parser.add_argument("--base", default="HuggingFaceTB/SmolLM2-135M-Instruct", hel
 parser.add_argument("--link", help="join link printed by another peer")
 parser.add_argument("--rounds", type=int, default=40)
 parser.add_argument("--round-seconds", type=float, default=30)
+parser.add_argument("--inner-steps", type=int, help="steps per round, in place of --round-seconds")
+parser.add_argument("--peers", type=int, help="number of peers to wait for")
 args = parser.parse_args()
 
 
@@ -33,7 +35,8 @@ def is_correct(completions, answer, **_):
 sums = [{"prompt": f"{a} + {b} =", "answer": str(a + b)} for a in range(50) for b in range(50)]
 rows = Dataset.from_list(sums).train_test_split(test_size=64, seed=0)
 
-run = peer.Run("grpo", rounds=args.rounds, round_seconds=args.round_seconds, unit="samples", task={"base": args.base})
+length = {"inner_steps": args.inner_steps} if args.inner_steps else {"round_seconds": args.round_seconds}
+run = peer.Run("grpo", rounds=args.rounds, peers=args.peers, unit="samples", task={"base": args.base}, **length)
 swarm = peer.Swarm(args.link or run, home=args.home).open()
 
 has_gpu = torch.cuda.is_available()

@@ -41,10 +41,10 @@ MAX_LAG_ROUNDS = 5.0
 MIN_LAG_STEPS = 8.0
 OUTER_STEPS_PER_LAG = 6
 
-SWEEPS_PER_LAG = 2.0
+SWEEPS_PER_LAG = 4.0
 """Number of times that the whole model must be exchanged within one lag for the swarm to count with its full size."""
 
-SETTLING_SHARE = 0.1
+SETTLING_SHARE = 0.07
 """Maximum fraction of the run that the momentum may take to build up. Its time constant is gain × lag."""
 
 GAIN_EXPONENT = 0.8
@@ -118,12 +118,15 @@ class OuterSettings:
         lag_steps: The time constant T of the anchor, in inner steps.
         lr_scale: Factor applied to the inner learning rate.
         decay_scale: Factor applied to the inner optimizer's weight decay.
+        speed_scale: Factor applied to this peer's speed when its work weight is computed. A peer receives deltas only
+            between its steps, so with fewer than `OUTER_STEPS_PER_LAG` steps per lag, its weights are outdated.
     """
 
     gain: float = 1.0
     lag_steps: float = MIN_LAG_STEPS
     lr_scale: float = 1.0
     decay_scale: float = 1.0
+    speed_scale: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -156,16 +159,20 @@ class OuterConfig:
         gain = min(growth**GAIN_EXPONENT, max_gain) if self.gain == "auto" else self.gain
         shared_scale = min(self.max_lr_scale, max(1.0, growth / gain))
         lr_scale = min(self.max_lr_scale, shared_scale * math.sqrt(speeds.slowdown))
-        return OuterSettings(gain, max(1.0, lag_steps), lr_scale, 1 / shared_scale)
+        speed_scale = min(1.0, _wanted_lag_steps(conditions) / OUTER_STEPS_PER_LAG)
+        return OuterSettings(gain, max(1.0, lag_steps), lr_scale, 1 / shared_scale, speed_scale)
 
     def _lag_steps(self, conditions: Conditions) -> float:
         if self.lag_rounds != "auto":
             return self.lag_rounds * conditions.round_steps
-        wanted = min(conditions.run_steps / LAGS_PER_RUN, MAX_LAG_ROUNDS * conditions.round_steps)
         # The outer step amplifies fast oscillations by up to 1 / lag per step, and an inner momentum of β damps them by
         # only 1 − β. With a shorter lag, SGD would diverge at a learning rate that is stable on a single peer.
         shortest = max(MIN_LAG_STEPS, 2 / (1 - conditions.inner_momentum))
-        return max(wanted, shortest / conditions.speeds.slowdown)
+        return max(_wanted_lag_steps(conditions), shortest / conditions.speeds.slowdown)
+
+
+def _wanted_lag_steps(conditions: Conditions) -> float:
+    return min(conditions.run_steps / LAGS_PER_RUN, MAX_LAG_ROUNDS * conditions.round_steps)
 
 
 def momentum_of(optimizer: torch.optim.Optimizer) -> float:

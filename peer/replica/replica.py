@@ -421,7 +421,7 @@ class Replica:
     @property
     def work_weight(self) -> float:
         """The weight of this peer when models are averaged, which follows from its recent work per second."""
-        return self.run.exchange.work_weight(self.clock.recent_work_per_s)
+        return self.run.exchange.work_weight(self.outer.speed_scale * self.clock.recent_work_per_s)
 
     @property
     def work_share(self) -> float:

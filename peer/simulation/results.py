@@ -189,9 +189,10 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
 
     The speed-up is the time that a single peer needs to reach the run's final loss, divided by the run's duration.
 
-    The baselines are the completed single-device runs in the grid ("ddp" with one peer) that use the same model and
-    seeds. If several baselines have the same duration, only the one with the lowest loss is used. Between baselines,
-    the logarithm of the training time is interpolated linearly as a function of the loss.
+    The baselines are the completed single-device runs in the grid ("ddp" with one peer) that use the same model. If
+    several baselines have the same duration, only the one with the lowest loss is used. Between baselines, the
+    logarithm of the training time is interpolated linearly as a function of the loss. Each loss is the mean of all of
+    that run's seeds, because runs with the same seed are not lucky together.
 
     Args:
         results: The run's results, keyed by seed.
@@ -200,18 +201,18 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
     Returns:
         The speed-up, or None if the run is itself a baseline or its loss is outside the range of the baselines.
     """
-    first = min(results)
+    model_bytes = results[min(results)].model_bytes
 
     def is_baseline(run: Mapping[int, Result]) -> bool:
-        kind = run[first].outcome.algorithm, run[first].outcome.peers, run[first].model_bytes
-        return kind == ("ddp", 1, results[first].model_bytes)
+        first = run[min(run)]
+        return (first.outcome.algorithm, first.outcome.peers, first.model_bytes) == ("ddp", 1, model_bytes)
 
     def end_of(run: Mapping[int, Result]) -> tuple[float, float]:
-        outcomes = [run[seed].outcome for seed in results]
+        outcomes = [each.outcome for each in run.values()]
         return fmean(each.seconds_simulated for each in outcomes), fmean(each.heldout_average for each in outcomes)
 
     curve: dict[float, float] = {}  # Maps each loss to the logarithm of the training time.
-    ends = (end_of(run) for run in grid if run.keys() >= results.keys() and is_baseline(run))
+    ends = (end_of(run) for run in grid if is_baseline(run))
     for seconds, loss in sorted(end for end in ends if math.isfinite(end[1])):
         if loss < min(curve, default=math.inf):
             curve[loss] = math.log(seconds)

@@ -393,6 +393,12 @@ def test_a_stop_without_a_confirmed_model_is_shown_as_an_error(home: Home) -> No
     assert f"error: {UNCONFIRMED}" in rows(home)["now"]
 
 
+def test_a_peer_that_was_asked_for_a_few_rounds_does_not_say_that_all_are_done(home: Home) -> None:
+    write_log(home, START, ROUND, SAVED, events.Stop(ROUND.round, "finished", "after --rounds", verdict="unfinished"))
+    assert "All rounds" not in rows(home)["now"]
+    assert "Continue with: peer join" in rows(home)["now"]
+
+
 def test_the_command_shows_a_new_peer_without_a_round(home: Home) -> None:
     with daemon(home) as log:
         assert "Loading the model" in run(home).output

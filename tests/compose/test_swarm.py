@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 import pytest
@@ -91,6 +92,22 @@ def test_recreated_containers_keep_their_peer_identities(containers: Swarm) -> N
     assert not {*new} & {*old}
     containers.until(lambda: all(has_resumed(containers.status(each), rounds) for each in new), pause_s=8)
     assert {containers.status(each)["peer_id"] for each in new} == before
+
+
+def test_the_recipe_for_a_rented_machine_joins_and_rejoins_with_an_empty_disk(containers: Swarm) -> None:
+    text = (COMPOSE.parent / "docs" / "rented.md").read_text().replace("\\\n", "")
+    (recipe,) = re.findall(r"^    docker (run .*)", text, re.M)
+    link = containers.status(containers.containers("peer")[0])["link"]
+    recipe = recipe.replace("--gpus device=0", "").replace("peerloom:cuda", "peerloom").replace("LINK", link)
+    for _ in range(2):
+        containers.docker(*recipe.split())
+        containers.until(lambda: "round " in containers.docker("logs", "peer"), pause_s=2)
+        containers.until(lambda: containers.status("peer")["exchanges"], pause_s=4)
+        assert containers.status("peer")["how"] == "caught-up"
+        containers.docker("stop", "peer")
+        assert containers.inspect("peer")["State"]["ExitCode"] == 0
+        containers.docker("rm", "peer")
+        containers.docker("volume", "rm", "peer")
 
 
 def test_stopped_container_leaves_the_swarm_gracefully(containers: Swarm) -> None:

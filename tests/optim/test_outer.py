@@ -161,7 +161,7 @@ def settings_of_each(speeds: list[float], config: OuterConfig) -> list[OuterSett
 @given(st.lists(st.floats(0.1, 10), min_size=2, max_size=30))
 def test_every_step_moves_the_mean_equally_far_with_one_gain_and_one_lag(speeds: list[float]) -> None:
     everyone = list(zip(speeds, settings_of_each(speeds, OuterConfig(max_lr_scale=100)), strict=True))
-    moves = [ExchangeConfig().work_weight(speed) * each.lr_scale for speed, each in everyone]
+    moves = [ExchangeConfig().work_weight(each.speed_scale * speed) * each.lr_scale for speed, each in everyone]
     lags_s = [each.lag_steps / speed for speed, each in everyone]
     for values in (moves, lags_s, [each.gain for _, each in everyone], [each.decay_scale for _, each in everyone]):
         assert min(values) == pytest.approx(max(values))
@@ -172,6 +172,14 @@ def test_the_steps_of_equal_peers_grow_with_the_power_of_three_quarters(peers: i
     settings = settings_of_each([1.0] * peers, OuterConfig(max_lr_scale=100))[0]
     assert settings.gain * settings.lr_scale == pytest.approx(peers**0.75)
     assert min(settings.gain, settings.lr_scale) > 1
+
+
+def test_peers_with_few_steps_in_the_whole_run_are_weighted_by_their_speed() -> None:
+    def work_weight(speed: float) -> float:
+        settings = AUTO.adapt(Conditions(SwarmSpeeds(), speed, round_steps=10 * speed, run_steps=100 * speed))
+        return ExchangeConfig().work_weight(settings.speed_scale * speed)
+
+    assert work_weight(1.0) == pytest.approx(50 * work_weight(1 / 50))
 
 
 def test_a_peer_that_is_slow_because_of_its_small_batches_takes_no_larger_steps() -> None:
