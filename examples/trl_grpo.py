@@ -60,7 +60,6 @@ peer.integrations.connect(trainer, swarm)
 trainer.train()
 if not swarm.is_one_model:
     raise SystemExit("this model is not known to be the swarm's final model")
-model = trainer.model
-model.save_pretrained(f"{args.home}/adapter")
+trainer.model.save_pretrained(f"{args.home}/adapter")
 trainer.evaluate(rows["test"])
 print(f"correct answers: {trainer.state.log_history[-1]['eval_reward']:.1%}")

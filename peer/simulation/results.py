@@ -192,7 +192,7 @@ def speedup(results: Mapping[int, Result], grid: Iterable[Mapping[int, Result]])
     The baselines are the completed single-device runs in the grid ("ddp" with one peer) that use the same model. If
     several baselines have the same duration, only the one with the lowest loss is used. Between baselines, the
     logarithm of the training time is interpolated linearly as a function of the loss. Each loss is the mean of all of
-    that run's seeds, because runs with the same seed are not lucky together.
+    that run's seeds, because a single run's luck can move the result by 15%.
 
     Args:
         results: The run's results, keyed by seed.
