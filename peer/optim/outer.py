@@ -11,8 +11,8 @@ A steady movement of the weights is multiplied by A, and A = 1 is plain training
 x ← x + γ (x − x_previous), where γ = 1 − 1/A. This is the outer step of GASLoC (arXiv:2606.11081), and it equals
 PyTorch's SGD(lr=1, momentum=γ, nesterov=True) applied to the change of the weights since the last outer step.
 
-Exchanges run independently of this step, and change only the weights. Their deltas therefore enter the momentum, as in
-GASLoC, so that it follows the movement of the swarm's mean rather than this peer's own gradient noise.
+Exchanges run independently of this step. Unlike in GASLoC, each exchange adds the same delta to the weights and the
+anchor, so a delta never enters the momentum, and a harmful delta is not multiplied by A.
 
 `OuterConfig.adapt` chooses A, T and a factor on the inner learning rate such that **every step moves the swarm's mean
 equally far**. Let v be a peer's speed relative to the fastest peer. Its work weight is √v and its learning rate is

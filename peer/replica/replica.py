@@ -67,8 +67,8 @@ logger = logging.getLogger(__name__)
 class WeightDelta(Protocol):
     """A change to the weights, such as `peer.averaging.delta.Delta`."""
 
-    def add_(self, factor: float, weights: Tensors, scratch: Scratch | None = None) -> None:
-        """Add `factor` times the delta to the weights in place, using `scratch` if the device is out of memory."""
+    def add_(self, factor: float, *models: Tensors, scratch: Scratch | None = None) -> None:
+        """Add `factor` times the delta in place to each model, using `scratch` if the device is out of memory."""
 
 
 @dataclass(frozen=True)
@@ -377,11 +377,11 @@ class Replica:
 
     @torch.no_grad()
     def add_delta(self, delta: WeightDelta, factor: float) -> None:
-        """Add `delta`, scaled by `factor`, to the weights. The outer momentum treats it like any other movement."""
-        weights = self.state.weights
-        floors = [(each, each / 4) for name, each in weights.items() if name.endswith("running_var")]
+        """Add `delta`, scaled by `factor`, to the weights and the anchor."""
+        parts = (self.state.weights, self.state.anchor)
+        floors = [(each, each / 4) for part in parts for name, each in part.items() if name.endswith("running_var")]
         try:
-            delta.add_(factor, weights, self._scratch)
+            delta.add_(factor, *parts, scratch=self._scratch)
         finally:
             # A delayed or lossily compressed delta could make a running variance negative.
             for variance, floor in floors:

@@ -83,10 +83,12 @@ def test_an_abandoned_step_does_not_change_the_state() -> None:
     assert all(weight.grad is None for weight in peer.state.weights.values())
 
 
-def test_a_delta_in_mid_round_changes_the_weights_and_enters_the_local_update() -> None:
-    plain, changed = LocalPeer(tiny()).train(2), LocalPeer(tiny()).train(2)
+def test_a_delta_in_mid_round_changes_the_weights_but_not_the_outer_momentum() -> None:
+    run = tiny(inner=replace(tiny().inner, lr=1e-9))
+    plain, changed = LocalPeer(run).train(3), LocalPeer(run).train(2)
     changed.replica.add_delta(delta_of_ones(changed.state.weights), 0.125)
-    assert_equal(changed.state.anchor, plain.state.anchor)
+    changed.train()
+    assert_equal(changed.state.anchor, {name: each + 0.125 for name, each in plain.state.anchor.items()}, atol=1e-6)
     assert_equal(changed.state.weights, {name: each + 0.125 for name, each in plain.state.weights.items()}, atol=1e-6)
 
 

@@ -62,6 +62,7 @@ def test_with_a_lag_of_one_interval_the_mean_of_a_swarm_follows_nesterov_sgd(
             delta = randn(generator)  # any delta, however stale or lossy
             for sign, index in zip((1, -1), torch.randint(peers, (2,), generator=generator).tolist(), strict=True):
                 states[index].weights["x"] += sign * delta
+                states[index].anchor["x"] += sign * delta
         assert_close(torch.stack([state.weights["x"] for state in states]).mean(0), expected)
 
 
