@@ -36,7 +36,7 @@ The divergence varies between partners and between slices.
 MIN_EXCHANGES = 4
 """Minimum number of exchanges before the alarm can be raised."""
 
-ALARM_ON = 0.3
+ALARM_ON = 0.4
 """Divergence above which the alarm is raised. See docs/algorithms.md for the derivation."""
 
 ALARM_OFF = 0.8 * ALARM_ON
@@ -75,7 +75,7 @@ class DivergenceMonitor:
 
 def _advice(divergence: float) -> str:
     return (
-        f"the peers' weights have diverged by {divergence:.0%}, so their average may be unusable. This is common for "
-        "a few rounds after a peer has joined. If it lasts, check 'upload' and 'exchanges' in peer status, and raise "
-        "the limit that it names"
+        f"the peers' weights have diverged by {divergence:.0%}, so the swarm may train worse than one peer alone. "
+        "This is common for a few rounds after a peer has joined. If it lasts, check 'upload' and 'exchanges' in peer "
+        "status, and raise the limit that it names"
     )

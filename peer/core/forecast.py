@@ -66,11 +66,11 @@ class Forecast:
 
 
 def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
-    """Return the estimated speed-up, which is between 1 and the total speed in units of the fastest machine."""
+    """Return the estimated speed-up, which is below 1 if the peers exchange too rarely to help each other."""
     fastest = max(each.speed for each in machines)
     total_weight = sum(each.count * math.sqrt(each.speed / fastest) for each in machines)
 
     def efficiency(machine: Machine) -> float:
         return float(1 / (1 + MIXING_COST * (total_weight - 1) * (machine.sweep_s / run_s) ** SWEEPS_EXPONENT))
 
-    return max(1.0, sum(each.count * each.speed / fastest * efficiency(each) for each in machines))
+    return sum(each.count * each.speed / fastest * efficiency(each) for each in machines)

@@ -35,7 +35,7 @@ from peer.replica.weights_view import WeightsView
 from peer.run import ExchangeConfig
 from peer.storage import checkpoint
 from peer.storage.home import Home
-from tests.support.local_training import LocalPeer, sequences, tiny
+from tests.support.local_training import LocalPeer, assert_equal, sequences, tiny
 from tests.support.memory_swarm import MemorySwarm, real_time_run
 from tests.support.second_device import twin
 from tests.support.second_device.twin import CARD, COUNTS

@@ -20,12 +20,10 @@ RUN = Manifest.preset("gpt-125m")
 
 
 @given(MACHINES, st.floats(1, 1e7))
-def test_the_forecast_lies_between_one_machine_and_all_and_never_falls_with_more_of_anything(
-    machines: list[Machine], run_s: float
-) -> None:
+def test_the_forecast_approaches_the_total_speed_as_the_upload_grows(machines: list[Machine], run_s: float) -> None:
     forecast = Forecast.of(machines, run_s)
     limit = sum(each.count * each.speed for each in machines) / max(each.speed for each in machines)
-    assert 1 <= forecast.speedup <= limit * (1 + 1e-9)
+    assert 0 < forecast.speedup <= limit * (1 + 1e-9)
     assert forecast.speedup_with_more_upload >= forecast.speedup
     assert estimate_speedup([replace(each, sweep_s=1e-30) for each in machines], run_s) == pytest.approx(limit)
 
@@ -33,6 +31,10 @@ def test_the_forecast_lies_between_one_machine_and_all_and_never_falls_with_more
 @pytest.mark.parametrize("sweep_s", [1e-3, 1e9])
 def test_a_machine_alone_is_worth_one_at_any_bandwidth(sweep_s: float) -> None:
     assert estimate_speedup([Machine(5.0, sweep_s)], 1000.0) == 1
+
+
+def test_the_forecast_warns_of_a_swarm_that_hardly_exchanges() -> None:
+    assert estimate_speedup([Machine(1.0, 1.0, count=8)], run_s=12.0) < 1  # measured: far behind one peer
 
 
 def test_the_plan_follows_from_the_budget_the_speeds_and_half_of_the_upload() -> None:
