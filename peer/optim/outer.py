@@ -34,9 +34,9 @@ from torch import Tensor
 from peer.core.scratch import Scratch
 from peer.core.state import State, is_statistic, l2_norm
 
-LAGS_PER_RUN = 80
+LAGS_PER_RUN = 40
 MAX_LAG_ROUNDS = 5.0
-"""The automatic lag is 1/80 of the run, but at most 5 rounds."""
+"""The automatic lag is 1/40 of the run, but at most 5 rounds."""
 
 MIN_LAG_STEPS = 8.0
 OUTER_STEPS_PER_LAG = 6
@@ -44,10 +44,10 @@ OUTER_STEPS_PER_LAG = 6
 SWEEPS_PER_LAG = 4.0
 """Number of times that the whole model must be exchanged within one lag for the swarm to count with its full size."""
 
-SETTLING_SHARE = 0.07
+SETTLING_SHARE = 0.1
 """Maximum fraction of the run that the momentum may take to build up. Its time constant is gain × lag."""
 
-GAIN_EXPONENT = 0.8
+GAIN_EXPONENT = 2 / 3
 """The gain provides this power of the factor by which a swarm's steps grow. The learning rate provides the rest."""
 
 

@@ -62,7 +62,8 @@ def test_late_lossy_and_concurrent_exchanges_preserve_the_weighted_mean(
         torch.cat([(new[name] - old[name]).flatten() for name in old])
         for old, new in zip(before, weights(world), strict=True)
     ]
-    work_weights = torch.ones(4) if equal_weights else torch.tensor(steps_s).rsqrt()
+    # In a run of so few steps, the work weights are proportional to the speeds.
+    work_weights = torch.ones(4) if equal_weights else 1 / torch.tensor(steps_s)
     assert (work_weights @ torch.stack(moves)).norm() < 0.01 * max(move.norm() for move in moves)
 
 

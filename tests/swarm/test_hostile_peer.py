@@ -119,6 +119,7 @@ async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchang
 @pytest.mark.virtual
 async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_that_blocks_it(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000)
+    run = replace(run, exchange=replace(run.exchange, per_round=16))  # A report takes dozens of sweeps.
     swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=3e-3)).sign(ANN))
     await swarm.join_and_exchange("ann", "ben")  # A sole partner cannot be compared with anyone.
     await swarm.train(20, "ann")
