@@ -15,7 +15,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 
-MIXING_COST = 7.5
+MIXING_COST = 12.0
 SWEEPS_EXPONENT = 0.75
 """The constants c and p."""
 
