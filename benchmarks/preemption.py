@@ -90,21 +90,22 @@ def measure(options: Namespace, folder: Path) -> Report:
     (manifest := folder / "run.toml").write_text(run.to_toml())
     with ChildProcesses(folder, threads=1) as children:
         daemons = Daemons(children, folder)
-        preempt_before_training(daemons, run)
+        daemons.processes["bootstrap"] = children.start("bootstrap", "bootstrap", "--port", "0")
+        preempt_before_training(daemons, run, daemons.wait("bootstrap", lambda status: status.bootstraps).bootstraps)
         preempt_during_run(daemons, "--run", str(manifest))
     slow = [row for row in daemons.rows if float(str(row["seconds"])) > LIMIT_S]
     failures = [f"{row['phase']}: more than {LIMIT_S:.0f} s" for row in slow]
     return Report(f"Time from SIGTERM to exit, {options.model}", COLUMNS, daemons.rows, failures=failures)
 
 
-def preempt_before_training(daemons: Daemons, run: Manifest) -> None:
-    """Preempt daemons that have nothing to train yet."""
-    link = str(run.sign(Identity.generate()).link())
+def preempt_before_training(daemons: Daemons, run: Manifest, bootstraps: list[str]) -> None:
+    """Preempt daemons that have nothing to train yet. Nobody is training the run of their link."""
+    link = str(run.sign(Identity.generate()).link().via(bootstraps))
     daemons.join("early", link)
     time.sleep(1.0)
     daemons.preempt("early", "importing")
     daemons.join("lost", link)
-    daemons.wait("lost", lambda status: (status.uptime_s or 0) > 5)
+    time.sleep(15.0)  # It has loaded torch by then, and looks for about a minute.
     daemons.preempt("lost", "looking for the run")
     daemons.join("first", "--model", run.model, "--data", run.data.text, "--peers", "2")
     daemons.wait("first", lambda status: status.state == "waiting")
