@@ -51,7 +51,7 @@ def test_the_alarm_starts_once_and_ends_once() -> None:
     changed = [monitor.add(2 * ALARM_ON) for _ in range(WINDOW)]
     assert changed == [number == MIN_EXCHANGES for number in range(1, WINDOW + 1)]
     assert monitor.warning is not None
-    assert "diverged by 60%" in monitor.warning and "peer status" in monitor.warning
+    assert f"diverged by {2 * ALARM_ON:.0%}" in monitor.warning and "peer status" in monitor.warning
     changed = [monitor.add(0.01) for _ in range(WINDOW)]
     assert changed.count(True) == 1
     assert monitor.warning is None
