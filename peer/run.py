@@ -67,7 +67,7 @@ class ExchangeConfig:
             how much of the model each exchange covers.
         codec: "modulo" uploads 2.5 bits per exchanged weight. "none" uploads 32 bits and is exact.
         max_lag: Maximum number of rounds by which two peers may differ and still average their weights.
-        equal_weights: Whether to weight all peers equally when averaging, instead of by their throughput. Enable this
+        equal_weights: Whether to weight all peers equally when averaging, instead of favoring fast ones. Enable this
             option if slow peers have data that fast peers do not have.
         max_speed: Cap on each peer's self-reported speed (work per second), which determines its averaging weight and
             its share of a token budget. If strangers can join, set this cap to the speed of the fastest device that you

@@ -65,7 +65,7 @@ class BandwidthBudget:
     def allowance(self, bandwidth: float) -> float:
         """Return the rate at which exchanges may upload, given the measured bandwidth. Both are in bit/s.
 
-        An exchange downloads about as much as it uploads, so the download limit also applies.
+        An exchange downloads a similar amount as it uploads, so the download limit also applies.
         """
         max_upload = self.max_upload or math.inf
         # The measurement passes through the rate limiter, so it cannot show by how much the connection is faster.

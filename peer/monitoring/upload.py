@@ -41,7 +41,7 @@ class Upload:
     def find_bottleneck(self, allowance_bits_per_s: float) -> Bottleneck:
         """Return what kept the peer from uploading more.
 
-        Both sides of an exchange upload about the same amount, so the side with the lower allowance sets the rate.
+        Both sides of an exchange upload similar amounts, so the side with the lower allowance sets the rate.
         """
         if self.bits_per_s >= FULL_USE * allowance_bits_per_s:
             return "allowance"
