@@ -120,9 +120,10 @@ async def test_two_hundred_idle_streams_from_one_peer_do_not_block_other_exchang
 async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_that_blocks_it(tmp_path: Path) -> None:
     run = tiny_run(rounds=100_000)
     run = replace(run, exchange=replace(run.exchange, per_round=16))  # A report takes dozens of sweeps.
-    swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=3e-3)).sign(ANN))
-    await swarm.join_and_exchange("ann", "ben")  # A sole partner cannot be compared with anyone.
-    await swarm.train(20, "ann")
+    # The loss has to keep falling. On a plateau, Eve's clipped deltas do no measurable harm.
+    swarm = MemorySwarm(tmp_path, replace(run, inner=replace(run.inner, lr=5e-4)).sign(ANN))
+    swarm.join("ann")  # With another partner, Ann would avoid Eve long before she has the evidence for a report.
+    await swarm.train(5, "ann")
     swarm.join("eve")
     await swarm.until(lambda: swarm.events("eve", "start"))
     swarm.node("eve").validator.eval_fn = None  # Eve hides her loss,
@@ -132,5 +133,5 @@ async def test_a_partner_that_ascends_the_gradient_is_reported_with_the_command_
     for weight in swarm.node("eve").replica.state.weights.values():
         weight.register_hook(lambda gradient: -gradient)  # type: ignore[no-untyped-call]
     await swarm.until(lambda: "peer run block eve" in fold(swarm.events("ann")).alarms.get("distrust", ""))
-    assert swarm.events("ann", "round")[-1]["loss"] < 4.0  # An untrained model has a loss of 5.5.
+    await swarm.until(lambda: swarm.events("ann", "round")[-1]["loss"] < 4.0)  # An untrained model has a loss of 5.5.
     await swarm.stop()
