@@ -66,7 +66,7 @@ class Status:
     Attributes that are not listed here have the same meaning as the event field of the same name.
 
     Attributes:
-        state: What the peer is doing, as determined by `assess`. docs/metrics.md lists the states and their evidence.
+        state: What the peer is doing, as determined by `assess`. docs/metrics.md lists the states.
         state_s: How long the evidence for the state has lasted, in seconds, or None if that is not known.
         running: Whether a daemon holds the lock on the home directory.
         renewed: Unix time at which the running daemon last renewed its lock.
