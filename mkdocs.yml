@@ -46,11 +46,11 @@ plugins:
 nav:
   - Overview: index.md
   - tutorial.md
-  - Volunteers: [joining.md, rented.md, networking.md, hardware.md, troubleshooting.md]
-  - Organizers: [organizing.md, fine-tuning.md, data.md, models.md, exporting.md, metrics.md, compose.md]
-  - Researchers: [library.md, integrations.md, lab.md]
+  - Volunteers: [hardware.md, joining.md, rented.md, troubleshooting.md]
+  - Organizers: [organizing.md, exporting.md, models.md, data.md, fine-tuning.md, metrics.md, compose.md]
+  - Researchers: [library.md, algorithms.md, results.md, integrations.md, lab.md]
   - Reference: [cli.md, manifest.md, api.md, protocol.md, inputs.md, events.md]
-  - Explanation: [concepts.md, algorithms.md, results.md, security.md, scale.md, scenarios.md]
+  - Explanation: [concepts.md, security.md, scale.md, scenarios.md]
   - Project:
       - repository/CONTRIBUTING.md
       - repository/benchmarks/README.md
