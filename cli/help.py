@@ -85,8 +85,8 @@ SETTINGS = {
         "--epochs N": "Length of a new run in passes over the corpus, counted across all peers.",
         "--duration TIME": "Duration of a new run, such as 30min, 8h or 2d. The run ends at the first limit reached.",
         "--peers N": "Wait for N peers before training. With --data, the length of a new run is also multiplied by N.",
-        "--invitation-only": "As the organizer, admit only members that you invite with `peer run invite`. This also "
-        "works when you restart a run.",
+        "--invitation-only": "As the organizer, admit only members that you invite with `peer run invite`. To close "
+        "a run that has started, pass this to `peer join`.",
         "--checkpoint NAME": "Checkpoint to load: latest, best, replaced, a round or a folder.  [default: latest]",
         "--serve": "Keep serving the model to other peers after the run ends.",
     },
@@ -104,7 +104,7 @@ SETTINGS = {
         "--max-download RATE": "Download limit in bit/s.  [default: none]",
         "--share FRACTION": "Fraction of the measured bandwidth that exchanges may use (0.01 to 1).  [default: 0.5]",
         "--max-disk SIZE": "Disk budget for checkpoints. The latest, best and last replaced checkpoints are always "
-        "kept.  [default: two full checkpoints and ten copies of the weights; 10GB for gpt-125m]",
+        "kept.  [default: two full checkpoints and ten copies of the weights; about 9GB for gpt-125m]",
         "--quota SIZE": "Monthly traffic limit, such as 200GB. The peer pauses at this limit.  [default: none]",
         "--hours FROM-TO[,...]": "Train only during these hours (local time), such as 22:00-07:00.  [default: always]",
         "--rounds N": "Leave the swarm after N rounds, without changing the length of the run.",

@@ -37,7 +37,7 @@ MIN_EXCHANGES = 4
 """Minimum number of exchanges before the alarm can be raised."""
 
 ALARM_ON = 0.4
-"""Divergence above which the alarm is raised. See docs/algorithms.md for the derivation."""
+"""Divergence above which the alarm is raised. See docs/algorithms.md for the measurements."""
 
 ALARM_OFF = 0.8 * ALARM_ON
 """Divergence below which the alarm is cleared."""

@@ -43,7 +43,7 @@ MIN_EXCHANGE_BYTES = 2048
 """If slices are tiny, a peer saves up this many tokens before it makes an offer, so that headers do not dominate."""
 
 OFFERS_PER_INTERVAL = 4
-"""Maximum number of offers per interval while none is accepted. Each offer costs a TLS handshake and a log entry."""
+"""Maximum number of offers per interval while none is accepted. Each offer costs a request and a log entry."""
 
 TIMED_SWEEPS = 4
 
@@ -76,7 +76,7 @@ class BandwidthBudget:
 class ArrivalTimer:
     """Measures the rate at which the frames of one leg arrive.
 
-    Every exchange has a new TCP connection, which pauses for a round trip after each window during slow start, and
+    A TCP connection that is new or has been idle pauses for a round trip after each window during slow start, and
     delivers a burst after each retransmission. The mean rate would therefore measure the delay. The median of short
     samples ignores both pauses and bursts.
 

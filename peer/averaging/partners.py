@@ -2,7 +2,7 @@
 
 All decisions are local and depend only on the records, counters and time that are passed in.
 
-A live peer is a candidate for an exchange if it is within `max_lag` rounds of this peer and has not failed recently.
+A neighbor is a candidate for an exchange if it is within `max_lag` rounds of this peer and has not failed recently.
 A candidate's score is its work weight multiplied by the number of exchanges since that candidate was last chosen. The
 candidate with the highest score is selected, with ties broken at random.
 """
