@@ -129,7 +129,8 @@ def forecast(machines: tuple[str, ...], **flags: Any) -> None:
 
     Describe each group of MACHINES as [COUNTx]GPU@UPLOAD. GPU is a name such as rtx3090, whose speed is only guessed,
     or the tokens per second that `peer benchmark` has measured for the model. UPLOAD is the connection's upload
-    bandwidth, half of which is used. The default is twenty mixed GPUs on home connections.
+    bandwidth, half of which is used. The default is twenty mixed GPUs on home connections. The forecast does not
+    cover LoRA runs, and does not check that the model fits the GPUs.
     """
     config = Config.load(flags)
     with loading_torch():
@@ -141,15 +142,16 @@ def forecast(machines: tuple[str, ...], **flags: Any) -> None:
         run = run.with_length(config.tokens, None, config.duration)
     plan = plan_run(run, machines or HOME_SWARM)
     sweeps = " to ".join(dict.fromkeys(f"{each:,.0f}" for each in plan.sweeps))
-    rows = {
-        "machines": " ".join(machines or HOME_SWARM),
-        "speed": f"{counted(plan.peers, 'peer')} with {plan.max_speedup:.1f} times the speed of the fastest",
-        "length": f"{duration(plan.seconds)} for {quantity(plan.tokens)} tokens of {run.model}",
-        "sweeps": f"each peer exchanges the whole model {sweeps} times",
-        "forecast": str(plan.forecast),
-        "": "a run that lasts twice as long, or a model of half the size, helps as much as twice the upload",
-    }
-    for label, text in rows.items():
+    limit = "its token budget" if plan.is_token_limited else "its last round"
+    rows = [
+        ("machines", " ".join(machines or HOME_SWARM)),
+        ("speed", f"{counted(plan.peers, 'peer')} with {plan.max_speedup:.1f} times the speed of the fastest"),
+        ("length", f"{duration(plan.seconds)} for {quantity(plan.tokens)} tokens of {run.model}, until {limit}"),
+        ("sweeps", f"each peer can exchange the whole model {sweeps} times"),
+        ("forecast", str(plan.forecast)),
+        *(("", each) for each in plan.advice),
+    ]
+    for label, text in rows:
         click.echo(f"{label:<9} {text}")
 
 

@@ -37,12 +37,13 @@ class Machine:
 
 @dataclass(frozen=True)
 class Forecast:
-    """The estimated speed-up of a swarm, and what would raise it in a run of the same duration.
+    """The estimated speed-up of a swarm, and how it would change in a run with the same limits.
 
     Attributes:
         speedup: The speed-up of the swarm as it is.
-        speedup_with_more_peers: The speed-up with twice as many peers of each kind.
-        speedup_with_more_upload: The speed-up if each peer could upload twice as much, or with half the parameters.
+        speedup_with_more_peers: The speed-up with twice as many peers of each kind. It can be lower, because they use
+            up a budget of work in half the time, and therefore with half the sweeps.
+        speedup_with_more_upload: The speed-up if each peer could upload twice as much.
     """
 
     speedup: float
@@ -50,12 +51,12 @@ class Forecast:
     speedup_with_more_upload: float
 
     @classmethod
-    def of(cls, machines: Sequence[Machine], run_s: float) -> Forecast:
-        """Return the forecast for a run that lasts `run_s` seconds."""
-        doubled = [replace(each, count=2 * each.count) for each in machines]
-        return cls(
-            estimate_speedup(machines, run_s), estimate_speedup(doubled, run_s), estimate_speedup(machines, 2 * run_s)
-        )
+    def of(cls, machines: Sequence[Machine], max_s: float, max_work: float = math.inf) -> Forecast:
+        """Return the forecast for a run that ends after `max_s` seconds, or when the swarm has done `max_work`."""
+        more_peers = [replace(each, count=2 * each.count) for each in machines]
+        more_upload = [replace(each, sweep_s=each.sweep_s / 2) for each in machines]
+        swarms = (machines, more_peers, more_upload)
+        return cls(*(estimate_speedup(each, run_seconds(each, max_s, max_work)) for each in swarms))
 
     def __str__(self) -> str:
         now, more_peers, more_upload = (f"{each:,.0f}" if each >= 10 else f"{each:.1f}" for each in astuple(self))
@@ -63,6 +64,11 @@ class Forecast:
             f"the swarm is worth about {now} of its fastest machine, and would be worth {more_peers} with twice the "
             f"peers or {more_upload} with twice the upload (an estimate from small models)"
         )
+
+
+def run_seconds(machines: Sequence[Machine], max_s: float, max_work: float = math.inf) -> float:
+    """Return the time until the first of a run's two limits is reached."""
+    return min(max_s, max_work / sum(each.count * each.speed for each in machines))
 
 
 def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:

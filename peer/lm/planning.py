@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from peer.averaging.delta import SlicedModel
 from peer.averaging.pacing import BandwidthBudget
-from peer.core.forecast import Forecast, Machine
+from peer.core.forecast import Forecast, Machine, run_seconds
 from peer.core.state import shapes_of
 from peer.errors import ConfigError
 from peer.lm.manifest import Manifest
@@ -35,7 +36,10 @@ GPU_TFLOPS = {
 FLOPS_PER_PARAMETER = 7
 """Operations per parameter and token: six in the matrix products, and about one in the attention."""
 
-_GROUP = re.compile(r"(?:([1-9]\d{0,5})x)?([^@]+)@(.+)")
+RECOMMENDED_SWEEPS = 900
+"""Number of sweeps with which eight equal peers reach two thirds of their total speed."""
+
+_GROUP = re.compile(r"(?:([1-9]\d{0,5})x)?([a-z][^@]*|[\d.]+[km]?)@(.+)", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -48,6 +52,7 @@ class Plan:
         peers: Number of peers.
         max_speedup: The total speed in units of the fastest machine.
         sweeps: The lowest and the highest number of times that a peer exchanges the whole model.
+        is_token_limited: Whether the run ends at its token budget, rather than at its last round.
     """
 
     seconds: float
@@ -55,7 +60,24 @@ class Plan:
     peers: int
     max_speedup: float
     sweeps: tuple[float, float]
+    is_token_limited: bool
     forecast: Forecast
+
+    @property
+    def advice(self) -> list[str]:
+        """What the organizer can change to get more out of the machines."""
+        if self.peers == 1:
+            return []
+        advice = ["a run that lasts twice as long, or a model of half the size, helps as much as twice the upload"]
+        if self.is_token_limited:
+            advice = [
+                "twice the tokens help as much as twice the upload; more peers or a smaller model shorten the run"
+            ]
+        if self.forecast.speedup < 1:
+            advice.append("the fastest machine would do better alone")
+        if self.sweeps[0] < RECOMMENDED_SWEEPS:
+            advice.append(f"aim for {RECOMMENDED_SWEEPS} sweeps on every peer, for example with a longer --duration")
+        return advice
 
 
 def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
@@ -64,20 +86,24 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
     Args:
         run: The run.
         groups: At least one description of the form "[COUNTx]GPU@UPLOAD", such as "4xrtx3090@20Mbit". In place of a key
-            of `GPU_TFLOPS`, GPU may be a number of tokens per second, such as "45k".
+            of `GPU_TFLOPS`, GPU may be a number of tokens per second with a suffix, such as "45k".
 
     Raises:
         ConfigError: If a description is invalid, or if the run trains adapters or has no exchanges.
     """
     if run.lora or not run.exchange.per_round:
-        raise ConfigError("the forecast only applies to runs that train and exchange a whole model, not LoRA adapters")
+        raise ConfigError(
+            "the forecast only applies to runs that train and exchange a whole model; "
+            "for LoRA adapters, see the results in docs/fine-tuning.md"
+        )
     shapes = shapes_of(causal_lm.trained_parameters(causal_lm.build_on_meta(run.config)))
     model = SlicedModel(shapes, run.exchange.codec)
     machines = [_parse_machine(group, model) for group in groups]
     speeds = [each.speed for each in machines]
     total_speed = sum(each.count * each.speed for each in machines)
     round_s = run.round_seconds or (run.inner_steps or 1) * run.tokens_per_step / max(speeds)
-    seconds = min(run.rounds * round_s, (run.tokens or math.inf) / total_speed)
+    max_s, max_tokens = run.rounds * round_s, run.tokens or math.inf
+    seconds = run_seconds(machines, max_s, max_tokens)
     sweeps = [seconds / each.sweep_s for each in machines]
     return Plan(
         seconds=seconds,
@@ -85,13 +111,17 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
         peers=round(sum(each.count for each in machines)),
         max_speedup=total_speed / max(speeds),
         sweeps=(min(sweeps), max(sweeps)),
-        forecast=Forecast.of(machines, seconds),
+        is_token_limited=seconds < max_s,
+        forecast=Forecast.of(machines, max_s, max_tokens),
     )
 
 
 def _parse_machine(group: str, model: SlicedModel) -> Machine:
     if (match := _GROUP.fullmatch(group)) is None:
-        raise ConfigError(f"'{group}' does not describe machines; write [COUNTx]GPU@UPLOAD, such as 4xrtx3090@20Mbit")
+        raise ConfigError(
+            f"'{group}' does not describe machines; write [COUNTx]GPU@UPLOAD with a COUNT from 1 to 999999, "
+            "such as 4xrtx3090@20Mbit"
+        )
     count, gpu, upload = match.groups()
     sweep_s = 8 * model.slice_bytes * model.count / BandwidthBudget().allowance(parse_rate(upload))
     return Machine(_tokens_per_s(gpu, sum(model.sizes.values())), sweep_s, int(count or 1))
@@ -100,10 +130,11 @@ def _parse_machine(group: str, model: SlicedModel) -> Machine:
 def _tokens_per_s(gpu: str, parameters: int) -> float:
     if tflops := GPU_TFLOPS.get(gpu.lower()):
         return 1e12 * tflops / (FLOPS_PER_PARAMETER * parameters)
-    try:
-        return parse_count(gpu)
-    except ConfigError:
-        raise ConfigError(
-            f"unknown GPU '{gpu}'; choose from {', '.join(GPU_TFLOPS)}, or give the tokens per second that "
-            "peer benchmark reports, such as 45k"
-        ) from None
+    if gpu[-1].isalpha():  # Without a suffix, a number such as 4090 more likely names a GPU than a speed.
+        with suppress(ConfigError):
+            if speed := parse_count(gpu):
+                return speed
+    raise ConfigError(
+        f"unknown GPU '{gpu}'; choose from {', '.join(GPU_TFLOPS)}, or give the tokens per second that "
+        "peer benchmark reports, in thousands, such as 45k or 0.8k"
+    )

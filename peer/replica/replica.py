@@ -429,7 +429,8 @@ class Replica:
         clock = self.clock
         if not (self._others and clock.work_per_s and self.sweep_s < math.inf):
             return None
-        return Forecast.of([Machine(clock.work_per_s, self.sweep_s), *self._others], clock.run_steps * clock.step_s)
+        machines = [Machine(clock.work_per_s, self.sweep_s), *self._others]
+        return Forecast.of(machines, clock.max_steps * clock.step_s, clock.budget or math.inf)
 
     @property
     def claims(self) -> Claims:

@@ -169,11 +169,15 @@ class RoundClock:
         return self._run.inner_steps or (self._run.round_seconds or 0.0) / self.step_s
 
     @property
+    def max_steps(self) -> float:
+        """Number of inner steps that this peer would take until the last round. Available after the first step."""
+        return self.amendment.last_round(self._run.rounds) * self.round_steps
+
+    @property
     def run_steps(self) -> float:
         """Number of inner steps that this peer would take in the whole run. Available after the first step."""
-        steps = self.amendment.last_round(self._run.rounds) * self.round_steps
         work_per_step = (self.work_per_s + self.others_per_s) * self.step_s
-        return min(steps, self.budget / work_per_step) if self.budget and work_per_step else steps
+        return min(self.max_steps, self.budget / work_per_step if self.budget and work_per_step else math.inf)
 
     @property
     def round_s(self) -> float:

@@ -44,6 +44,21 @@ def test_the_plan_follows_from_the_budget_the_speeds_and_half_of_the_upload() ->
     assert plan.sweeps == pytest.approx((72_000 * 5e6 / sweep_bits, 72_000 * 20e6 / sweep_bits), rel=0.02)
 
 
+@pytest.mark.parametrize("limits", [(5 * 10**9, None, None), (None, None, 86_400.0), (50 * 10**9, None, 86_400.0)])
+def test_each_alternative_is_the_forecast_of_the_changed_swarm(limits: tuple[int | None, None, float | None]) -> None:
+    now, more_peers, more_upload = (
+        plan_run(RUN.with_length(*limits), [group]).forecast
+        for group in ("20xRTX3060@10Mbit", "40XRTX3060@10Mbit", "20xRTX3060@20Mbit")
+    )
+    assert now.speedup_with_more_peers == pytest.approx(more_peers.speedup)
+    assert now.speedup_with_more_upload == pytest.approx(more_upload.speedup)
+
+
+def test_a_run_that_is_too_short_for_its_swarm_is_advised_against() -> None:
+    advice = " ".join(plan_run(Manifest.preset("gpt-10m"), ["20xrtx4090@10Mbit"]).advice)
+    assert "better alone" in advice and "--duration" in advice and "half the size" not in advice
+
+
 def test_a_slow_swarm_is_stopped_by_the_last_round() -> None:
     plan = plan_run(RUN, ["2xT4@10Mbit"])
     assert plan.seconds == RUN.rounds * (RUN.round_seconds or 0)
@@ -52,7 +67,11 @@ def test_a_slow_swarm_is_stopped_by_the_last_round() -> None:
 
 @pytest.mark.parametrize(
     ("group", "advice"),
-    [("rtx4090", "GPU@UPLOAD"), ("2xvoodoo@1Mbit", "choose from"), ("0xt4@1Mbit", "choose from"), ("t4@20", "Mbit")],
+    [
+        *((each, "COUNT from 1") for each in ("rtx4090", "0xt4@1Mbit", "-2xt4@1Mbit", "1000000xt4@1Mbit")),
+        *((each, "choose from") for each in ("2xvoodoo@1Mbit", "2x4090@1Mbit", "2x0@1Mbit", "2x0k@1Mbit")),
+        ("t4@20", "Mbit"),
+    ],
 )
 def test_an_invalid_description_says_what_to_write(group: str, advice: str) -> None:
     with pytest.raises(ConfigError, match=advice):
