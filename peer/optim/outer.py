@@ -116,7 +116,8 @@ class OuterSettings:
     Attributes:
         gain: The factor A by which a steady movement of the weights is multiplied.
         lag_steps: The time constant T of the anchor, in inner steps.
-        lr_scale: Factor applied to the inner learning rate, and thereby to a decoupled weight decay.
+        lr_scale: Factor applied to the inner learning rate.
+        decay_scale: Factor applied to the inner optimizer's weight decay.
         speed_scale: Factor applied to this peer's speed when its work weight is computed. A peer receives deltas only
             between its steps, so with fewer than `OUTER_STEPS_PER_LAG` steps per lag, its weights are outdated.
     """
@@ -124,6 +125,7 @@ class OuterSettings:
     gain: float = 1.0
     lag_steps: float = MIN_LAG_STEPS
     lr_scale: float = 1.0
+    decay_scale: float = 1.0
     speed_scale: float = 1.0
 
 
@@ -155,9 +157,10 @@ class OuterConfig:
         growth = max(1.0, speeds.total_weight / speeds.total**0.25)  # n^¾ for n equal peers
         max_gain = max(1.0, SETTLING_SHARE * conditions.run_steps / lag_steps)
         gain = min(growth**GAIN_EXPONENT, max_gain) if self.gain == "auto" else self.gain
-        lr_scale = min(self.max_lr_scale, max(1.0, growth / gain) * math.sqrt(speeds.slowdown))
+        shared_scale = min(self.max_lr_scale, max(1.0, growth / gain))
+        lr_scale = min(self.max_lr_scale, shared_scale * math.sqrt(speeds.slowdown))
         speed_scale = min(1.0, _wanted_lag_steps(conditions) / OUTER_STEPS_PER_LAG)
-        return OuterSettings(gain, max(1.0, lag_steps), lr_scale, speed_scale)
+        return OuterSettings(gain, max(1.0, lag_steps), lr_scale, 1 / shared_scale, speed_scale)
 
     def _lag_steps(self, conditions: Conditions) -> float:
         if self.lag_rounds != "auto":

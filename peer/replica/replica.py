@@ -248,8 +248,14 @@ class Replica:
     def step(self, closure: Callable[[], Any] | None = None, loss: Tensor | float | None = None, work: int = 1) -> Any:
         """Take an inner step, followed by an outer step if one is due. See `peer.Optimizer.step` for the arguments."""
         self.clock.step_work = work
-        groups, factor = self.optimizer.param_groups, self.lr_factor
-        scaled = [(each, each["lr"]) for each in groups if factor != 1 and each.get("lr") is not None]
+        factors = {"lr": self.lr_factor, "weight_decay": self.outer.decay_scale}
+        groups = self.optimizer.param_groups
+        scaled = [
+            (each, key, each[key])
+            for each in groups
+            for key in factors
+            if factors[key] != 1 and each.get(key) is not None
+        ]
         with ExitStack() as locked:
 
             def run_unlocked(closure: Callable[[], Any]) -> Any:
@@ -262,16 +268,16 @@ class Replica:
 
             locked.enter_context(self.lock.for_update())
             try:
-                for group, lr in scaled:
-                    group["lr"] = lr * factor
+                for group, key, value in scaled:
+                    group[key] = value * factors[key]
                 self._lr = groups[0].get("lr") or 0.0
                 result = (
                     self.optimizer.step() if closure is None else self.optimizer.step(partial(run_unlocked, closure))
                 )
             finally:
                 # Restore the unscaled values, because PyTorch schedulers use them to compute the next learning rate.
-                for group, lr in scaled:
-                    group["lr"] = lr
+                for group, key, value in scaled:
+                    group[key] = value
             for hook in self.step_hooks:
                 hook()
             self.count_step(result if loss is None else loss, work)

@@ -147,7 +147,7 @@ AUTO = OuterConfig(max_lr_scale=4)
 def test_a_peer_that_is_alone_or_does_not_exchange_trains_plainly(conditions: Conditions) -> None:
     for isolated in (replace(conditions, speeds=SwarmSpeeds()), replace(conditions, sweep_steps=math.inf)):
         settings = AUTO.adapt(isolated)
-        assert (settings.gain, settings.lr_scale) == (1, 1)
+        assert (settings.gain, settings.lr_scale, settings.decay_scale) == (1, 1, 1)
 
 
 def settings_of_each(speeds: list[float], config: OuterConfig) -> list[OuterSettings]:
@@ -164,7 +164,7 @@ def test_every_step_moves_the_mean_equally_far_with_one_gain_and_one_lag(speeds:
     everyone = list(zip(speeds, settings_of_each(speeds, OuterConfig(max_lr_scale=100)), strict=True))
     moves = [ExchangeConfig().work_weight(each.speed_scale * speed) * each.lr_scale for speed, each in everyone]
     lags_s = [each.lag_steps / speed for speed, each in everyone]
-    for values in (moves, lags_s, [each.gain for _, each in everyone]):
+    for values in (moves, lags_s, [each.gain for _, each in everyone], [each.decay_scale for _, each in everyone]):
         assert min(values) == pytest.approx(max(values))
 
 
@@ -202,7 +202,7 @@ def test_the_settings_stay_within_their_limits(conditions: Conditions) -> None:
     assert 1 <= settings.lr_scale <= AUTO.max_lr_scale
     assert 1 <= settings.lag_steps < math.inf
     default = OuterConfig().adapt(conditions)
-    assert default.lr_scale == 1
+    assert default.lr_scale == default.decay_scale == 1
 
 
 @given(CONDITIONS)
