@@ -70,7 +70,7 @@ def draw(series: Mapping[str, Sequence[Point]], folder: Path, rows: Sequence[Row
     figures = {chart.file: figure(chart, series) for chart in CHARTS}
     if speedups := {row.label: row.speedup for row in rows if row.speedup is not None}:
         figures["speedup.png"] = _speedup_figure(speedups)
-    if curves := speedup_curves(rows):
+    if curves := [each for each in speedup_curves(rows) if len(each) > 1]:
         figures["speedup-peers.png"] = scaling_figure(curves)
     for name, picture in figures.items():
         try:
