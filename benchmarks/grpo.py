@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measure what two and four peers gain over one in reinforcement learning.
 
-Runs examples/trl_grpo.py, in which SmolLM2-135M-Instruct learns to add two numbers. Every peer takes the same number of
-steps, as if each had its own GPU. For comparison, one peer also takes two and four times as many.
+Runs examples/trl_grpo.py, in which SmolLM2-135M-Instruct learns to name the larger of two numbers. Every peer takes the
+same number of steps, as if each had its own GPU. For comparison, one peer also takes two and four times as many.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def measure(options: Namespace, folder: Path) -> Report:
         correct = train(folder / f"{peers}-peers-{rounds}-rounds", peers, rounds)
         rows.append({"peers": peers, "steps": rounds * ROUND_STEPS, "correct": correct})
         log(str(rows[-1]))
-    return Report("Share of correct samples for held-out sums, averaged over the peers", COLUMNS, rows)
+    return Report("Share of correct samples for held-out pairs, averaged over the peers", COLUMNS, rows)
 
 
 def train(folder: Path, peers: int, rounds: int) -> float:

@@ -1,7 +1,6 @@
-"""Teach a model arithmetic by reinforcement learning in a swarm, with TRL's GRPOTrainer. Needs `pip install trl`.
+"""Teach a model to compare numbers by reinforcement learning in a swarm, with TRL's GRPOTrainer. Needs `trl`.
 
-Most of a step is spent on generating answers, so little bandwidth is needed. Run these in separate terminals. The first
-one prints the join link for the second.
+Run these in separate terminals. The first one prints the join link for the second.
 
     python examples/trl_grpo.py /tmp/ann
     python examples/trl_grpo.py /tmp/ben --link LINK
@@ -22,8 +21,7 @@ parser.add_argument("home", help="folder for this peer's checkpoints")
 parser.add_argument("--base", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="base model; joiners use the run's")
 parser.add_argument("--link", help="join link printed by another peer")
 parser.add_argument("--rounds", type=int, default=40)
-parser.add_argument("--round-seconds", type=float, default=30)
-parser.add_argument("--inner-steps", type=int, help="steps per round, in place of --round-seconds")
+parser.add_argument("--inner-steps", type=int, help="steps per round (default: as many as fit in 30 seconds)")
 parser.add_argument("--peers", type=int, help="number of peers to wait for")
 args = parser.parse_args()
 
@@ -32,22 +30,24 @@ def is_correct(completions, answer, **_):
     return [float(re.findall(r"\d+", text)[:1] == [each]) for text, each in zip(completions, answer, strict=True)]
 
 
-sums = [{"prompt": f"{a} + {b} =", "answer": str(a + b)} for a in range(50) for b in range(50)]
-rows = Dataset.from_list(sums).train_test_split(test_size=64, seed=0)
+pairs = [{"prompt": f"max({a}, {b}) =", "answer": str(max(a, b))} for a in range(10, 100) for b in range(10, 100)]
+rows = Dataset.from_list(pairs).train_test_split(test_size=256, seed=0)
 
-length = {"inner_steps": args.inner_steps} if args.inner_steps else {"round_seconds": args.round_seconds}
+length = {"inner_steps": args.inner_steps} if args.inner_steps else {"round_seconds": 30}
 run = peer.Run("grpo", rounds=args.rounds, peers=args.peers, unit="samples", task={"base": args.base}, **length)
 swarm = peer.Swarm(args.link or run, home=args.home).open()
 
-has_gpu = torch.cuda.is_available()
 settings = GRPOConfig(
     f"{args.home}/trainer",
     learning_rate=3e-4,
-    per_device_train_batch_size=32,
-    max_completion_length=4,
+    per_device_train_batch_size=16,
+    per_device_eval_batch_size=32,
+    num_generations=4,
+    num_generations_eval=1,
+    max_completion_length=3,
+    gradient_checkpointing=False,
     save_strategy="no",
-    use_cpu=not has_gpu,
-    bf16=has_gpu and torch.cuda.is_bf16_supported(including_emulation=False),
+    bf16=torch.cuda.is_available() and torch.cuda.is_bf16_supported(including_emulation=False),
 )
 trainer = GRPOTrainer(
     swarm.run.task["base"],

@@ -135,6 +135,6 @@ def test_three_peers_with_class_subsets_learn_all_classes(processes: Processes, 
 def test_the_grpo_example_trains_and_measures_its_reward(processes: Processes) -> None:
     prepare(processes, "trl_grpo.py", "ann")
     base = save_tiny_llama(processes.folder / "base")
-    begin(processes, "ann", "ann", "--base", base, "--rounds", "2", "--round-seconds", "1")
+    begin(processes, "ann", "ann", "--base", base, "--rounds", "2", "--inner-steps", "3")
     assert 0 <= final_figures(processes, r"correct answers: ([\d.]+)%", "ann")[0] <= 100
-    assert all(each["tokens"] == 32 * each["steps"] for each in processes.events("ann", "round"))
+    assert all(each["tokens"] == 16 * each["steps"] for each in processes.events("ann", "round"))
