@@ -30,7 +30,7 @@ COLUMNS = {"peers": ("peers", "d"), "steps per peer": ("steps", "d"), "correct a
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=8, help="length of the shortest run (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=4, help="length of the shortest run (default: %(default)s)")
     run_benchmark(parser, measure)
 
 
