@@ -21,9 +21,12 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
             yield group
     except BaseExceptionGroup as errors:
         first, *others = errors.exceptions
-        for other in others:
-            first.add_note(f"A concurrent task raised {other!r}")
-        raise first from first.__cause__
+    else:
+        return
+    for other in others:
+        first.add_note(f"A concurrent task raised {other!r}")
+    # Inside the handler, the group would become the context of its own member, and IPython cannot show such a cycle.
+    raise first
 
 
 @asynccontextmanager

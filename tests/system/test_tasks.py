@@ -83,3 +83,13 @@ async def test_a_notifier_wakes_all_waiters_without_polling() -> None:
         asyncio.get_running_loop().call_later(seconds, changed.notify)
     await asyncio.gather(changed.wait_for(is_late), changed.wait_for(is_late))
     assert checks == [0, 0, 1, 1, 3, 3]
+
+
+async def test_an_error_is_not_chained_to_the_group_that_contains_it() -> None:
+    with pytest.raises(KeyError) as raised:
+        async with background(fail_after(1)):
+            await asyncio.Future()
+    context = raised.value.__context__
+    while context is not None:
+        assert not isinstance(context, BaseExceptionGroup)
+        context = context.__context__
