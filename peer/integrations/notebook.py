@@ -12,20 +12,18 @@ Interrupting the cell makes the peer save and leave. Running the cell again resu
 from __future__ import annotations
 
 import io
-import math
 import os
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Self
 
 from matplotlib.figure import Figure
 
-from peer.errors import PeerError
-from peer.monitoring.event_log import Tail
-from peer.monitoring.status import Status, update
+from peer.errors import ConfigError, PeerError
+from peer.monitoring.status import Status
 from peer.storage.home import Home
 from peer.system.subprocesses import ChildProcesses, core_count
-from peer.units import counted
+from peer.web import dashboard
 
 POLL_S = 1.0
 
@@ -42,22 +40,20 @@ class NotebookPeer:
 
     Attributes:
         status: What `peer status` would show, as of the last call to `poll`.
-        losses: The training loss of each round, including those before a restart.
+        loss: The curve of the training loss, including the rounds before a restart.
     """
 
     def __init__(self, home: str | os.PathLike[str], *arguments: str, threads: int | None = None) -> None:
         self.home = Home(os.fspath(home))
         self.status = Status()
-        self.losses: dict[int, float] = {}
         self._arguments = arguments
         self._threads = threads or core_count()
-        self._events = Tail(self.home.events)
-        self._has_started = False
+        self._reader = dashboard.HomeReader(self.home)
+        self.loss = self._reader.loss
 
     def __enter__(self) -> Self:
         self.home.create()
-        self._read_events()
-        self._has_started = False
+        self._earlier_start = self._read_status().started
         with ExitStack() as stack:
             children = stack.enter_context(ChildProcesses(self.home.path, self._threads))
             log = self.home.path / "log.txt"
@@ -65,8 +61,16 @@ class NotebookPeer:
             self._resources = stack.pop_all()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._resources.close()
+        if isinstance(error, KeyboardInterrupt):
+            saved = self._read_status().checkpoint_round
+            checkpoint = "" if saved is None else f", and has a checkpoint of round {saved}"
+            error.add_note(f"{self.home.path.name} has stopped{checkpoint}. Run the cell again to resume.")
+
+    @property
+    def _has_started(self) -> bool:
+        return bool(self.status.started) and self.status.started != self._earlier_start
 
     def poll(self) -> bool:
         """Read the new events, and return whether the peer is still running.
@@ -75,7 +79,7 @@ class NotebookPeer:
             PeerError: If the peer has failed. The message ends with its last output.
         """
         exit_status = self._child.process.poll()
-        self._read_events()
+        self.status = self._read_status()
         if exit_status:
             raise PeerError(f"the peer has failed with exit status {exit_status}{self._child.log_tail()}")
         return exit_status is None
@@ -91,20 +95,17 @@ class NotebookPeer:
         return self.status.link
 
     def describe(self) -> str:
-        """Return one line about the progress, followed by the peer's latest message."""
-        status = self.status
-        messages = [each for each in self._child.last_lines() if each.startswith("peer: ")] or ["starting"]
-        counts = f"{counted(status.peers, 'other peer')}, {counted(status.exchanges, 'exchange')}"
-        progress = f"round {status.round} of {status.rounds or '?'}, loss {status.loss or math.nan:.3f}, {counts}"
-        latest = messages[-1].removeprefix("peer: ")
-        return f"{self.home.path.name}: {progress}\n  {latest}" if status.round else f"{self.home.path.name}: {latest}"
+        """Return what `peer status` shows, or the latest output of a peer that is still starting."""
+        if self._has_started:
+            lines = [f"{label:<12} {text}" for label, text in dashboard.lines(self.status)]
+        else:
+            lines = self._child.last_lines()
+        return "\n  ".join([f"{self.home.path.name}:", *lines])
 
-    def _read_events(self) -> None:
-        for record in self._events.new():
-            self.status = update(self.status, record)
-            self._has_started |= record["event"] == "start"
-            if record["event"] == "round" and record["loss"] is not None:
-                self.losses[record["round"]] = record["loss"]
+    def _read_status(self) -> Status:
+        with suppress(ConfigError):  # The home is still empty.
+            return self._reader.read()
+        return Status()
 
 
 def watch(*peers: NotebookPeer) -> None:
@@ -116,11 +117,11 @@ def watch(*peers: NotebookPeer) -> None:
     from IPython.display import display
 
     text, plot = (display({"text/plain": ""}, raw=True, display_id=True) for _ in range(2))
-    drawn = 0
+    drawn: list[dashboard.Point] = []
     while True:
         running = [each for each in peers if each.poll()]
         text.update({"text/plain": "\n".join(each.describe() for each in peers)}, raw=True)
-        if (points := sum(len(each.losses) for each in peers)) != drawn:
+        if (points := [point for each in peers for point in each.loss.points[-1:]]) != drawn:
             drawn = points
             plot.update({"image/png": _draw_losses(peers), "text/plain": "the loss curve"}, raw=True)
         if not running:
@@ -132,8 +133,9 @@ def _draw_losses(peers: tuple[NotebookPeer, ...]) -> bytes:
     figure = Figure(figsize=(7, 3), layout="constrained")
     axes = figure.subplots()
     for each in peers:
-        rounds = sorted(each.losses)
-        axes.plot(rounds, [each.losses[number] for number in rounds], marker=".", label=each.home.path.name)
+        rounds = [round for _, round, _ in each.loss.points]
+        losses = [loss for _, _, loss in each.loss.points]
+        axes.plot(rounds, losses, marker=".", label=each.home.path.name)
     axes.set(xlabel="round", ylabel="training loss")
     axes.legend()
     figure.savefig(image := io.BytesIO(), format="png")

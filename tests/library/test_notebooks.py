@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from nbclient import NotebookClient
 from safetensors.torch import load_file
 
+from peer.integrations.notebook import NotebookPeer
 from peer.storage import checkpoint
 from tests.support.memory_swarm import CORPUS
 from tests.support.process_swarm import DEADLINE_S, Processes
@@ -62,10 +64,34 @@ def test_the_join_notebook_fine_tunes_and_exports_an_adapter(processes: Processe
     local = ["--init", str(base), "--data", str(CORPUS), "--listen", "127.0.0.1", "--no-lan", "--device", "cpu"]
     processes.start("ann", "join", *local, "--lora", "2", "--peers", "2", "--home", folder / "ann")
     processes.until(lambda: processes.events("ann", "start"))
-    execute_example("join.ipynb", folder, LINK=processes.events("ann", "start")[0]["link"], OPTIONS=local, HOME="ben")
+    link = processes.events("ann", "start")[0]["link"]
+    outputs = execute_example("join.ipynb", folder, LINK=link, OPTIONS=local, HOME="ben")
+    assert any("All rounds are done" in each.get("data", {}).get("text/plain", "") for each in outputs)
     assert processes.events("ben", "stop")[-1]["verdict"] == "one-model"
     adapter = load_file(folder / "our-model" / "adapter_model.safetensors")
     assert any(weight.any() for name, weight in adapter.items() if "lora_B" in name)
+
+
+def test_a_notebook_shows_why_a_peer_cannot_start_and_what_it_does_after_a_restart(processes: Processes) -> None:
+    run = ["--model", "gpt-nano", "--duration", "1h"]
+    local = ["--listen", "127.0.0.1", "--no-lan", "--device", "cpu"]
+
+    def train_and_interrupt() -> None:
+        with NotebookPeer(processes.folder / "ann", *run, *local, threads=1) as ann:
+            wait_until_shown(processes, ann, "Training alone")
+            assert not re.search(r"\bnan\b", ann.describe())
+            raise KeyboardInterrupt
+
+    for _ in range(2):
+        with pytest.raises(KeyboardInterrupt, match="has a checkpoint of round"):
+            train_and_interrupt()
+    link = processes.events("ann", "start")[-1]["link"]
+    with NotebookPeer(processes.folder / "ben", link, *local, threads=1) as ben:
+        wait_until_shown(processes, ben, "cannot reach the swarm")
+
+
+def wait_until_shown(processes: Processes, shown: NotebookPeer, text: str) -> None:
+    processes.until(lambda: shown.poll() and text in shown.describe())
 
 
 CELL = """
