@@ -48,7 +48,7 @@ def choose_gpu(name: str) -> Backend:
     backend = choose_backend(name)
     if name == "auto" and backend.device.type == "cpu":
         why = unused_gpu_warning(name, backend.device, installed_gpus()) or "PyTorch finds no GPU"
-        raise ConfigError(f"{why}. To test the CPU instead, add --device cpu")
+        raise ConfigError(f"{why}. In a notebook, select a GPU as the accelerator. To test the CPU, add --device cpu")
     return backend
 
 
@@ -114,7 +114,7 @@ def run_checks(checks: list[tuple[str, Check]], folder: Path) -> Iterator[tuple[
             while remaining:
                 name, check = remaining.pop(0)
                 try:
-                    with activity(f"check {len(checks) - len(remaining)} of {len(checks)}: {name}"):
+                    with activity(f"running check {len(checks) - len(remaining)} of {len(checks)}: {name}"):
                         result = pool.submit(run_check, check, folder / str(len(remaining))).result()
                 except BrokenProcessPool:
                     result = Result("fail", "the process has crashed or timed out; see its output above")

@@ -62,9 +62,9 @@ def measure_exchanges(model: str, backend: Backend, folder: Path) -> Result:
     with train_alone(Manifest.preset(model).with_bundled_text(), backend, folder) as peer:
         percent = 100 * peer.train_during(_measure_exchange_share)
         peer.replica.discard_weights()
-    what = f"percent of the time at an upload of {rate(UPLOAD_BITS_PER_S)}:"
+    what = f"filling an uplink of {rate(UPLOAD_BITS_PER_S)} takes this percentage of the training time:"
     if backend.device.type == "cpu":
-        return Result("measured", f"{what} {percent:.0f}; a daemon would exchange less often")
+        return Result("measured", f"{what} {percent:.0f} (on a CPU, a peer limits its exchanges)")
     return compare(what, percent, MAX_EXCHANGE_PERCENT)
 
 
