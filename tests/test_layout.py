@@ -20,8 +20,8 @@ CLIENTS = [
     "benchmark",  # peer benchmark
     "daemon",  # peer join
     "simulation",  # many replicas on a virtual clock
+    "integrations",  # transformers, Lightning and notebooks
     "web",  # the dashboard
-    "integrations",  # transformers and Lightning
     "lm",  # language models
 ]
 LAYERS = [
