@@ -179,7 +179,8 @@ def _organize(config: Config, run: Manifest, home: Home) -> Manifest:
 
 
 def _create_run(config: Config, run: Manifest, home: Home) -> Manifest:
-    logger.info("starting a new run with you as its organizer; others must use the join link, not this command")
+    if not home.is_restored:
+        logger.info("starting a new run with you as its organizer; others must use the join link, not this command")
     return create_run(run, home.path, config.invitation_only)  # A restart does not repeat the option.
 
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from statistics import median_low
+from statistics import median_high, median_low
 from typing import TypeVar
 
 from peer.core.access import MAX_BLOCKED, PEER_ID, AccessList
@@ -21,6 +21,7 @@ from peer.errors import ConfigError
 from peer.identity import Identity
 from peer.membership.amendment_store import AmendmentStore
 from peer.monitoring.status import read_status
+from peer.net.hivemind_node import prefer_ports
 from peer.optim.inner import check_schedule
 from peer.run import Run
 from peer.storage import checkpoint
@@ -32,6 +33,9 @@ RunT = TypeVar("RunT", bound=Run)
 
 ORGANIZER = "organizer"
 """The name under which the organizer's own peer is invited."""
+
+PLACEHOLDER_VERSION = 1
+"""Version of the amendment that a restored home uses until a peer sends the real one, which is always newer."""
 
 SHORT_ID = 8
 """Number of characters in the abbreviated peer ids that appear in logs."""
@@ -63,28 +67,45 @@ def create_run(run: RunT, home: str | os.PathLike[str], invitation_only: bool = 
     """
     folder = Home(os.fspath(home))
     folder.create()
-    if folder.organizer_key.exists():
-        logger.info("using your organizer key; if it has signed the same definition before, that run continues")
-    else:
-        logger.info(
-            "back up organizer.key and identity.key in '%s'; with them, the same command resumes this run from the "
-            "other peers after the loss of this disk",
-            folder.path,
-        )
+    was_restored = folder.is_restored
+    _explain_keys(folder)
     key = Identity.load(folder.path, folder.organizer_key.name)
     run = run.sign(key)
     run.check_home(folder)
     store = AmendmentStore(run, folder.amendment(run.run_id))
     if not store.current.version:
-        # The first amendment always has version 1, so that recreating the run from a copy of the key does not override
-        # later amendments.
-        sign_and_save(store, Amendment(version=1), key)
-    if invitation_only:
+        access = _invitation_only(AccessList(), folder) if invitation_only else AccessList()
+        version = PLACEHOLDER_VERSION if was_restored else PLACEHOLDER_VERSION + 1
+        sign_and_save(store, Amendment(version=version, access=access), key)
+    elif invitation_only:
         require_invitations(folder, run)
+    prefer_ports(folder.path, run.run_id)
     return run
 
 
-def start_or_resume(run: RunT, home: Home) -> RunT:
+def _explain_keys(home: Home) -> None:
+    if not home.organizer_key.exists():
+        logger.info(
+            "back up organizer.key and identity.key in '%s'; with them, the same command resumes this run from the "
+            "other peers after the loss of this disk",
+            home.path,
+        )
+    elif not home.is_restored:
+        logger.info("using your organizer key; if it has signed the same definition before, that run continues")
+    else:
+        logger.warning(
+            "resuming from a restored organizer key. The weights and invitations return once another peer is "
+            "connected; if this machine's address has changed, pass a live node's address with --bootstrap"
+        )
+        if not home.identity_key.exists():
+            logger.warning(
+                "identity.key was not restored, so this peer has a new id. If the run is invitation-only, admit it "
+                "with: peer run amend --invitation-only%s",
+                home.option,
+            )
+
+
+def start_or_resume(run: RunT, home: Home, invitation_only: bool) -> RunT:
     """Return the run that a home trains when its user has defined `run`.
 
     A new home becomes the organizer of an unsigned run. A home that already has a run with the same definition resumes
@@ -93,8 +114,9 @@ def start_or_resume(run: RunT, home: Home) -> RunT:
     if run.organizer:
         return run
     if not home.manifest.exists():
-        logger.info("starting a new run with you as its organizer; others must use the join link to train with you")
-        return create_run(run, home.path)
+        if not home.is_restored:
+            logger.info("starting a new run with you as its organizer; others must use the join link to train with you")
+        return create_run(run, home.path, invitation_only)
     with suppress(ConfigError):  # reported when the run is stored
         if (stored := run.load(home.manifest)).definition_id == run.run_id:
             return stored
@@ -171,7 +193,7 @@ def draft_amendment(run: Run, known: Amendment, confirmed: bool, start_over: boo
     Raises:
         ConfigError: If no amendment is known and `start_over` is not set.
     """
-    if not known.version and not start_over:
+    if known.version <= PLACEHOLDER_VERSION and not start_over:
         raise ConfigError(
             f"the amendment of run {run.run_id} is not in this home, and no peer sent it, so nothing was changed; pass "
             "a node's address with --bootstrap. If the amendment is permanently lost, add --start-over, which discards "
@@ -185,6 +207,10 @@ def with_organizer(access: AccessList, home: Home) -> AccessList:
     return replace(access, invited={Identity.load(home.path).peer_id: ORGANIZER, **access.invited})
 
 
+def _invitation_only(access: AccessList, home: Home) -> AccessList:
+    return replace(with_organizer(access, home), is_invitation_only=True)
+
+
 def require_invitations(home: Home, run: Run) -> None:
     """Make a run invitation-only in the organizer's home. The peer in that home passes the amendment on.
 
@@ -194,7 +220,7 @@ def require_invitations(home: Home, run: Run) -> None:
     key = organizer_key(home, run)
     with amendment_lock(home):
         store = AmendmentStore(run, home.amendment(run.run_id))
-        access = replace(with_organizer(store.current.access, home), is_invitation_only=True)
+        access = _invitation_only(store.current.access, home)
         if access != store.current.access:
             draft = draft_amendment(run, store.current, confirmed=False, start_over=False)
             sign_and_save(store, replace(draft, access=access), key)
@@ -274,10 +300,10 @@ def with_rollback(draft: Amendment, run: Run, round: int, sha256: str, donor: st
 def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequence[Member], strict: bool) -> int:
     """Return the swarm's current round.
 
-    If the peer in `home` is training, its current round is returned. Otherwise, the round is determined by a majority
-    vote, because the round numbers of other peers are self-reported. Each connected peer has one vote, as does the
-    latest local checkpoint. If a majority of the votes are within `max_lag` rounds of the median vote, the median is
-    returned. If there is no majority, the round of the latest local checkpoint is returned.
+    The round numbers of other peers are self-reported, so each connected peer has one vote. If the peer in `home` is
+    training, the median vote can raise its round by up to `max_lag`, because it would not catch up on a smaller gap.
+    Otherwise, the latest local checkpoint also has a vote. If a majority of the votes are within `max_lag` rounds of
+    the median vote, the median is returned. If there is no majority, the round of that checkpoint is returned.
 
     Raises:
         ConfigError: If there is no majority and `strict` is set.
@@ -285,9 +311,9 @@ def present_round(home: Home, run: Run, amendment: Amendment, connected: Sequenc
     saved, rollback = checkpoint.newest(home.path), amendment.rollback
     if rollback and home.rollback.exists() and (saved is None or saved.generation < rollback.generation):
         return rollback.round  # the rollback was requested but has not been applied yet
-    if home.is_running and (status := read_status(home)).started and not status.paused:
-        return status.round
     votes = [member.round for member in connected if amendment.access.check(member.peer_id) is None]
+    if home.is_running and (status := read_status(home)).started and not status.paused:
+        return min(max(status.round, median_high(votes or [0])), status.round + run.exchange.max_lag)
     votes += [saved.round] if saved else []
     median = median_low(votes or [0])
     if 2 * sum(abs(vote - median) <= run.exchange.max_lag for vote in votes) > len(votes):

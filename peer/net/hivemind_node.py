@@ -22,6 +22,7 @@ import tempfile
 import threading
 import time
 import types
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -36,8 +37,12 @@ from peer.net.dht_time import DhtClock
 from peer.net.hivemind_import import import_hivemind
 from peer.system import files
 
-PORTS_FILE = "ports"
 logger = logging.getLogger(__name__)
+
+PORTS_FILE = "ports"
+
+PREFERRED_PORTS = range(20000, 32000, 2)
+"""First ports of the pairs that `prefer_ports` selects. They are below the range of Linux's ephemeral ports."""
 
 PORT_TIMEOUT_S = 3.0
 """Time to wait for a port to become free, in seconds.
@@ -156,6 +161,13 @@ def save_ports(home: Path, port: int, dht_port: int) -> None:
     """Save the ports so that they can be reused after a restart. Disk errors are ignored."""
     with suppress(OSError):
         files.write_atomically(home / PORTS_FILE, f"{port} {dht_port}\n".encode())
+
+
+def prefer_ports(home: Path, seed: str) -> None:
+    """Derive the ports of a new home from `seed`, so that other peers also find it after it was restored."""
+    if not (home / PORTS_FILE).exists():
+        port = PREFERRED_PORTS[zlib.crc32(seed.encode()) % len(PREFERRED_PORTS)]
+        save_ports(home, port, port + 1)
 
 
 @contextmanager

@@ -138,6 +138,11 @@ class Home:
         """Return the path of a run's amendment. An organizer's home folder can store amendments for several runs."""
         return self.path / f"amendment-{run_id}"
 
+    @property
+    def is_restored(self) -> bool:
+        """Whether the folder has an organizer key, but no record of a run that the key has signed."""
+        return self.organizer_key.exists() and not any(self.path.glob(self.amendment("*").name))
+
     def create(self) -> None:
         """Create the directory and make it accessible only to its owner.
 

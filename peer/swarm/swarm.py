@@ -353,7 +353,7 @@ class Swarm:
     async def _resolve_run(self) -> Run:
         link, home = self._run, self._home
         if isinstance(link, Run):
-            return start_or_resume(link, home) if self._organize else link
+            return start_or_resume(link, home, self._config.invitation_only) if self._organize else link
         # Try the stored manifest first, so that a run can be resumed without contacting other peers.
         with suppress(ConfigError):
             if (run := Run.load(home.manifest)).run_id == link.run_id:

@@ -147,7 +147,7 @@ def test_run_check_requires_other_peers_and_an_invitation_if_invitation_only(tmp
     run = create_run(RUN, home.path)
     access = AmendmentStore(run, home.amendment(run.run_id))
     key = Identity.load(home.path, home.organizer_key.name)
-    access.sign(Amendment(2, AccessList(invited={ME.peer_id: "me"}, is_invitation_only=True)), key)
+    access.sign(Amendment(3, AccessList(invited={ME.peer_id: "me"}, is_invitation_only=True)), key)
     levels = {peer_id: check_run(run, access, peer_id, 3).level for peer_id in (ME.peer_id, OTHER.peer_id, "")}
     assert levels == {ME.peer_id: "ok", OTHER.peer_id: "error", "": "error"}
 
