@@ -2,7 +2,8 @@
 """Measure what two and four peers gain over one in reinforcement learning.
 
 Runs examples/trl_grpo.py, in which SmolLM2-135M-Instruct learns to name the larger of two numbers. Every peer takes the
-same number of steps, as if each had its own GPU. For comparison, one peer also takes two and four times as many.
+same number of steps, as if each had its own GPU. For comparison, one peer also takes twice as many.
+Each invocation draws other prompts, and its results vary widely, so run it several times.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a sc
 
 from benchmarks.harness import POLL_S, ROOT, BenchmarkError, Report, log, run_benchmark
 
-RUNS = ((1, 1), (1, 2), (1, 4), (2, 1), (4, 1))
+RUNS = ((1, 1), (1, 2), (2, 1), (4, 1))
 """The number of peers, and the multiple of the steps that each takes."""
 
 ROUND_STEPS = 2
@@ -30,7 +31,7 @@ COLUMNS = {"peers": ("peers", "d"), "steps per peer": ("steps", "d"), "correct a
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=4, help="length of the shortest run (default: %(default)s)")
+    parser.add_argument("--rounds", type=int, default=8, help="length of the shortest run (default: %(default)s)")
     run_benchmark(parser, measure)
 
 
