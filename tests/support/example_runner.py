@@ -45,7 +45,8 @@ def main(example: Path, control: Path) -> None:
             wait_for(lambda: not control.with_suffix(".hold").exists())
 
     hook = torch.nn.modules.module.register_module_forward_pre_hook(hold)
-    model = runpy.run_path(str(example), run_name="__main__")["model"]
+    variables = runpy.run_path(str(example), run_name="__main__")
+    model = variables["model"] if "model" in variables else variables["trainer"].model
     trained = [each.detach().cpu() for each in model.parameters() if each.requires_grad]
     save_file({"weights": torch.nn.utils.parameters_to_vector(trained)}, control.with_suffix(".safetensors"))
 
