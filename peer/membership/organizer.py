@@ -99,8 +99,8 @@ def _explain_keys(home: Home) -> None:
         )
         if not home.identity_key.exists():
             logger.warning(
-                "identity.key was not restored, so this peer has a new id. If the run is invitation-only, admit it "
-                "with: peer run amend --invitation-only%s",
+                "identity.key was not restored, so this peer has a new id and address, and needs --bootstrap. If the "
+                "run is invitation-only, then admit it with: peer run amend --invitation-only%s",
                 home.option,
             )
 
