@@ -192,7 +192,8 @@ def _upload(status: Status) -> str:
     if status.state not in AVERAGING_STATES:
         return f"nothing now; {text} of averaging"
     if status.sweep_s:
-        text += f"; the whole model is averaged once every {duration(status.sweep_s)}"
+        often = f"once every {duration(status.sweep_s)}" if status.sweep_s >= 1 else "more than once per second"
+        text += f"; the whole model is averaged {often}"
     return text
 
 
