@@ -438,7 +438,8 @@ def read_status(home: Home, now_s: float | None = None, logged: Status | None = 
     address = "" if status.last_event else home.read_address()
     if not (holder or status.last_event or address):
         raise ConfigError(
-            f"no daemon has run in home '{home.path}' yet; start one with: peer join, or use another --home"
+            f"no daemon has run in home '{home.path}' yet; start one with: peer join, or use another --home. "
+            "A new daemon is shown once it has found its run"
         )
     if holder is not None and holder.live:
         # Daemons in containers can have the same process id, so the start time in the lock is also compared.
