@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Measure what two and four peers gain over one in reinforcement learning.
 
-Runs examples/trl_grpo.py, in which SmolLM2-135M-Instruct learns to name the larger of two numbers. Every peer takes the
-same number of steps, as if each had its own GPU. For comparison, one peer also takes twice as many.
-Each invocation draws other prompts, and its results vary widely, so run it several times.
+Runs examples/trl_grpo.py, in which SmolLM2-135M-Instruct learns to continue arithmetic sequences. Every peer takes the
+same number of steps, as if each had its own GPU. For comparison, one peer also takes twice as many. Each repetition
+draws other prompts.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import time
 from argparse import ArgumentParser, Namespace
 from contextlib import ExitStack
 from pathlib import Path
+from statistics import fmean
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # when run as a script
 
@@ -25,25 +26,35 @@ RUNS = ((1, 1), (1, 2), (2, 1), (4, 1))
 """The number of peers, and the multiple of the steps that each takes."""
 
 ROUND_STEPS = 2
-COLUMNS = {"peers": ("peers", "d"), "steps per peer": ("steps", "d"), "correct answers": ("correct", ".1%")}
+COLUMNS = {
+    "peers": ("peers", "d"),
+    "steps per peer": ("steps", "d"),
+    "correct answers": ("mean", ".1%"),
+    "lowest": ("lowest", ".1%"),
+    "highest": ("highest", ".1%"),
+}
 
 
 def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=8, help="length of the shortest run (default: %(default)s)")
+    parser.add_argument("--repeats", type=int, default=3, help="runs per row (default: %(default)s)")
     run_benchmark(parser, measure)
 
 
 def measure(options: Namespace, folder: Path) -> Report:
-    """Return a row for each run."""
+    """Return a row for each size of the swarm and length of the run."""
     rows = []
     for peers, times in RUNS:
         rounds = times * options.rounds
-        correct = train(folder / f"{peers}-peers-{rounds}-rounds", peers, rounds)
-        rows.append({"peers": peers, "steps": rounds * ROUND_STEPS, "correct": correct})
-        log(str(rows[-1]))
-    return Report("Share of correct samples for held-out pairs, averaged over the peers", COLUMNS, rows)
+        shares = []
+        for repeat in range(options.repeats):
+            shares.append(train(folder / f"{peers}-peers-{rounds}-rounds-{repeat}", peers, rounds))
+            log(f"{peers} peers, {rounds} rounds: {shares[-1]:.1%} correct")
+        spread = {"mean": fmean(shares), "lowest": min(shares), "highest": max(shares)}
+        rows.append({"peers": peers, "steps": rounds * ROUND_STEPS, **spread})
+    return Report("Share of correct samples for held-out prompts, averaged over the peers", COLUMNS, rows)
 
 
 def train(folder: Path, peers: int, rounds: int) -> float:
@@ -64,7 +75,7 @@ def train(folder: Path, peers: int, rounds: int) -> float:
         found = [
             read_from_log(*each, r"(?<=correct answers: )[\d.]+(?=%)") for each in zip(processes, logs, strict=True)
         ]
-    return sum(map(float, found)) / 100 / peers
+    return fmean(map(float, found)) / 100
 
 
 def read_from_log(process: subprocess.Popen[bytes], path: Path, pattern: str) -> str:

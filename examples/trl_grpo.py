@@ -1,4 +1,4 @@
-"""Teach a model to compare numbers by reinforcement learning in a swarm, with TRL's GRPOTrainer. Needs `trl`.
+"""Teach a model to continue sequences by reinforcement learning in a swarm, with TRL's GRPOTrainer. Needs `trl`.
 
 Run these in separate terminals. The first one prints the join link for the second.
 
@@ -27,11 +27,11 @@ args = parser.parse_args()
 
 
 def is_correct(completions, answer, **_):
-    return [float(re.findall(r"\d+", text)[:1] == [each]) for text, each in zip(completions, answer, strict=True)]
+    return [float(re.findall(r"\d+", text)[:1] == [str(each)]) for text, each in zip(completions, answer, strict=True)]
 
 
-pairs = [{"prompt": f"max({a}, {b}) =", "answer": str(max(a, b))} for a in range(10, 100) for b in range(10, 100)]
-rows = Dataset.from_list(pairs).train_test_split(test_size=256, seed=0)
+tasks = [{"prompt": f"{a - 3 * d}, {a - 2 * d}, {a - d},", "answer": a} for a in range(37, 100) for d in range(1, 10)]
+rows = Dataset.from_list(tasks).train_test_split(test_size=256, seed=0)
 
 length = {"inner_steps": args.inner_steps} if args.inner_steps else {"round_seconds": 30}
 run = peer.Run("grpo", rounds=args.rounds, peers=args.peers, unit="samples", task={"base": args.base}, **length)
