@@ -22,7 +22,7 @@ from peer.daemon.run_data import complete_run
 from peer.daemon.startup import requested_run
 from peer.errors import ConfigError, PeerError
 from peer.lm.device import choose_backend, unused_gpu_warning
-from peer.lm.host_memory import training_need
+from peer.lm.host_memory import count_trained_parameters, missing_gpu_bytes, training_need
 from peer.lm.manifest import NOT_A_LANGUAGE_MODEL, Manifest
 from peer.lm.models import configs
 from peer.lm.placement import DESKTOP_BYTES
@@ -44,9 +44,6 @@ from peer.units import counted, size
 
 WEIGHTS_BYTES, OPTIMIZER_BYTES = 4, 12
 """Bytes per parameter in a checkpoint, for the weights and the optimizer state (the anchor and AdamW's moments)."""
-
-DEFAULT_PARAMETERS = 124_000_000
-"""Parameter count to assume if the home directory has no model yet. The value corresponds to gpt-125m."""
 
 SWARM_TIMEOUT_S = 40.0
 BOOTSTRAP_TIMEOUT_S, RUN_TIMEOUT_S, CALL_TIMEOUT_S, REACHABILITY_TIMEOUT_S = 5.0, 8.0, 8.0, 10.0
@@ -74,11 +71,14 @@ def diagnose(config: Config, report: Callable[[Finding], None]) -> None:
     """Run all checks, and report each finding as soon as it is available."""
     home = Home(config.home)
     report(check_device(config.device, installed_gpus()))
-    report(check_disk(home, config.max_disk))
+    parameters = read_status(home).parameters if os.path.exists(home.events) else 0
     # The run of a link is checked once it has been downloaded.
     if config.link is None and (config.run or config.model) and not home.is_library:
         with suppress(ConfigError):  # An unusable device or run is reported by the other checks.
-            report(check_memory(requested_run(config), config))
+            run = requested_run(config)
+            parameters = parameters or count_trained_parameters(run)
+            report(check_memory(run, config))
+    report(check_disk(home, parameters, config.max_disk))
     if not (bootstraps := known_bootstraps(home, config.bootstrap)):
         report(Finding("swarm", "warning", "skipped (no known peers); run peer doctor LINK, or pass --bootstrap"))
         return
@@ -109,7 +109,7 @@ def check_device(name: str, gpus: Sequence[str]) -> Finding:
 
 
 def check_memory(run: Manifest, config: Config) -> Finding:
-    """Check that this machine has enough CPU memory to train a run.
+    """Check that this machine has enough CPU and GPU memory to train a run.
 
     Raises:
         ConfigError: If the device is unusable or the model cannot be built.
@@ -124,13 +124,16 @@ def check_memory(run: Manifest, config: Config) -> Finding:
         warning = need.check()
     except ConfigError as error:
         return Finding("memory", "error", str(error))
+    if gpu_bytes is not None and (missing := missing_gpu_bytes(run, backend, gpu_bytes)):
+        advice = "use a larger GPU, or join a run with a smaller model"
+        return Finding("memory", "warning", f"{run.model} needs about {size(missing)} more GPU memory; {advice}")
     if warning and not Home(config.home).is_running:  # A running peer has already taken its memory.
         return Finding("memory", "warning", warning)
     return Finding("memory", "ok", str(need))
 
 
-def check_disk(home: Home, max_disk: int | None = None) -> Finding:
-    """Check that the home directory is writable and has enough free space.
+def check_disk(home: Home, parameters: int, max_disk: int | None = None) -> Finding:
+    """Check that the home directory is writable and has enough free space for a model with this many parameters.
 
     The required space is the disk budget plus the size of one checkpoint that is being written.
     """
@@ -140,7 +143,6 @@ def check_disk(home: Home, max_disk: int | None = None) -> Finding:
         return Finding("disk", "error", f"'{folder}' is not a folder; choose another path with --home")
     if error := files.disk_error(folder):
         return Finding("disk", "error", f"{error}, or choose another folder with --home")
-    parameters = (read_status(home).parameters if os.path.exists(home.events) else 0) or DEFAULT_PARAMETERS
     saved_bytes = sum(each.stat().st_size for each in home.checkpoints.glob("*/*"))
     weights, optimizer = WEIGHTS_BYTES * parameters, OPTIMIZER_BYTES * parameters
     # The latest, the best and the most recently replaced checkpoints are always kept.
@@ -184,7 +186,11 @@ async def check_swarm(network: Network, config: Config, report: Callable[[Findin
         report(await check_connections(network, addresses))
     if config.link is not None:
         with suppress(ConfigError):  # The run may belong to a program that uses peerloom as a library.
-            report(await asyncio.to_thread(lambda: check_memory(_as_manifest(run), config)))
+            manifest = await asyncio.to_thread(_as_manifest, run)
+            report(await asyncio.to_thread(check_memory, manifest, config))
+            disk = check_disk(home, await asyncio.to_thread(count_trained_parameters, manifest), config.max_disk)
+            if disk.level == "warning" and not os.path.exists(home.events):  # Otherwise, it has been reported.
+                report(disk)
 
 
 def _as_manifest(run: Run) -> Manifest:
@@ -273,7 +279,7 @@ async def check_reachability(network: Network, port: int = 0) -> Finding:
     found, port = network.reachability, port or SUGGESTED_PORT
     if found.route in ("direct", "mapped"):
         return Finding("reachability", "ok", found.detail)
-    advice = f"forward port {port} on the router to this machine, allow it in the firewall, and join with --port {port}"
+    advice = f"open ports {port} and {port + 1} in the router and the firewall, and join with --port {port}"
     if found.route == "unknown":
         advice = "try again when other peers are online"
     return Finding("reachability", "warning", f"{found.detail}; {advice}")

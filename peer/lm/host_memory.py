@@ -153,6 +153,18 @@ def training_need(run: Manifest, backend: Backend, processes: int = 1, gpu_bytes
     return MemoryNeed(f"training {run.model} on a GPU", parts, advice)
 
 
+def missing_gpu_bytes(run: Manifest, backend: Backend, gpu_bytes: int) -> int:
+    """Estimate how much more memory than `gpu_bytes` a GPU needs for a run, after all possible offloading."""
+    model = _ModelSize.of(run)
+    weights_bytes = model.weights_bytes(backend.dtype if run.lora else torch.float32, run.is_4bit)
+    return placement.place_state(run, backend, model.trained_shapes, gpu_bytes - weights_bytes).missing_bytes
+
+
+def count_trained_parameters(run: Manifest) -> int:
+    """Return the number of elements in a run's trained parameters. No weights are allocated."""
+    return _ModelSize.of(run).trained
+
+
 def export_need(run: Manifest, from_swarm: bool, has_gpu: bool, merge: bool = False) -> MemoryNeed:
     """Estimate the memory of `peer export`. No weights are allocated.
 

@@ -18,7 +18,7 @@ from peer.core.amendment import Amendment
 from peer.daemon import diagnostics
 from peer.daemon.config import Config
 from peer.daemon.diagnostics import (
-    DEFAULT_PARAMETERS,
+    Finding,
     check_bootstraps,
     check_connections,
     check_device,
@@ -26,6 +26,7 @@ from peer.daemon.diagnostics import (
     check_reachability,
     check_run,
     check_swarm,
+    diagnose,
 )
 from peer.errors import ConfigError
 from peer.identity import Identity
@@ -70,20 +71,31 @@ def test_device_check_reports_missing_devices_and_unused_gpus(monkeypatch: pytes
 def test_home_check_requires_disk_space_and_creates_nothing(
     missing_bytes: int, level: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    blocks = (3 * 16 + 10 * 4) * DEFAULT_PARAMETERS  # three full checkpoints and ten copies of the weights
+    parameters = 124_000_000
+    blocks = (3 * 16 + 10 * 4) * parameters  # three full checkpoints and ten copies of the weights
     disk = os.statvfs_result((1, 1, blocks, blocks, blocks - missing_bytes, 9, 9, 9, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: disk)
     home = Home(tmp_path / "new" / "home")
-    assert check_disk(home).level == level
-    assert check_disk(home, max_disk=blocks // 2).level == "ok"
+    assert check_disk(home, parameters).level == level
+    assert check_disk(home, parameters, max_disk=blocks // 2).level == "ok"
     assert not home.path.parent.exists()
+
+
+@pytest.mark.parametrize(("model", "level"), [("gpt-125m", "ok"), ("gpt-720m", "warning")])
+def test_the_disk_is_checked_for_the_requested_model(
+    model: str, level: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peer.system.files.free_bytes", lambda _: 12 * 10**9)
+    findings: list[Finding] = []
+    diagnose(Config(home=tmp_path, model=model, device="cpu"), findings.append)
+    assert [each.level for each in findings if each.check == "disk"] == [level]
 
 
 def test_unwritable_home_is_an_error(small_disk: SmallDisk, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    assert check_disk(Home(tmp_path / "file")).level == "error"
+    assert check_disk(Home(tmp_path / "file"), 0).level == "error"
     small_disk.fill()
-    assert check_disk(Home(small_disk.path / "home")).level == "error"
+    assert check_disk(Home(small_disk.path / "home"), 0).level == "error"
 
 
 def test_only_the_machine_is_checked_without_a_swarm(tmp_path: Path) -> None:

@@ -70,6 +70,19 @@ def test_a_small_machine_is_refused_and_a_busy_one_is_warned(
     assert size(training_need(tiny(), CPU).total_bytes) in finding.detail
 
 
+@pytest.mark.parametrize(
+    ("model", "gpu_gb", "level"), [("gpt-125m", 8, "ok"), ("gpt-720m", 12, "ok"), ("gpt-720m", 6, "warning")]
+)
+def test_a_gpu_that_is_too_small_is_warned(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: str, gpu_gb: int, level: str
+) -> None:
+    set_memory(monkeypatch, 32e9, 32e9)
+    monkeypatch.setattr("peer.daemon.diagnostics.choose_backend", lambda *_: GPU)
+    monkeypatch.setattr("torch.cuda.get_device_properties", lambda _: SimpleNamespace(total_memory=gpu_gb * 2**30))
+    finding = check_memory(Manifest.preset(model), Config(home=tmp_path))
+    assert (finding.level, "GPU memory" in finding.detail) == (level, level == "warning")
+
+
 @pytest.mark.virtual
 async def test_a_daemon_refuses_a_model_that_is_too_large_before_it_builds_or_downloads_it(tmp_path: Path) -> None:
     swarm = MemorySwarm(tmp_path, HUGE)
@@ -112,11 +125,15 @@ async def test_the_plan_the_doctor_and_the_export_state_the_need(
     await network.start(lambda stream: stream.close())
     findings: list[Finding] = []
     link = run.link()
-    await check_swarm(network, Config(home=tmp_path / "new", link=link, model="", device="cpu"), findings.append)
+    with monkeypatch.context() as patched:
+        patched.setattr("peer.system.files.free_bytes", lambda _: 1000)
+        patched.setattr("peer.system.files.MIN_FREE_BYTES", 0)
+        await check_swarm(network, Config(home=tmp_path / "new", link=link, model="", device="cpu"), findings.append)
     await swarm.stop()
     need = f"needs about {size(training_need(run, CPU).total_bytes)}"
     assert any(need in message for message in swarm.messages if message.startswith("plan:"))
     assert [need in each.detail for each in findings if each.check == "memory"] == [True]
+    assert [each.level for each in findings if each.check == "disk"] == ["warning"]
 
     set_memory(monkeypatch, 0.5e9, 0.5e9)
     arguments = [str(tmp_path / "out"), "--home", str(tmp_path / "ann"), "--swarm", "3"]
