@@ -35,7 +35,7 @@ class SwarmConfig:
         link: A join link. The addresses in the link are added to `bootstrap`.
         invitation_only: Whether to admit only members that the organizer has invited with `peer run invite`. The
             organizer can also set this option when restarting a run. For other peers, it only verifies the setting.
-        bootstrap: Multiaddrs of the DHT nodes that are used to discover other peers.
+        bootstrap: One or more multiaddrs of DHT nodes that are used to discover other peers.
         rounds: Number of rounds after which the peer leaves the swarm, even if the run has not finished.
         peers: Number of peers to wait for before training starts, overriding `Run.peers`. Once any peer starts
             training, the others also stop waiting.
@@ -62,7 +62,10 @@ class SwarmConfig:
 
     link: Annotated[JoinLink, BeforeValidator(toml.from_text(JoinLink.parse))] | None = None
     invitation_only: bool = False
-    bootstrap: tuple[Annotated[str, BeforeValidator(toml.from_text(parse_bootstrap))], ...] = ()
+    bootstrap: Annotated[
+        tuple[Annotated[str, BeforeValidator(toml.from_text(parse_bootstrap))], ...],
+        BeforeValidator(lambda value: [value] if isinstance(value, str) else value),
+    ] = ()
     rounds: Annotated[int, Field(ge=1)] | None = None
     peers: Annotated[int, Field(ge=1, le=1000)] | None = None
     port: Annotated[int, Field(ge=0, lt=MAX_PORT)] = 0

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from peer.daemon.config import Config
 from peer.errors import ConfigError
+from peer.swarm.config import SwarmConfig
 from peer.swarm.hours import DAY_MINUTES, DailyHours
 
 KEY = "12D3KooWP9TBWwJ4zU7iGMT7ZwaFK8MoTgYqcCLtKdFumW6AfJ2Z"
@@ -27,6 +28,10 @@ def load(home: Path, written: str = "", **flags: Any) -> Config:
 def test_defaults_apply_without_flags_or_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     assert Config.load({}) == Config() == Config(home=tmp_path / ".peerloom")
+
+
+def test_one_bootstrap_address_needs_no_list(tmp_path: Path) -> None:
+    assert load(tmp_path, f'bootstrap = "{ONE}"').bootstrap == SwarmConfig.of({"bootstrap": ONE}).bootstrap == (ONE,)
 
 
 WRITTEN = f"""
@@ -130,7 +135,7 @@ REFUSED: list[tuple[str, dict[str, Any], str]] = [
     ("port = 65535", {}, "config.toml': port is 65535; the value must be less than 65535"),
     ("", {"rounds": 0}, "^rounds is 0; the value must be greater than or equal to 1"),
     ("", {"inner": "lord"}, "^inner: 'lord' .* adamw, lordo, muon"),
-    ('bootstrap = "/ip4"', {}, 'config.toml\': bootstrap is "/ip4"; the value must be a valid tuple'),
+    ("bootstrap = 4", {}, "config.toml': bootstrap is 4; the value must be a valid tuple"),
     ('bootstrap = ["/ip4/1.2.3.4"]', {}, r"bootstrap: .*'/ip4/1.2.3.4' is malformed.*/ip4/203.0.113.5"),
     ("max_upload = 20", {}, "config.toml': max_upload: '20' is not a rate; specify bit/s with a unit"),
     ("", {"max_download": "2.5 MB/s"}, "^max_download: '2.5 MB/s' is not a rate"),
