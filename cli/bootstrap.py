@@ -28,8 +28,8 @@ def command(**flags: Any) -> None:
     """Run a bootstrap node for peer discovery and relaying until interrupted.
 
     The node does not train, so it needs no GPU and little memory, but it must accept inbound connections. It writes its
-    address to HOME/address and prints the command that peers use to join. The default port is 7700. One node can serve
-    any number of runs.
+    address to HOME/address and prints it for use with --bootstrap. It listens on two consecutive TCP ports, by
+    default 7700 and 7701. One node can serve any number of runs.
     """
     config = Config.load(flags, {"home": BOOTSTRAP_HOME, "port": BOOTSTRAP_PORT})
     with suppress(KeyboardInterrupt):
@@ -65,7 +65,10 @@ def _is_loopback(address: str) -> bool:
 
 
 def _describe_node(best: str, others: list[str], isolated: bool) -> str:
-    lines = ["Peers can join with this command:", f"  peer join --model {MODEL} --bootstrap {best}"]
+    lines = [
+        "Add this address to the command that starts your run, and then share the run's join link. For example:",
+        f"  peer join --model {MODEL} --bootstrap {best}",
+    ]
     if others:
         lines += ["This node's other addresses:", *(f"  {address}" for address in others)]
     if _is_loopback(best):
