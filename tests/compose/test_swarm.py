@@ -94,18 +94,22 @@ def test_recreated_containers_keep_their_peer_identities(containers: Swarm) -> N
     assert {containers.status(each)["peer_id"] for each in new} == before
 
 
-def test_the_recipe_for_a_rented_machine_joins_and_rejoins_with_an_empty_disk(containers: Swarm) -> None:
+def test_the_recipe_for_a_rented_machine_joins_and_rejoins_with_or_without_its_disk(containers: Swarm) -> None:
     text = (COMPOSE.parent / "docs" / "rented.md").read_text().replace("\\\n", "")
-    (recipe,) = re.findall(r"^    docker (run .*)", text, re.M)
+    ((restart, recipe),) = re.findall(r"^    docker (.*) \|\| docker (.*)", text, re.M)
     link = containers.status(containers.containers("peer")[0])["link"]
     recipe = recipe.replace("--gpus device=0", "").replace("peerloom:cuda", "peerloom").replace("LINK", link)
-    for _ in range(2):
+    for keeps_disk in (False, True):
         containers.docker(*recipe.split())
         containers.until(lambda: "round " in containers.docker("logs", "peer"), pause_s=2)
         containers.until(lambda: containers.status("peer")["exchanges"], pause_s=4)
         assert containers.status("peer")["how"] == "caught-up"
         containers.docker("stop", "peer")
         assert containers.inspect("peer")["State"]["ExitCode"] == 0
+        if keeps_disk:
+            containers.docker(*restart.split())
+            containers.until(lambda: "resuming at round" in containers.docker("logs", "peer"), pause_s=2)
+            containers.docker("stop", "peer")
         containers.docker("rm", "peer")
         containers.docker("volume", "rm", "peer")
 
