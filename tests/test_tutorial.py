@@ -105,7 +105,7 @@ def test_every_command_of_the_readme_and_the_package_example_work(tmp_path: Path
     )
     readme = re.sub(r"rounds=\d+, round_seconds=\d+", "rounds=2, round_seconds=0.1", readme)
     sections = {text.partition("\n")[0]: text for text in readme.replace("home=", "lan=False, home=").split("\n## ")}
-    homes = {"Start a run": "ann", "Join a run": "ben", "Fine-tune with LoRA": "cat"}
+    homes = {"Start a run": "ann", "Join a run": "ben"}
     (tmp_path / "chats.jsonl").write_text('{"prompt": "What is 6 times 7?", "completion": "42"}\n' * 300)
     with closing(Shell(tmp_path)) as shell:
         shell.environment |= {"HOME": str(tmp_path), "HF_ASSETS_CACHE": str(tmp_path / "assets")}
