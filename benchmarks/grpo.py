@@ -25,6 +25,7 @@ from benchmarks.harness import POLL_S, ROOT, BenchmarkError, Report, log, run_be
 RUNS = ((1, 1), (1, 2), (2, 1), (4, 1))
 """The number of peers, and the multiple of the steps that each takes."""
 
+EXAMPLE = ROOT / "examples" / "trl_grpo.py"
 ROUND_STEPS = 2
 COLUMNS = {
     "peers": ("peers", "d"),
@@ -39,6 +40,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=8, help="length of the shortest run (default: %(default)s)")
+    parser.add_argument("--lr", type=float, default=3e-4, help="learning rate (default: %(default)s)")
     parser.add_argument("--repeats", type=int, default=3, help="runs per row (default: %(default)s)")
     run_benchmark(parser, measure)
 
@@ -50,14 +52,14 @@ def measure(options: Namespace, folder: Path) -> Report:
         rounds = times * options.rounds
         shares = []
         for repeat in range(options.repeats):
-            shares.append(train(folder / f"{peers}-peers-{rounds}-rounds-{repeat}", peers, rounds))
+            shares.append(train(folder / f"{peers}-peers-{rounds}-rounds-{repeat}", peers, rounds, options.lr))
             log(f"{peers} peers, {rounds} rounds: {shares[-1]:.1%} correct")
         spread = {"mean": fmean(shares), "lowest": min(shares), "highest": max(shares)}
         rows.append({"peers": peers, "steps": rounds * ROUND_STEPS, **spread})
     return Report("Share of correct samples for held-out prompts, averaged over the peers", COLUMNS, rows)
 
 
-def train(folder: Path, peers: int, rounds: int) -> float:
+def train(folder: Path, peers: int, rounds: int, lr: float) -> float:
     """Run the example on each peer, and return the mean share of correct answers."""
     folder.mkdir(parents=True)
     logs = [folder / f"{number}.log" for number in range(peers)]
@@ -65,7 +67,7 @@ def train(folder: Path, peers: int, rounds: int) -> float:
     processes = []
     with ExitStack() as running:
         for path in logs:
-            command = [sys.executable, str(ROOT / "examples" / "trl_grpo.py"), str(path.with_suffix("")), *options]
+            command = [sys.executable, str(EXAMPLE), str(path.with_suffix("")), "--lr", str(lr), *options]
             output = running.enter_context(path.open("wb"))
             environment = {**os.environ, "OMP_NUM_THREADS": "1"}
             processes.append(subprocess.Popen(command, stdout=output, stderr=output, env=environment))

@@ -20,6 +20,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("home", help="folder for this peer's checkpoints")
 parser.add_argument("--base", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="base model; joiners use the run's")
 parser.add_argument("--link", help="join link printed by another peer")
+parser.add_argument("--lr", type=float, default=3e-4, help="learning rate; use the same on all peers")
 parser.add_argument("--rounds", type=int, default=40)
 parser.add_argument("--inner-steps", type=int, help="steps per round (default: as many as fit in 30 seconds)")
 parser.add_argument("--peers", type=int, help="number of peers to wait for")
@@ -30,8 +31,8 @@ def is_correct(completions, answer, **_):
     return [float(re.findall(r"\d+", text)[:1] == [str(each)]) for text, each in zip(completions, answer, strict=True)]
 
 
-tasks = [{"prompt": f"{a - 3 * d}, {a - 2 * d}, {a - d},", "answer": a} for a in range(37, 100) for d in range(1, 10)]
-rows = Dataset.from_list(tasks).train_test_split(test_size=256, seed=0)
+items = [{"prompt": f"{a - 3 * d}, {a - 2 * d}, {a - d},", "answer": a} for a in range(37, 100) for d in range(1, 10)]
+rows = Dataset.from_list(items).train_test_split(test_size=256, seed=0)
 
 length = {"inner_steps": args.inner_steps} if args.inner_steps else {"round_seconds": 30}
 run = peer.Run("grpo", rounds=args.rounds, peers=args.peers, unit="samples", task={"base": args.base}, **length)
@@ -39,9 +40,8 @@ swarm = peer.Swarm(args.link or run, home=args.home).open()
 
 settings = GRPOConfig(
     f"{args.home}/trainer",
-    learning_rate=3e-4,
+    learning_rate=args.lr,
     per_device_train_batch_size=16,
-    per_device_eval_batch_size=32,
     num_generations=4,
     num_generations_eval=1,
     max_completion_length=3,
