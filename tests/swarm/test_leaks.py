@@ -24,7 +24,9 @@ from tests.support.forwarding_stream import ForwardingStream
 from tests.support.grpc_network import GrpcNetwork
 from tests.support.memory_swarm import MemorySwarm, real_time_run
 
-EXCHANGES = 160
+EXCHANGES = 640
+"""Enough for a leak to exceed the allocator's own growth, which takes about 400 exchanges and up to 30 MB."""
+
 LEAKS = {"descriptors": 1, "threads": 1, "tasks": 1, "tensors": 4, "objects": 10, "memory_bytes": 512_000, "files": 1}
 """The smallest leak that an exchange could cause."""
 
@@ -90,7 +92,7 @@ async def test_completed_and_failed_exchanges_leak_no_resources(tmp_path: Path) 
     samples = []
     for number in range(EXCHANGES):
         await averager.offer(Member(swarm.run.run_id, ben.peer_id, addresses, 0, 0, 0.0))
-        if number % 8 == 0:
+        if number % 32 == 0:
             # The simulated DHT keeps every record, which would count as a leak in proportion to the test's duration.
             swarm.hub.signed = dict(list(swarm.hub.signed.items())[-8:])
             samples.append(resources(tmp_path))
