@@ -72,8 +72,11 @@ def test_a_delayed_peer_uploads_its_allowance_and_knows_its_bandwidth(
     events = list(event_log.read(folder / f"{identity_of(0).peer_id}.jsonl"))
     estimate = median(event["up_bits_per_s"] for event in events if event["event"] == "exchange")
     print(f"uploaded {bits_per_s / 1e6:.2f} Mbit/s, estimated a bandwidth of {estimate / 1e6:.2f} Mbit/s")
-    # A handshake can time out if the full queue drops its packets.
-    assert {event["reason"] for event in events if event.get("outcome") == "failed"} <= {"unreachable"}
+    # A handshake can time out if the full queue drops its packets. If the other upload keeps the queue full, a segment
+    # is occasionally dropped several times in a row, and TCP's backoff then stalls one exchange for half a minute.
+    reasons = [event["reason"] for event in events if event.get("outcome") == "failed"]
+    stalls = [reason for reason in reasons if reason != "unreachable"]
+    assert not stalls or (cause == "another upload" and stalls == ["silent"])
     # The other upload's packets are interleaved with this peer's, so the peer measures its fair share, which is half.
     available = BITS_PER_S if cause == "latency" else BITS_PER_S / 2
     assert 0.75 * available < estimate < 1.25 * BITS_PER_S
