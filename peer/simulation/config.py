@@ -28,6 +28,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field
 
+from peer.averaging.delta import SlicedModel
 from peer.averaging.pacing import BandwidthBudget
 from peer.errors import ConfigError
 from peer.lm.data import source
@@ -40,7 +41,7 @@ MAX_PEERS = 1024
 EVALUATIONS = 10
 
 SWEEP_BITS = 2.5
-"""Upload per parameter that counts as one sweep, for any algorithm. It is what the default codec needs."""
+"""Upload per parameter that counts as one sweep. It is what the default codec needs for a large model."""
 
 Graph = Literal["one-peer", "two-peer", "ring", "complete"]
 """Communication topology for GASLoC and DAdam. See `peer.simulation.synchronous.neighborhoods`."""
@@ -91,8 +92,9 @@ class Experiment:
             algorithm uses the manifest's settings instead.
         links: Bandwidth and speed of each peer, given as a parsed table or as the path to a TOML file (see
             `Links.load`). If None, each inner step takes 1 s and transfers are instantaneous.
-        sweeps: Number of times that a "peerloom" peer can afford to exchange the whole model during the run, at
-            `SWEEP_BITS` per parameter. This sets the upload bandwidth of all peers for which `links` specifies none.
+        sweeps: Number of times that a "peerloom" peer can afford to exchange the whole model during the run with
+            the default codec. This sets the upload bandwidth of all peers for which `links` specifies none. Only the
+            weights then use bandwidth, because all other messages are negligible for a model of a realistic size.
         churn: Probability that a peer leaves in each round, or the path of a churn trace file.
         non_iid: Whether each peer trains on its own contiguous part of the corpus.
         evaluations: Number of times that the validation loss is measured during training.
@@ -129,9 +131,17 @@ class Experiment:
         links = Links.load(self.links, self.peers) if self.links else Links.ideal(self.peers)
         if self.sweeps is None:
             return links
-        parameters = sum(each.numel() for each in causal_lm.build_on_meta(self.run.config).parameters())
-        bits_per_s = self.sweeps * SWEEP_BITS * parameters / (self.run.rounds * self.round_s(links))
+        bits_per_s = self.sweeps * self.sweep_bits / (self.run.rounds * self.round_s(links))
         return links.with_upload(bits_per_s / BandwidthBudget().share / 1e6)
+
+    @property
+    def sweep_bits(self) -> float:
+        """The upload that counts as one sweep. For "peerloom", it includes the scales that the default codec sends."""
+        shapes = {name: each.shape for name, each in causal_lm.build_on_meta(self.run.config).named_parameters()}
+        model = SlicedModel(shapes, "modulo")
+        if self.algorithm == "peerloom":
+            return 8 * model.slice_bytes * model.count
+        return SWEEP_BITS * sum(model.sizes.values())
 
     def round_s(self, links: Links) -> float:
         """Return the duration of a round in seconds.

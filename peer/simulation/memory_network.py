@@ -35,11 +35,15 @@ class Connection:
 class MemoryHub:
     """State shared by the networks of one process: records, open streams, and connectivity.
 
-    `now` returns the hub's Unix time, which determines when records expire.
+    Args:
+        now: Returns the hub's Unix time, which determines when records expire.
+        counts_headers: If False, only the weights in a message use bandwidth and count as traffic. A tiny model then
+            behaves like a large one, for which offers, acknowledgments and records are negligible.
     """
 
-    def __init__(self, now: Callable[[], float] = runtime.time) -> None:
+    def __init__(self, now: Callable[[], float] = runtime.time, counts_headers: bool = True) -> None:
         self.now = now
+        self._counts_headers = counts_headers
         self.records: dict[tuple[str, str], Member] = {}
         self.signed: dict[bytes, Member] = {}
         """Every record ever published, since peers also forward outdated ones."""
@@ -74,6 +78,12 @@ class MemoryHub:
     def connected(self, one: str, other: str) -> bool:
         """Return whether two peers can reach each other."""
         return all((one in group) == (other in group) for group in self._groups)
+
+    def size_of(self, message: Message) -> int:
+        """Return the number of bytes of bandwidth that a message uses."""
+        if self._counts_headers:
+            return message.ByteSize()
+        return len(message.frame.payload) + len(message.fragment.payload)
 
     def _break(self, is_broken: Callable[[_Link], bool]) -> None:
         for link in [link for link in self.links if is_broken(link)]:
@@ -302,10 +312,11 @@ class _End:
         await self._until(lambda: other.over or other._waiting_bytes < PIPE_BYTES, timeout_s, "accepted")
         if other.over:
             raise Unreachable("the remote peer closed the stream")
-        start_s, arrival_s = self._own._transmit(self._remote, len(data))
+        size_bytes = self._own._hub.size_of(message)
+        start_s, arrival_s = self._own._transmit(self._remote, size_bytes)
         other._inbox.append((arrival_s, data))
         other._waiting_bytes += len(data)
-        self.sent_bytes += len(data)
+        self.sent_bytes += size_bytes
         self.link.changed.set()
         if (queued_s := start_s - runtime.monotonic()) > 0:
             await asyncio.sleep(queued_s)
@@ -322,9 +333,10 @@ class _End:
             await self._until(lambda: arrival_s <= end_s, 0.0, "sent")
         _, data = self._inbox.popleft()
         self._waiting_bytes -= len(data)
-        self.received_bytes += len(data)
+        message = Message.FromString(data)
+        self.received_bytes += self._own._hub.size_of(message)
         self.link.changed.set()
-        return Message.FromString(data)
+        return message
 
     async def close(self) -> None:
         """Close the stream if this side opened it; otherwise it closes when its handler returns."""

@@ -35,6 +35,11 @@ class _Group:
     down_mbit: Annotated[float, Field(ge=1e-3)] = math.inf
     latency_ms: Annotated[float, Field(ge=0, le=60_000)] = 0.0
     speed: Annotated[float, Field(ge=1e-3, le=1e3)] = 1.0
+    upload: Annotated[float, Field(ge=1e-3, le=1e6)] = 1.0
+
+    def link(self, step_s: float) -> Link:
+        """Return the link of each peer in this group, given the duration of a step at a speed of 1."""
+        return Link(self.up_mbit, self.down_mbit, self.latency_ms / 1000, step_s / self.speed, self.upload)
 
 
 @dataclass(frozen=True)
@@ -49,12 +54,17 @@ class _File:
 
 @dataclass(frozen=True)
 class Link:
-    """The upload and download bandwidth (in Mbit/s), one-way latency and inner step duration of a peer."""
+    """The upload and download bandwidth (in Mbit/s), one-way latency and inner step duration of a peer.
+
+    Attributes:
+        upload: The peer's multiple of the bandwidth that is passed to `Links.with_upload`.
+    """
 
     up_mbit: float = math.inf
     down_mbit: float = math.inf
     latency_s: float = 0.0
     step_s: float = 1.0
+    upload: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -82,15 +92,13 @@ class Links:
             file = toml.validate(_File, toml.parse(text) if isinstance(source, Path) else source)
         except ConfigError as error:
             raise ConfigError(f"links '{source}': {error}") from error
-        entries = chain.from_iterable(
-            repeat(Link(each.up_mbit, each.down_mbit, each.latency_ms / 1000, file.step_s / each.speed), each.count)
-            for each in file.peers
-        )
+        entries = chain.from_iterable(repeat(each.link(file.step_s), each.count) for each in file.peers)
         return cls(tuple(islice(cycle(entries), peers)))
 
     def with_upload(self, up_mbit: float) -> Links:
-        """Return a copy in which the peers with an unlimited upload bandwidth have the given one instead."""
-        return Links(tuple(replace(each, up_mbit=up_mbit) if math.isinf(each.up_mbit) else each for each in self.peers))
+        """Return a copy in which each peer with an unlimited upload bandwidth has its multiple of the given one."""
+        limited = [replace(each, up_mbit=each.upload * up_mbit) for each in self.peers]
+        return Links(tuple(new if math.isinf(old.up_mbit) else old for old, new in zip(self.peers, limited, strict=True)))
 
     def round_s(self, steps: int) -> float:
         """Return the duration of `steps` inner steps on the peer with the median speed."""

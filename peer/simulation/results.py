@@ -56,7 +56,7 @@ class Outcome:
     Attributes:
         optimizer_bytes: Size of one peer's inner optimizer state.
         tokens: Number of tokens that all peers have trained on.
-        sweeps: Mean upload per peer, in units of `peer.simulation.config.SWEEP_BITS` per parameter.
+        sweeps: Mean upload per peer, in units of `peer.simulation.config.Experiment.sweep_bits`.
         max_speedup: The peers' total speed in units of the fastest one.
         forecast: The speed-up that `peer.core.forecast` predicts, or None if it does not apply.
     """
@@ -250,7 +250,7 @@ def seconds_until(points: Sequence[Point], loss: float) -> float | None:
 LEGEND = (
     "The validation loss is that of the averaged weights, ± its standard deviation over seeds. The reference is "
     "'{reference}' unless another one is given in brackets. 'sent' is a peer's upload per round, relative to the "
-    "float32 model, and 'sweeps' is its upload in the whole run, in units of 2.5 bits per parameter. "
+    "float32 model, and 'sweeps' is its upload in the whole run, in exchanges of the whole model. "
     "The speed-up is the time that a single peer needs to reach the same loss, divided by the run time. "
     "No speed-up is shown for baselines ('ddp' on one peer) or for losses outside the range of the baselines."
 )

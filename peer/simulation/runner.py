@@ -28,7 +28,7 @@ from peer.lm.data.token_files import Corpus
 from peer.lm.evaluation import HeldOutComparison
 from peer.lm.models import causal_lm
 from peer.simulation import network_model, results
-from peer.simulation.config import SWEEP_BITS, Experiment, Grid, folder_name
+from peer.simulation.config import Experiment, Grid, folder_name
 from peer.simulation.plots import mean_over_seeds
 from peer.simulation.results import Outcome, Point, Result, Row
 from peer.simulation.synchronous import Synchronous
@@ -57,6 +57,7 @@ class Simulation:
         self._train_loss: float | None = None
         self._seconds = 0.0
         self._sent_bytes = 0.0
+        self._sweep_bits = experiment.sweep_bits
         length, batch = run.data.sequence_length, max(1, CHUNK_TOKENS // run.data.sequence_length)
         self._heldout = list(heldout_batches(corpus.heldout, length, batch, HELDOUT_TOKENS // length))
         self.algorithm = VirtualSwarm(self.world) if experiment.algorithm == "peerloom" else Synchronous(self.world)
@@ -156,10 +157,6 @@ class Simulation:
             max_speedup=sum(speeds) / max(speeds),
             forecast=self._forecast(last.seconds),
         )
-
-    @property
-    def _sweep_bits(self) -> float:
-        return SWEEP_BITS * sum(weight.numel() for weight in self.world.initial_weights.values())
 
     def _forecast(self, seconds: float) -> float | None:
         """Return the speed-up that an organizer would be told, unless the forecast does not cover the experiment."""

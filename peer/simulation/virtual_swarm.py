@@ -57,7 +57,7 @@ class VirtualSwarm:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.hub = MemoryHub()
+        self.hub = MemoryHub(counts_headers=world.experiment.sweeps is None)
         self.round = 0
         self._losses: list[float] = []
         self._stepping: list[VirtualPeer] = []
