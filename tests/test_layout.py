@@ -56,6 +56,7 @@ PURE_MODULES = [
     "peer.averaging.divergence",
     "peer.averaging.negotiation",
     "peer.averaging.pacing",
+    "peer.averaging.partner_median",
     "peer.averaging.partners",
     "peer.averaging.protocol",
     "peer.averaging.slices",

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -81,6 +82,12 @@ delta is outdated but still preserves the mean of the weights.
 
 MAX_TURNS = 4
 """A partner's offers have low priority until this many other exchanges, or one per two live peers, have completed."""
+
+RECENT_OFFERS = 16
+"""Number of recent offers whose senders take turns when this peer has nothing to spare."""
+
+FASTER_RATIO = 1.5
+"""Ratio of an initiator's allowance to the rate that this peer can use, above which the initiator has to take turns."""
 
 RELAYED_BITS_PER_S = 1e6
 """Maximum upload rate of the exchanges that a peer offers through relays, which are other volunteers' connections.
@@ -165,6 +172,7 @@ class Averager:
         self._random = random.Random(members.peer_id)
         self.neighbors = Neighbors(random.Random(runtime.rng().randbytes(16)))
         self._open: list[Exchange] = []
+        self._initiators: deque[str] = deque(maxlen=RECENT_OFFERS)
         self._changed = Notifier()  # An exchange has ended, or its delta has been applied.
         self._leaving = self._has_left = self._suspended = False
         self._relay_free_s = -math.inf  # earliest time of the next offer through a relay
@@ -322,8 +330,17 @@ class Averager:
             self.scores,
             runtime.monotonic(),
             self._random,
-            lambda member: self._relative_weight(member.peer_id, member.claims.state.work_weight, own),
+            partial(self._preference, own),
         )
+
+    def _preference(self, own: StateSummary, member: Member) -> float:
+        """Return what an exchange with a member is worth, relative to one with an equal peer.
+
+        A partner that mixes faster is closer to the swarm's mean, and passes this peer's work on sooner.
+        """
+        mixing = self._replica.sweep_s / member.claims.sweep_s if member.claims.sweep_s else 1.0
+        mixing = min(mixing, MAX_PREFERENCE) if mixing < math.inf else 1.0
+        return mixing * self._relative_weight(member.peer_id, member.claims.state.work_weight, own)
 
     def _select_neighbors(self, own: StateSummary, max_lag: int) -> list[Member]:
         """Update the neighbors. One that has no current record is presumed to keep up until it refuses an offer."""
@@ -431,15 +448,17 @@ class Averager:
         """Return the answer to an offer, together with the new exchange if the offer is accepted."""
         self._advance()
         self.trust.record_offer(partner)
+        self._initiators.append(partner)
         own = self._replica.summary
         slices = self._check(partner, offer, own) or self._choose_slices(partner, offer, own)
         if isinstance(slices, Refusal):
             # Transient refusals and bans are counted by the initiator.
             if slices.reason not in (*PASSING, "banned"):
                 self._stats.declined(partner, slices)
-            refill_s = self.pacer.refill_s(self._is_early(partner, offer, own)) if slices.reason == "budget" else 0.0
-            retry_after_ms = int(1000 * min(refill_s, LONGEST_REST_S))
-            answer = Answer(reason=slices.reason, detail=slices.detail, round=own.round, retry_after_ms=retry_after_ms)
+            wait_s = self.pacer.refill_s(self._is_early(partner, offer, own)) if slices.reason == "budget" else 0.0
+            answer = Answer(reason=slices.reason, detail=slices.detail, round=own.round)
+            if slices.reason in ("budget", "busy"):
+                answer.retry_after_ms = int(1000 * min(wait_s + self._turn_s(offer), LONGEST_REST_S))
             return answer, None
         other = StateSummary.from_wire(offer.summary)
         exchange = Exchange("responder", partner, offer.exchange_id)
@@ -454,6 +473,8 @@ class Averager:
         )
         self._begin(exchange, answer, own.work_weight, other.work_weight)
         self._open.append(exchange)
+        if self.pacer.is_in_debt or not self._free_slices():
+            answer.retry_after_ms = int(1000 * min(self._turn_s(offer), LONGEST_REST_S))
         return answer, exchange
 
     def _check(self, partner: str, offer: Offer, own: StateSummary) -> Refusal | None:
@@ -481,6 +502,19 @@ class Averager:
         accepted = [each for each in self._open if each.protocol is not None]
         slices = choose_slices(offer.slices, free, min(count, self._slice_quota(partner, accepted)))
         return slices if slices and not self._is_busy else BUSY
+
+    def _turn_s(self, offer: Offer) -> float:
+        """Return the time for which an initiator should wait if this peer has nothing to spare.
+
+        Faster peers would otherwise keep asking, and leave it no bandwidth for the partners of its own choice. They
+        wait until it can have exchanged with each of the other initiators, and made as many offers itself.
+        """
+        status = self._replica.status
+        sweep_s = max(self.allowed_sweep_s, 0.0 if status.is_done else status.step_s)  # A delta waits for a step.
+        allowed_bits = self.allowed_sweep_s * self.pacer.allowance
+        if offer.allowance_bits_per_s * sweep_s <= FASTER_RATIO * allowed_bits:
+            return 0.0
+        return 2 * (len(set(self._initiators)) - 1) * sweep_s * min(0.5, self.pacer.min_slices / self._model.count)
 
     def _is_early(self, partner: str, offer: Offer, own: StateSummary) -> bool:
         """Return whether a partner's turn has not come yet, in which case it is served only from spare bandwidth.
@@ -575,6 +609,8 @@ class Averager:
         self._sweep.record(len(exchange.slices) if is_trusted else 0, runtime.monotonic())
         event = exchange.event(self._replica.status.round, self.pacer.bandwidth.bits_per_s, self.pacer.allowance)
         self._stats.done(event)
+        if exchange.retry_after_s:
+            self.scores.record_busy(exchange.partner, runtime.monotonic(), exchange.retry_after_s)
 
     def _record_failure(self, exchange: Exchange, refusal: Refusal) -> None:
         if exchange.declined is not None or refusal.reason in PASSING:
@@ -720,10 +756,10 @@ class Averager:
         replica = self._replica
         live = self._members.live
         idle = {each.peer_id for each in live if not self.trust.is_trusted(each.peer_id)}
-        sweep_s = self._sweep.estimate(runtime.monotonic(), self.allowed_sweep_s)
+        sweep_s = self._sweep.estimate(runtime.monotonic(), self.allowed_sweep_s, replica.status.round_s)
         replica.queue.send("swarm", partial(replica.observe_swarm, live, self._members.count, idle))
         if self._run.exchange.per_round:
-            replica.queue.send("sweep", partial(replica.set_sweep_time, sweep_s))
+            replica.queue.send("mixing", partial(replica.observe_mixing, sweep_s, self._stats.divergence.median))
 
     def _check_partners(self) -> None:
         speeds = {each.peer_id: each.summary.work_weight**2 for each in self._members.live}

@@ -190,19 +190,16 @@ class Delta:
         self._sample = DeltaSample(self.layout, order)
         return self._sample
 
-    def add_(self, factor: float, *models: Tensors, scratch: Scratch | None = None) -> None:
-        """Add `factor` times the delta in place to each model, such as the weights and the anchor.
-
-        The delta is decoded on the device of the first model. The other models may be offloaded to the CPU.
+    def add_(self, factor: float, weights: Tensors, scratch: Scratch | None = None) -> None:
+        """Add `factor` times the delta in place to the weights, on whose device it is decoded.
 
         If `scratch` is given, the whole delta is added even if the device has no free memory. A batch that cannot be
         decoded on the device is decoded on the CPU and uploaded into `scratch`, and is left out of the sample. Any
-        other error ends the call between two batches, so all models have received the same batches.
+        other error ends the call between two batches.
         """
         for number, (batch, part) in enumerate(self.layout.split(3, self._reply)):
-            device = models[0][batch.pieces[0].name].device
             try:
-                rows = self._decode(batch, part, device)
+                rows = self._decode(batch, part, weights[batch.pieces[0].name].device)
                 if self._sample is not None:
                     self._sample.keep(number, batch, rows)
             except (RuntimeError, MemoryError) as error:
@@ -210,12 +207,9 @@ class Delta:
                     raise
                 rows = self._decode(batch, part, torch.device("cpu"))
                 rows = scratch.like(rows).copy_(rows)
-            pieces = list(enumerate(batch.pieces))
-            targets = [(index, piece.view(model[piece.name])) for model in models for index, piece in pieces]
-            # A copy to the CPU blocks the host, so it is made only once per batch.
-            copies = {each: rows.to(each).unbind() for each in {target.device for _, target in targets}}
-            for index, target in targets:
-                target.add_(copies[target.device][index].view_as(target), alpha=factor)
+            for piece, row in zip(batch.pieces, rows.unbind(), strict=True):
+                target = piece.view(weights[piece.name])
+                target.add_(row.view_as(target), alpha=factor)
 
     @torch.inference_mode()
     def _decode(self, batch: Batch, part: Buffer, device: torch.device) -> Tensor:

@@ -6,14 +6,15 @@ The quantity ½ ‖w_a − w_b‖² is the sample variance of two models around 
 square divergence over all pairs is √(n / (n − 1)) times the peers' relative distance from the mean model.
 
 The slices of an exchange are a sample of the model, so the distance is extrapolated from the norm of the delta.
-`DivergenceMonitor` raises an alarm when the models are too far apart for their average to be useful.
+`DivergenceMonitor` provides the median that the step size follows (see `peer.optim.outer`), and raises an alarm when
+the models are too far apart for their average to be useful.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from statistics import median
+
+from peer.averaging.partner_median import PartnerMedian
 
 
 def estimate_divergence(distance: float, fraction: float, model_norm: float) -> float:
@@ -27,14 +28,8 @@ def estimate_divergence(distance: float, fraction: float, model_norm: float) -> 
     return distance / math.sqrt(2 * fraction) / model_norm if model_norm else 0.0
 
 
-WINDOW = 8
-"""Number of recent exchanges over which the median divergence is computed.
-
-The divergence varies between partners and between slices.
-"""
-
 MIN_EXCHANGES = 4
-"""Minimum number of exchanges before the alarm can be raised."""
+"""Number of consecutive exchanges for which the median must be beyond a threshold to raise or clear the alarm."""
 
 ALARM_ON = 0.4
 """Divergence above which the alarm is raised. See docs/algorithms.md for the measurements."""
@@ -44,9 +39,7 @@ ALARM_OFF = 0.8 * ALARM_ON
 
 
 class DivergenceMonitor:
-    """Raises an alarm if the median divergence of recent exchanges is too high.
-
-    The median is used so that a single outlier cannot trigger the alarm.
+    """Tracks the median divergence from recent partners, and raises an alarm if it is too high.
 
     Attributes:
         warning: Advice for the user, or None if the alarm is not active.
@@ -54,23 +47,25 @@ class DivergenceMonitor:
 
     def __init__(self) -> None:
         self.warning: str | None = None
-        self._latest: deque[float] = deque(maxlen=WINDOW)
+        self._divergences = PartnerMedian()
+        self._exchanges_beyond = 0
 
     @property
     def median(self) -> float | None:
-        """The median divergence of recent exchanges, or None if no divergence has been recorded."""
-        return median(self._latest) if self._latest else None
+        """The median divergence from recent partners, or None if no divergence has been recorded."""
+        return self._divergences.value
 
-    def add(self, divergence: float | None) -> bool:
-        """Record an exchange's divergence, if measured, and return whether the alarm state changed."""
-        if divergence is not None:
-            self._latest.append(divergence)
-        before, middle = self.warning, self.median or 0.0
-        if before is None and middle > ALARM_ON and len(self._latest) >= MIN_EXCHANGES:
-            self.warning = _advice(middle)
-        elif before is not None and middle < ALARM_OFF:
-            self.warning = None
-        return self.warning is not before
+    def add(self, partner: str, divergence: float) -> bool:
+        """Record an exchange's divergence, and return whether the alarm state changed."""
+        self._divergences.add(partner, divergence)
+        median = self.median or 0.0
+        is_beyond = median < ALARM_OFF if self.warning else median > ALARM_ON
+        self._exchanges_beyond = self._exchanges_beyond + 1 if is_beyond else 0
+        if self._exchanges_beyond < MIN_EXCHANGES:
+            return False
+        self._exchanges_beyond = 0
+        self.warning = None if self.warning else _advice(median)
+        return True
 
 
 def _advice(divergence: float) -> str:

@@ -141,13 +141,15 @@ class Pacer:
 
     Attributes:
         bandwidth: The estimate of the upload bandwidth. The caller adds the measurements.
+        min_slices: Number of slices that this peer saves up for before it makes an offer.
     """
 
     def __init__(self, budget: BandwidthBudget, slice_bytes: float, now_s: float) -> None:
         self.bandwidth = BandwidthEstimator()
         self._budget = budget
         self._slice_bytes = slice_bytes
-        self._min_bytes = slice_bytes * math.ceil(MIN_EXCHANGE_BYTES / slice_bytes)
+        self.min_slices = math.ceil(MIN_EXCHANGE_BYTES / slice_bytes)
+        self._min_bytes = self.min_slices * slice_bytes
         self._balance_bytes = self._min_bytes
         self._now_s = now_s
         self._next_offer_s = now_s
@@ -184,6 +186,11 @@ class Pacer:
     def affordable_slices(self) -> int:
         """Number of slices that the bucket holds."""
         return self._slices(self._balance_bytes)
+
+    @property
+    def is_in_debt(self) -> bool:
+        """Whether this peer has spent more than it has earned."""
+        return self._balance_bytes < 0
 
     def slices_to_accept(self, is_early: bool) -> int:
         """Return the number of slices that this peer can accept now.
@@ -231,10 +238,18 @@ class SweepTimer:
         """Record a completed exchange."""
         self._times_s.extend([now_s] * slices)
 
-    def estimate(self, now_s: float, allowed_s: float) -> float:
-        """Return the duration of a sweep in seconds.
+    def estimate(self, now_s: float, allowed_s: float, min_idle_s: float) -> float:
+        """Return the duration of a sweep in seconds, or infinity if exchanges have stopped.
 
-        The estimate starts at `allowed_s`, the duration that the allowance permits, so that a peer does not lose its
-        outer momentum when it joins or restarts. It grows without limit while no exchange succeeds.
+        Args:
+            now_s: The current monotonic time.
+            allowed_s: The duration that the allowance permits. The estimate starts there, so that a peer does not lose
+                its outer momentum when it joins or restarts.
+            min_idle_s: Exchanges have stopped if none has succeeded for this time, and for `TIMED_SWEEPS` sweeps.
         """
-        return max(allowed_s, (now_s - self._times_s[0]) * self._slices / len(self._times_s))
+        first_s = self._times_s[0]
+        last_s = self._times_s[-1]
+        sweeps = len(self._times_s) / self._slices
+        if now_s - last_s > max(min_idle_s, TIMED_SWEEPS * max(allowed_s, (last_s - first_s) / sweeps)):
+            return math.inf
+        return max(allowed_s, (now_s - first_s) / sweeps)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -12,6 +13,8 @@ from torch import Tensor
 from peer.core.state import Tensors
 from peer.optim.adamw import MatrixOptimizer, as_wide
 from peer.optim.inner import InnerConfig
+
+Key = TypeVar("Key")
 
 MOMENTUM = 0.95
 COEFFICIENTS = (3.4445, -4.775, 2.0315)
@@ -37,13 +40,8 @@ class Muon(MatrixOptimizer):
 
     def step_matrices(self, matrices: list[Any], lr: float) -> None:
         """Take an orthogonalized momentum step on each matrix."""
-        by_shape = defaultdict(list)
-        for weight in matrices:
-            by_shape[min(weight.shape), max(weight.shape)].append(weight)
-        for (rows, columns), weights in by_shape.items():
-            count = max(1, MAX_BATCH_ELEMENTS // (rows * columns))
-            for start in range(0, len(weights), count):
-                self._step_batch(weights[start : start + count], lr)
+        for batch in batch_by_shape(dict(enumerate(matrices))):
+            self._step_batch([matrices[index] for index in batch], lr)
 
     def _step_batch(self, weights: list[Any], lr: float) -> None:
         """Update a batch of matrices that have the same shape up to a transposition."""
@@ -56,10 +54,21 @@ class Muon(MatrixOptimizer):
         torch._foreach_lerp_(buffers, gradients, 1 - momentum)
         updates = torch.stack([as_wide(each) for each in gradients])
         torch._foreach_lerp_(updates.unbind(), [as_wide(each) for each in buffers], momentum)  # Nesterov
-        updates = orthogonalize(updates, _matmul_dtype(updates.device))
+        updates = orthogonalize(updates, matmul_dtype(updates.device))
         scale = 0.2 * math.sqrt(max(weights[0].shape))
         torch._foreach_mul_(weights, 1 - lr * self.param_groups[0]["weight_decay"])
         torch._foreach_add_([as_wide(each) for each in weights], updates.unbind(), alpha=-lr * scale)
+
+
+def batch_by_shape(matrices: Mapping[Key, Tensor]) -> Iterator[list[Key]]:
+    """Yield the keys of batches of matrices that have the same shape up to a transposition."""
+    by_shape = defaultdict(list)
+    for key, matrix in matrices.items():
+        by_shape[min(matrix.shape), max(matrix.shape)].append(key)
+    for (rows, columns), keys in by_shape.items():
+        count = max(1, MAX_BATCH_ELEMENTS // (rows * columns))
+        for start in range(0, len(keys), count):
+            yield keys[start : start + count]
 
 
 def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
@@ -80,7 +89,7 @@ def orthogonalize(matrices: Tensor, dtype: torch.dtype) -> Tensor:
     return wide.mT if is_tall else wide
 
 
-def _matmul_dtype(device: torch.device) -> torch.dtype:
+def matmul_dtype(device: torch.device) -> torch.dtype:
     """Return a dtype that the device's tensor cores support, or float32 if it has none."""
     major = torch.cuda.get_device_capability(device)[0] if device.type == "cuda" else 0
     if major >= 8:

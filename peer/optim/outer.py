@@ -11,12 +11,17 @@ A steady movement of the weights is multiplied by A, and A = 1 is plain training
 x ← x + γ (x − x_previous), where γ = 1 − 1/A. This is the outer step of GASLoC (arXiv:2606.11081), and it equals
 PyTorch's SGD(lr=1, momentum=γ, nesterov=True) applied to the change of the weights since the last outer step.
 
-Exchanges run independently of this step. Unlike in GASLoC, each exchange adds the same delta to the weights and the
-anchor, so a delta never enters the momentum, and a harmful delta is not multiplied by A.
+Exchanges run independently of this step. As in GASLoC, they change only the weights. Their deltas thus enter the
+momentum, which follows the swarm's mean instead of the peer's own noise.
 
-`OuterConfig.adapt` chooses A, T and a factor on the inner learning rate such that **every step moves the swarm's mean
-equally far**. Let v be a peer's speed relative to the fastest peer. Its work weight is √v and its learning rate is
-multiplied by 1 / √v, so their product is the same for all peers, and so is the noise that each peer adds per second.
+`OuterConfig.adapt` chooses A, T and a factor f on the inner learning rate:
+
+* **Every step moves the swarm's mean equally far.** Let v be a peer's speed relative to the fastest peer. Its work
+  weight is √v and its learning rate is multiplied by 1 / √v, so their product is the same for all peers, and so is the
+  noise that each peer adds per second.
+* **The step size follows the measured divergence** (consensus control; Kong et al., arXiv:2102.04828). A swarm can take
+  steps that are f A times as large as those of one peer. The factor f drives the peers apart, and the gain A delays
+  their response to the gradient. A feedback loop therefore makes f as large as the divergence allows.
 """
 
 from __future__ import annotations
@@ -28,27 +33,43 @@ from statistics import fmean
 from typing import Annotated, Literal
 
 import torch
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 from torch import Tensor
 
 from peer.core.scratch import Scratch
-from peer.core.state import State, is_statistic, l2_norm
+from peer.core.state import State, SuppressOutOfMemory, is_statistic, l2_norm
+from peer.core.token_count import MAX_TOKENS
+from peer.optim.adamw import as_wide, is_hidden_matrix
+from peer.optim.muon import batch_by_shape, matmul_dtype, orthogonalize
+from peer.system import toml
+from peer.units import parse_count
+
+SWEEPS_PER_LAG = 5.0
+"""The automatic lag, in sweeps. With a shorter lag, the momentum would hold a peer's own noise and overshoot deltas."""
 
 LAGS_PER_RUN = 40
-MAX_LAG_ROUNDS = 5.0
-"""The automatic lag is 1/40 of the run, but at most 5 rounds."""
+MAX_IDLE_LAG_ROUNDS = 5.0
+"""A peer that does not exchange has a lag of 1/40 of the run, but at most 5 rounds."""
 
 MIN_LAG_STEPS = 8.0
 OUTER_STEPS_PER_LAG = 6
 
-SWEEPS_PER_LAG = 4.0
-"""Number of times that the whole model must be exchanged within one lag for the swarm to count with its full size."""
-
 SETTLING_SHARE = 0.1
 """Maximum fraction of the run that the momentum may take to build up. Its time constant is gain × lag."""
 
-GAIN_EXPONENT = 2 / 3
-"""The gain provides this power of the factor by which a swarm's steps grow. The learning rate provides the rest."""
+MIN_GAIN_EXPONENT = 0.25
+"""The gain provides at least this power of the factor by which a swarm's steps grow."""
+
+DIVERGENCE_PER_GAIN = 0.018
+MAX_DIVERGENCE = 0.2
+"""The target divergence is proportional to the gain, and rises to `MAX_DIVERGENCE` once the gain is at its limit."""
+
+RESPONSE_PER_SWEEP = 0.25
+MIN_ERROR, MAX_ERROR = 0.25, 2.0
+"""In each sweep, f is multiplied by this power of target / divergence. The ratio is limited to this range."""
+
+MAX_SHORT_RUN_DECAY = 4.0
+"""Largest factor by which the weight decay grows in a run that is shorter than the one it was tuned for."""
 
 
 @dataclass(frozen=True)
@@ -85,9 +106,10 @@ class SwarmSpeeds:
         total_weight = (math.sqrt(own) + peers * fmean(map(math.sqrt, sample))) / math.sqrt(fastest)
         return cls(max(1.0, total), max(1.0, total_weight), max(1.0, min(1.0, batch_ratio) * fastest / own))
 
-    def discounted(self, mixing: float) -> SwarmSpeeds:
-        """Interpolate between a peer that is alone, for a `mixing` of 0, and this swarm, for 1."""
-        return SwarmSpeeds(*(1 + mixing * (each - 1) for each in (self.total, self.total_weight, self.slowdown)))
+    @property
+    def growth(self) -> float:
+        """The factor by which the swarm's steps may exceed those of one peer. It is n^¾ for n equal peers."""
+        return max(1.0, float(self.total_weight / self.total**0.25))
 
 
 @dataclass(frozen=True)
@@ -100,6 +122,8 @@ class Conditions:
         round_steps: Length of a round.
         run_steps: Length of the run.
         inner_momentum: Momentum factor (or β₁) of the inner optimizer.
+        divergence: The median divergence from recent partners, or None if it has not been measured.
+        step_work: Amount of data in one step, in `Run.unit`.
     """
 
     speeds: SwarmSpeeds
@@ -107,6 +131,13 @@ class Conditions:
     round_steps: float
     run_steps: float
     inner_momentum: float = 0.0
+    divergence: float | None = None
+    step_work: float = 1.0
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other peer's work reaches this peer."""
+        return self.sweep_steps == math.inf or self.speeds.growth == 1
 
 
 @dataclass(frozen=True)
@@ -116,10 +147,13 @@ class OuterSettings:
     Attributes:
         gain: The factor A by which a steady movement of the weights is multiplied.
         lag_steps: The time constant T of the anchor, in inner steps.
-        lr_scale: Factor applied to the inner learning rate.
+        lr_scale: Factor applied to this peer's inner learning rate.
         decay_scale: Factor applied to the inner optimizer's weight decay.
         speed_scale: Factor applied to this peer's speed when its work weight is computed. A peer receives deltas only
             between its steps, so with fewer than `OUTER_STEPS_PER_LAG` steps per lag, its weights are outdated.
+        swarm_lr_scale: The factor f, which is `lr_scale` without the compensation for a slow peer.
+        max_step_scale: The value of f A when the divergence does not hold it down.
+        target_divergence: The divergence above which f falls, and below which it rises.
     """
 
     gain: float = 1.0
@@ -127,6 +161,9 @@ class OuterSettings:
     lr_scale: float = 1.0
     decay_scale: float = 1.0
     speed_scale: float = 1.0
+    swarm_lr_scale: float = 1.0
+    max_step_scale: float = 1.0
+    target_divergence: float = MAX_DIVERGENCE
 
 
 @dataclass(frozen=True)
@@ -136,43 +173,91 @@ class OuterConfig:
     Attributes:
         gain: Factor by which the outer momentum multiplies a steady movement of the weights. A gain of A corresponds
             to a momentum of 1 − 1/A, so 1 disables the momentum. If "auto", the gain follows from the swarm's size, the
-            measured rate of exchanges and the length of the run.
-        lag_rounds: Time constant of the trailing average, in rounds. If "auto", it follows from the length of the run.
+            measured divergence and the length of the run.
+        lag_rounds: Time constant of the trailing average, in rounds. If "auto", it follows from the measured time in
+            which the whole model is exchanged once.
         max_lr_scale: Largest factor by which the inner learning rate is scaled up in a large swarm or on a slow
-            peer. A value of about 4 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use
+            peer. A value of about 8 works well for AdamW and Muon if the learning rate was tuned for a single peer. Use
             1 for SGD, whose maximum stable learning rate does not grow with the batch size.
+        weight_decay_tokens: Amount of work, in `Run.unit`, of the single-peer run for which the weight decay was tuned.
+            The decay is divided by the square root of how many times as much the fastest peer does. 0 disables this.
+        orthogonalize: Whether the momentum moves each matrix of a hidden layer along its orthogonalized local update,
+            at the same norm (compare IsoLoCo, arXiv:2610.19064). This has been measured only with Muon.
     """
 
     gain: Annotated[float, Field(ge=1, le=100)] | Literal["auto"] = "auto"
     lag_rounds: Annotated[float, Field(ge=1e-3, le=1e6)] | Literal["auto"] = "auto"
     max_lr_scale: Annotated[float, Field(ge=1, le=100)] = 1.0
+    weight_decay_tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS), BeforeValidator(toml.from_text(parse_count))] = 0
+    orthogonalize: bool = False
 
-    def adapt(self, conditions: Conditions) -> OuterSettings:
-        """Return the settings for the given conditions. Peers that mix well get the same gain and lag in seconds.
+    def adapt(self, previous: OuterSettings, conditions: Conditions) -> OuterSettings:
+        """Return the settings for the next inner step, given those of the previous one.
 
         See "The rule" in docs/algorithms.md for the derivation and the measurements.
         """
+        speeds = SwarmSpeeds() if conditions.is_alone else conditions.speeds
         lag_steps = self._lag_steps(conditions)
-        speeds = conditions.speeds.discounted(min(1.0, lag_steps / (SWEEPS_PER_LAG * conditions.sweep_steps)))
-        growth = max(1.0, speeds.total_weight / speeds.total**0.25)  # n^¾ for n equal peers
-        max_gain = max(1.0, SETTLING_SHARE * conditions.run_steps / lag_steps)
-        gain = min(growth**GAIN_EXPONENT, max_gain) if self.gain == "auto" else self.gain
-        shared_scale = min(self.max_lr_scale, max(1.0, growth / gain))
-        lr_scale = min(self.max_lr_scale, shared_scale * math.sqrt(speeds.slowdown))
-        speed_scale = min(1.0, _wanted_lag_steps(conditions) / OUTER_STEPS_PER_LAG)
-        return OuterSettings(gain, max(1.0, lag_steps), lr_scale, 1 / shared_scale, speed_scale)
+        min_gain, max_gain = self._gain_range(speeds.growth, conditions.run_steps / lag_steps)
+        max_scale = min(self.max_lr_scale, max(1.0, speeds.growth / min_gain))
+        # With the lowest scale, the swarm's mean moves as far as one peer would alone.
+        scale = (
+            1.0 if conditions.is_alone else _clamp(_follow_divergence(previous, conditions), 1 / max_gain, max_scale)
+        )
+        gain = _clamp(speeds.growth / scale, min_gain, max_gain)
+        max_step_scale = max(min_gain, min(speeds.growth, max_scale * max_gain))
+        # The weight decay is multiplied by f A too, but should only grow with the square root of the swarm's work.
+        size_decay = min(1.0, math.sqrt(speeds.total) / min(speeds.growth, max_step_scale))
+        return OuterSettings(
+            gain=gain,
+            lag_steps=lag_steps,
+            lr_scale=min(self.max_lr_scale, scale * math.sqrt(speeds.slowdown)),
+            decay_scale=size_decay * self._length_decay(conditions),
+            speed_scale=min(1.0, _idle_lag_steps(conditions) / OUTER_STEPS_PER_LAG),
+            swarm_lr_scale=scale,
+            max_step_scale=max_step_scale,
+            target_divergence=min(MAX_DIVERGENCE, DIVERGENCE_PER_GAIN * gain) if gain < max_gain else MAX_DIVERGENCE,
+        )
+
+    def _gain_range(self, growth: float, lags_per_run: float) -> tuple[float, float]:
+        if self.gain != "auto":
+            return self.gain, self.gain
+        max_gain = _clamp(SETTLING_SHARE * lags_per_run, 1.0, growth)
+        return min(max_gain, growth**MIN_GAIN_EXPONENT), max_gain
 
     def _lag_steps(self, conditions: Conditions) -> float:
         if self.lag_rounds != "auto":
-            return self.lag_rounds * conditions.round_steps
-        # The outer step amplifies fast oscillations by up to 1 / lag per step, and an inner momentum of β damps them by
-        # only 1 − β. With a shorter lag, SGD would diverge at a learning rate that is stable on a single peer.
-        shortest = max(MIN_LAG_STEPS, 2 / (1 - conditions.inner_momentum))
-        return max(_wanted_lag_steps(conditions), shortest / conditions.speeds.slowdown)
+            return max(1.0, self.lag_rounds * conditions.round_steps)
+        wanted = _idle_lag_steps(conditions) if conditions.is_alone else SWEEPS_PER_LAG * conditions.sweep_steps
+        # The outer step amplifies fast oscillations, and an inner momentum of β damps them by only 1 − β. With less
+        # than 4 / (1 − β) steps, SGD would diverge at a learning rate that is stable on one peer. An optimizer whose
+        # learning rate may grow normalizes its updates, and needs only half of that.
+        shortest = max(MIN_LAG_STEPS, (4 if self.max_lr_scale == 1 else 2) / (1 - conditions.inner_momentum))
+        return max(1.0, wanted, shortest / conditions.speeds.slowdown)
+
+    def _length_decay(self, conditions: Conditions) -> float:
+        """Return the factor with which the total decay of a run grows with the square root of its length."""
+        fastest_work = conditions.run_steps * conditions.speeds.slowdown * conditions.step_work
+        if not (self.weight_decay_tokens and fastest_work):
+            return 1.0
+        return min(MAX_SHORT_RUN_DECAY, math.sqrt(self.weight_decay_tokens / fastest_work))
 
 
-def _wanted_lag_steps(conditions: Conditions) -> float:
-    return min(conditions.run_steps / LAGS_PER_RUN, MAX_LAG_ROUNDS * conditions.round_steps)
+def _follow_divergence(previous: OuterSettings, conditions: Conditions) -> float:
+    """Return f after one more inner step. This is an integral controller on the logarithm of the divergence."""
+    if conditions.divergence is None:
+        return previous.swarm_lr_scale
+    error = previous.target_divergence / conditions.divergence if conditions.divergence else math.inf
+    response = RESPONSE_PER_SWEEP / max(1.0, conditions.sweep_steps)  # A peer mixes at most once per step.
+    return float(previous.swarm_lr_scale * _clamp(error, MIN_ERROR, MAX_ERROR) ** response)
+
+
+def _idle_lag_steps(conditions: Conditions) -> float:
+    return min(conditions.run_steps / LAGS_PER_RUN, MAX_IDLE_LAG_ROUNDS * conditions.round_steps)
+
+
+def _clamp(value: float, low: float, high: float) -> float:
+    return min(max(value, low), high)
 
 
 def momentum_of(optimizer: torch.optim.Optimizer) -> float:
@@ -182,29 +267,58 @@ def momentum_of(optimizer: torch.optim.Optimizer) -> float:
 
 
 @torch.no_grad()
-def outer_step(state: State, gain: float, rate: float, scratch: Scratch | None = None) -> None:
+def outer_step(
+    state: State, gain: float, rate: float, scratch: Scratch | None = None, orthogonalized: bool = False
+) -> None:
     """Update the weights and the anchor in place.
 
-    The step uses no memory other than `scratch`, so an out-of-memory error cannot interrupt it. Non-finite weights do
-    not reach the anchor, so the anchor can be used to recover from them.
+    An out-of-memory error cannot interrupt the step: it needs no memory other than `scratch`, except to orthogonalize,
+    which is skipped for matrices that do not fit. Non-finite weights do not reach the anchor, so the anchor can be used
+    to recover from them.
 
     Args:
         state: Weights and anchor; contiguous float32 tensors of matching shapes. The anchor may be on the CPU.
         gain: The gain A. If it is 1, the weights are left unchanged.
         rate: The ratio Δt / T, in the range (0, 1].
         scratch: Buffers for temporary values. By default, they are allocated before anything is modified.
+        orthogonalized: See `OuterConfig.orthogonalize`.
     """
     scratch = scratch or Scratch(state.weights)
-    for name, parameter in state.weights.items():
-        for weight, stored in zip(scratch.split(parameter), scratch.split(state.anchor[name]), strict=True):
-            is_offloaded = stored.device != weight.device
-            anchor = scratch.like(weight, 1).copy_(stored, non_blocking=True) if is_offloaded else stored
-            update = torch.sub(weight, anchor, out=scratch.like(weight)).nan_to_num_(0.0, 0.0, 0.0)
-            anchor.add_(update, alpha=rate)
-            if gain != 1 and not is_statistic(name):
-                weight.add_(update, alpha=(1 - 1 / gain) * rate)
-            if is_offloaded:
-                stored.copy_(anchor)  # This copy must be blocking, because the CPU may read the anchor immediately.
+    momentum = (1 - 1 / gain) * rate
+    remaining = dict(state.weights)
+    hidden = {name: each for name, each in remaining.items() if is_hidden_matrix(name, each.shape) and each.numel()}
+    for names in batch_by_shape(hidden if orthogonalized and momentum else {}):
+        directions: Sequence[Tensor] = ()
+        with SuppressOutOfMemory():
+            directions = _orthogonalize_updates(state, names).unbind()
+        for name, direction in zip(names, directions, strict=False):
+            weight = remaining.pop(name)
+            _step_tensor(weight, state.anchor[name], rate, 0.0, scratch)
+            as_wide(weight).add_(direction, alpha=momentum)
+    for name, weight in remaining.items():
+        _step_tensor(weight, state.anchor[name], rate, 0.0 if is_statistic(name) else momentum, scratch)
+
+
+def _step_tensor(weights: Tensor, anchors: Tensor, rate: float, momentum: float, scratch: Scratch) -> None:
+    """Add `rate` times the local update to the anchor, and `momentum` times the local update to the weights."""
+    for weight, stored in zip(scratch.split(weights), scratch.split(anchors), strict=True):
+        is_offloaded = stored.device != weight.device
+        anchor = scratch.like(weight, 1).copy_(stored, non_blocking=True) if is_offloaded else stored
+        update = torch.sub(weight, anchor, out=scratch.like(weight)).nan_to_num_(0.0, 0.0, 0.0)
+        anchor.add_(update, alpha=rate)
+        if momentum:
+            weight.add_(update, alpha=momentum)
+        if is_offloaded:
+            stored.copy_(anchor)  # This copy must be blocking, because the CPU may read the anchor immediately.
+
+
+def _orthogonalize_updates(state: State, names: Sequence[str]) -> Tensor:
+    """Return the polar factors of some local updates at the same norms, with shape (names, short side, long side)."""
+    device = state.weights[names[0]].device
+    updates = torch.stack([as_wide(state.weights[name] - state.anchor[name].to(device)) for name in names])
+    directions = orthogonalize(updates.nan_to_num_(0.0, 0.0, 0.0), matmul_dtype(device)).float()
+    norms, lengths = (torch.linalg.vector_norm(each, dim=(1, 2), keepdim=True) for each in (updates, directions))
+    return directions.mul_(norms / lengths).nan_to_num_(0.0, 0.0, 0.0)
 
 
 @torch.no_grad()

@@ -67,8 +67,8 @@ logger = logging.getLogger(__name__)
 class WeightDelta(Protocol):
     """A change to the weights, such as `peer.averaging.delta.Delta`."""
 
-    def add_(self, factor: float, *models: Tensors, scratch: Scratch | None = None) -> None:
-        """Add `factor` times the delta in place to each model, using `scratch` if the device is out of memory."""
+    def add_(self, factor: float, weights: Tensors, scratch: Scratch | None = None) -> None:
+        """Add `factor` times the delta in place to the weights, using `scratch` if the device is out of memory."""
 
 
 @dataclass(frozen=True)
@@ -106,7 +106,7 @@ class Replica:
         listeners: Functions that are called whenever the status has changed other than by a step.
         weights_status: See `ReplicaStatus.weights`.
         revision: See `ReplicaStatus.revision`.
-        sweep_s: Time in which this peer exchanges the whole model once, in seconds.
+        sweep_s: Time in which this peer exchanges the whole model once, in seconds, or infinity.
         outer: The gain, lag and learning rate multiplier that are currently in effect.
     """
 
@@ -136,7 +136,7 @@ class Replica:
         self._is_final = False
         self._fingerprint: Fingerprint | None = None
         self.sweep_s = math.inf
-        self._lr: Tensor | float = 0.0
+        self._divergence: float | None = None
         self.outer = OuterSettings()
         self._steps_since_outer = 0
         self._names = {weight: name for name, weight in state.weights.items()}
@@ -222,7 +222,8 @@ class Replica:
         self._notify()
 
     def follow_round(self, round: int) -> None:
-        """Advance the round of a replica whose loop has ended."""
+        """Advance the round of a replica whose loop has ended. Its anchor follows, as it takes no outer steps."""
+        outer_step(self.state, gain=1.0, rate=1.0, scratch=self._scratch)
         self.clock.set_round(max(self.state.round, min(round, self.clock.rounds)), self.state.tokens)
         self._notify()
 
@@ -270,7 +271,6 @@ class Replica:
             try:
                 for group, key, value in scaled:
                     group[key] = value * factors[key]
-                self._lr = groups[0].get("lr") or 0.0
                 result = (
                     self.optimizer.step() if closure is None else self.optimizer.step(partial(run_unlocked, closure))
                 )
@@ -288,7 +288,7 @@ class Replica:
         return result
 
     def _adapt(self) -> None:
-        """Adapt the outer settings to the swarm. They are not saved, so the first step after a restart sets them."""
+        """Adapt the outer settings to the swarm. They are not saved, so a restarted peer begins with f = 1."""
         clock = self.clock
         conditions = Conditions(
             speeds=self._speeds,
@@ -296,13 +296,16 @@ class Replica:
             round_steps=clock.round_steps,
             run_steps=clock.run_steps,
             inner_momentum=momentum_of(self.optimizer),
+            divergence=self._divergence,
+            step_work=clock.mean_step_work,
         )
-        self.outer = self.run.outer.adapt(conditions)
+        self.outer = self.run.outer.adapt(self.outer, conditions)
 
     @profiled("outer_step")
     def _outer_step(self) -> None:
         """Apply the momentum for the steps since the last outer step."""
-        outer_step(self.state, self.outer.gain, min(1.0, self._steps_since_outer / self.outer.lag_steps), self._scratch)
+        rate = min(1.0, self._steps_since_outer / self.outer.lag_steps)
+        outer_step(self.state, self.outer.gain, rate, self._scratch, self.run.outer.orthogonalize)
         self._steps_since_outer = 0
 
     def count_step(self, loss: Tensor | float | None, work: int) -> None:
@@ -314,11 +317,6 @@ class Replica:
         min_tokens, revision = self._min_tokens
         self.clock.count_step(work, min_tokens if revision == self.revision else 0)
         self.weights_status = "trained"
-
-    @property
-    def lr(self) -> float:
-        """The learning rate of the first parameter group in the last inner step, or 0 before the first step."""
-        return float(self._lr)
 
     @property
     def lr_factor(self) -> float:
@@ -351,9 +349,10 @@ class Replica:
         """Change the data shard that the training loop should read."""
         self.state.shard = shard
 
-    def set_sweep_time(self, sweep_s: float) -> None:
-        """Update the time in which this peer exchanges the whole model once, on which the outer settings depend."""
+    def observe_mixing(self, sweep_s: float, divergence: float | None) -> None:
+        """Update the measurements of the exchanges, on which the outer settings depend. See `Conditions`."""
         self.sweep_s = sweep_s
+        self._divergence = divergence
 
     def end_round(self) -> RoundStats:
         """Finish the round and begin the next one."""
@@ -377,11 +376,11 @@ class Replica:
 
     @torch.no_grad()
     def add_delta(self, delta: WeightDelta, factor: float) -> None:
-        """Add `delta`, scaled by `factor`, to the weights and the anchor."""
-        parts = (self.state.weights, self.state.anchor)
-        floors = [(each, each / 4) for part in parts for name, each in part.items() if name.endswith("running_var")]
+        """Add `delta`, scaled by `factor`, to the weights."""
+        weights = self.state.weights
+        floors = [(each, each / 4) for name, each in weights.items() if name.endswith("running_var")]
         try:
-            delta.add_(factor, *parts, scratch=self._scratch)
+            delta.add_(factor, weights, scratch=self._scratch)
         finally:
             # A delayed or lossily compressed delta could make a running variance negative.
             for variance, floor in floors:

@@ -252,6 +252,8 @@ def _manifest(settings: Settings, base: Path, seed: int | None) -> Manifest:
         raise ConfigError(f"the model's configuration has no key '{min(unknown)}'; did you mean '{near}'?")
     schedule = original.schedule.stretched((settings.rounds or original.rounds) / original.rounds)
     table = toml.merge(table, {"schedule": asdict(schedule)})
+    if "weight_decay" in settings.inner:  # It has been chosen for the length of this experiment.
+        table = toml.merge(table, {"outer": {"weight_decay_tokens": 0}})
     changes = {
         **{key: getattr(settings, key) for key in ("rounds", "inner_steps", "round_seconds", "tokenizer")},
         "seed": seed,

@@ -98,7 +98,9 @@ class Links:
     def with_upload(self, up_mbit: float) -> Links:
         """Return a copy in which each peer with an unlimited upload bandwidth has its multiple of the given one."""
         limited = [replace(each, up_mbit=each.upload * up_mbit) for each in self.peers]
-        return Links(tuple(new if math.isinf(old.up_mbit) else old for old, new in zip(self.peers, limited, strict=True)))
+        return Links(
+            tuple(new if math.isinf(old.up_mbit) else old for old, new in zip(self.peers, limited, strict=True))
+        )
 
     def round_s(self, steps: int) -> float:
         """Return the duration of `steps` inner steps on the peer with the median speed."""

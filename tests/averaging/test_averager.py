@@ -79,14 +79,13 @@ def cut_once(body: str) -> MessageFault:
 # ------------------------------------------------------------------ completed exchanges
 
 
-async def test_both_sides_apply_the_delta_to_weights_and_anchor_and_preserve_the_mean(tmp_path: Path) -> None:
+async def test_both_sides_apply_the_delta_to_the_weights_and_preserve_the_mean(tmp_path: Path) -> None:
     async with pair(tmp_path) as (ann, ben):
         mean, before = total(ann, ben), distance(ann, ben)
         await until(lambda: ann.averager.counts.exchanges == ben.averager.counts.exchanges == 4)
         await until(lambda: torch.allclose(total(ann, ben), mean, atol=1e-5))
         assert distance(ann, ben) < 0.3 * before
         for peer, role in ((ann, "initiator"), (ben, "responder")):
-            assert torch.equal(peer.state.weights["w"], peer.state.anchor["w"])
             assert {event["role"] for event in peer.events("exchange")} == {role}
         for ours, theirs in zip(ann.events("exchange"), ben.events("exchange"), strict=True):
             for key in ("exchange_id", "delta_norm", "slices"):

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from peer.averaging.divergence import ALARM_OFF, ALARM_ON, MIN_EXCHANGES, WINDOW, DivergenceMonitor, estimate_divergence
+from peer.averaging.divergence import ALARM_OFF, ALARM_ON, MIN_EXCHANGES, DivergenceMonitor, estimate_divergence
 from peer.lm.evaluation import WeightSpread
 from tests.support.tensors import Pair, normal
 
@@ -28,44 +28,36 @@ def test_all_zero_models_have_no_divergence() -> None:
     assert estimate_divergence(0.0, 1.0, 0.0) == 0
 
 
-def monitor_after(*measured: float | None) -> DivergenceMonitor:
-    monitor = DivergenceMonitor()
-    for each in measured:
-        monitor.add(each)
-    return monitor
+def changes(monitor: DivergenceMonitor, divergence: float, partners: str = "abcdefgh") -> list[bool]:
+    """Record one exchange with each partner, and return whether each has changed the alarm."""
+    return [monitor.add(partner, divergence) for partner in partners]
 
 
 def test_before_the_first_measurement_there_is_no_median_and_no_alarm() -> None:
-    monitor = monitor_after(None, None)
-    assert monitor.median is None
-    assert monitor.warning is None
-
-
-def test_median_covers_the_most_recent_exchanges() -> None:
-    assert monitor_after(9.0, *[0.01] * (WINDOW - 1), 0.03).median == 0.01
-    assert monitor_after(0.01, 0.02, 5.0).median == 0.02
-
-
-def test_the_alarm_starts_once_and_ends_once() -> None:
     monitor = DivergenceMonitor()
-    changed = [monitor.add(2 * ALARM_ON) for _ in range(WINDOW)]
-    assert changed == [number == MIN_EXCHANGES for number in range(1, WINDOW + 1)]
+    assert (monitor.median, monitor.warning) == (None, None)
+
+
+@pytest.mark.parametrize("partners", ["aaaaaaaa", "abcdefgh"])
+def test_the_alarm_starts_once_and_ends_once(partners: str) -> None:
+    monitor = DivergenceMonitor()
+    assert changes(monitor, 2 * ALARM_ON, partners) == [number == MIN_EXCHANGES for number in range(1, 9)]
     assert monitor.warning is not None
     assert f"diverged by {2 * ALARM_ON:.0%}" in monitor.warning and "peer status" in monitor.warning
-    changed = [monitor.add(0.01) for _ in range(WINDOW)]
-    assert changed.count(True) == 1
+    assert changes(monitor, 0.01, partners).count(True) == 1
     assert monitor.warning is None
 
 
 def test_the_alarm_has_hysteresis() -> None:
     between = (ALARM_ON + ALARM_OFF) / 2
-    assert monitor_after(*[between] * WINDOW).warning is None
-    monitor = monitor_after(*[2 * ALARM_ON] * WINDOW, *[between] * WINDOW)
-    assert monitor.warning is not None
-    monitor.add(None)
-    assert monitor.warning is not None
+    monitor = DivergenceMonitor()
+    assert not any(changes(monitor, between))
+    assert any(changes(monitor, 2 * ALARM_ON))
+    assert not any(changes(monitor, between))
 
 
-def test_one_partner_alone_raises_no_alarm() -> None:
-    assert monitor_after(1e9, *[0.01] * (WINDOW - 1)).warning is None
-    assert monitor_after(*[0.01] * WINDOW, 1e9, 1e9, 1e9).warning is None
+def test_a_minority_that_seems_far_away_changes_nothing_however_often_it_exchanges() -> None:
+    monitor = DivergenceMonitor()
+    for _ in range(10):
+        assert not any(changes(monitor, 0.01, "abc") + changes(monitor, 1e9, "yz" * 20))
+        assert monitor.median == 0.01

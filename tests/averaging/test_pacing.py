@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -134,13 +136,14 @@ def test_the_estimate_follows_a_lasting_change() -> None:
     assert estimator.bits_per_s == pytest.approx(5e6, rel=0.01)
 
 
-def test_the_sweep_time_is_measured_and_grows_without_exchanges() -> None:
+def test_the_sweep_time_is_measured_and_becomes_infinite_without_exchanges() -> None:
     timer = SweepTimer(16, 0.0)
-    assert timer.estimate(0.0, allowed_s=3.0) == 3.0
+    assert timer.estimate(0.0, allowed_s=3.0, min_idle_s=1.0) == 3.0
+    assert timer.estimate(13.0, allowed_s=3.0, min_idle_s=1.0) == math.inf
     for now_s in range(1, 101):
         timer.record(2, now_s)
-    assert timer.estimate(100.5, allowed_s=3.0) == pytest.approx(8.0, rel=0.05)
-    assert timer.estimate(10_000.0, allowed_s=3.0) > 1000
+    assert timer.estimate(100.5, allowed_s=3.0, min_idle_s=1.0) == pytest.approx(8.0, rel=0.05)
+    assert timer.estimate(140.0, allowed_s=3.0, min_idle_s=60.0) < timer.estimate(140.0, 3.0, 1.0) == math.inf
 
 
 @pytest.mark.parametrize("claimed_s", [1e-9, 1e9])

@@ -12,7 +12,8 @@ import pytest
 
 from peer.averaging.pacing import BandwidthBudget
 from peer.simulation.memory_network import MemoryHub
-from tests.support.exchange_peer import RUN, ExchangePeer, training
+from tests.support.exchange_peer import RUN, SLICED, ExchangePeer, training
+from tests.support.faulty_stream import FaultyNetwork
 from tests.support.shaped_network import ShapedNetwork, Uplink
 
 pytestmark = pytest.mark.virtual
@@ -70,6 +71,25 @@ async def test_a_peer_uploads_its_allowance_and_knows_its_bandwidth(tmp_path: Pa
     bits_per_s, estimate = await measure(tmp_path, *uplinks)
     assert 0.8 * 2.5e6 < bits_per_s < 1.1 * 2.5e6
     assert estimate == pytest.approx(5e6, rel=0.2)
+
+
+@pytest.mark.slow
+async def test_thin_peers_spend_their_upload_on_fast_ones_and_most_offers_are_accepted(tmp_path: Path) -> None:
+    hub = MemoryHub()
+    limits = {f"thin{number}": 1e5 for number in range(6)} | {f"fast{number}": 1e6 for number in range(3)}
+    run = replace(UNCOMPRESSED, round_seconds=30.0)
+    peers = [
+        ExchangePeer(FaultyNetwork(hub, name), tmp_path, run, shapes=SLICED, budget=BandwidthBudget(1.0, limit))
+        for name, limit in limits.items()
+    ]
+    async with training(*peers, offering=peers):
+        await asyncio.sleep(120)
+    thin = peers[:6]
+    partners = [event["partner"] for peer in thin for event in peer.events("exchange")]
+    assert sum(each.startswith("fast") for each in partners) > 0.6 * len(partners)  # They are 3 of 8 partners.
+    assert min(8 * peer.averager.counts.bytes_sent / 120 for peer in thin) > 0.9 * 1e5
+    counts = [peer.averager.counts for peer in peers]
+    assert sum(each.exchanges for each in counts) / 2 > 2 * sum(each.declined for each in counts)
 
 
 @pytest.mark.slow

@@ -132,9 +132,7 @@ def flat(tensors: Tensors) -> torch.Tensor:
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("offloaded", [False, True])
-def test_the_codec_runs_on_the_device_and_a_delta_blocks_the_host_only_to_reach_an_offloaded_anchor(
-    codec: str, offloaded: bool
-) -> None:
+def test_the_codec_runs_on_the_device_and_a_delta_does_not_block_the_host(codec: str, offloaded: bool) -> None:
     ahead = trainer("adamw", dtype="fp32", offloaded=offloaded).train(4)
     behind = trainer("adamw", dtype="fp32", offloaded=offloaded).train(2)
     before = flat(behind.state.weights)
@@ -149,13 +147,12 @@ def test_the_codec_runs_on_the_device_and_a_delta_blocks_the_host_only_to_reach_
     COUNTS["down"].clear()
     with behind.replica.lock.for_update():
         behind.replica.add_delta(delta, 1.0)
-    assert COUNTS["sync"].total() == offloaded * len(delta.layout.batches), COUNTS["sync"]
-    assert COUNTS["down"].total() == offloaded * before.nbytes
+    assert not COUNTS["sync"] and not COUNTS["down"], COUNTS["sync"]
 
     after = flat(behind.state.weights)
     difference = flat(ahead.state.weights) - before
     assert (after - before - difference).norm() < 0.6 * difference.norm()
-    assert_equal(flat(behind.state.anchor) - anchor, after - before, atol=1e-6)
+    assert_equal(flat(behind.state.anchor), anchor)
     behind.train()
     assert not COUNTS["race"]
 

@@ -83,13 +83,13 @@ def test_an_abandoned_step_does_not_change_the_state() -> None:
     assert all(weight.grad is None for weight in peer.state.weights.values())
 
 
-def test_a_delta_in_mid_round_changes_the_weights_but_not_the_outer_momentum() -> None:
-    run = tiny(inner=replace(tiny().inner, lr=1e-9))
-    plain, changed = LocalPeer(run).train(3), LocalPeer(run).train(2)
-    changed.replica.add_delta(delta_of_ones(changed.state.weights), 0.125)
-    changed.train()
-    assert_equal(changed.state.anchor, {name: each + 0.125 for name, each in plain.state.anchor.items()}, atol=1e-6)
-    assert_equal(changed.state.weights, {name: each + 0.125 for name, each in plain.state.weights.items()}, atol=1e-6)
+def test_a_delta_leaves_the_anchor_and_thus_enters_the_outer_momentum() -> None:
+    peer = LocalPeer(tiny()).train(2)
+    weights = peer.copy_weights()
+    anchor = {name: each.clone() for name, each in peer.state.anchor.items()}
+    peer.replica.add_delta(delta_of_ones(weights), 0.125)
+    assert_equal(peer.state.anchor, anchor)
+    assert_equal(peer.state.weights, {name: each + 0.125 for name, each in weights.items()}, atol=1e-6)
 
 
 @pytest.mark.parametrize(

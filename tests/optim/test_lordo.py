@@ -274,11 +274,11 @@ def test_heads_stacked_experts_and_state_matrices_are_not_hidden_matrices(name: 
 # ---------------------------------------------------------------- the optimizer
 
 
-def test_new_bases_come_from_the_local_update_without_deltas() -> None:
+def test_new_bases_come_from_the_local_update_including_deltas() -> None:
     peer = LocalPeer(tiny(optimizer="lordo", inner_steps=4))
     start = peer.copy_weights()
-    updates = {name: weight - start[name] for name, weight in peer.train(3).copy_weights().items()}
-    peer.replica.add_delta(delta_of_ones(start), 0.5)
+    peer.train(3).replica.add_delta(delta_of_ones(start), 0.001)
+    updates = {name: weight - start[name] for name, weight in peer.copy_weights().items()}
     before = {name: basis.clone() for name, basis in peer.replica.inner_state["basis"].items()}
     momentum = peer.replica.inner_state["exp_avg"][ATTENTION].clone()
     peer.replica.end_round()

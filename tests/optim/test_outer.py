@@ -16,6 +16,7 @@ from peer.core.scratch import Scratch
 from peer.core.state import State, Tensors
 from peer.optim.inner import InnerConfig
 from peer.optim.outer import (
+    MAX_DIVERGENCE,
     Conditions,
     OuterConfig,
     OuterSettings,
@@ -62,7 +63,6 @@ def test_with_a_lag_of_one_interval_the_mean_of_a_swarm_follows_nesterov_sgd(
             delta = randn(generator)  # any delta, however stale or lossy
             for sign, index in zip((1, -1), torch.randint(peers, (2,), generator=generator).tolist(), strict=True):
                 states[index].weights["x"] += sign * delta
-                states[index].anchor["x"] += sign * delta
         assert_close(torch.stack([state.weights["x"] for state in states]).mean(0), expected)
 
 
@@ -76,6 +76,27 @@ def test_a_steady_movement_is_multiplied_by_the_gain(gain: float, rate: float) -
         state.weights["x"] += movement
         outer_step(state, gain, rate)
     assert_close(state.weights["x"] - before, gain * movement)
+
+
+@pytest.mark.parametrize("shape", [(8, 24), (24, 8)])
+def test_the_orthogonalized_momentum_follows_the_polar_factor_of_hidden_matrices_only(shape: tuple[int, int]) -> None:
+    generator = torch.Generator().manual_seed(0)
+    update = (
+        torch.randn(shape, generator=generator)
+        * torch.logspace(0, 1, shape[1])
+        * torch.logspace(0, 1, shape[0])[:, None]
+    )
+    weights = {"h.0.mlp.weight": update.clone(), "h.1.mlp.weight": torch.zeros(shape), "wte.weight": update.clone()}
+    state = State(weights, anchor={name: torch.zeros(shape) for name in weights})
+    outer_step(state, gain=2.0, rate=0.5, orthogonalized=True)
+    left, _, right = torch.linalg.svd(update, full_matrices=False)
+    moved = weights["h.0.mlp.weight"] - update
+    assert moved.norm() == pytest.approx(0.25 * update.norm(), rel=1e-4)
+    similarity = [torch.cosine_similarity(each.flatten(), (left @ right).flatten(), 0) for each in (moved, update)]
+    assert similarity[0] > 0.97 > 0.85 > similarity[1]
+    torch.testing.assert_close(weights["wte.weight"], 1.25 * update)
+    torch.testing.assert_close(state.anchor["h.0.mlp.weight"], 0.5 * update)
+    assert not weights["h.1.mlp.weight"].any()
 
 
 def test_a_gain_of_1_preserves_even_negative_zero() -> None:
@@ -139,29 +160,51 @@ CONDITIONS = st.builds(
     round_steps=st.floats(0.1, 1e4),
     run_steps=st.floats(1, 1e9),
     inner_momentum=st.floats(0, 0.999),
+    divergence=st.none() | st.floats(0, 1e30),
 )
-AUTO = OuterConfig(max_lr_scale=4)
+AUTO = OuterConfig(max_lr_scale=8)
+START = OuterSettings()
+BRAKED = OuterSettings(gain=4, swarm_lr_scale=0.25)
 
 
-@given(CONDITIONS)
-def test_a_peer_that_is_alone_or_does_not_exchange_trains_plainly(conditions: Conditions) -> None:
+def equal_peers(count: int, sweep_steps: float = 5.0, run_steps: float = 1000.0) -> Conditions:
+    return Conditions(SwarmSpeeds.of(1.0, [1.0], count - 1), sweep_steps, 16, run_steps)
+
+
+def settle(
+    config: OuterConfig,
+    conditions: Conditions,
+    divergence_per_scale: float,
+    start: OuterSettings = START,
+    sweeps: int = 200,
+) -> OuterSettings:
+    """Run the loop on a swarm whose divergence approaches a multiple of f with a time constant of two sweeps."""
+    settings = start
+    divergence = 0.0
+    steps_per_sweep = max(1.0, conditions.sweep_steps)
+    for _ in range(round(sweeps * steps_per_sweep)):
+        divergence += (divergence_per_scale * settings.swarm_lr_scale - divergence) / (2 * steps_per_sweep)
+        settings = config.adapt(settings, replace(conditions, divergence=divergence))
+    return settings
+
+
+@given(CONDITIONS, st.sampled_from([START, BRAKED, OuterSettings(swarm_lr_scale=8)]))
+def test_a_peer_that_is_alone_or_does_not_exchange_trains_plainly(
+    conditions: Conditions, before: OuterSettings
+) -> None:
     for isolated in (replace(conditions, speeds=SwarmSpeeds()), replace(conditions, sweep_steps=math.inf)):
-        settings = AUTO.adapt(isolated)
+        settings = AUTO.adapt(before, isolated)
         assert (settings.gain, settings.lr_scale, settings.decay_scale) == (1, 1, 1)
-
-
-def settings_of_each(speeds: list[float], config: OuterConfig) -> list[OuterSettings]:
-    """Return the settings of peers that take `speeds` steps per second, in a long run with fast exchanges."""
-    everyone = []
-    for at, speed in enumerate(speeds):
-        swarm = SwarmSpeeds.of(speed, speeds[:at] + speeds[at + 1 :], len(speeds) - 1)
-        everyone.append(config.adapt(Conditions(swarm, speed, 1e3 * speed, 1e6 * speed, inner_momentum=0.9)))
-    return everyone
 
 
 @given(st.lists(st.floats(0.1, 10), min_size=2, max_size=30))
 def test_every_step_moves_the_mean_equally_far_with_one_gain_and_one_lag(speeds: list[float]) -> None:
-    everyone = list(zip(speeds, settings_of_each(speeds, OuterConfig(max_lr_scale=100)), strict=True))
+    """The peers take `speeds` steps per second, and exchange the model once in 100 s."""
+    everyone = []
+    for at, speed in enumerate(speeds):
+        swarm = SwarmSpeeds.of(speed, speeds[:at] + speeds[at + 1 :], len(speeds) - 1)
+        conditions = Conditions(swarm, 100 * speed, 1e3 * speed, 1e6 * speed, inner_momentum=0.9)
+        everyone.append((speed, OuterConfig(max_lr_scale=100).adapt(START, conditions)))
     moves = [ExchangeConfig().work_weight(each.speed_scale * speed) * each.lr_scale for speed, each in everyone]
     lags_s = [each.lag_steps / speed for speed, each in everyone]
     for values in (moves, lags_s, [each.gain for _, each in everyone], [each.decay_scale for _, each in everyone]):
@@ -169,15 +212,51 @@ def test_every_step_moves_the_mean_equally_far_with_one_gain_and_one_lag(speeds:
 
 
 @pytest.mark.parametrize("peers", [2, 8, 32, 400])
-def test_the_steps_of_equal_peers_grow_with_the_power_of_three_quarters(peers: int) -> None:
-    settings = settings_of_each([1.0] * peers, OuterConfig(max_lr_scale=100))[0]
-    assert settings.gain * settings.lr_scale == pytest.approx(peers**0.75)
+def test_a_swarm_that_mixes_well_scales_its_steps_by_n_to_the_three_quarters_and_its_decay_by_root_n(
+    peers: int,
+) -> None:
+    settings = settle(OuterConfig(max_lr_scale=100), equal_peers(peers, run_steps=1e6), 0.001)
+    assert settings.gain * settings.lr_scale == pytest.approx(peers**0.75) == settings.max_step_scale
+    assert settings.gain * settings.lr_scale * settings.decay_scale == pytest.approx(math.sqrt(peers))
     assert min(settings.gain, settings.lr_scale) > 1
+
+
+@pytest.mark.parametrize("sweep_steps", [0.2, 5.0])
+def test_the_loop_first_trades_learning_rate_for_gain_and_then_holds_the_divergence(sweep_steps: float) -> None:
+    conditions = equal_peers(32, sweep_steps, run_steps=40 * max(8, 5 * sweep_steps))  # The gain is limited to 4.
+    ample, moderate, scarce = (settle(AUTO, conditions, each) for each in (0.005, 0.02, 0.4))
+    assert ample.gain < moderate.gain < scarce.gain == 4
+    assert ample.gain * ample.lr_scale == pytest.approx(moderate.gain * moderate.lr_scale) == 32**0.75
+    assert 0.02 * moderate.lr_scale == pytest.approx(moderate.target_divergence, rel=0.01)
+    assert 0.4 * scarce.lr_scale == pytest.approx(MAX_DIVERGENCE, rel=0.01)
+
+
+def test_a_lasting_divergence_leaves_the_steps_of_one_peer_and_is_forgotten_within_twenty_sweeps() -> None:
+    conditions = equal_peers(32)
+    braked = settle(AUTO, conditions, 100.0, sweeps=1000)
+    assert braked.gain * braked.lr_scale == pytest.approx(1)
+    recovered = settle(AUTO, conditions, 0.01, braked, sweeps=20)
+    assert recovered.gain * recovered.lr_scale == pytest.approx(recovered.max_step_scale)
+
+
+def test_the_loop_only_brakes_if_the_learning_rate_may_not_grow() -> None:
+    free, braked = (settle(OuterConfig(), equal_peers(8), each) for each in (0.001, 0.4))
+    assert (free.lr_scale, free.gain) == (1, braked.gain)
+    assert braked.lr_scale == pytest.approx(0.5, rel=0.01)
+
+
+@pytest.mark.parametrize(("run_tokens", "expected"), [(1, 4), (2_500, 2), (10_000, 1), (160_000, 0.25)])
+@pytest.mark.parametrize("slowdown", [1, 4])
+def test_the_total_decay_grows_with_the_root_of_the_fastest_peers_work(
+    run_tokens: int, expected: float, slowdown: int
+) -> None:
+    conditions = Conditions(SwarmSpeeds(slowdown=slowdown), 1.0, 1.0, run_tokens / 10 / slowdown, step_work=10)
+    assert OuterConfig(weight_decay_tokens=10_000).adapt(START, conditions).decay_scale == pytest.approx(expected)
 
 
 def test_peers_with_few_steps_in_the_whole_run_are_weighted_by_their_speed() -> None:
     def work_weight(speed: float) -> float:
-        settings = AUTO.adapt(Conditions(SwarmSpeeds(), speed, round_steps=10 * speed, run_steps=100 * speed))
+        settings = AUTO.adapt(START, Conditions(SwarmSpeeds(), speed, round_steps=10 * speed, run_steps=100 * speed))
         return ExchangeConfig().work_weight(settings.speed_scale * speed)
 
     assert work_weight(1.0) == pytest.approx(50 * work_weight(1 / 50))
@@ -189,25 +268,19 @@ def test_a_peer_that_is_slow_because_of_its_small_batches_takes_no_larger_steps(
     assert SwarmSpeeds.of(1.0, [1.0], 1, batch_ratio=8).slowdown == 1
 
 
-@given(CONDITIONS, st.floats(1, 100))
-def test_faster_mixing_never_lowers_the_gain(conditions: Conditions, factor: float) -> None:
-    faster = replace(conditions, sweep_steps=conditions.sweep_steps / factor)
-    assert AUTO.adapt(faster).gain >= AUTO.adapt(conditions).gain * (1 - 1e-12)
-
-
-@given(CONDITIONS)
-def test_the_settings_stay_within_their_limits(conditions: Conditions) -> None:
-    settings = AUTO.adapt(conditions)
-    assert 1 <= settings.gain <= conditions.speeds.total_weight * (1 + 1e-12)
-    assert 1 <= settings.lr_scale <= AUTO.max_lr_scale
+@given(CONDITIONS, st.sampled_from([START, BRAKED, OuterSettings(swarm_lr_scale=8)]))
+def test_the_settings_stay_within_their_limits(conditions: Conditions, before: OuterSettings) -> None:
+    settings = AUTO.adapt(before, conditions)
+    assert 1 - 1e-12 <= settings.gain * settings.swarm_lr_scale <= conditions.speeds.total_weight * (1 + 1e-12)
+    assert settings.gain >= 1 >= settings.decay_scale
+    assert settings.lr_scale <= AUTO.max_lr_scale
     assert 1 <= settings.lag_steps < math.inf
-    default = OuterConfig().adapt(conditions)
-    assert default.lr_scale == default.decay_scale == 1
+    assert OuterConfig().adapt(before, conditions).lr_scale <= 1
 
 
 @given(CONDITIONS)
 def test_explicit_settings_are_kept(conditions: Conditions) -> None:
-    settings = OuterConfig(gain=3, lag_rounds=20).adapt(conditions)
+    settings = OuterConfig(gain=3, lag_rounds=20).adapt(START, conditions)
     assert (settings.gain, settings.lag_steps) == (3, max(1, 20 * conditions.round_steps))
 
 

@@ -30,7 +30,7 @@ class Peer:
         self.x = torch.ones_like(curvature)
         self.optimizer = torch.optim.SGD([self.x], lr=1.0, momentum=momentum)
         self.replica = Replica(run, State({"x": self.x}), self.optimizer, now=lambda: self.now_s)
-        self.replica.sweep_s = 0.01
+        self.replica.observe_mixing(sweep_s=0.01, divergence=0.0)
         self.others = [Member(run.run_id, "other", (), 0, 0, math.inf)] * (peers - 1)
 
     def train(self, steps: int) -> Peer:
@@ -101,7 +101,7 @@ def test_the_momentum_and_the_gain_survive_a_restart(tmp_path: Path) -> None:
     assert loaded is not None
     restarted = Peer(RUN, curvature, 8)
     restarted.replica.load_state(loaded.state)
-    assert (restarted.x < restarted.replica.state.anchor["x"]).all()
+    assert (restarted.x != restarted.replica.state.anchor["x"]).all()
     restarted.train(32)
     uninterrupted.train(32)
     assert restarted.replica.outer == uninterrupted.replica.outer

@@ -159,7 +159,8 @@ def test_moved_files_do_not_invalidate_a_simulation(folder: Path) -> None:
 @pytest.mark.parametrize("sweeps", [18, 36])
 def test_peers_upload_the_requested_sweeps(sweeps: float) -> None:
     experiment = make_experiment("peerloom", 64, "modulo", peers=3, sweeps=sweeps)
-    run = replace(experiment.run, rounds=9, inner_steps=10)
+    config = experiment.run.config | {"n_embd": 64}  # large enough for slices of similar sizes
+    run = replace(experiment.run, config=config, rounds=9, inner_steps=20)  # A delta holds its slices for a step.
     with Simulation(replace(experiment, run=run), CORPUS, CPU) as simulation:
         outcome = simulation.run(lambda _: None, stop=lambda: simulation.round == 8).outcome
     assert outcome.sweeps == pytest.approx(8 / 9 * sweeps, rel=0.1)

@@ -11,6 +11,7 @@ import torch
 
 from peer.averaging.averager import Averager
 from peer.averaging.pacing import BandwidthBudget
+from peer.core.member import Claims
 from peer.core.state import Tensors
 from peer.membership.member_list import MemberList
 from peer.monitoring import event_log
@@ -71,7 +72,7 @@ class ExchangePeer:
     async def renew_records(self) -> None:
         """Publish this peer's record and read the other records, more often than a daemon does."""
         while True:
-            await self.members.publish(self.state.round, 0)
+            await self.members.publish(self.state.round, 0, Claims(sweep_s=self.averager.claims.sweep_s))
             await self.members.refresh()
             await asyncio.sleep(1)
 

@@ -165,8 +165,7 @@ class Scenario:
             delta = self._protocols[name].delta
             assert delta is not None
             delta.add_(-0.5 if self._protocols[name].is_encoder else 0.5, expected)
-        for weights in (peer.state.weights, peer.state.anchor):
-            assert all(torch.equal(weights[key], expected[key]) for key in expected)
+        assert all(torch.equal(peer.state.weights[key], expected[key]) for key in expected)
         return applied
 
     def _is_busy(self, name: str) -> bool:

@@ -110,10 +110,10 @@ def test_every_step_trains_even_the_first_and_the_last(limit: str, steps: float)
     elif limit == "rounds":
         run = replace(run, inner_steps=math.ceil(steps), round_seconds=None)
     replica, rates = ManualReplica(run, {"w": torch.zeros(1)}), []
+    replica.optimizer.register_step_pre_hook(lambda it, *_: rates.append(it.param_groups[0]["lr"] / it.defaults["lr"]))
     while not replica.clock.run_is_over:
         replica.now_s += 10.0
         replica.step(work=128)
-        rates.append(replica.lr / replica.optimizer.defaults["lr"])
         if replica.clock.round_is_over:
             replica.end_round()
     assert len(rates) == math.ceil(steps) and min(rates) > 0.5 / 30
