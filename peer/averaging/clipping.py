@@ -5,25 +5,24 @@ distances, so a minority cannot move a peer much farther than an honest partner 
 on the smaller side of a network partition, is far from most partners. Its radius therefore grows until it can move
 toward the majority, while its effect on the others remains limited.
 
-Exchanges cover different parts of the model, so distances are measured as the root mean square (RMS) of each tensor.
+Exchanges cover different parts of the model, so distances are measured as the root mean square (RMS) of each tensor. A
+small tensor is exchanged only once per sweep, and its own history would be several sweeps old. Its radius therefore
+also grows with the RMS of whole deltas, which every exchange measures.
 """
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping
-from statistics import median_low
 
-from cachetools import FIFOCache
-
-MAX_PARTNERS = 9
-"""Number of recent partners that determine the radius. Only the latest delta from each partner counts."""
+from peer.averaging.partner_median import PartnerMedian
 
 MAX_RATIO = 2.0
 """Ratio of the radius to the median distance."""
 
-FAR_RADII = 2.0
-"""Beyond this many radii, the norm of the clipped delta decreases in inverse proportion to the distance."""
+FALLOFF = 3
+"""A delta beyond the radius is divided by this power of its length in radii, so distant partners have little effect."""
 
 FIRST_RADIUS = 1 / 4
 MIN_RADIUS = 1 / 32
@@ -31,41 +30,40 @@ MIN_RADIUS = 1 / 32
 
 
 class DeltaClipper:
-    """Tracks the radius of each tensor."""
+    """Tracks the radius of each tensor.
+
+    In both methods, `norms` holds the L2 norm of the delta of each tensor, `sizes` its number of exchanged elements,
+    and `model_rms` is the RMS of all of this peer's weights.
+    """
 
     def __init__(self) -> None:
-        # tensor name → partner → RMS
-        self._recent = defaultdict[str, FIFOCache[str, float]](lambda: FIFOCache(MAX_PARTNERS))
-        self._peak_lr = 0.0
+        self._distance = 0.0  # the median of `_distances`, limited in its growth
+        self._distances = PartnerMedian()  # RMS of whole deltas
+        self._absolute = defaultdict[str, PartnerMedian](PartnerMedian)  # RMS of each tensor
+        self._relative = defaultdict[str, PartnerMedian](PartnerMedian)  # the same, divided by `_distance` at the time
 
-    def clip(self, rms: Mapping[str, float], model_rms: float) -> dict[str, float]:
-        """Return the factor in (0, 1] by which each tensor of a delta is multiplied.
+    def clip(self, norms: Mapping[str, float], sizes: Mapping[str, int], model_rms: float) -> dict[str, float]:
+        """Return the factor in (0, 1] by which each tensor of a delta is multiplied."""
+        ratios = {name: norm / math.sqrt(sizes[name]) / self._radius(name, model_rms) for name, norm in norms.items()}
+        return {name: min(1.0, 1 / ratio) ** FALLOFF if ratio else 1.0 for name, ratio in ratios.items()}
 
-        Args:
-            rms: RMS of the delta of each tensor, keyed by name.
-            model_rms: RMS of all of this peer's weights.
-        """
-        ratios = {name: value / self._radius(name, model_rms) for name, value in rms.items()}
-        return {name: 1 / max(1.0, ratio, ratio * ratio / FAR_RADII) for name, ratio in ratios.items()}
-
-    def record(self, partner: str, rms: Mapping[str, float], model_rms: float) -> None:
-        """Record the RMS of each tensor of a delta, limited to the radius. A delta thus at most doubles a radius."""
-        for name, value in rms.items():
-            limited = min(value, self._radius(name, model_rms))
-            self._recent[name].pop(partner, None)  # so that `follow_lr` visits the partners from oldest to newest
-            self._recent[name][partner] = limited
-
-    def follow_lr(self, lr: float) -> None:
-        """Scale up the recorded distances if the learning rate has reached a new maximum, as during the warm-up."""
-        if lr > self._peak_lr:
-            if not self._peak_lr:
-                self._recent.clear()  # Distances from before the first step say nothing about those that follow.
-            for recent in self._recent.values():
-                recent.update({partner: rms * lr / self._peak_lr for partner, rms in recent.items()})
-            self._peak_lr = lr
+    def record(self, partner: str, norms: Mapping[str, float], sizes: Mapping[str, int], model_rms: float) -> None:
+        """Record a delta. It at most doubles a radius, even if it is from a sole partner."""
+        limited = {
+            name: min(norm / math.sqrt(sizes[name]), self._radius(name, model_rms)) for name, norm in norms.items()
+        }
+        if not (rms := math.hypot(*norms.values()) / math.sqrt(sum(sizes.values()))):
+            return  # Equal weights, as before the first step, say nothing about the distances that follow.
+        self._distances.add(partner, rms)
+        max_distance = max(MAX_RATIO * self._distance, MIN_RADIUS * (model_rms or 1.0))
+        self._distance = min(self._distances.value or rms, max_distance if self._distance else math.inf)
+        for name, value in limited.items():
+            self._absolute[name].add(partner, value)
+            self._relative[name].add(partner, value / self._distance)
 
     def _radius(self, name: str, model_rms: float) -> float:
         model_rms = model_rms or 1.0
-        if not (recent := self._recent[name]):
+        if (absolute := self._absolute[name].value) is None:
             return FIRST_RADIUS * model_rms
-        return max(MAX_RATIO * median_low(recent.values()), MIN_RADIUS * model_rms)
+        scaled = (self._relative[name].value or 0.0) * self._distance
+        return max(MAX_RATIO * max(absolute, scaled), MIN_RADIUS * model_rms)

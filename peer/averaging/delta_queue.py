@@ -127,11 +127,9 @@ class DeltaQueue:
 
     def _clip(self, exchange: Exchange) -> None:
         delta, model_rms = exchange.delta, exchange.model_norm / math.sqrt(self._size)
-        rms = {name: norm / math.sqrt(delta.layout.sizes[name]) for name, norm in delta.norms.items()}
-        self._clipper.follow_lr(self._replica.lr)
-        delta.scale_(self._clipper.clip(rms, model_rms))
+        delta.scale_(self._clipper.clip(delta.norms, delta.layout.sizes, model_rms))
         if self._stats.trust.is_trusted(exchange.partner):
-            self._clipper.record(exchange.partner, rms, model_rms)
+            self._clipper.record(exchange.partner, delta.norms, delta.layout.sizes, model_rms)
 
     # ------------------------------------------------------------------ on the training thread
 

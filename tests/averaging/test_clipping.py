@@ -14,8 +14,10 @@ MODEL_RMS = 1.0
 
 def applied(clipper: DeltaClipper, partner: str, **rms: float) -> dict[str, float]:
     """Clip and record a delta, and return the RMS that remains of each tensor."""
-    clipped = {name: factor * rms[name] for name, factor in clipper.clip(rms, MODEL_RMS).items()}
-    clipper.record(partner, rms, MODEL_RMS)
+    sizes = dict.fromkeys(rms, 4)
+    norms = {name: 2 * each for name, each in rms.items()}
+    clipped = {name: factor * rms[name] for name, factor in clipper.clip(norms, sizes, MODEL_RMS).items()}
+    clipper.record(partner, norms, sizes, MODEL_RMS)
     return clipped
 
 
@@ -32,16 +34,28 @@ def test_a_minority_can_neither_widen_nor_narrow_the_radius(attacks: list[tuple[
 def test_an_attack_cannot_concentrate_on_one_tensor() -> None:
     clipper = DeltaClipper()
     applied(clipper, "ben", w=0.1, bias=0.02)
-    assert applied(clipper, "eve", w=0.0, bias=0.07) == pytest.approx({"w": 0.0, "bias": MAX_RATIO * 0.02})
+    assert 0 < applied(clipper, "eve", w=0.0, bias=0.07)["bias"] <= MAX_RATIO * 0.02
 
 
 def test_a_sole_partner_can_at_most_double_the_radius_per_delta() -> None:
+    def largest_effect(clipper: DeltaClipper) -> float:
+        sizes = [1.01**exponent for exponent in range(-500, 500)]
+        return max(each * clipper.clip({"w": each}, {"w": 1}, MODEL_RMS)["w"] for each in sizes)
+
     clipper = DeltaClipper()
-    assert applied(clipper, "eve", w=0.4)["w"] == pytest.approx(FIRST_RADIUS)
-    applied(clipper, "eve", w=0.0)
-    for _ in range(2):
+    assert largest_effect(clipper) == pytest.approx(FIRST_RADIUS, rel=0.02)
+    applied(clipper, "eve", w=MIN_RADIUS)
+    for turn in range(1, 5):
+        assert largest_effect(clipper) == pytest.approx(MIN_RADIUS * MAX_RATIO**turn, rel=0.02)
         applied(clipper, "eve", w=100.0)
-    assert applied(clipper, "eve", w=0.2)["w"] == pytest.approx(4 * MIN_RADIUS)
+
+
+def test_two_partners_that_differ_in_different_tensors_do_not_narrow_each_others_radius() -> None:
+    clipper = DeltaClipper()
+    for _ in range(4):
+        applied(clipper, "ben", w=0.001, bias=0.1)
+        applied(clipper, "cat", w=5.0, bias=0.1)
+    assert applied(clipper, "ben", w=0.001, bias=0.1)["bias"] == 0.1
 
 
 def test_a_very_distant_partner_has_almost_no_effect() -> None:
@@ -59,10 +73,24 @@ def test_a_returning_peer_widens_its_radius_until_it_follows_the_majority() -> N
     assert moves == sorted(moves) and moves[-1] == 0.4
 
 
-def test_the_radius_follows_the_warm_up_but_not_the_decay() -> None:
+def test_honest_deltas_pass_while_their_size_doubles_in_every_sweep() -> None:
+    """Each exchange covers one of eight tensors, so each tensor's own history is many sweeps old."""
     clipper = DeltaClipper()
-    clipper.follow_lr(1e-4)
-    applied(clipper, "ben", w=0.02)
-    for lr in (1e-3, 1e-5):
-        clipper.follow_lr(lr)
-        assert 0.5 * clipper.clip({"w": 0.5}, MODEL_RMS)["w"] == pytest.approx(MAX_RATIO * 0.2)
+    for number in range(48):
+        rms = {f"w{number % 8}": 0.01 * 2 ** (number / 8)}
+        assert applied(clipper, f"partner {number % 10}", **rms) == rms
+
+
+def test_a_lasting_difference_in_one_tensor_passes_although_all_others_agree() -> None:
+    clipper = DeltaClipper()
+    for _ in range(8):
+        remaining = applied(clipper, "ben", w=1.0)
+        applied(clipper, "ben", bias=1e-9)
+    assert remaining == {"w": 1.0}
+
+
+def test_equal_weights_leave_the_radius_as_it_is() -> None:
+    clipper = DeltaClipper()
+    for partner in HONEST:
+        applied(clipper, partner, w=0.0)
+    assert applied(clipper, "ben", w=0.2) == {"w": 0.2}
