@@ -36,7 +36,14 @@ MEMORY_SWEEPS = 4.0
 MARGIN = 1 / 3
 """Fraction by which a partner's benefit may be below the median without lowering its score."""
 
-ZERO_TRUST_SCORE, FULL_TRUST_SCORE = -2.0, -0.5
+TOLERANCE = 1e-4
+"""Increase in the loss per sweep that does not count as harm.
+
+The score does not depend on the scale of the loss. Once a model has converged, the partner that happens to be a
+millionth worse would otherwise look like an attacker.
+"""
+
+ZERO_TRUST_SCORE, FULL_TRUST_SCORE = -2.0, -1.0
 """Between these scores, the trust in a partner grows linearly from 0 to 1."""
 
 SUSPICIOUS_SCORE = -1.0
@@ -125,6 +132,11 @@ class PartnerScore:
         return self.benefit / self.weight if self.weight else 0.0
 
     @property
+    def is_harmful(self) -> bool:
+        """Whether the deltas have raised the loss on average."""
+        return self.mean_benefit < -TOLERANCE
+
+    @property
     def is_new(self) -> bool:
         """Whether too few deltas have been measured to tell this partner from other new identities."""
         return self.measured_sweeps < NEWCOMER_SWEEPS
@@ -133,7 +145,8 @@ class PartnerScore:
         """Add a measurement, weighted by how far the delta moves the model."""
         decay = math.exp(-effect.sweeps / MEMORY_SWEEPS)
         weight = effect.sweeps * effect.pull
-        excess = weight * (effect.benefit - (min(0.0, threshold) if effect.is_partial else threshold))
+        expected = min(0.0, threshold) if effect.is_partial else threshold
+        excess = weight * (effect.benefit + TOLERANCE - expected)
         self.excess = decay * self.excess + excess
         self.excess_squares = decay**2 * self.excess_squares + excess**2
         self.benefit = decay * self.benefit + weight * effect.benefit
@@ -172,7 +185,7 @@ class PartnerTrust:
     @property
     def changing_identity(self) -> str | None:
         """One id of a series of new identities that raise the loss and never stay, if there is such a series."""
-        is_harmful = self._newcomers.mean_benefit < 0 and self._newcomers.score < SUSPICIOUS_SCORE
+        is_harmful = self._newcomers.is_harmful and self._newcomers.score < SUSPICIOUS_SCORE
         return self._strangers[-1] if is_harmful and len(self._strangers) == MAX_STRANGERS else None
 
     def record_offer(self, partner: str) -> None:
@@ -195,7 +208,7 @@ class PartnerTrust:
         self._update_threshold()
         suspicious_steps = effect.step - record.suspected_since_step
         has_lasted = record.suspicion >= MAX_SUSPICION and suspicious_steps >= MIN_SUSPICIOUS_STEPS
-        if has_lasted and record.mean_benefit < 0:
+        if has_lasted and record.is_harmful:
             record.is_reported = True
         elif record.score >= CLEARED_SCORE:
             record.is_reported = False

@@ -98,6 +98,15 @@ def test_only_a_score_that_has_been_low_briefly_is_forgiven(last_step: int, is_f
     assert (trust.trust("late"), trust.trust("eve")) == (float(is_forgiven), 0.0)
 
 
+@pytest.mark.parametrize("benefit", [-1e-10, -5e-5])
+def test_a_partner_that_is_negligibly_worse_keeps_its_influence(benefit: float) -> None:
+    """One of two peers whose loss has converged, to zero or to the noise of the data, always looks like this."""
+    trust = PartnerTrust()
+    for step in range(1000):
+        trust.record_effect("ben", Effect(benefit, 1.0, pull=0.5, step=step))
+    assert trust.trust("ben") == 1 and not trust.distrusted
+
+
 def test_a_sole_partner_cannot_set_its_own_threshold() -> None:
     assert exchange(PartnerTrust(), {"eve": -1.0})["eve"] < 0.05
 
