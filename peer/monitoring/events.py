@@ -132,6 +132,9 @@ class Round(Event):
     rounds: total number of rounds, as in the `start` event
     work_share: this peer's fraction of the work that all peers do, from 0 to 1
     gain: factor by which the outer momentum multiplies a steady movement of the weights (1 for a peer alone)
+    lr_scale: factor by which the swarm's size and divergence scale the inner learning rate (1 for a peer alone)
+    max_step_scale: the product of `gain` and `lr_scale` when the divergence does not hold it down
+    target_divergence: divergence above which `lr_scale` falls, and below which it rises
     sweep_s: measured time in which this peer exchanges the whole model once, in seconds, or null for a peer alone
     sent_bits_per_s: rate at which exchanges uploaded during this round
     allowance_bits_per_s: rate at which exchanges may upload, given the measured bandwidth and the user's limits
@@ -166,6 +169,9 @@ class Round(Event):
     rounds: int = 0
     work_share: float = 1.0
     gain: float = 1.0
+    lr_scale: float = 1.0
+    max_step_scale: float = 1.0
+    target_divergence: float | None = None
     sweep_s: float | None = None
     sent_bits_per_s: float = 0.0
     allowance_bits_per_s: float | None = None
@@ -307,7 +313,7 @@ class Alarm(Event):
         or "bootstrap" (a bootstrap address answers with another identity)
     on: true when the problem begins, false when it ends
     detail: explanation and suggested action
-    value: median divergence over the last 8 exchanges, or null for alarms other than "divergence"
+    value: median divergence from recent partners, or null for alarms other than "divergence"
     threshold: value at which the "divergence" alarm is raised (the alarm is cleared when the divergence falls below 0.8
         times this threshold)
     """

@@ -82,6 +82,7 @@ def _exchange_metrics(status: Status) -> Iterator[Family]:
         yield _metric("allowance_bytes_per_second", "rate at which exchanges may upload", allowance)
     yield _metric("sweep_seconds", "time in which the whole model is exchanged once", status.sweep_s)
     yield _metric("outer_gain", "factor by which the outer momentum multiplies a steady movement", status.gain)
+    yield _metric("lr_scale", "factor by which the swarm scales the inner learning rate", status.lr_scale)
 
 
 class StatusCollector(Collector):

@@ -92,6 +92,9 @@ class Status:
         allowance_bits_per_s: Rate at which exchanges may upload, in bits per second.
         sweep_s: Measured time in which the whole model is exchanged once, in seconds.
         gain: Gain of the outer momentum, or None before the first round.
+        lr_scale: Factor by which the swarm scales the inner learning rate, or None before the first round.
+        max_step_scale: The product of `gain` and `lr_scale` when the divergence does not hold it down.
+        target_divergence: The divergence at which `lr_scale` stays constant.
         forecast: What the swarm is estimated to be worth, or None unless the peer is training with others.
         rtt_s: Most recently measured round-trip time in seconds.
         divergence: Median divergence over the last `RECENT_EXCHANGES` exchanges.
@@ -192,6 +195,9 @@ class Status:
     allowance_bits_per_s: float | None = None
     sweep_s: float | None = None
     gain: float | None = None
+    lr_scale: float | None = None
+    max_step_scale: float = 1.0
+    target_divergence: float | None = None
     forecast: Forecast | None = None
 
     @property

@@ -24,6 +24,7 @@ Point = tuple[float, float, float]
 
 MAX_POINTS = 400
 MIN_RATE_S = 5.0
+FULL_STEP_SHARE = 0.95
 
 # ------------------------------------------------------------------ status text
 
@@ -157,6 +158,19 @@ def _training_lines(status: Status) -> Iterator[tuple[str, str]]:
     yield "upload", _upload(status)
     yield "upload limit", _upload_limit(status)
     yield "divergence", "not known yet" if status.divergence is None else percent(status.divergence)
+    if step_size := describe_step_size(status):
+        yield "step size", " ".join(step_size)
+
+
+def describe_step_size(status: Status) -> tuple[str, str] | None:
+    """Return the size of the swarm's steps and an explanation, or None unless this peer is training with others."""
+    if status.state != "training" or status.max_step_scale == 1 or not (status.gain and status.lr_scale):
+        return None
+    scale = status.gain * status.lr_scale
+    note = f"that of one peer (learning rate × {status.lr_scale:.2f}, outer gain {status.gain:.1f})"
+    if scale < FULL_STEP_SHARE * status.max_step_scale and status.target_divergence:
+        note += f"; lowered from {status.max_step_scale:.1f} × for a divergence of {percent(status.target_divergence)}"
+    return f"{scale:.1f} ×", note
 
 
 def other_peers(count: int) -> str:

@@ -24,6 +24,7 @@ from peer.web.dashboard import (
     HomeReader,
     columns,
     describe_activity,
+    describe_step_size,
     lines,
     network_lines,
     peer_rows,
@@ -68,6 +69,7 @@ class HomePage:
         work_share = status.work_share if state in TRAINING_STATES else None
         share = f"; {percent(work_share)} of the swarm's work" if work_share else ""
         is_offline = state in OFFLINE_STATES
+        step_size = describe_step_size(status)
         details = [*lines(status), *network_lines(status)]
         return {
             "name": status.name or "peerloom",
@@ -83,6 +85,7 @@ class HomePage:
                 ("speed", throughput(status.tokens_per_s or 0), f"{status.unit}/s{share}"),
                 ("other peers", f"{status.peers:,}", "not connected" if is_offline else _describe_sample(known)),
                 ("exchanges", f"{status.exchanges:,}", f"{status.failed:,} failed"),
+                *([("step size", *step_size)] if step_size else []),
                 *([("worth", f"{status.forecast.speedup:.1f} ×", WORTH_NOTE)] if status.forecast else []),
             ],
             "progress": status.round / status.rounds if status.rounds else None,

@@ -271,6 +271,25 @@ def test_the_command_shows_a_running_peer_and_its_share_of_the_work(home: Home) 
     }
 
 
+@pytest.mark.parametrize(
+    ("lr_scale", "expected"),
+    [
+        (3.0, "12.0 × that of one peer (learning rate × 3.00, outer gain 4.0)"),
+        (
+            0.5,
+            "2.0 × that of one peer (learning rate × 0.50, outer gain 4.0); "
+            "lowered from 12.0 × for a divergence of 20 %",
+        ),
+    ],
+)
+def test_the_command_shows_the_step_size_and_whether_the_divergence_lowers_it(
+    home: Home, lr_scale: float, expected: str
+) -> None:
+    last = replace(ROUND, gain=4.0, lr_scale=lr_scale, max_step_scale=12.0, target_divergence=0.2)
+    with daemon(home, START, EXCHANGE, last):
+        assert rows(home)["step size"] == expected
+
+
 def rows(home: Home) -> dict[str, str]:
     return {line[:15].strip(): line[16:] for line in run(home).output.splitlines()[1:]}
 
