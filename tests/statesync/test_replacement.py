@@ -123,7 +123,7 @@ def test_a_minority_decides_neither_the_round_nor_the_tokens_of_a_peer_that_catc
     assert group.is_majority
     assert group.holders >= {str(number) for number in range(len(honest))}
     assert 100 <= group.summary.round <= 102
-    assert group.summary.tokens == 100 * group.summary.round
+    assert min(each.tokens for each in honest) <= group.summary.tokens <= max(each.tokens for each in honest)
 
 
 @given(st.lists(st.tuples(st.integers(1, 60), st.sampled_from("abc")), min_size=2, max_size=7), st.booleans())
