@@ -20,6 +20,7 @@ from tests.support.process_swarm import DEADLINE_S
 
 ROOT = Path(__file__).parents[1]
 COMMANDS = (
+    "ablation",
     "data",
     "exchange",
     "finetune",
