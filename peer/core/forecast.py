@@ -15,9 +15,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 
-MIXING_COST = 12.0
+MIXING_COST = 7.5
 SWEEPS_EXPONENT = 0.75
 """The constants c and p."""
+
+DELAY_STEPS = 2.0
+"""Number of a peer's steps that are added to the duration of its sweeps, because a delta waits for the next step."""
 
 
 @dataclass(frozen=True)
@@ -28,11 +31,13 @@ class Machine:
         speed: Work per second of each peer. It must be positive.
         sweep_s: Time in which each peer exchanges the whole model once, in seconds. It must be positive.
         count: Number of such peers. It need not be whole if the machine stands for others in a sample.
+        step_s: Duration of each peer's inner steps, in seconds.
     """
 
     speed: float
     sweep_s: float
     count: float = 1.0
+    step_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -77,6 +82,7 @@ def estimate_speedup(machines: Sequence[Machine], run_s: float) -> float:
     total_weight = sum(each.count * math.sqrt(each.speed / fastest) for each in machines)
 
     def efficiency(machine: Machine) -> float:
-        return float(1 / (1 + MIXING_COST * (total_weight - 1) * (machine.sweep_s / run_s) ** SWEEPS_EXPONENT))
+        sweeps = run_s / (machine.sweep_s + DELAY_STEPS * machine.step_s)
+        return float(1 / (1 + MIXING_COST * (total_weight - 1) / sweeps**SWEEPS_EXPONENT))
 
     return sum(each.count * each.speed / fastest * efficiency(each) for each in machines)

@@ -105,6 +105,7 @@ def demo_run(run: Manifest) -> Manifest:
         data=replace(run.with_bundled_text().data, batch=BATCH, sequence_length=length),
         # Use AdamW, because Muon would dominate the step time on a CPU with such a small batch.
         inner=replace(run.inner, optimizer="adamw"),
+        outer=replace(run.outer, orthogonalize=False),
         schedule=replace(run.schedule, kind="wsd", warmup_rounds=1.0, decay_rounds=2.0),
     ).check()
 

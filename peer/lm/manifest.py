@@ -266,7 +266,7 @@ class Manifest(Run):
             run = cls.from_folder(folder, model)
             # Use plain AdamW, because most published models were trained with it. The preset's learning rate scales are
             # intended for randomly initialized weights.
-            run = replace(run, inner=InnerConfig(lr=run.inner.lr * FINE_TUNING_LR))
+            run = run._with_fine_tuning_defaults()
         if rank or hub.is_on_hub(init):
             words = re.findall("[A-Za-z0-9][A-Za-z0-9._]*", init.name.removeprefix(hub.HUB).partition("@")[0])
             run = replace(run, name="-".join(words)[:64] or run.name)
@@ -274,7 +274,7 @@ class Manifest(Run):
             return replace(run._with_lora_defaults(), lora=LoraConfig(rank=rank, load_in_4bit=load_in_4bit, files=()))
         # The adapters have been merged into the model. Their learning rate is too high for full fine-tuning.
         if run.lora:
-            run = replace(run, lora=None, inner=InnerConfig(lr=run.inner.lr * FINE_TUNING_LR))
+            run = replace(run, lora=None)._with_fine_tuning_defaults()
         return run
 
     @classmethod
@@ -375,7 +375,12 @@ class Manifest(Run):
         Raises:
             ConfigError: If the optimizer name is unknown.
         """
-        return replace(self, inner=replace(self.inner, optimizer=name)).check()
+        outer = replace(self.outer, orthogonalize=self.outer.orthogonalize and name == "muon")
+        return replace(self, inner=replace(self.inner, optimizer=name), outer=outer).check()
+
+    def _with_fine_tuning_defaults(self) -> Manifest:
+        outer = replace(self.outer, orthogonalize=False, weight_decay_tokens=0)
+        return replace(self, inner=InnerConfig(lr=self.inner.lr * FINE_TUNING_LR), outer=outer)
 
     def _with_chat_format(self) -> Manifest:
         """Return a copy with the chat format extracted from the tokenizer's template, if there is a template.

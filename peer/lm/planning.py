@@ -98,7 +98,7 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
         )
     shapes = shapes_of(causal_lm.trained_parameters(causal_lm.build_on_meta(run.config)))
     model = SlicedModel(shapes, run.exchange.codec)
-    machines = [_parse_machine(group, model) for group in groups]
+    machines = [_parse_machine(group, model, run.tokens_per_step) for group in groups]
     speeds = [each.speed for each in machines]
     total_speed = sum(each.count * each.speed for each in machines)
     round_s = run.round_seconds or (run.inner_steps or 1) * run.tokens_per_step / max(speeds)
@@ -116,7 +116,7 @@ def plan_run(run: Manifest, groups: Sequence[str]) -> Plan:
     )
 
 
-def _parse_machine(group: str, model: SlicedModel) -> Machine:
+def _parse_machine(group: str, model: SlicedModel, tokens_per_step: int) -> Machine:
     if (match := _GROUP.fullmatch(group)) is None:
         raise ConfigError(
             f"'{group}' does not describe machines; write [COUNTx]GPU@UPLOAD with a COUNT from 1 to 999999, "
@@ -124,7 +124,8 @@ def _parse_machine(group: str, model: SlicedModel) -> Machine:
         )
     count, gpu, upload = match.groups()
     sweep_s = 8 * model.slice_bytes * model.count / BandwidthBudget().allowance(parse_rate(upload))
-    return Machine(_tokens_per_s(gpu, sum(model.sizes.values())), sweep_s, int(count or 1))
+    speed = _tokens_per_s(gpu, sum(model.sizes.values()))
+    return Machine(speed, sweep_s, int(count or 1), tokens_per_step / speed)
 
 
 def _tokens_per_s(gpu: str, parameters: int) -> float:

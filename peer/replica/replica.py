@@ -434,7 +434,7 @@ class Replica:
         clock = self.clock
         if not (self._others and clock.work_per_s and self.sweep_s < math.inf):
             return None
-        machines = [Machine(clock.work_per_s, self.sweep_s), *self._others]
+        machines = [Machine(clock.work_per_s, self.sweep_s, step_s=clock.step_s), *self._others]
         return Forecast.of(machines, clock.max_steps * clock.step_s, clock.budget or math.inf)
 
     @property
@@ -474,7 +474,7 @@ class Replica:
         clock.others_per_s = peers * fmean(speeds or [0.0])
         useful = [0.0 if each.peer_id in idle else speed for each, speed in zip(sample, speeds, strict=True)]
         self._others = [
-            Machine(speed, each.claims.sweep_s, peers / len(sample))
+            Machine(speed, each.claims.sweep_s, peers / len(sample), (each.claims.step_work or 0.0) / speed)
             for each, speed in zip(sample, speeds, strict=True)
             if speed and each.claims.tokens_per_s and each.claims.sweep_s
         ]

@@ -165,7 +165,10 @@ class Simulation:
         if self.experiment.algorithm != "peerloom" or self.experiment.churn or not (is_limited and seconds):
             return None
         allowance = BandwidthBudget().allowance
-        machines = [Machine(1 / link.step_s, self._sweep_bits / allowance(1e6 * link.up_mbit)) for link in links]
+        machines = [
+            Machine(1 / link.step_s, self._sweep_bits / allowance(1e6 * link.up_mbit), step_s=link.step_s)
+            for link in links
+        ]
         return estimate_speedup(machines, seconds)
 
 

@@ -22,11 +22,12 @@ from torch import Tensor
 from peer.averaging.delta_queue import DeltaQueue
 from peer.averaging.exchange import Exchange
 from peer.averaging.outcomes import ExchangeStats
+from peer.core.scratch import Scratch
 from peer.core.state import SCALARS, State, Tensors
 from peer.errors import OutOfMemory, ProtocolError
 from peer.monitoring.event_log import EventLog
 from peer.optim.inner import InnerConfig
-from peer.optim.outer import OuterConfig
+from peer.optim.outer import OuterConfig, outer_step
 from peer.replica.checkpointer import Checkpointer
 from peer.replica.replica import Replica
 from peer.replica.validator import Validator
@@ -216,8 +217,24 @@ def test_a_delta_is_applied_completely_or_not_at_all(codec: str, offloaded: bool
 
     found = outcomes(prepare)
     # Only the lower bounds of the running variances are allocated in advance.
-    assert found.count("before") == (2 if offloaded else 4)
+    assert found.count("before") == 2
     assert found.count("after") > 4
+
+
+@pytest.mark.parametrize("offloaded", [False, True])
+def test_an_outer_step_that_cannot_orthogonalize_is_a_plain_one(offloaded: bool) -> None:
+    def prepare(orthogonalized: bool = True) -> tuple[Peer, Callable[[], object]]:
+        peer = Peer(offloaded=offloaded)
+        scratch = Scratch(peer.weights)
+        return peer, lambda: outer_step(peer.state, 2.0, 0.5, scratch, orthogonalized)
+
+    plain, step_plainly = prepare(orthogonalized=False)
+    step_plainly()
+    for first in (0, 5, 15):
+        peer, step = prepare()
+        with failing(first.__le__) as failed:
+            step()
+        assert failed and fingerprint(peer.state) == fingerprint(plain.state)
 
 
 def test_the_measurement_of_a_delta_does_not_interrupt_a_step() -> None:

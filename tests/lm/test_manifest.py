@@ -119,6 +119,11 @@ def test_run_id_matches_older_versions(tmp_path: Path) -> None:
     assert Manifest.parse(older.replace("non_iid = false\n", "")).run_id == "33434c48614a8cac5b04d7b5bc09806d"
 
 
+def test_only_muon_orthogonalizes_the_outer_momentum() -> None:
+    preset = Manifest.preset("gpt-125m")
+    assert [preset.with_optimizer(name).outer.orthogonalize for name in ("muon", "adamw")] == [True, False]
+
+
 def test_a_tokenizer_file_is_identified_by_its_content(tmp_path: Path) -> None:
     ids = []
     for folder, suffix in [("a", ""), ("b", ""), ("c", " ")]:
