@@ -9,9 +9,6 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import TYPE_CHECKING, Literal
 
-import numpy as np
-
-from peer.core.forecast import Machine, estimate_speedup
 from peer.errors import ConfigError
 from peer.simulation.results import Point, Row, speedup_curves
 
@@ -101,15 +98,13 @@ def scaling_figure(curves: Sequence[Sequence[Row]]) -> Figure:
         xlabel="equally fast peers",
         ylabel="simulated speed-up over one peer",
     )
-    sizes = sorted({row.peers for rows in curves for row in rows})
     for rows in curves:
         sweeps = fmean(row.sweeps for row in rows)
         label = f"{rows[0].algorithm}, {float(f'{sweeps:.1g}'):,g} sweeps"
         (line,) = axes.plot([row.peers for row in rows], [row.speedup or 0.0 for row in rows], "o-", label=label)
         if rows[0].forecast:
-            peers = np.geomspace(1, sizes[-1])
-            forecast = [estimate_speedup([Machine(1.0, 1.0, count)], sweeps) for count in peers]
-            axes.plot(peers, forecast, ":", color=line.get_color(), label="its forecast")
+            forecasts = [row.forecast or math.nan for row in rows]
+            axes.plot([row.peers for row in rows], forecasts, "x:", color=line.get_color(), label="its forecast")
     axes.set_xscale("log", base=2)
     axes.xaxis.set_major_formatter("{x:,g}")
     axes.set_ylim(bottom=0)
