@@ -91,7 +91,7 @@ def test_the_orthogonalized_momentum_follows_the_polar_factor_of_hidden_matrices
     outer_step(state, gain=2.0, rate=0.5, orthogonalized=True)
     left, _, right = torch.linalg.svd(update, full_matrices=False)
     moved = weights["h.0.mlp.weight"] - update
-    assert moved.norm() == pytest.approx(0.25 * update.norm(), rel=1e-4)
+    assert float(moved.norm()) == pytest.approx(0.25 * float(update.norm()), rel=1e-4)
     similarity = [torch.cosine_similarity(each.flatten(), (left @ right).flatten(), 0) for each in (moved, update)]
     assert similarity[0] > 0.97 > 0.85 > similarity[1]
     torch.testing.assert_close(weights["wte.weight"], 1.25 * update)
